@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::net::IpAddr;
 
-use allocator::decide::decide;
-use allocator::ledger::{Claim, Ledger};
-use allocator::request::Request;
 use crds::pool::{address, number};
 use crds::{Family, ServiceGroupSpec, ServiceKey};
 use criterion::{Criterion, criterion_group, criterion_main};
+use decisions::allocation::decide::decide;
+use decisions::allocation::ledger::{Claim, Ledger};
+use decisions::allocation::request::Request;
 
 const HELD: u32 = 1_000_000;
 

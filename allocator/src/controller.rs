@@ -7,7 +7,7 @@
 //! Nothing here knows the API server, a clock or a channel. [`Controller::turn`] is told the time and what has happened
 //! ([`Input`]), and returns what is to be done ([`Effect`]), in the order in which it was decided: what is told by an event about
 //! a decision comes before the PATCH that carries the decision out, and what is told about an address that was given comes in the
-//! turn in which that PATCH came back. [`crate::world`] does it, and hands in what becomes of it. When there is something to be
+//! turn in which that PATCH came back. [`crate::runtime`] does it, and hands in what becomes of it. When there is something to be
 //! looked at though nothing happens, [`Controller::wake_at`] says so.
 //!
 //! The state of one Service is a [`service_state::ServiceState`].
@@ -32,40 +32,40 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::event::{Kind, Notice, Reason};
-use crds::record;
+use crds::mirror::{Change, Mirror};
 use crds::service::{ingress, is_load_balancer, unserved};
-use crds::{Classes, ServiceGroup, ServiceGroupStatus, ServiceKey, Slim, class};
-use daemon::{Alarms, Change, Mirror, Turn, Writes};
+use crds::{Classes, ServiceGroup, ServiceGroupStatus, ServiceKey, Slim, class, record};
+pub use daemon::Now;
+use daemon::{Alarms, Turn, Writes};
+use decisions::allocation::condition::Saying;
+use decisions::allocation::decide::{Grant, decide, keep};
+use decisions::allocation::groups::{GroupKey, Verdict};
+use decisions::allocation::history::History;
+use decisions::allocation::in_use::of_service;
+use decisions::allocation::ledger::{Claim, Conflict, Ledger};
+use decisions::allocation::nodes::Nodes;
+use decisions::allocation::outside::Outside;
+use decisions::allocation::patch::{Context, assignment, statement, withdrawal};
+use decisions::allocation::record::{Standing, order};
+use decisions::allocation::refusal::Refusal;
+use decisions::allocation::request::{self, Reading, Request};
+use decisions::allocation::reserved::OfService;
+use decisions::allocation::{lint, notices};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::watcher;
 
-use crate::condition::Saying;
 use crate::controller::external::{Act, External};
-pub use crate::controller::reserved::{Named, named, of_network, of_node, of_service, of_slice};
+pub use crate::controller::reserved::{Named, named};
 use crate::controller::service_state::{Granted, ServiceStates, Unmet};
 pub use crate::controller::showing::standing_by;
 use crate::controller::slim::Packed;
 use crate::controller::turn::Outbox;
 pub use crate::controller::turn::{Effect, Input, Part, Written};
 use crate::deaths::Deaths;
-use crate::decide::{Grant, decide, keep};
-use crate::groups::{GroupKey, Verdict};
-use crate::history::History;
 use crate::ipam::Access;
 use crate::lasting::Lasting;
-use crate::ledger::{Claim, Conflict, Ledger};
-use crate::lint;
 use crate::metrics::Metrics;
-use crate::nodes::Nodes;
-use crate::notices;
-use crate::outside::Outside;
-use crate::patch::{Context, assignment, statement, withdrawal};
-use crate::record::{Standing, order};
-use crate::refusal::Refusal;
-use crate::request::{self, Reading, Request};
-use crate::reserved::OfService;
-pub use daemon::Now;
 
 /// The allocator's settings.
 #[derive(Clone, Debug)]
@@ -367,7 +367,7 @@ impl Controller {
     fn service(&self, key: &ServiceKey) -> Option<Service> {
         let mut service = self.packed(key)?.unpack()?;
         if let Some(outdated) = &self.states.get(key).outdated {
-            crate::record::forget(&mut service, outdated);
+            decisions::allocation::record::forget(&mut service, outdated);
         }
         Some(service)
     }
@@ -376,7 +376,7 @@ impl Controller {
     fn find_outdated(&mut self, keys: &[ServiceKey]) {
         for key in keys {
             let service = self.service(key);
-            let outdated = service.and_then(|service| crate::record::outdated(&service, &self.ledger));
+            let outdated = service.and_then(|service| decisions::allocation::record::outdated(&service, &self.ledger));
             if outdated.is_some() {
                 tracing::info!(service = %key, "the status is newer than the record of its addresses: using the status");
                 self.states.change(key, |state| state.outdated = outdated);
@@ -477,7 +477,7 @@ impl Controller {
         };
         self.forget_outdated(key, &service);
         self.note_held(key, Some(&service));
-        let has = reserved::of_service(&service);
+        let has = of_service(&service);
         if self.ledger.reserve_for(key, has) && self.is_started {
             self.reserved_changed();
         }

@@ -16,6 +16,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use crds::LEASE;
 use daemon::Ready;
 use futures::StreamExt;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -26,9 +27,6 @@ use kube::{Api, Client};
 use serde_json::json;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
-
-/// Name of the Lease, in the install namespace.
-pub const NAME: &str = "purelb-allocator";
 
 /// Longest duration that another holder's Lease can have. Anybody with the right may write one of a year.
 const LONGEST: Duration = Duration::from_mins(5);
@@ -205,9 +203,11 @@ impl Candidacy {
                     Ok(()) => {}
                     // One line per interruption. After a conflict the next round finds out who has the Lease.
                     Err(error) if is_failing || is_conflict(error) => {
-                        tracing::debug!(%error, lease = NAME, "request about the Lease failed again");
+                        tracing::debug!(%error, lease = LEASE, "request about the Lease failed again");
                     }
-                    Err(error) => tracing::warn!(%error, lease = NAME, "request about the Lease failed, will retry"),
+                    Err(error) => {
+                        tracing::warn!(%error, lease = LEASE, "request about the Lease failed, will retry");
+                    }
                 }
                 is_failing = result.is_err();
                 if is_failing {
@@ -222,16 +222,16 @@ impl Candidacy {
         let was_leading = *self.term.borrow() != Leadership::Anothers;
         self.lost();
         if was_leading && let Err(error) = self.give_back().await {
-            tracing::warn!(%error, lease = NAME, "Lease not given back");
+            tracing::warn!(%error, lease = LEASE, "Lease not given back");
         }
     }
 
     /// Reads the Lease. Then renews it, takes it, or waits until there is a reason to read it again.
     async fn round(&self, seen: &mut Option<LeaseState>) -> anyhow::Result<()> {
-        let Some(lease) = self.limited(self.api.get_opt(NAME)).await? else {
+        let Some(lease) = self.limited(self.api.get_opt(LEASE)).await? else {
             let lease = Lease {
                 metadata: ObjectMeta {
-                    name: Some(NAME.to_owned()),
+                    name: Some(LEASE.to_owned()),
                     ..ObjectMeta::default()
                 },
                 spec: Some(self.claim(&LeaseSpec::default())),
@@ -249,7 +249,9 @@ impl Candidacy {
         if is_free || seen.holder() == Some(&self.identity) {
             let patch = json!({"metadata": {"resourceVersion": seen.version}, "spec": self.claim(&seen.spec)});
             let parameters = PatchParams::default();
-            return self.hold(self.api.patch(NAME, &parameters, &Patch::Merge(patch))).await;
+            return self
+                .hold(self.api.patch(LEASE, &parameters, &Patch::Merge(patch)))
+                .await;
         }
         self.lost();
         self.watch(seen).await
@@ -288,7 +290,7 @@ impl Candidacy {
 
     /// Watches another holder's Lease until it is given back, or not heard of for its duration.
     async fn watch(&self, seen: &mut LeaseState) -> anyhow::Result<()> {
-        let parameters = WatchParams::default().fields(&format!("metadata.name={NAME}"));
+        let parameters = WatchParams::default().fields(&format!("metadata.name={LEASE}"));
         let version = seen.version.clone().unwrap_or_default();
         let events = self.limited(self.api.watch(&parameters, &version)).await?;
         let mut events = std::pin::pin!(events);
@@ -313,14 +315,14 @@ impl Candidacy {
             "holderIdentity": none(), "leaseDurationSeconds": none(), "renewTime": none(), "acquireTime": none(),
         });
         loop {
-            let lease = self.limited(self.api.get(NAME)).await?;
+            let lease = self.limited(self.api.get(LEASE)).await?;
             if lease.spec.and_then(|spec| spec.holder_identity).as_ref() != Some(&self.identity) {
                 return Ok(());
             }
             let patch = json!({"metadata": {"resourceVersion": lease.metadata.resource_version}, "spec": spec});
             let parameters = PatchParams::default();
             let patch = Patch::Merge(patch);
-            match self.limited(self.api.patch(NAME, &parameters, &patch)).await {
+            match self.limited(self.api.patch(LEASE, &parameters, &patch)).await {
                 // A renewal was still under way.
                 Err(error) if is_conflict(&error) => {}
                 done => return done.map(drop),
@@ -401,7 +403,7 @@ mod tests {
             let (version, spec) = self.lease.borrow().clone();
             json!({
                 "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
-                "metadata": {"name": NAME, "namespace": "purelb", "resourceVersion": version.to_string()}, "spec": spec,
+                "metadata": {"name": LEASE, "namespace": "purelb", "resourceVersion": version.to_string()}, "spec": spec,
             })
         }
 

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use allocator::bootstrap;
 use allocator::controller::{Settings, standing_by};
 use allocator::errand::Errand;
 use allocator::ipam::Access;
 use allocator::lease::{Candidate, Times};
 use allocator::metrics::Metrics;
-use allocator::world;
+use allocator::{bootstrap, runtime};
 use anyhow::Context;
 use clap::Parser;
 use crds::Classes;
@@ -128,7 +127,7 @@ async fn main() -> anyhow::Result<()> {
         metrics.leading.set(1);
         // The picture is read from the start: what was true before this term is not.
         tokio::select! {
-            ended = world::run(bare_client.clone(), settings.clone(), &metrics, (&ready, &mut questions)) => ended?,
+            ended = runtime::run(bare_client.clone(), settings.clone(), &metrics, (&ready, &mut questions)) => ended?,
             () = candidate.deposed() => tracing::warn!(instance = settings.instance, "lost the Lease: another allocator may lead"),
             signal = &mut stop => break signal?,
         }

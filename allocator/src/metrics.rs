@@ -2,17 +2,17 @@
 
 use crds::Family as IpFamily;
 use daemon::{ClientMetrics, WriteError};
+use decisions::allocation::decide::Grant;
+use decisions::allocation::groups::{GroupKey, Verdict};
+use decisions::allocation::ledger::Ledger;
+use decisions::allocation::refusal::Refusal;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::decide::Grant;
-use crate::groups::{GroupKey, Verdict};
 use crate::ipam::Calls;
-use crate::ledger::Ledger;
-use crate::refusal::Refusal;
 
 /// A gauge for numbers beyond 2^63: an IPv6 pool has more addresses.
 type Wide = Gauge<f64, std::sync::atomic::AtomicU64>;
@@ -245,17 +245,23 @@ where
 
 #[cfg(test)]
 mod tests {
+    use crds::{ServiceGroupSpec, ServiceKey};
+    use decisions::allocation::claim::Claim;
+
     use super::*;
-    use crate::ledger::tests::{claim, groups, ip, service};
 
     #[test]
     fn a_scrape_shows_how_full_a_pool_is_by_family_and_why_services_wait() {
         let spec = "local: {v4pool: {pool: 10.0.0.1-10.0.0.4, subnet: 10.0.0.0/24}, v6pool: {pool: 'fd00::/64', subnet: 'fd00::/64'}}";
-        let valid = groups(&[("lan", spec)]);
-        let verdict = Verdict::Valid(valid.get("lan").cloned().unwrap());
+        let group = serde_saphyr::from_str::<ServiceGroupSpec>(spec)
+            .unwrap()
+            .parse()
+            .unwrap();
+        let verdict = Verdict::Valid(group.clone());
         let mut ledger = Ledger::default();
-        ledger.set_groups(valid);
-        ledger.hold(&service("a"), &[ip("10.0.0.1"), ip("fd00::")], &claim("", 80));
+        ledger.set_groups([("lan".to_owned(), group)].into());
+        let addresses = ["10.0.0.1", "fd00::"].map(|ip| ip.parse().unwrap());
+        ledger.hold(&ServiceKey::new("default", "a"), &addresses, &Claim::default());
         let metrics = Metrics::default();
         metrics.usage("lan", &verdict, &ledger);
         metrics.rejected(&Refusal::MultiPoolShared, Some("lan"));

@@ -17,21 +17,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use allocator::condition;
 use allocator::controller::{Effect, Now};
-use allocator::decide::decide;
-use allocator::refusal::Refusal;
-use allocator::request::{self, Reading, Request};
 use crds::annotations::WRITTEN_BY_US;
 use crds::event::Reason;
 use crds::record::{self, Granted};
 use crds::service::{ingress, is_load_balancer, is_of_another_class};
 use crds::{Classes, Family, ServiceKey, class, conflict};
+use decisions::allocation::condition;
+use decisions::allocation::decide::decide;
+use decisions::allocation::refusal::Refusal;
+use decisions::allocation::request::{self, Reading, Request};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use proptest::prelude::*;
 use serde_json::{Value, json};
-
 use server::{Server, Trouble, merge};
 
 /// One thing that happens.

@@ -14,6 +14,7 @@ pub mod events;
 pub mod lbnode;
 pub mod lbnodeagent;
 pub mod manifest;
+pub mod mirror;
 pub mod pool;
 pub mod record;
 mod schema;
@@ -33,3 +34,6 @@ pub use slim::Slim;
 
 /// The API group of both resources.
 pub const API_GROUP: &str = "purelb.io";
+
+/// Name of the Lease of the allocators, in the install namespace.
+pub const LEASE: &str = "purelb-allocator";

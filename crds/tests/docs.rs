@@ -118,6 +118,7 @@ fn paths_in_the_text_exist() {
         "charts/",
         "crds/",
         "daemon/",
+        "decisions/",
         "e2e/",
         "images/",
         "kubectl-purelb/",
@@ -147,7 +148,7 @@ fn paths_in_the_text_exist() {
 /// Statements of the documentation with the constants that make them true.
 #[test]
 fn statements_agree_with_the_constants() {
-    let code: String = ["allocator", "lbnodeagent", "crds"]
+    let code: String = ["allocator", "lbnodeagent", "crds", "decisions"]
         .iter()
         .flat_map(|member| sources(&root().join(member).join("src")))
         .map(|path| fs::read_to_string(path).unwrap())
@@ -231,7 +232,7 @@ fn sources(directory: &Path) -> Vec<PathBuf> {
 #[test]
 fn every_event_is_in_the_list() {
     let mut told = BTreeSet::new();
-    for source in ["allocator/src", "lbnodeagent/src"]
+    for source in ["allocator/src", "decisions/src", "lbnodeagent/src"]
         .iter()
         .flat_map(|path| sources(&root().join(path)))
     {
@@ -262,6 +263,7 @@ fn tests_of_the_threats_exist() {
         "lbnodeagent",
         "crds",
         "daemon",
+        "decisions",
         "kubectl-purelb",
         "e2e",
         "fuzz",

@@ -14,7 +14,15 @@ const AMBIGUOUS_TYPES: usize = 104;
 const PRONOUNS: [&str; 7] = ["What", "Who", "Whoever", "Whom", "Whose", "Those", "It"];
 
 /// Crates of the product: the others are tests and tools.
-const PROGRAMS: [&str; 6] = ["allocator", "crds", "daemon", "ipam", "kubectl-purelb", "lbnodeagent"];
+const PROGRAMS: [&str; 7] = [
+    "allocator",
+    "crds",
+    "daemon",
+    "decisions",
+    "ipam",
+    "kubectl-purelb",
+    "lbnodeagent",
+];
 
 fn sources(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();

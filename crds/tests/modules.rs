@@ -39,11 +39,11 @@ fn imports(file: &Path, path: &str) -> BTreeSet<String> {
 
 /// The crates, each with a module that imports another one.
 const CRATES: [(&str, &str, &str); 5] = [
-    ("allocator", "controller", "ledger"),
+    ("allocator", "controller", "ipam"),
     ("crds", "conflict", "record"),
     ("daemon", "report", "pace"),
     ("kubectl-purelb", "view", "cluster"),
-    ("lbnodeagent", "agent", "plan"),
+    ("lbnodeagent", "agent", "vips"),
 ];
 
 #[test]
@@ -52,8 +52,43 @@ fn modules_do_not_import_each_other_in_a_circle() {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src");
         check(&sources, "crate::", (module, imported));
     }
-    let agent = Path::new(env!("CARGO_MANIFEST_DIR")).join("../lbnodeagent/src/agent");
-    check(&agent, "super::", ("report", "vips"));
+    for (directory, path, known) in [
+        ("decisions/src/allocation", "crate::allocation::", ("decide", "ledger")),
+        ("decisions/src/placement", "crate::placement::", ("plan", "election")),
+        ("lbnodeagent/src/agent", "super::", ("report", "vips")),
+        (
+            "lbnodeagent/src/dataplane",
+            "crate::dataplane::",
+            ("bypass", "netfilter"),
+        ),
+        (
+            "lbnodeagent/src/liveness",
+            "crate::liveness::",
+            ("candidates", "members"),
+        ),
+        ("lbnodeagent/src/report", "crate::report::", ("lbnode", "routing")),
+        ("lbnodeagent/src/vips", "crate::vips::", ("probe", "neighbor")),
+    ] {
+        check(
+            &Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(directory),
+            path,
+            known,
+        );
+    }
+}
+
+#[test]
+fn the_plugin_is_built_without_the_programs() {
+    let tree = std::process::Command::new(env!("CARGO"))
+        .args("tree --frozen --package kubectl-purelb --edges normal --prefix none".split(' '))
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&tree.stdout);
+    let crates: BTreeSet<&str> = text.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert!(crates.contains("decisions"), "{tree:?}");
+    for name in ["allocator", "lbnodeagent", "memberlist", "rtnetlink", "tonic"] {
+        assert!(!crates.contains(name), "the plugin depends on {name}");
+    }
 }
 
 /// Checks the modules in a directory, which import each other by `path`. `known` is one of them and another one that it imports.

@@ -32,7 +32,7 @@ pub use http::{ClientMetrics, Listen, Ready, serve};
 pub use now::Now;
 pub use pace::{CONCURRENCY, LONGEST, LONGEST_AWAY, Pace, Pause, SHORTEST, Turn, Writes};
 pub use report::Reporter;
-pub use watch::{Change, Keep, Key, Mirror, Selection, identity, version, watch};
+pub use watch::{Selection, watch};
 pub use write::{WriteError, send};
 
 /// Flags of both programs.

@@ -1,15 +1,9 @@
-//! Watches of the API server, and a copy of each kind of object that they keep up to date.
-
-use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
-use std::marker::PhantomData;
-use std::sync::Arc;
+//! Watches of the API server.
 
 use futures::{Stream, StreamExt};
 use kube::api::Api;
 use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Resource, ResourceExt};
-use smol_str::SmolStr;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
@@ -138,189 +132,18 @@ fn cause(error: &watcher::Error) -> WriteError {
     }
 }
 
-/// Namespace and name of an object; the namespace is empty for kinds without.
-pub type Key = (SmolStr, SmolStr);
-
-/// The stored form of an object of kind `K`: the object itself, or a smaller type with the fields that are needed. Cloning it is cheap.
-pub trait Keep<K>: From<K> + Clone {
-    /// The object's [`version`].
-    fn version(&self) -> u64;
-
-    /// The object's [`identity`], if it is stored. Without it all objects of a name are one.
-    fn identity(&self) -> Option<u64> {
-        None
-    }
-}
-
-impl<K: Resource> Keep<K> for Arc<K> {
-    fn version(&self) -> u64 {
-        version(self.as_ref())
-    }
-
-    fn identity(&self) -> Option<u64> {
-        Some(identity(self.as_ref()))
-    }
-}
-
-/// A change by a watch event.
-#[derive(Debug)]
-pub enum Change<Kept> {
-    /// An object is new or different.
-    Set(Key, Kept),
-    /// An object is gone.
-    Gone(Key, Kept),
-    /// The first listing is complete.
-    Ready,
-}
-
-/// All objects of a kind, as the watch reported them.
-#[derive(Debug)]
-pub struct Mirror<K, Kept = Arc<K>> {
-    objects: BTreeMap<Key, Kept>,
-    /// Keys in a listing under way. Objects that are not in it are gone when it is complete.
-    listed: Option<BTreeSet<Key>>,
-    /// Objects that this process wrote and that the watch has not reported since: it may still report older versions of these.
-    written: BTreeSet<Key>,
-    is_ready: bool,
-    kind: PhantomData<fn(K)>,
-}
-
-impl<K, Kept> Default for Mirror<K, Kept> {
-    fn default() -> Self {
-        Self {
-            objects: BTreeMap::new(),
-            listed: None,
-            written: BTreeSet::new(),
-            is_ready: false,
-            kind: PhantomData,
-        }
-    }
-}
-
-impl<K: Resource<DynamicType = ()>, Kept: Keep<K>> Mirror<K, Kept> {
-    /// Whether the first listing is complete.
-    pub const fn is_ready(&self) -> bool {
-        self.is_ready
-    }
-
-    /// An object by key.
-    pub fn get(&self, key: &Key) -> Option<&Kept> {
-        self.objects.get(key)
-    }
-
-    /// All objects, by key.
-    pub const fn objects(&self) -> &BTreeMap<Key, Kept> {
-        &self.objects
-    }
-
-    /// Applies a watch event and returns what it changed.
-    pub fn apply(&mut self, event: watcher::Event<K>) -> Vec<Change<Kept>> {
-        match event {
-            watcher::Event::Init => {
-                self.listed = Some(BTreeSet::new());
-                Vec::new()
-            }
-            watcher::Event::InitApply(object) => {
-                if let Some(listed) = &mut self.listed {
-                    listed.insert(key_of(&object));
-                }
-                self.put(object)
-            }
-            watcher::Event::InitDone => {
-                let listed = self.listed.take().unwrap_or_default();
-                let gone: Vec<Key> = self
-                    .objects
-                    .keys()
-                    .filter(|key| !listed.contains(*key))
-                    .cloned()
-                    .collect();
-                let mut changes: Vec<Change<Kept>> = gone.into_iter().filter_map(|key| self.remove(key)).collect();
-                if !self.is_ready {
-                    self.is_ready = true;
-                    changes.push(Change::Ready);
-                }
-                changes
-            }
-            watcher::Event::Apply(object) => self.put(object),
-            watcher::Event::Delete(object) => self.remove(key_of(&object)).into_iter().collect(),
-        }
-    }
-
-    /// Stores an object as the watch reports it. An object of the same name may have been deleted and created again while the watch was
-    /// interrupted. The version may also be lower than the known one: versions start again from a snapshot when etcd is restored.
-    fn put(&mut self, object: K) -> Vec<Change<Kept>> {
-        let key = key_of(&object);
-        let mut changes = Vec::new();
-        if let Some(known) = self.objects.get(&key) {
-            if known.identity().is_some_and(|known| known != identity(&object)) {
-                changes.extend(self.remove(key.clone()));
-            } else if known.version() > version(&object) && self.written.contains(&key) {
-                return changes;
-            }
-        }
-        self.written.remove(&key);
-        changes.push(self.store(key, object));
-        changes
-    }
-
-    /// Stores an object that this process wrote, unless the watch has reported a newer version already.
-    pub fn set(&mut self, object: K) -> Option<Change<Kept>> {
-        let key = key_of(&object);
-        let known = self.objects.get(&key).map_or(0, Keep::version);
-        let written = version(&object);
-        if known > written {
-            return None;
-        }
-        if known < written {
-            self.written.insert(key.clone());
-        }
-        Some(self.store(key, object))
-    }
-
-    fn store(&mut self, key: Key, object: K) -> Change<Kept> {
-        let kept = Kept::from(object);
-        self.objects.insert(key.clone(), kept.clone());
-        Change::Set(key, kept)
-    }
-
-    fn remove(&mut self, key: Key) -> Option<Change<Kept>> {
-        self.written.remove(&key);
-        self.objects.remove(&key).map(|object| Change::Gone(key, object))
-    }
-}
-
-fn key_of<K: Resource>(object: &K) -> Key {
-    let namespace = object.namespace().unwrap_or_default();
-    (namespace.into(), object.name_any().into())
-}
-
-/// The resourceVersion as a number, or 0. Those of one kind can be compared (KEP-5504), also of different objects.
-pub fn version<K: Resource>(object: &K) -> u64 {
-    object
-        .meta()
-        .resource_version
-        .as_deref()
-        .and_then(|version| version.parse().ok())
-        .unwrap_or(0)
-}
-
-/// A digest of the uid, which differs between objects of the same name.
-pub fn identity<K: Resource>(object: &K) -> u64 {
-    let mut digest = DefaultHasher::new();
-    object.meta().uid.hash(&mut digest);
-    digest.finish()
-}
-
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
+    use crds::mirror::{Keep, Mirror};
     use http_body_util::StreamBody;
     use hyper::body::{Bytes, Frame};
     use k8s_openapi::api::core::v1::ConfigMap;
-    use watcher::Event::{Apply, Delete, Init, InitApply, InitDone};
+    use watcher::Event::{Apply, Init, InitApply, InitDone};
 
     use super::*;
     use crate::client::{Patience, for_watches};
@@ -332,42 +155,6 @@ mod tests {
         object.metadata.uid = Some(name.into());
         object.metadata.resource_version = Some(version.to_string());
         object
-    }
-
-    fn told(changes: Vec<Change<Arc<ConfigMap>>>) -> Vec<String> {
-        changes
-            .into_iter()
-            .map(|change| match change {
-                Change::Set(key, _) => format!("set {}", key.1),
-                Change::Gone(key, _) => format!("gone {}", key.1),
-                Change::Ready => "ready".into(),
-            })
-            .collect()
-    }
-
-    #[test]
-    fn what_a_second_listing_does_not_see_is_gone() {
-        let mut mirror = Mirror::<ConfigMap>::default();
-        let mut apply = |event| told(mirror.apply(event));
-        apply(Init);
-        assert_eq!(apply(InitApply(object("a", 1))), ["set a"]);
-        assert_eq!(apply(InitApply(object("b", 2))), ["set b"]);
-        assert_eq!(apply(InitDone), ["ready"]);
-        assert_eq!(apply(Apply(object("c", 3))), ["set c"]);
-        apply(Init);
-        apply(InitApply(object("b", 2)));
-        assert_eq!(apply(InitDone), ["gone a", "gone c"]);
-    }
-
-    #[test]
-    fn an_object_that_came_anew_under_its_name_is_another() {
-        let mut mirror = Mirror::<ConfigMap>::default();
-        let mut apply = |event| told(mirror.apply(event));
-        apply(Apply(object("a", 1)));
-        let mut other = object("a", 5);
-        other.metadata.uid = Some("other".into());
-        assert_eq!(apply(Apply(other.clone())), ["gone a", "set a"]);
-        assert_eq!(apply(Apply(other)), ["set a"]);
     }
 
     #[tokio::test]
@@ -538,39 +325,12 @@ mod tests {
             (true, _) => silence(),
         });
         let mut mirror = Mirror::<ConfigMap>::default();
-        let version = |mirror: &Mirror<ConfigMap>| mirror.get(&key_of(&object("a", 0))).map(Keep::version);
+        let version = |mirror: &Mirror<ConfigMap>| mirror.objects().values().next().map(Keep::version);
         let mut seen = Vec::new();
         while version(&mirror) != Some(5) {
             mirror.apply(events.recv().await.unwrap());
             seen.extend(version(&mirror));
         }
         assert_eq!(seen.first(), Some(&900));
-    }
-
-    #[test]
-    fn a_listing_that_is_older_than_an_own_write_does_not_undo_it() {
-        let mut mirror = Mirror::<ConfigMap>::default();
-        mirror.apply(Apply(object("a", 5)));
-        mirror.set(object("a", 7));
-        mirror.apply(Init);
-        assert!(told(mirror.apply(InitApply(object("a", 6)))).is_empty());
-        mirror.apply(InitDone);
-        assert_eq!(mirror.get(&key_of(&object("a", 0))).map(Keep::version), Some(7));
-        // Once the watch has reported the write, lower versions are those of a restored server.
-        mirror.apply(Apply(object("a", 7)));
-        mirror.apply(Init);
-        assert_eq!(told(mirror.apply(InitApply(object("a", 6)))), ["set a"]);
-    }
-
-    #[test]
-    fn an_older_version_does_not_overwrite_a_newer_one() {
-        let mut mirror = Mirror::<ConfigMap>::default();
-        mirror.set(object("a", 5));
-        assert!(mirror.set(object("a", 4)).is_none());
-        assert_eq!(told(mirror.apply(Delete(object("a", 6)))), ["gone a"]);
-        assert!(
-            mirror.set(object("a", 4)).is_some(),
-            "another object of the name may come later"
-        );
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, Options, stays, wait_until};
-use lbnodeagent::neighbor::Announcer;
+use lbnodeagent::vips::neighbor::Announcer;
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -380,7 +380,7 @@ fn a_host_that_claims_an_announced_address_is_reported_and_the_address_is_defend
         // The first checks are over: the next one would come in ten minutes.
         tokio::time::sleep(Duration::from_secs(8)).await;
         let stranger = [2, 0, 0, 0, 0x77, 1];
-        let claim = lbnodeagent::neighbor::gratuitous_arp_request(stranger, vip.parse()?);
+        let claim = lbnodeagent::vips::neighbor::gratuitous_arp_request(stranger, vip.parse()?);
         let wire = lab.start_process("client", "wire", ["tcpdump", "-lnnei", "eth0", "arp"], &[])?;
         wait_until("tcpdump listens", SOON, async || {
             ensure!(wire.log().contains("listening on"), "{}", wire.log());

@@ -23,8 +23,8 @@ const USERS: [&str; 3] = [
 const SOURCES: [&str; 5] = [
     "allocator/src/ipam/calls.rs",
     "allocator/src/metrics.rs",
-    "lbnodeagent/src/metrics.rs",
-    "lbnodeagent/src/members/traffic.rs",
+    "lbnodeagent/src/report/metrics.rs",
+    "lbnodeagent/src/liveness/members/traffic.rs",
     "daemon/src/http.rs",
 ];
 

@@ -73,7 +73,7 @@ fn each_half_of_a_split_cluster_has_an_owner_and_the_whole_one_again() -> Result
         let scene = Scene::start(&lab).await?;
         let names: Vec<&str> = lab.nodes().iter().map(|node| node.name.as_str()).collect();
         let vip = IpAddr::V4(e2e::scene::VIP);
-        let order = lbnodeagent::election::order(names.iter().copied(), vip);
+        let order = decisions::placement::election::order(names.iter().copied(), vip);
         let ns = |name: &str| {
             lab.nodes()
                 .iter()
@@ -325,7 +325,7 @@ fn first_of_w11(lab: &Lab, base: &str) -> Result<(IpAddr, String)> {
     let names: Vec<&str> = lab.nodes().iter().map(|node| node.name.as_str()).collect();
     for last in 1..30_u32 {
         let vip: IpAddr = format!("{base}{last}").parse()?;
-        let order = lbnodeagent::election::order(names.iter().copied(), vip);
+        let order = decisions::placement::election::order(names.iter().copied(), vip);
         let ns = |name: Option<&&str>| {
             let mut nodes = lab.nodes().iter();
             nodes
@@ -431,7 +431,7 @@ fn a_host_with_the_address_of_a_dead_node_does_not_keep_its_vips() -> Result<()>
         for (byte, text) in mac.iter_mut().zip(shown.split(':')) {
             *byte = u8::from_str_radix(text, 16)?;
         }
-        let claim = lbnodeagent::neighbor::gratuitous_arp_request(mac, owner);
+        let claim = lbnodeagent::vips::neighbor::gratuitous_arp_request(mac, owner);
         let claiming = async {
             loop {
                 // Before the standby has judged the owner, and for as long as this takes.

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 
 use futures::FutureExt;
 use hmac::{Hmac, KeyInit, Mac};
-use lbnodeagent::members::admission::{HEAD_LEN, MAX_FRAME, Reader, frame_len};
-use lbnodeagent::members::{Keys, MAX_META_LEN, Meta};
-use lbnodeagent::standby::packet::{PACKET_LEN, Packet, PacketKeys};
+use lbnodeagent::liveness::members::admission::{HEAD_LEN, MAX_FRAME, Reader, frame_len};
+use lbnodeagent::liveness::members::{Keys, MAX_META_LEN, Meta};
+use lbnodeagent::liveness::standby::packet::{PACKET_LEN, Packet, PacketKeys};
 use memberlist::bytes::BytesMut;
 use memberlist::proto::{Data, EncryptionAlgorithm, Message, MessagesDecoder, ProtoDecoder, ProtoReader, SecretKey};
 use memberlist::tokio::TokioRuntime;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures::FutureExt;
-use lbnodeagent::neighbor::frame::{
+use lbnodeagent::report::routing::{Kind, judge, sessions, shown};
+use lbnodeagent::vips::neighbor::frame::{
     Mac, arp_probe, claim, dad_solicitation, gratuitous_arp_reply, gratuitous_arp_request, solicitation, unsolicited_na,
 };
-use lbnodeagent::routing::{Kind, judge, sessions, shown};
 
 /// How much of a frame is read.
 const READ: usize = 128;

@@ -5,21 +5,21 @@ use std::fmt::Debug;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use allocator::nodes::{Nodes, Report};
-use allocator::request::{Reading, Request, read};
 use crds::annotations::{LONGEST, LONGEST_WRITTEN, WRITTEN_BY_AUTHORS, WRITTEN_BY_US};
 use crds::event::line;
 use crds::record::{ANNOUNCED, Announced, GRANTED, Granted, Voice};
 use crds::service::{allocated_from, is_load_balancer, reserved_in};
 use crds::servicegroup::{ServiceGroupSpec, Source};
 use crds::{Announce, Classes, Family, LBNode, Slim, conflict};
+use decisions::allocation::nodes::{Nodes, Report};
+use decisions::allocation::request::{Reading, Request, read};
+use decisions::placement::api_cache::node;
+use decisions::placement::slice;
+use decisions::placement::slice::NodeId;
 use k8s_openapi::api::core::v1::{Service, ServiceStatus};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
-use lbnodeagent::picture::node;
-use lbnodeagent::slice;
-use lbnodeagent::slice::NodeId;
 use serde_json::{Map, Value, json};
 
 use crate::addresses::check_pool;

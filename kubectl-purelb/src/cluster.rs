@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use allocator::history::Entry;
 use crds::lbnode::Move;
 use crds::state::{AgentState, AllocatorState, Vip, Watch};
 use crds::{LBNode, LBNodeAgent, ServiceGroup};
+use decisions::allocation::history::Entry;
+use decisions::placement::slice;
 use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -14,7 +15,6 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Service};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use lbnodeagent::slice;
 
 use crate::render::some;
 

@@ -18,17 +18,17 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use allocator::groups::{GroupKey, Verdict, judge};
 use crds::bgp::{RouteAttributes, route_conflicts};
 use crds::event::line;
 use crds::pool::{AddressRange, address, number};
 use crds::selector::SelectorError;
 use crds::servicegroup::{AddressPool, Group, LocalPools, Pools, RemotePools};
 use crds::{Family, LBNodeAgent, LBNodeAgentSpec, ServiceGroup, ServiceGroupSpec};
+use decisions::allocation::groups::{GroupKey, Verdict, judge};
+use decisions::placement::config::NodeConfig;
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::core::{Selector, SelectorExt as _};
-use lbnodeagent::config::NodeConfig;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -690,7 +690,7 @@ fn judged(groups: &mut Vec<ServiceGroup>, draft: &mut Draft, known: &Known, opti
             all.insert(key, Arc::new(group.clone()));
         }
     }
-    let verdicts = judge(&all, &options.namespace, None);
+    let verdicts = judge(&all, &options.namespace, |_| None);
     groups.retain(|group| {
         let Some(key) = key(group) else { return false };
         let Some(verdict) = verdicts.get(&key) else {

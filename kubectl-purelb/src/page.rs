@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use allocator::history::What;
+use decisions::allocation::history::What;
 use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;

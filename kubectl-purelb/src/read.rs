@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use allocator::controller::{of_network, of_slice};
-use allocator::history::{self, Entry};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use crds::event::line;
 use crds::{LBNode, LBNodeAgent, ServiceGroup, Slim};
+use decisions::allocation::history::{self, Entry};
+use decisions::allocation::in_use::{of_network, of_slice};
+use decisions::placement::api_cache::SLICES;
+use decisions::placement::slice;
 use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -19,23 +20,21 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use k8s_openapi::jiff::{Timestamp, fmt::rfc2822};
+use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::fmt::rfc2822;
 use kube::api::{
     Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, ObjectList, PartialObjectMeta, Patch, PatchParams,
 };
 use kube::client::Body;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config, Resource, ResourceExt};
-use lbnodeagent::picture::SLICES;
-use lbnodeagent::slice;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cluster::{Cluster, NAMESPACE, Other, Proxy, Unasked, class_served, recognise};
-use crate::import;
-use crate::programs;
+use crate::{import, programs};
 
 /// Objects in a page of a listing.
 const PAGE: u32 = 500;
@@ -166,7 +165,7 @@ pub async fn read(client: &Client, install: Option<&str>, wanted: Wanted) -> Res
         ..Cluster::default()
     };
     let all = ListParams::default();
-    let slices = ListParams::default().labels(SLICES.labels.unwrap_or_default());
+    let slices = ListParams::default().labels(SLICES);
     let ours = ListParams::default().labels("app=purelb");
     let kubernetes = ListParams::default().fields("metadata.name=kubernetes");
     // All at once: what takes longest is how long it takes.
@@ -239,7 +238,7 @@ pub async fn read(client: &Client, install: Option<&str>, wanted: Wanted) -> Res
         .filter(|pod| pod.namespace().as_deref() == Some(&namespace))
         .collect();
     let lease: Api<Lease> = Api::namespaced(client.clone(), &cluster.namespace);
-    match lease.get_opt(allocator::lease::NAME).await {
+    match lease.get_opt(crds::LEASE).await {
         Ok(lease) => cluster.lease = lease,
         Err(error) => cluster.unasked.push(unasked("leases", &error)),
     }

@@ -9,14 +9,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allocator::controller::{of_node, of_service};
-use allocator::decide::decide;
-use allocator::groups::{GroupKey, Verdict, judge};
-use allocator::ledger::{Claim, Ledger};
-use allocator::nodes::{Nodes, Report};
-use allocator::record::{Standing, order};
-use allocator::refusal::Refusal;
-use allocator::request::{self, Reading};
 use crds::lbnode::{LBNodeStatus, MOST_VIPS};
 use crds::lbnodeagent::LocalConfig;
 use crds::record::{self, Granted};
@@ -24,19 +16,27 @@ use crds::service::{ingress, is_load_balancer};
 use crds::servicegroup::Group;
 use crds::state::Watch;
 use crds::{Announce, Classes, LBNodeAgent, ServiceKey, annotations};
+use decisions::allocation::decide::decide;
+use decisions::allocation::groups::{GroupKey, Verdict, judge};
+use decisions::allocation::in_use::{of_node, of_service};
+use decisions::allocation::ledger::{Claim, Ledger};
+use decisions::allocation::nodes::{Nodes, Report};
+use decisions::allocation::record::{Standing, order};
+use decisions::allocation::refusal::Refusal;
+use decisions::allocation::request::{self, Reading};
+use decisions::placement::api_cache::{self, Seen, node};
+use decisions::placement::config::{self, ConfigError, NodeConfig};
+use decisions::placement::conflict::Findings;
+use decisions::placement::election::{self, Orders};
+use decisions::placement::kernel::{Address, Link, Snapshot};
+use decisions::placement::plan::{self, Announced, Candidate, Picture, Reason};
+use decisions::placement::verdicts::Verdicts;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
-use lbnodeagent::config::{self, ConfigError, NodeConfig};
-use lbnodeagent::conflict::Findings;
-use lbnodeagent::election::{self, Orders};
-use lbnodeagent::kernel::{Address, Link, Snapshot};
-use lbnodeagent::picture::{self, Seen, node};
-use lbnodeagent::plan::{self, Announced, Candidate, Picture, Reason};
-use lbnodeagent::standby::Verdicts;
 
 use crate::cluster::{Cluster, SILENT_SECONDS, component};
 
@@ -55,7 +55,7 @@ pub struct View<'a> {
     pub holdings: BTreeMap<ServiceKey, Holding<'a>>,
     /// Nodes, and agents that speak for nodes that are gone.
     pub agents: BTreeMap<String, Agent<'a>>,
-    picture: picture::Cluster,
+    picture: api_cache::Cluster,
 }
 
 /// What a Service has, and what it waits for.
@@ -215,7 +215,7 @@ impl<'a> View<'a> {
             })
             .collect();
         // Whether it has Netbox's token is a Secret of the allocator's.
-        let verdicts = judge(&groups, &cluster.namespace, None);
+        let verdicts = judge(&groups, &cluster.namespace, |_| None);
         let mut ledger = Ledger::default();
         fill(&mut ledger, cluster, &verdicts);
         let mut view = Self {
@@ -545,7 +545,7 @@ fn granted(holding: &Holding<'_>, ledger: &Ledger, key: &ServiceKey) -> Granted 
         Standing::Ours(ips) | Standing::Adopted(ips) => ips.clone(),
         _ => Vec::new(),
     };
-    let kept = allocator::decide::keep(ledger, key, ips);
+    let kept = decisions::allocation::decide::keep(ledger, key, ips);
     Granted {
         announce: kept.announce.unwrap_or(Announce::Auto),
         addresses: kept.addresses.into_iter().zip(kept.origins).collect(),
@@ -683,15 +683,15 @@ fn fill(ledger: &mut Ledger, cluster: &Cluster, verdicts: &BTreeMap<GroupKey, Ve
         reserved.set_service(&ServiceKey::of(service), of_service(service));
     }
     for node in &cluster.lbnodes {
-        let addresses = node.status.as_ref().map(allocator::nodes::addresses);
+        let addresses = node.status.as_ref().map(decisions::allocation::nodes::addresses);
         ledger.note_interfaces(Duration::ZERO, &node.name_any(), &addresses.unwrap_or_default());
     }
     ledger.reserve();
 }
 
 /// What an agent keeps of what the API server says.
-fn picture_of(cluster: &Cluster) -> picture::Cluster {
-    let mut picture = picture::Cluster::of("", &cluster.namespace);
+fn picture_of(cluster: &Cluster) -> api_cache::Cluster {
+    let mut picture = api_cache::Cluster::of("", &cluster.namespace);
     let nodes = cluster.nodes.iter().filter_map(|node| {
         let value = serde_json::to_value(node).ok()?;
         serde_json::from_value::<node::Slim>(value).ok()
@@ -714,7 +714,7 @@ fn picture_of(cluster: &Cluster) -> picture::Cluster {
     picture
 }
 
-fn feed<K>(picture: &mut picture::Cluster, objects: impl Iterator<Item = K>, seen: fn(Event<K>) -> Seen) {
+fn feed<K>(picture: &mut api_cache::Cluster, objects: impl Iterator<Item = K>, seen: fn(Event<K>) -> Seen) {
     picture.see(seen(Event::Init));
     for object in objects {
         picture.see(seen(Event::InitApply(object)));
@@ -748,7 +748,7 @@ fn kernel(agent: Option<&Agent<'_>>, dummy: &str) -> (Snapshot, Vec<String>) {
     (kernel, names)
 }
 
-fn agents<'a>(cluster: &'a Cluster, picture: &picture::Cluster) -> BTreeMap<String, Agent<'a>> {
+fn agents<'a>(cluster: &'a Cluster, picture: &api_cache::Cluster) -> BTreeMap<String, Agent<'a>> {
     let configs: Vec<&LBNodeAgent> = cluster
         .agents
         .iter()

@@ -26,7 +26,7 @@ fn of(cluster: &Cluster) -> Page {
     page(&View::of(cluster), "prod-7")
 }
 
-fn entry(time: &str, ip: &str, what: &Value) -> allocator::history::Entry {
+fn entry(time: &str, ip: &str, what: &Value) -> decisions::allocation::history::Entry {
     let mut entry = json!({"time": time, "ip": ip});
     entry.as_object_mut().unwrap().extend(what.as_object().unwrap().clone());
     serde_json::from_value(entry).unwrap()

@@ -17,13 +17,12 @@ use kubectl_purelb::cluster::{Cluster, Other, Programs, Proxy, Unasked, class_se
 use kubectl_purelb::finding::{CODES, findings};
 use kubectl_purelb::read::Files;
 use kubectl_purelb::render::{Format, Ink, Report, render};
-use kubectl_purelb::report;
-use kubectl_purelb::traffic;
 use kubectl_purelb::verb::moving::Way;
 use kubectl_purelb::verb::{
     bgp, check, clusters, drain, events, explain, history, ip, moving, nodes, pin, pools, status, version, vips,
 };
 use kubectl_purelb::view::View;
+use kubectl_purelb::{report, traffic};
 use serde_json::{Value, json};
 use world::{NOW, healthy, with};
 
@@ -349,7 +348,7 @@ fn nodes_that_ignore_the_label_are_not_excluded_and_cannot_be_drained() {
 fn explain_says_that_kube_proxy_of_the_owner_is_dead() {
     for (node, is_owner) in [(0, true), (1, false)] {
         let mut cluster = healthy();
-        said(&mut cluster, node).problem = Some(lbnodeagent::proxy::Ailment::Silent.sentence("a", 10256));
+        said(&mut cluster, node).problem = Some(decisions::placement::problem::Ailment::Silent.sentence("a", 10256));
         let all = explain::All::from(explain::explain(&View::of(&cluster), "web", "default").unwrap());
         let text = text(&all);
         assert_eq!(text.contains("PLB214"), is_owner, "{text}");
@@ -723,14 +722,19 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
         ),
         (
             "a port that is closed",
-            |cluster| said(cluster, 0).problem = Some(format!("the agent does not {}: b", lbnodeagent::closed::WORDS)),
+            |cluster| {
+                said(cluster, 0).problem = Some(format!(
+                    "the agent does not {}: b",
+                    decisions::placement::problem::CLOSED_PORT
+                ));
+            },
             "PLB213",
             "UDP port 7935",
         ),
         (
             "two problems, of which one is that kube-proxy is dead",
             |cluster| {
-                let proxy = lbnodeagent::proxy::Ailment::Silent.sentence("a", 10256);
+                let proxy = decisions::placement::problem::Ailment::Silent.sentence("a", 10256);
                 let problems = ["localInterface \"^bond\" matches no interface".to_owned(), proxy];
                 said(cluster, 0).problem = crds::lbnode::join_problems(problems);
             },
@@ -1134,7 +1138,7 @@ fn the_history_says_who_had_which_address_when() {
         r#"{"time":"2026-01-01T09:00:00Z","ip":"10.0.0.1","what":"moved","from":"a","to":"c","cause":"departed"}"#,
         r#"{"time":"2026-01-01T09:30:00Z","ip":"10.0.0.2","what":"taken","service":"shop/other","noticed":true}"#,
     ];
-    cluster.history = allocator::history::entries(&text_.join("\n")).collect();
+    cluster.history = decisions::allocation::history::entries(&text_.join("\n")).collect();
     let view = View::of(&cluster);
     let shown = |word: Option<&str>, seconds| text(&history::history(&view, word, "default", seconds));
     assert_eq!(

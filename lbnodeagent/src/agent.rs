@@ -1,7 +1,7 @@
 //! The agent of a node as a value: changes come in, effects go out, and time is a parameter.
 //!
 //! Each change (of an object of the API, of a member, of the kernel) leads to a turn, and so does time. [`Agent::turn`] begins one,
-//! [`Agent::next_effect`] returns the next effect, and [`Agent::done`] takes its result and goes on. [`crate::world`] carries the effects out,
+//! [`Agent::next_effect`] returns the next effect, and [`Agent::done`] takes its result and goes on. [`crate::runtime`] carries the effects out,
 //! and so does a simulation.
 //!
 //! A turn about everything lists the kernel's addresses, and takes these steps. Each part of the agent owns its state:
@@ -39,6 +39,10 @@ use std::time::Duration;
 
 use crds::Family;
 pub use daemon::Now;
+use decisions::placement::api_cache::Seen;
+use decisions::placement::config::NodeConfig;
+use decisions::placement::plan::User;
+use decisions::placement::scope::{Place, Scope};
 
 use self::agenda::Agenda;
 use self::configuration::Configuration;
@@ -50,14 +54,10 @@ use self::report::NodeReport;
 use self::situation::Situation;
 pub use self::situation::{Facts, Settings};
 use self::vips::{Decided, VipPlanner};
-use crate::config::NodeConfig;
-use crate::kernel::{Address, Applied, KernelError, Snapshot};
-use crate::members::Meta;
-use crate::metrics::Metrics;
-use crate::neighbor::frame::Mac;
-use crate::picture::Seen;
-use crate::plan::User;
-use crate::scope::{Place, Scope};
+use crate::liveness::members::Meta;
+use crate::report::metrics::Metrics;
+use crate::vips::kernel::{Address, Applied, KernelError, Snapshot};
+use crate::vips::neighbor::frame::Mac;
 
 /// Wait before a failed step is tried again.
 const RETRY: Duration = Duration::from_secs(1);

@@ -17,13 +17,13 @@ use crds::bgp::{As, BgpConfig, BgpNeighbor, RoutedPrefixes, SecretKey, route_con
 use crds::lbnodeagent::DUMMY_INTERFACE;
 use crds::servicegroup::Group;
 use crds::{Family, LBNodeAgent, ServiceGroup};
+use decisions::placement::config;
 use kube::ResourceExt;
 use kube::core::SelectorExt;
+use network::NodeRoutes;
 use sha2::{Digest, Sha256};
 
-use crate::config;
-use crate::routing::Kind;
-use network::NodeRoutes;
+use crate::report::routing::Kind;
 
 /// Seconds without a message after which a session ends, unless configured.
 const HOLD_TIME: u16 = 9;
@@ -505,9 +505,10 @@ fn check_password(password: &str, kind: Kind) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use serde_json::{Value, json};
+
+    use super::*;
 
     fn agent(name: &str, spec: &Value) -> LBNodeAgent {
         let metadata = json!({"namespace": "purelb", "name": name});

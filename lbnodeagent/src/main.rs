@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Parser;
 use lbnodeagent::agent::Settings;
-use lbnodeagent::members::{Keys, QUIET_DIRECTIVES};
-use lbnodeagent::metrics::Metrics;
-use lbnodeagent::proxy;
-use lbnodeagent::routing::Daemon;
-use lbnodeagent::world;
+use lbnodeagent::dataplane::proxy;
+use lbnodeagent::liveness::members::{Keys, QUIET_DIRECTIVES};
+use lbnodeagent::report::metrics::Metrics;
+use lbnodeagent::report::routing::Daemon;
+use lbnodeagent::runtime;
 
 /// Announces addresses of Services from this node.
 #[derive(Parser)]
@@ -113,5 +113,5 @@ async fn run() -> anyhow::Result<()> {
             Err(error) => tracing::error!(%error, "signals cannot be waited for"),
         }
     };
-    world::run(client, settings, keys, metrics, asked, Box::pin(stop)).await
+    runtime::run(client, settings, keys, metrics, asked, Box::pin(stop)).await
 }

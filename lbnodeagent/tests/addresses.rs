@@ -10,9 +10,11 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use common::{Tap, in_namespace, ip, ip_addresses, veth_pair};
-use lbnodeagent::config::NodeConfig;
-use lbnodeagent::kernel::{Address, Change, Kernel, Lifetime, Mark, Snapshot, VipAddress, difference, refresh_in};
-use lbnodeagent::plan::offered;
+use decisions::placement::config::NodeConfig;
+use decisions::placement::plan::offered;
+use lbnodeagent::vips::kernel::{
+    Address, Change, Kernel, Lifetime, Mark, Snapshot, VipAddress, difference, refresh_in,
+};
 use serde_json::json;
 
 const OWN_V4: &str = "10.31.0.1";

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use common::{in_namespace, ip, veth_pair};
 use crds::Family;
-use lbnodeagent::bypass::nft::{masquerade, replace};
-use lbnodeagent::bypass::{Pods, Port, Wanted, conntrack};
+use lbnodeagent::dataplane::bypass::nft::{masquerade, replace};
+use lbnodeagent::dataplane::bypass::{Pods, Port, Wanted, conntrack};
 
 const MINUTE: Duration = Duration::from_mins(1);
 

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use common::{Tap, in_namespace, ip, veth_pair};
 use crds::Family;
-use lbnodeagent::director::nft::{self, counted};
-use lbnodeagent::director::{MOST_PEERS, News, Node as Name, Nodes, Peer, Port, Servers, Vip, WithPods};
-use lbnodeagent::neighbor::Announcer;
-use lbnodeagent::neighbor::frame::Mac;
+use lbnodeagent::dataplane::director::nft::{self, counted};
+use lbnodeagent::dataplane::director::{MOST_PEERS, News, Node as Name, Nodes, Peer, Port, Servers, Vip, WithPods};
+use lbnodeagent::vips::neighbor::Announcer;
+use lbnodeagent::vips::neighbor::frame::Mac;
 
 const MINUTE: Duration = Duration::from_mins(1);
 /// What the kernel does it does within the system call that sends it a frame, or in a moment; waiting for what must not come takes this.

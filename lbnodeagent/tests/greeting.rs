@@ -9,12 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common::{Tap, in_namespace, veth_pair};
-use lbnodeagent::contest::keep_hearing;
-use lbnodeagent::greeting::{Held, Times, keep_announcing};
-use lbnodeagent::kernel::{Kernel, Link};
-use lbnodeagent::neighbor::frame::arp_probe;
-use lbnodeagent::neighbor::{Announcer, Mac, Target, gratuitous_arp_reply, gratuitous_arp_request, unsolicited_na};
-use lbnodeagent::scope::Place;
+use decisions::placement::scope::Place;
+use lbnodeagent::vips::contest::keep_hearing;
+use lbnodeagent::vips::kernel::{Kernel, Link};
+use lbnodeagent::vips::neighbor::frame::arp_probe;
+use lbnodeagent::vips::neighbor::{
+    Announcer, Mac, Target, gratuitous_arp_reply, gratuitous_arp_request, unsolicited_na,
+};
+use lbnodeagent::vips::refresh::{Held, Times, keep_announcing};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use common::{in_namespace, ip, ip_addresses, veth_pair};
 use crds::Family;
-use lbnodeagent::kernel::{
+use lbnodeagent::vips::kernel::{
     ADDRESS_PROTOCOL, Added, Change, DummyKind, Kernel, Lifetime, Snapshot, VipAddress, difference,
 };
 use serde_json::{Value, json};
@@ -35,7 +35,7 @@ fn shown(link: &str, local: &str) -> Vec<Value> {
 }
 
 /// The one place in a snapshot that holds an address.
-fn held(snapshot: &Snapshot, text: &str) -> lbnodeagent::kernel::Address {
+fn held(snapshot: &Snapshot, text: &str) -> lbnodeagent::vips::kernel::Address {
     let mut found = snapshot.addresses.iter().filter(|address| address.ip == addr(text));
     let address = *found.next().unwrap();
     assert!(found.next().is_none(), "{text} is there twice");

@@ -12,9 +12,9 @@ use std::sync::mpsc::{Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use common::{in_namespace, ip};
-use lbnodeagent::known::Known;
-use lbnodeagent::members::admission::{HEAD_LEN, MAX_FRAME, MAX_OPEN_OF_ONE};
-use lbnodeagent::members::{Config, Keys, Living, Members, MembersError, Meta, Obstacle, PORT, Refusal};
+use lbnodeagent::liveness::allowlist::Known;
+use lbnodeagent::liveness::members::admission::{HEAD_LEN, MAX_FRAME, MAX_OPEN_OF_ONE};
+use lbnodeagent::liveness::members::{Config, Keys, Living, Members, MembersError, Meta, Obstacle, PORT, Refusal};
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};

@@ -9,10 +9,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use common::{Neighbour, Tap, in_namespace, ip, veth_pair};
-use lbnodeagent::kernel::{Kernel, Link};
-use lbnodeagent::neighbor::frame::{arp_probe, dad_solicitation};
-use lbnodeagent::neighbor::listen::Listener;
-use lbnodeagent::neighbor::{
+use lbnodeagent::vips::kernel::{Kernel, Link};
+use lbnodeagent::vips::neighbor::frame::{arp_probe, dad_solicitation};
+use lbnodeagent::vips::neighbor::listen::Listener;
+use lbnodeagent::vips::neighbor::{
     AnnounceError, Announcer, Repetition, Target, gratuitous_arp_reply, gratuitous_arp_request, unsolicited_na,
 };
 

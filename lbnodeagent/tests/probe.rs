@@ -9,10 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use common::{Neighbour, Tap, in_namespace, veth_pair};
-use lbnodeagent::kernel::{Kernel, Link};
-use lbnodeagent::neighbor::frame::{Mac, arp_probe, dad_solicitation, shown};
-use lbnodeagent::neighbor::{Announcer, Target};
-use lbnodeagent::probe::{Question, ask};
+use lbnodeagent::vips::kernel::{Kernel, Link};
+use lbnodeagent::vips::neighbor::frame::{Mac, arp_probe, dad_solicitation, shown};
+use lbnodeagent::vips::neighbor::{Announcer, Target};
+use lbnodeagent::vips::probe::{Question, ask};
 
 const VIPS: [&str; 2] = ["10.31.188.64", "2001:db8::64"];
 

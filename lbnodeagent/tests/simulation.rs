@@ -19,22 +19,22 @@ use std::time::Duration;
 use crds::event::Reason;
 use crds::record::{Announced, Granted, Voice};
 use crds::{Announce, Family};
+use decisions::placement::api_cache::Seen;
+use decisions::placement::plan::Candidate;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::watcher::Event as Watched;
 use lbnodeagent::agent::{Agent, Effect, Facts, Input, Now, Outcome, SentOn, Settings};
-use lbnodeagent::greeting::{self, Held};
-use lbnodeagent::kernel::{
+use lbnodeagent::liveness::members::{Living, Member, Meta};
+use lbnodeagent::liveness::standby::packet::node_id;
+use lbnodeagent::liveness::standby::{self, Assignment, Message, PORT, Pace, Standby, Verdict as Direct, Verdicts};
+use lbnodeagent::liveness::watch_assignment::{self, WATCHERS};
+use lbnodeagent::report::metrics::Metrics;
+use lbnodeagent::vips::kernel::{
     Added, Address, Applied, Change, DefaultRoute, DummyKind, DummyLink, Lifetime, Link, Snapshot, VipAddress,
 };
-use lbnodeagent::members::{Living, Member, Meta};
-use lbnodeagent::metrics::Metrics;
-use lbnodeagent::picture::Seen;
-use lbnodeagent::plan::Candidate;
-use lbnodeagent::rounds::{self, WATCHERS};
-use lbnodeagent::standby::packet::node_id;
-use lbnodeagent::standby::{self, Assignment, Message, PORT, Pace, Standby, Verdict as Direct, Verdicts};
+use lbnodeagent::vips::refresh::{self, Held};
 use serde_json::json;
 
 const MS: Duration = Duration::from_millis(1);
@@ -1091,7 +1091,7 @@ impl World {
         }
     }
 
-    /// Does what the agent wants, as [`lbnodeagent::world`] does.
+    /// Does what the agent wants, as [`lbnodeagent::runtime`] does.
     fn carry_out(&mut self, node: usize) {
         let mut order = 0;
         loop {
@@ -1214,7 +1214,7 @@ impl World {
         None
     }
 
-    /// All VIPs are to be greeted in rounds, as in [`lbnodeagent::greeting`]: what asks for it meanwhile leads to as many more.
+    /// All VIPs are to be greeted in rounds, as in [`lbnodeagent::vips::refresh`]: what asks for it meanwhile leads to as many more.
     fn greet_again(&mut self, node: usize) {
         if let Some(running) = &mut self.nodes[node].running {
             running.greets_again = true;
@@ -1231,7 +1231,7 @@ impl World {
         let Some(running) = this.running.as_mut().filter(|_| this.generation == generation) else {
             return;
         };
-        let waits = greeting::Times::SHIPPED.win_back;
+        let waits = refresh::Times::SHIPPED.win_back;
         let round = if round < waits.len() { round } else { 0 };
         if round == 0 && !std::mem::take(&mut running.greets_again) {
             running.is_greeting = false;
@@ -1386,7 +1386,7 @@ impl World {
 
     /// The nodes with these names in the order of their claim to a VIP, when all agents are of one release.
     fn order<'a>(&self, names: impl IntoIterator<Item = &'a str>, vip: IpAddr) -> Vec<&'a str> {
-        let mut order = lbnodeagent::election::order(names, vip);
+        let mut order = decisions::placement::election::order(names, vip);
         let is_selecting = self.options.trouble.has_selectors() && self.nodes.iter().all(|node| !node.is_old);
         if is_selecting {
             let place = |name: &str| self.nodes.iter().find(|node| node.name == name).unwrap().place;
@@ -1437,7 +1437,7 @@ impl World {
             let (taker, owner) = (&self.nodes[taker], &self.nodes[owner]);
             let is_held = owner.running.as_ref().is_some_and(|it| it.held.contains_key(&vip));
             let is_there = owner.holds(vip) && !owner.is_cut && !taker.is_cut && is_held;
-            let order = lbnodeagent::election::order([taker.name.as_str(), owner.name.as_str()], vip);
+            let order = decisions::placement::election::order([taker.name.as_str(), owner.name.as_str()], vip);
             is_there && order[0] == owner.name
         };
         let mut others = (0..self.nodes.len()).filter(|other| *other != taker);
@@ -2111,7 +2111,7 @@ impl Segment {
         let own = &self.candidates[this];
         let subnets: Vec<_> = own.addresses.iter().map(|net| (2, *net)).collect();
         let kernel = kernel(0, &own.addresses);
-        rounds::assign(&rounds::Nodes {
+        watch_assignment::assign(&watch_assignment::Nodes {
             this,
             subnets: &subnets,
             families: &BTreeSet::from([Family::V4]),
@@ -2147,7 +2147,7 @@ impl Segment {
         let successors = others.into_iter().take(SOME).map(|all| {
             let of_dead = all.keys().filter(|watched| watched.node == DEAD);
             let dead = of_dead.map(|watched| (watched.clone(), None)).collect();
-            rounds::extend(&all, &dead)
+            watch_assignment::extend(&all, &dead)
         });
         let looked_at = watchers.into_iter().chain(successors);
         let (watchers, sent): (Vec<Watcher>, Vec<usize>) = looked_at.map(|all| while_well(&all)).unzip();

@@ -9,11 +9,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use common::in_namespace;
-use lbnodeagent::known::Known;
-use lbnodeagent::members::Keys;
-use lbnodeagent::rounds::extend;
-use lbnodeagent::standby::packet::{Kind, PACKET_LEN, Packet, PacketKeys, node_id};
-use lbnodeagent::standby::{Assignment, Config, INTERVAL, PORT, Verdict, Watched, Watcher};
+use lbnodeagent::liveness::allowlist::Known;
+use lbnodeagent::liveness::members::Keys;
+use lbnodeagent::liveness::standby::packet::{Kind, PACKET_LEN, Packet, PacketKeys, node_id};
+use lbnodeagent::liveness::standby::{Assignment, Config, INTERVAL, PORT, Verdict, Watched, Watcher};
+use lbnodeagent::liveness::watch_assignment::extend;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 

@@ -1,28 +1,29 @@
-//! LBNodeAgents and the nodes that use them: what the controller makes of [`crate::agents`] and [`crate::troubles`].
+//! LBNodeAgents and the nodes that use them: what the controller makes of [`decisions::allocation::agents`] and [`decisions::allocation::troubles`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crds::event::{LONGEST, Notice, cut};
 use crds::lbnodeagent::LBNodeAgentSpec;
+use crds::mirror::{Change, Mirror};
 use crds::servicegroup::Group;
 use crds::{LBNode, LBNodeAgent, LBNodeAgentStatus, LBNodeSpec};
-use daemon::{Change, Mirror, Turn, WriteError, Writes};
+use daemon::{Turn, WriteError, Writes};
+use decisions::allocation::agents::{Labels, Use, judge, unmatched};
+use decisions::allocation::nodes::Report;
+use decisions::allocation::troubles::Troubles;
 use kube::runtime::watcher;
 
 use super::groups::STATUS_DELAY;
 use super::slim::bare;
 use super::{Alarm, Controller, Effect};
-use crate::agents::{Labels, Use, judge, unmatched};
-use crate::nodes::Report;
-use crate::troubles::Troubles;
 
 /// LBNodeAgents, and the nodes that use them.
 #[derive(Debug, Default)]
 pub(super) struct Agents {
     objects: Mirror<LBNodeAgent>,
-    statuses: BTreeMap<daemon::Key, LBNodeAgentStatus>,
-    writes: Writes<daemon::Key>,
+    statuses: BTreeMap<crds::mirror::Key, LBNodeAgentStatus>,
+    writes: Writes<crds::mirror::Key>,
     labels: BTreeMap<String, Labels>,
     uses: BTreeMap<String, Use>,
     uids: BTreeMap<String, String>,
@@ -165,7 +166,7 @@ impl Controller {
         again
     }
 
-    pub(super) fn agent_written(&mut self, key: &daemon::Key, result: &Result<(), WriteError>) {
+    pub(super) fn agent_written(&mut self, key: &crds::mirror::Key, result: &Result<(), WriteError>) {
         let failure = result.as_ref().err().filter(|error| error.code() != Some(404));
         let is_news = self.agents.writes.done(key, failure, self.now.at);
         if let Some(error) = failure {

@@ -1,11 +1,11 @@
 //! Pods of dead nodes are marked not ready, where that is asked for: what the controller makes of [`crate::deaths`].
 
 use daemon::WriteError;
+use decisions::allocation::nodes::Report;
+use decisions::allocation::notices;
 
 use super::{Alarm, Controller, Effect};
 use crate::deaths::Death;
-use crate::nodes::Report;
-use crate::notices;
 
 impl Controller {
     /// Takes note of which nodes a node's agent believes dead, or that it has none any more.
@@ -47,7 +47,7 @@ impl Controller {
                     .pods_marked
                     .inc_by(u64::try_from(*pods).unwrap_or(u64::MAX));
                 tracing::warn!(node, pods, "the Pods of a dead node were marked not ready");
-                self.tell_of_node(node, notices::pods_marked(death, *pods));
+                self.tell_of_node(node, notices::pods_marked(node, death.by, death.of, *pods));
             }
             Err(error) => {
                 self.metrics.client.update_errors.inc();

@@ -19,18 +19,18 @@ use crds::event::{Notice, Reason};
 use crds::record::Granted;
 use crds::service::{RESERVED, allocated_from, has_made_up_finalizers, ingress, reserved_in};
 use crds::servicegroup::{Group, Source};
+use decisions::allocation::decide::{Grant, offered};
+use decisions::allocation::groups::Verdict;
+use decisions::allocation::ledger::Ledger;
+use decisions::allocation::notices;
+use decisions::allocation::refusal::Refusal;
+use decisions::allocation::request::{self, Request};
 use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
 
 use super::service_state::ServiceState;
 use super::{Alarm, Controller, Effect, Part};
-use crate::decide::{Grant, offered};
-use crate::groups::Verdict;
 use crate::ipam::{self, Answer, Problem, Query, Return, Stats, Want};
-use crate::ledger::Ledger;
-use crate::notices;
-use crate::refusal::Refusal;
-use crate::request::{self, Request};
 
 /// First and longest wait before a provider is asked again that may be back in a moment.
 const PASSING: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));

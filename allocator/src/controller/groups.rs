@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::event::{LONGEST, cut};
+use crds::mirror::Change;
 use crds::record::Granted;
 use crds::servicegroup::{LocalPools, RemotePools};
 use crds::{Family, ServiceGroup, ServiceGroupSpec, ServiceGroupStatus, ServiceKey};
-use daemon::{Change, Turn, WriteError};
+use daemon::{Turn, WriteError};
+use decisions::allocation::groups::{GroupKey, Verdict, conflicting_routes, judge};
+use decisions::allocation::status::Remarks;
+use decisions::allocation::{notices, sentence, status};
 use k8s_openapi::api::core::v1::Service;
 use kube::runtime::watcher;
 
 use super::slim::bare;
 use super::{Alarm, Controller, Effect};
-use crate::groups::{GroupKey, Verdict, conflicting_routes, judge};
-use crate::status::Remarks;
-use crate::{notices, sentence, status};
 
 /// How long changes of a group's usage are gathered before its status is written.
 pub(super) const STATUS_DELAY: Duration = Duration::from_millis(250);
@@ -114,11 +115,9 @@ impl Controller {
 
     /// Judges all groups and tells what is news.
     pub(super) fn judge_groups(&mut self) -> News {
-        let verdicts = judge(
-            self.groups.objects(),
-            &self.settings.namespace,
-            Some(&self.settings.netbox),
-        );
+        let verdicts = judge(self.groups.objects(), &self.settings.namespace, |url| {
+            self.settings.netbox.fault_at(url)
+        });
         if verdicts == self.verdicts {
             return News::None;
         }
@@ -320,8 +319,9 @@ fn in_scope(verdicts: &BTreeMap<GroupKey, Verdict>) -> impl Iterator<Item = (&Gr
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn of_a_group_of_another_namespace_is_left_what_its_author_is_told_by() {

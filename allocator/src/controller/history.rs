@@ -1,15 +1,15 @@
-//! Address history: how the controller reads and writes [`crate::history`].
+//! Address history: how the controller reads and writes [`decisions::allocation::history`].
 
 use std::time::Duration;
 
 use crds::ServiceKey;
 use crds::record::{self, Granted};
 use daemon::WriteError;
+use decisions::allocation::history::{Place, Saved};
+use decisions::allocation::nodes::Report;
 use k8s_openapi::api::core::v1::Service;
 
 use super::{Alarm, Controller, Effect};
-use crate::history::{Place, Saved};
-use crate::nodes::Report;
 
 /// How long news are gathered before they are written.
 const GATHERED: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! Reports in LBNodes: how the controller uses [`crate::nodes`].
+//! Reports in LBNodes: how the controller uses [`decisions::allocation::nodes`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use crds::ServiceKey;
 use crds::event::Reason;
 use crds::record::{self, Granted};
+use decisions::allocation::nodes::{Report, Touched};
+use decisions::allocation::notices;
 use k8s_openapi::api::core::v1::Service;
 
 use super::reserved::Named;
 use super::{Alarm, Controller};
-use crate::nodes::{Report, Touched};
-use crate::notices;
 
 /// How long nobody announces an address before its author is told: a move takes less.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -1,21 +1,17 @@
-//! Addresses that nobody may be given: where they come from, and what the controller makes of [`crate::reserved`].
+//! Addresses that nobody may be given: where they come from, and what the controller makes of [`decisions::allocation::reserved`].
 //!
 //! The cluster IPs of Services that are not watched are in the networks that `ServiceCIDR`s say (`networking.k8s.io`, `v1` from Kubernetes 1.33 on, `v1beta1` before where it is switched on).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crds::service::is_load_balancer;
+use decisions::allocation::agents::Labels;
+use decisions::allocation::reserved;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Node, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
-use kube::api::DynamicObject;
 use kube::runtime::watcher;
 
 use super::Controller;
-use crate::agents::Labels;
-use crate::reserved::{self, OfService};
 
 /// Watch events with the name of each object and the part that is needed.
 pub type Named<T> = watcher::Event<(String, T)>;
@@ -92,50 +88,6 @@ impl Sources {
     pub(super) const fn is_ready(&self) -> bool {
         self.nodes.is_ready && self.api_server.is_ready && self.service_networks.is_ready
     }
-}
-
-/// The networks of a `ServiceCIDR`.
-pub fn of_network(object: &DynamicObject) -> Vec<IpNet> {
-    let cidrs = object.data.pointer("/spec/cidrs").and_then(|cidrs| cidrs.as_array());
-    let cidrs = cidrs.into_iter().flatten();
-    cidrs.filter_map(|cidr| cidr.as_str()?.parse().ok()).collect()
-}
-
-/// Addresses of a Node and networks of its Pods.
-pub fn of_node(node: &Node) -> reserved::Node {
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let addresses = addresses.filter(|address| matches!(address.type_.as_str(), "InternalIP" | "ExternalIP"));
-    let spec = node.spec.as_ref();
-    let pods = spec.and_then(|spec| spec.pod_cidrs.clone()).unwrap_or_default();
-    reserved::Node {
-        addresses: addresses.filter_map(|address| address.address.parse().ok()).collect(),
-        pods: pods.iter().filter_map(|net| net.parse().ok()).collect(),
-    }
-}
-
-/// The addresses in an EndpointSlice.
-pub fn of_slice(slice: &EndpointSlice) -> Vec<IpAddr> {
-    let addresses = slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
-    addresses.filter_map(|address| address.parse().ok()).collect()
-}
-
-/// Addresses of a Service that the allocator did not assign.
-pub fn of_service(service: &Service) -> OfService {
-    let parse = |texts: Option<&Vec<String>>| -> Vec<IpAddr> {
-        let texts = texts.into_iter().flatten();
-        texts.filter_map(|text| text.parse().ok()).collect()
-    };
-    let spec = service.spec.as_ref();
-    let mut has = OfService {
-        cluster_ips: parse(spec.and_then(|spec| spec.cluster_ips.as_ref())),
-        external_ips: parse(spec.and_then(|spec| spec.external_ips.as_ref())),
-    };
-    // Its address is its own, whatever it is called there.
-    if is_load_balancer(service) {
-        let given = crds::service::ingress(service);
-        has.external_ips.retain(|ip| !given.contains(ip));
-    }
-    has
 }
 
 impl Controller {

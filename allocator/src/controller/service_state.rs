@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use crds::ServiceKey;
 use crds::event::{Notice, Reason};
+use decisions::allocation::request::Request;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::external::Errand;
 use super::strangers::Unheeded;
-use crate::request::Request;
 
 /// Addresses that are being written, and the events that follow when that is done.
 #[derive(Debug, Default)]

@@ -4,13 +4,13 @@ use crds::Family;
 use crds::event::cut;
 use crds::lbnode::MOST_TEXT;
 use crds::state::{AllocatorState, Change, ForeignHost, Group, MOST, MOST_PAST, VERSION, Waiting};
+use decisions::allocation::condition;
+use decisions::allocation::groups::{GroupKey, Verdict};
+use decisions::allocation::history::{Entry, What};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
 use super::{Controller, Now};
-use crate::condition;
-use crate::groups::{GroupKey, Verdict};
-use crate::history::{Entry, What};
 
 /// State of an allocator that does not lead.
 pub fn standing_by(instance: &str, now: Timestamp) -> AllocatorState {
@@ -61,7 +61,7 @@ impl Controller {
         let (namespace, name) = key;
         let usage = [Family::V4, Family::V6].map(|family| match verdict {
             Verdict::Valid(_) => self.ledger.usage(name, family),
-            _ => crate::usage::Usage::default(),
+            _ => decisions::allocation::usage::Usage::default(),
         });
         let conditions = self.statuses.get(key).and_then(|status| status.conditions.as_ref());
         Group {

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use crds::Slim;
+use crds::mirror::Keep;
 use crds::service::ingress;
-use daemon::Keep;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
@@ -54,8 +54,8 @@ impl From<Slim> for Packed {
         json.resize((json.len() + room).next_multiple_of(STEP), b' ');
         Self {
             json: json.into(),
-            version: daemon::version(&slim),
-            identity: daemon::identity(&slim),
+            version: crds::mirror::version(&slim),
+            identity: crds::mirror::identity(&slim),
             created: slim.creation_timestamp().map(|time| time.0),
         }
     }
@@ -73,10 +73,11 @@ impl Keep<Slim> for Packed {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::request::{Reading, read};
     use crds::Classes;
+    use decisions::allocation::request::{Reading, read};
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn a_packed_service_asks_for_the_same() {

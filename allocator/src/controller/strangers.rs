@@ -1,4 +1,4 @@
-//! Addresses that hosts outside the cluster have: what the controller makes of [`crate::strangers`].
+//! Addresses that hosts outside the cluster have: what the controller makes of [`decisions::allocation::strangers`].
 //!
 //! A node that finds one says so and does not announce it. Within its budget the Service gets another address in one PATCH, and
 //! nobody else gets this one; a provider of addresses is asked for another, too (see [`crate::ipam`]). After a while the host is
@@ -11,12 +11,12 @@ use std::time::Duration;
 use crds::ServiceKey;
 use crds::conflict::{Conflict, Mac};
 use crds::event::Notice;
+use decisions::allocation::notices;
+use decisions::allocation::request::Request;
+use decisions::allocation::strangers::KEPT;
 use k8s_openapi::jiff::Timestamp;
 
 use super::{Alarm, Controller};
-use crate::notices;
-use crate::request::Request;
-use crate::strangers::KEPT;
 
 /// How often a Service is looked at again that keeps an address since the budget is spent.
 const LOOK_AGAIN: Duration = Duration::from_mins(1);

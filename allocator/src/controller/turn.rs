@@ -3,8 +3,13 @@
 use std::net::IpAddr;
 
 use crds::event::Notice;
+use crds::servicegroup::Source;
 use crds::{LBNodeAgent, LBNodeAgentStatus, ServiceGroup, ServiceGroupStatus, ServiceKey, Slim};
 use daemon::WriteError;
+use decisions::allocation::agents::Labels;
+use decisions::allocation::groups::GroupKey;
+use decisions::allocation::history::{Place, Saved, Write};
+use decisions::allocation::nodes::Report;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Resource;
@@ -12,13 +17,8 @@ use kube::runtime::watcher;
 use serde_json::Value;
 
 use super::reserved::Named;
-use crate::agents::Labels;
 use crate::deaths::Death;
-use crate::groups::GroupKey;
-use crate::history::{Place, Saved, Write};
 use crate::ipam::{Answer, Problem, Query, Return, Stats};
-use crate::nodes::Report;
-use crds::servicegroup::Source;
 
 /// Something that has happened.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub enum Input {
     /// A watch of ServiceGroups.
     Group(watcher::Event<ServiceGroup>),
     /// A watch of Nodes.
-    Node(Named<(crate::reserved::Node, Labels)>),
+    Node(Named<(decisions::allocation::reserved::Node, Labels)>),
     /// A watch of the API server's own EndpointSlices.
     ApiServer(Named<Vec<IpAddr>>),
     /// A watch of `ServiceCIDR`s.
@@ -45,7 +45,7 @@ pub enum Input {
     /// Result of [`Effect::WriteGroup`].
     GroupWritten(GroupKey, Result<(), WriteError>),
     /// Result of [`Effect::WriteAgent`].
-    AgentWritten(daemon::Key, Result<(), WriteError>),
+    AgentWritten(crds::mirror::Key, Result<(), WriteError>),
     /// Result of [`Effect::MarkPods`]: how many Pods were ready before.
     PodsMarked(Death, Result<usize, WriteError>),
     /// Result of [`Effect::Ask`], for a Service and a group.
@@ -93,7 +93,7 @@ pub enum Effect {
     /// Write the status of a ServiceGroup.
     WriteGroup(GroupKey, Box<ServiceGroupStatus>),
     /// Write the status of an LBNodeAgent.
-    WriteAgent(daemon::Key, Box<LBNodeAgentStatus>),
+    WriteAgent(crds::mirror::Key, Box<LBNodeAgentStatus>),
     /// Tell the author of an object, by an event. Nothing comes back.
     Tell(Box<ObjectReference>, Notice),
     /// Mark the Pods of a dead node not ready.

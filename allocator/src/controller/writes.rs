@@ -1,15 +1,14 @@
 //! Writing Services: one PATCH at a time for each, many at once, and when they fail at the pace for writes.
 
 use crds::event::Reason;
-use crds::record;
 use crds::service::{annotation, ingress};
-use crds::{ServiceKey, annotations};
+use crds::{ServiceKey, annotations, record};
 use daemon::{Turn, WriteError};
+use decisions::allocation::notices;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
 
 use super::{Alarm, Controller, Effect, Part, Written};
-use crate::notices;
 
 impl Controller {
     pub(super) fn write(&mut self, key: &ServiceKey, part: Part, patch: Value) {

@@ -10,10 +10,9 @@
 //! by one.
 
 use std::error::Error;
-use std::fmt;
-use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use crds::servicegroup::GroupError;
 use crds::{Family, ServiceKey};
@@ -547,12 +546,12 @@ fn root(error: &(dyn Error + 'static)) -> String {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
-    use crate::ledger::tests::service;
 
     #[test]
     fn a_mark_goes_behind_what_is_written_and_off_again() {
-        let [a, b] = ["a", "b"].map(|name| mark(&service(name)));
+        let [a, b] = ["a", "b"].map(|name| mark(&ServiceKey::new("default", name)));
         for description in ["", "rack 7", "[x] [y/z"] {
             assert!(!has_mark(description));
             let one = with(description, &a).unwrap();

@@ -153,3 +153,15 @@ pub(super) fn back(texts: &[String], kept: &[IpAddr]) -> Vec<Return> {
 async fn in_time<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
     tokio::time::timeout(PATIENCE, work).await.unwrap_or(Err(Problem::Slow))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_answer_goes_back_without_what_is_in_use() {
+        let texts = ["10.0.0.1".to_owned(), "nonsense".to_owned()];
+        assert_eq!(back(&texts, &[]), [Return::All]);
+        assert_eq!(back(&texts, &[[10, 0, 0, 1].into()]), [Return::One("nonsense".into())]);
+    }
+}

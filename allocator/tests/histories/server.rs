@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allocator::controller::{Controller, Effect, Input, Now, Settings, Written};
-use allocator::groups::GroupKey;
-use allocator::history::{self, Saved};
 use allocator::ipam::Access;
 use allocator::metrics::Metrics;
 use crds::{Classes, ServiceGroup, ServiceKey, Slim};
 use daemon::WriteError;
+use decisions::allocation::groups::GroupKey;
+use decisions::allocation::history::{self, Saved};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;

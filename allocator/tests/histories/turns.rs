@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use allocator::controller::{Effect, Input};
 use allocator::ipam::{Answer, Problem};
-use allocator::nodes::Report;
 use crds::ServiceKey;
 use crds::record::Granted;
 use crds::service::{annotation, ingress};
+use decisions::allocation::nodes::Report;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 
@@ -639,7 +639,9 @@ fn an_address_of_another_controller_is_still_its_own_after_a_restart() {
         server.run(MINUTE);
     };
     let said = |server: &Server| {
-        let said = allocator::condition::ours(&server.services[&web()]).cloned().unwrap();
+        let said = decisions::allocation::condition::ours(&server.services[&web()])
+            .cloned()
+            .unwrap();
         (said.reason, ingress(&server.services[&web()]))
     };
     let expected = |ip: &str| ("StatusOverwritten".to_owned(), vec![ip.parse::<IpAddr>().unwrap()]);

@@ -16,12 +16,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, Options, Probe, Process, Protocol, ProxyMode, Report, Scene, scene::VIP, wait_until};
+use decisions::placement::election;
+use e2e::scene::VIP;
+use e2e::{Lab, Options, Probe, Process, Protocol, ProxyMode, Report, Scene, wait_until};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{Api, PostParams};
-use lbnodeagent::election;
 use serde_json::json;
 
 const SOON: Duration = Duration::from_mins(1);

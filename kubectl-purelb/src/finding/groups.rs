@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use allocator::groups::Verdict;
-use allocator::reserved::Why;
-use allocator::status::FOREIGN_HOSTS;
 use crds::servicegroup::Group;
 use crds::{Announce, Family, Pool};
+use decisions::allocation::groups::Verdict;
+use decisions::allocation::reserved::Why;
+use decisions::allocation::status::FOREIGN_HOSTS;
 use ipnet::IpNet;
 
 use super::{Finding, PLB301, PLB302, PLB303, PLB304, PLB305, PLB306, PLB307, PLB308, PLB309, PLB310};

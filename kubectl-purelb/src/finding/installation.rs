@@ -106,7 +106,7 @@ fn of_lease(cluster: &Cluster) -> Option<Finding> {
     };
     Some(Finding::new(
         &PLB102,
-        format!("Lease {namespace}/{}", allocator::lease::NAME),
+        format!("Lease {namespace}/{}", crds::LEASE),
         message,
     ))
 }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::lbnode::split_problems;
+use decisions::placement::config::{ConfigError, title};
+use decisions::placement::problem::{CLOSED_PORT, KUBE_PROXY};
 use kube::ResourceExt;
-use lbnodeagent::config::{ConfigError, title};
-use lbnodeagent::{closed, notices, proxy};
 
 use super::{
     Finding, PLB201, PLB202, PLB203, PLB204, PLB205, PLB206, PLB207, PLB208, PLB209, PLB210, PLB211, PLB212, PLB213,
@@ -113,10 +113,7 @@ fn of_configuration(view: &View<'_>) -> Vec<Finding> {
             let is_ignored = matches!(error, ConfigError::Ignored(_));
             let sentence = match error {
                 ConfigError::Ignored(other) => format!("LBNodeAgent {other} takes precedence"),
-                error => notices::misconfigured("", error)
-                    .message
-                    .split_once("fixed: ")
-                    .map_or_else(|| error.to_string(), |(_, error)| error.to_owned()),
+                error => error.to_string(),
             };
             wrong
                 .entry((title(config), is_ignored, sentence))
@@ -163,9 +160,9 @@ fn of_problems(view: &View<'_>) -> Vec<Finding> {
         let is_known = |problem: &str| known.clone().any(|known| problem.contains(&known));
         let said = agent.said.and_then(|said| said.problem.as_deref());
         for problem in said.into_iter().flat_map(split_problems) {
-            let code = if problem.contains(closed::WORDS) {
+            let code = if problem.contains(CLOSED_PORT) {
                 &PLB213
-            } else if problem.contains(proxy::WORDS) {
+            } else if problem.contains(KUBE_PROXY) {
                 &PLB214
             } else if !agent.is_excluded && agent.config.is_some() && !is_known(problem) {
                 &PLB206

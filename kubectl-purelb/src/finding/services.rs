@@ -1,12 +1,12 @@
 //! Services: what they ask for in a wrong word, why they wait, and why nobody announces what they have.
 
-use allocator::lint;
-use allocator::record::Standing;
-use allocator::request::Reading;
 use crds::annotations::{self, BRAND, Unread};
 use crds::service::{annotation, is_load_balancer};
 use crds::servicegroup::Group;
 use crds::{ServiceKey, conflict};
+use decisions::allocation::lint;
+use decisions::allocation::record::Standing;
+use decisions::allocation::request::Reading;
 use k8s_openapi::api::core::v1::Service;
 
 use super::{

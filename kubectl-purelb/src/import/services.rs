@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use allocator::lint;
 use crds::annotations::{self, BRAND, FOREIGN, OURS};
 use crds::record::Granted;
 use crds::service::{ingress, is_load_balancer, is_traffic_local};
 use crds::{ServiceKey, class};
+use decisions::allocation::lint;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use crds::lbnode::LBNodeStatus;
-use lbnodeagent::config::title;
+use decisions::placement::config::title;
 use serde::Serialize;
 
 use crate::render::{Ink, Report, count};

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use allocator::decide::decide;
-use allocator::record::Standing;
-use allocator::request::Reading;
 use anyhow::{Result, bail};
 use crds::event::line;
 use crds::service::is_load_balancer;
 use crds::state::Interface;
 use crds::{Announce, Family, ServiceKey, annotations};
+use decisions::allocation::decide::decide;
+use decisions::allocation::record::Standing;
+use decisions::allocation::request::Reading;
 use ipnet::IpNet;
 use serde::Serialize;
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use allocator::history::{Entry, What};
 use crds::ServiceKey;
+use decisions::allocation::history::{Entry, What};
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 

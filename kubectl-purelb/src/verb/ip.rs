@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use lbnodeagent::config::NodeConfig;
+use decisions::placement::config::NodeConfig;
 use serde::Serialize;
 
 use crate::render::{Ink, Report, Table, age, count, or_dash};

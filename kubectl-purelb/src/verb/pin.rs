@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use allocator::record::Standing;
 use crds::annotations;
+use decisions::allocation::record::Standing;
 use serde::Serialize;
 use serde_json::json;
 

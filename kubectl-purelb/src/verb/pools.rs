@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use allocator::groups::Verdict;
 use crds::pool::{AddressRange, address, number};
 use crds::servicegroup::{Group, Source};
 use crds::{Announce, Family};
+use decisions::allocation::groups::Verdict;
 use serde::Serialize;
 
 use crate::finding;

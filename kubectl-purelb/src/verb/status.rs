@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use allocator::record::Standing;
-use allocator::request::Reading;
+use decisions::allocation::record::Standing;
+use decisions::allocation::request::Reading;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 

@@ -98,7 +98,9 @@ pub fn vips(view: &View<'_>, filter: &Filter) -> Vips {
             continue;
         }
         let sharing_key = match view.holdings.get(key).map(|holding| &holding.reading) {
-            Some(allocator::request::Reading::Wants(request)) => request.claim.sharing_key().map(ToOwned::to_owned),
+            Some(decisions::allocation::request::Reading::Wants(request)) => {
+                request.claim.sharing_key().map(ToOwned::to_owned)
+            }
             _ => None,
         };
         let mut row = Row {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use crds::event::Notice;
 use daemon::Alarms;
+use decisions::placement::scope::Scope;
 
 use super::Effect;
-use crate::scope::Scope;
 
 /// How long after it has changed addresses an agent gathers changes of Services, to decide about them together. To add an address the
 /// kernel goes through all that the interface has: among 10,000 that takes a millisecond, and for those right behind it a third of that.

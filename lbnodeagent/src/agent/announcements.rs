@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use decisions::placement::plan::{Plan, Verdict};
+use decisions::placement::scope::{Place, Scope};
+
 use super::agenda::Agenda;
 use super::{Basis, Effect, News};
-use crate::greeting::Held;
-use crate::neighbor::Target;
-use crate::plan::{Plan, Verdict};
-use crate::scope::{Place, Scope};
+use crate::vips::neighbor::Target;
+use crate::vips::refresh::Held;
 
 /// The VIPs that neighbours and routers know.
 #[derive(Debug, Default)]

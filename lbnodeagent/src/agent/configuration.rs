@@ -3,15 +3,15 @@
 use crds::LBNodeAgent;
 use crds::event::Notice;
 use crds::lbnodeagent::LocalConfig;
+use decisions::placement::config::{self, ConfigError, NodeConfig};
+use decisions::placement::plan::Usual;
 
 use super::Effect;
 use super::agenda::Agenda;
 use super::situation::Situation;
-use crate::config::{self, ConfigError, NodeConfig};
-use crate::kernel::{DummyKind, DummyLink, Link, Snapshot};
-use crate::metrics::Selector;
-use crate::notices;
-use crate::plan::Usual;
+use crate::report::metrics::Selector;
+use crate::report::notices;
+use crate::vips::kernel::{DummyKind, DummyLink, Link, Snapshot};
 
 /// Selects the settings of this node.
 #[derive(Debug, Default)]

@@ -5,16 +5,17 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::placement::conflict::{Finding, Findings};
+use decisions::placement::plan::Plan;
+use decisions::placement::scope::{Place, Scope};
+
 use super::agenda::Agenda;
 use super::situation::Situation;
 use super::{Basis, Effect};
-use crate::conflict::{Finding, Findings};
-use crate::greeting::Held;
-use crate::neighbor::frame::Mac;
-use crate::neighbor::{Repetition, Target};
-use crate::plan::Plan;
-use crate::probe::Question;
-use crate::scope::{Place, Scope};
+use crate::vips::neighbor::frame::Mac;
+use crate::vips::neighbor::{Repetition, Target};
+use crate::vips::probe::Question;
+use crate::vips::refresh::Held;
 
 /// Announcement in defence of an address.
 const DEFENCE: Repetition = Repetition {

@@ -9,21 +9,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::{Family, ServiceKey};
+use decisions::placement::api_cache::Cluster;
+use decisions::placement::config::NodeConfig;
+use decisions::placement::plan::{self, Verdict};
+use decisions::placement::scope::Scope;
+use decisions::placement::slice::{NodeId, Usable};
 
 use super::agenda::Agenda;
 use super::participation::Introduced;
 use super::situation::Situation;
 use super::vips::Decided;
 use super::{Effect, SentOn};
-use crate::bypass::{self, Bypass, Suspects, Wanted};
-use crate::config::NodeConfig;
-use crate::director::{self, Director, ServedPort};
-use crate::kernel::Snapshot;
-use crate::metrics::Cause;
-use crate::picture::Cluster;
-use crate::plan::{self, Verdict};
-use crate::scope::Scope;
-use crate::slice::{NodeId, Usable};
+use crate::dataplane::bypass::{self, Bypass, Suspects, Wanted};
+use crate::dataplane::director::{self, Director, ServedPort};
+use crate::report::metrics::Cause;
+use crate::vips::kernel::Snapshot;
 
 /// If the feature is off, the table of a process before this one is removed after this time, when the peers know.
 const KNOWN: Duration = Duration::from_secs(5);

@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use crds::event::Notice;
 use crds::lbnode::LBNodeStatus;
+use decisions::placement::scope::Place;
 use k8s_openapi::api::core::v1::ObjectReference;
 
-use crate::bypass::{self, Suspects};
-use crate::director;
-use crate::greeting::Held;
-use crate::kernel::{Address, Applied, Change, DummyLink, KernelError, Snapshot};
-use crate::lbnode::Owner;
-use crate::members::{Meta, Peers};
-use crate::neighbor::{Repetition, Target};
-use crate::probe::Question;
-use crate::scope::Place;
-use crate::standby::{Assignment, Watched};
+use crate::dataplane::bypass::{self, Suspects};
+use crate::dataplane::director;
+use crate::liveness::members::{Meta, Peers};
+use crate::liveness::standby::{Assignment, Watched};
+use crate::report::lbnode::Owner;
+use crate::vips::kernel::{Address, Applied, Change, DummyLink, KernelError, Snapshot};
+use crate::vips::neighbor::{Repetition, Target};
+use crate::vips::probe::Question;
+use crate::vips::refresh::Held;
 
 /// Difference between two sets of addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{Agent, Effect, Now, Stage};
-use crate::kernel::{Applied, Change, Snapshot, difference};
+use crate::vips::kernel::{Applied, Change, Snapshot, difference};
 
 /// How long a node that stops keeps its addresses after it has told the others.
 const HANDOVER: Duration = Duration::from_millis(500);

@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::Family;
+use decisions::placement::config::NodeConfig;
+use decisions::placement::plan::{self, Candidate, Plan};
+use decisions::placement::scope::Scope;
 use ipnet::IpNet;
 
 use super::Effect;
 use super::agenda::Agenda;
 use super::participation::Introduced;
 use super::situation::{Facts, Situation};
-use crate::closed::Closed;
-use crate::config::NodeConfig;
-use crate::isolation::{Ear, Evidence, Isolation, Stand};
-use crate::kernel::Snapshot;
-use crate::members::Addresses;
-use crate::plan::{self, Candidate, Plan};
-use crate::presence::Presence;
-use crate::rounds;
-use crate::scope::Scope;
-use crate::standby::{Assignment, Pace, Verdict, Watched, Watches};
-use crate::steadiness::{Others, Steadiness};
+use crate::liveness::candidates::Presence;
+use crate::liveness::isolation::{Ear, Evidence, Isolation, Stand};
+use crate::liveness::link_damping::{Others, Steadiness};
+use crate::liveness::members::Addresses;
+use crate::liveness::standby::{Assignment, Pace, Verdict, Watched, Watches};
+use crate::liveness::unanswered::Closed;
+use crate::liveness::watch_assignment;
+use crate::vips::kernel::Snapshot;
 
 /// Judges the other nodes by gossip, the standby watch and the API server.
 #[derive(Debug, Default)]
@@ -135,7 +135,7 @@ impl Liveness {
             Some(nets.iter().map(move |net| (link, *net)))
         });
         let subnets: Vec<_> = subnets.flatten().collect();
-        let rounds = rounds::assign(&rounds::Nodes {
+        let rounds = watch_assignment::assign(&watch_assignment::Nodes {
             this: known.node(),
             subnets: &subnets,
             families: &families,
@@ -256,7 +256,7 @@ impl Liveness {
             }
         }
         self.watches = watches;
-        let watching = rounds::extend(&electorate.rounds, &self.watches);
+        let watching = watch_assignment::extend(&electorate.rounds, &self.watches);
         if self.watching != watching {
             self.watching.clone_from(&watching);
             agenda.act(Effect::Watch(watching));

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use decisions::placement::plan::{Candidate, Plan, Standing, Verdict};
+use decisions::placement::scope::Scope;
 use k8s_openapi::jiff::SignedDuration;
 
 use super::agenda::Agenda;
 use super::situation::Situation;
-use crate::lbnode::Memory;
-use crate::members::Meta;
-use crate::metrics::Cause;
-use crate::plan::{Candidate, Plan, Standing, Verdict};
-use crate::scope::Scope;
-use crate::standby::{Verdict as Direct, Watched};
+use crate::liveness::members::Meta;
+use crate::liveness::standby::{Verdict as Direct, Watched};
+use crate::report::lbnode::Memory;
+use crate::report::metrics::Cause;
 
 /// After this time, a node that loses an address has not informed the neighbours later than the new owner: agents see changes of objects at
 /// nearly the same time.

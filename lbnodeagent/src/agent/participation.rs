@@ -5,17 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use decisions::placement::config::NodeConfig;
+use decisions::placement::plan::{self, Candidate};
+use decisions::placement::problem::Problem;
 use ipnet::IpNet;
 
 use super::agenda::Agenda;
 use super::situation::Situation;
 use super::{Effect, RETRY};
-use crate::config::NodeConfig;
-use crate::kernel::Snapshot;
-use crate::members::{Meta, Refusal};
-use crate::plan::{self, Candidate};
-use crate::problem::Problem;
-use crate::proxy::PATIENCE;
+use crate::dataplane::proxy::PATIENCE;
+use crate::liveness::members::{Meta, Refusal};
+use crate::vips::kernel::Snapshot;
 
 /// Wait after a node has announced that it takes part in elections, for other nodes that start at the same time.
 const INTRODUCTION: Duration = Duration::from_millis(300);
@@ -319,14 +319,14 @@ impl Participation {
 mod tests {
     use std::collections::BTreeMap;
 
+    use decisions::placement::api_cache::Seen;
     use kube::runtime::watcher;
     use serde_json::json;
 
     use super::super::{Now, Settings};
     use super::*;
-    use crate::members::{Living, Member};
-    use crate::metrics::Metrics;
-    use crate::picture::Seen;
+    use crate::liveness::members::{Living, Member};
+    use crate::report::metrics::Metrics;
 
     fn living(names: &[&str]) -> Living {
         let member = |name: &&str| {

@@ -8,21 +8,20 @@ use crds::conflict::Conflict;
 use crds::event::{Notice, Reason as Why};
 use crds::lbnode::LBNodeStatus;
 use crds::{LBNodeAgent, ServiceKey};
+use decisions::placement::plan::{Reason, Verdict};
+use decisions::placement::{config, election};
 
 use super::Effect;
 use super::agenda::Agenda;
 use super::owners::Takeover;
 use super::situation::Situation;
 use super::vips::{Decided, VipPlanner};
-use crate::config;
-use crate::election;
-use crate::event_dedup::EventDedup;
-use crate::lbnode::{Memory, Owner};
-use crate::metrics::{Cause, UNKNOWN};
-use crate::neighbor::frame;
-use crate::notices::{self, Came};
-use crate::plan::{Reason, Verdict};
-use crate::routing;
+use crate::report::event_dedup::EventDedup;
+use crate::report::lbnode::{Memory, Owner};
+use crate::report::metrics::{Cause, UNKNOWN};
+use crate::report::notices::{self, Came};
+use crate::report::routing;
+use crate::vips::neighbor::frame;
 
 /// Least time between updates of the LBNode while only single VIPs change.
 const PAUSE: Duration = Duration::from_millis(300);

@@ -5,16 +5,16 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::lbnode::RoutingDaemon;
+use decisions::placement::api_cache::{Cluster, Seen};
 
 use super::agenda::Agenda;
 use super::{Effect, Now};
-use crate::bypass::Answers;
-use crate::members::{Living, Member, Peers, Refusal};
-use crate::metrics::Metrics;
-use crate::picture::{Cluster, Seen};
-use crate::proxy::Ailment;
-use crate::routing::{Cause, Daemon};
-use crate::standby::{Verdicts, Watched};
+use crate::dataplane::bypass::Answers;
+use crate::dataplane::proxy::Ailment;
+use crate::liveness::members::{Living, Member, Peers, Refusal};
+use crate::liveness::standby::{Verdicts, Watched};
+use crate::report::metrics::Metrics;
+use crate::report::routing::{Cause, Daemon};
 
 /// Settings of an agent's process.
 #[derive(Clone, Debug)]

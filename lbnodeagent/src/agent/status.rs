@@ -5,16 +5,16 @@ use std::net::IpAddr;
 
 use crds::lbnode::{MOST_TEXT, MOST_VIPS, split_problems};
 use crds::state::{AgentState, Interface, MOST, Member, VERSION, Vip, Watch};
+use decisions::placement::config::NodeConfig;
+use decisions::placement::plan::{self, Picture, Verdict};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
 use super::{Agent, Basis, Now};
-use crate::config::NodeConfig;
-use crate::kernel::Snapshot;
-use crate::lbnode::{self, State};
-use crate::neighbor::frame;
-use crate::plan::{self, Picture, Verdict};
-use crate::standby::{Pace, Verdict as Direct};
+use crate::liveness::standby::{Pace, Verdict as Direct};
+use crate::report::lbnode::{self, State};
+use crate::vips::kernel::Snapshot;
+use crate::vips::neighbor::frame;
 
 /// Most digests that are computed to find the standbys: this takes some milliseconds, in which nothing is decided.
 const DIGESTS: usize = 50_000;

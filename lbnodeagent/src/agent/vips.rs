@@ -8,6 +8,10 @@ use std::time::Duration;
 
 use crds::servicegroup::Group;
 use crds::{Family, ServiceKey};
+use decisions::placement::config::NodeConfig;
+use decisions::placement::election::Orders;
+use decisions::placement::plan::{self, Candidate, Picture, Plan, User, Verdict};
+use decisions::placement::scope::{Place, Scope};
 use smol_str::SmolStr;
 
 use super::agenda::Agenda;
@@ -17,13 +21,9 @@ use super::liveness::Electorate;
 use super::owners::{Owners, Takeover};
 use super::situation::Situation;
 use super::{Basis, Effect, RETRY};
-use crate::config::NodeConfig;
-use crate::election::Orders;
-use crate::kernel::{Added, Address, Applied, Change, Snapshot, VipAddress, difference, refresh_in};
-use crate::lbnode::Memory;
-use crate::neighbor::frame::Mac;
-use crate::plan::{self, Candidate, Picture, Plan, User, Verdict};
-use crate::scope::{Place, Scope};
+use crate::report::lbnode::Memory;
+use crate::vips::kernel::{Added, Address, Applied, Change, Snapshot, VipAddress, difference, refresh_in};
+use crate::vips::neighbor::frame::Mac;
 
 /// How long an address stays after another node has won its election: the winner adds it and tells the neighbours first, so that a planned
 /// move loses nothing.

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use clap::Parser;
 use crds::bgp::SecretKey;
+use crds::mirror::Mirror;
 use crds::{LBNodeAgent, ServiceGroup};
-use daemon::{Mirror, Selection};
+use daemon::Selection;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::Api;
 use kube::runtime::watcher::Event;
@@ -22,8 +23,8 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::network::NodeRoutes;
 use super::{BgpNode, DaemonSettings, Means, bird, decide, frr, read_groups};
-use crate::routing::socket::{Bird, Frr, in_words};
-use crate::routing::{Daemon, Kind, problem_file};
+use crate::report::routing::socket::{Bird, Frr, in_words};
+use crate::report::routing::{Daemon, Kind, problem_file};
 
 /// Writes the configuration of BIRD or FRR from spec.bgp of the LBNodeAgents, and has the daemon load it.
 #[derive(Parser)]

@@ -1,0 +1,13 @@
+//! Nodes and interfaces for addresses: [`api_cache`] and [`config`] → [`plan`] (by [`election`]) → changes of the [`kernel`].
+
+pub mod api_cache;
+pub mod config;
+pub mod conflict;
+pub mod election;
+pub mod kernel;
+pub mod neighbor;
+pub mod plan;
+pub mod problem;
+pub mod scope;
+pub mod slice;
+pub mod verdicts;

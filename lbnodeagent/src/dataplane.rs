@@ -1,0 +1,6 @@
+//! Packets of connections: rules in `nf_tables`, and the state of kube-proxy.
+
+pub mod bypass;
+pub mod director;
+pub(crate) mod netfilter;
+pub mod proxy;

@@ -1,0 +1,84 @@
+//! Removes connections to dead Pods from connection tracking, so that the next packet gets a living Pod. Unanswered connections and UDP
+//! flows are removed at once. Open ones are removed when they are reset: the client may use the same port for its next connection, which
+//! would belong to the old entry and go to the dead Pod.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+
+use crds::Family;
+
+use super::Port;
+use crate::dataplane::netfilter::table::TCP;
+use crate::dataplane::netfilter::{DELETE_CONNECTION, GET_CONNECTION, attribute, find, list, protocol, request};
+
+/// Attributes of an entry: the directions of packets and of answers, its status, its number, and its zone.
+const ORIGINAL: u16 = 1;
+const REPLY: u16 = 2;
+const STATUS: u16 = 3;
+const ID: u16 = 12;
+const ZONE: u16 = 18;
+/// `IPS_SEEN_REPLY`.
+const ANSWERED: u32 = 0x2;
+
+/// A Pod behind a port of a VIP.
+pub type Target = (Port, IpAddr);
+
+/// Removes connections through these ports to these Pods: to `dead` ones unless they are open, to `gone` ones all. Returns how many.
+///
+/// # Errors
+/// If the right to do so, or connection tracking, is missing.
+pub fn forget(dead: &BTreeSet<Target>, gone: &BTreeSet<Target>) -> io::Result<usize> {
+    let mut forgotten = 0;
+    for family in [Family::V4, Family::V6] {
+        if !dead.iter().chain(gone).any(|(port, _)| Family::of(port.vip) == family) {
+            continue;
+        }
+        let mut entries = Vec::new();
+        list(GET_CONNECTION, protocol(family), &[], |entry| {
+            if is_meant(entry, family, dead, gone) {
+                entries.push(entry.to_vec());
+            }
+        })?;
+        for entry in entries {
+            let named = [ORIGINAL, ID, ZONE];
+            let named = named.iter().filter_map(|kind| {
+                // Bit 15 marks nested attributes.
+                let flag = if *kind == ORIGINAL { 0x8000 } else { 0 };
+                Some(attribute(kind | flag, find(&entry, &[*kind])?))
+            });
+            let named: Vec<Vec<u8>> = named.collect();
+            // It may have ended meanwhile.
+            forgotten += usize::from(request(DELETE_CONNECTION, protocol(family), &named).is_ok());
+        }
+    }
+    Ok(forgotten)
+}
+
+fn is_meant(entry: &[u8], family: Family, dead: &BTreeSet<Target>, gone: &BTreeSet<Target>) -> bool {
+    // Source and destination among the addresses of a direction.
+    let (source, destination) = match family {
+        Family::V4 => (1, 2),
+        Family::V6 => (3, 4),
+    };
+    let target = || {
+        let port = Port {
+            vip: address(find(entry, &[ORIGINAL, 1, destination])?)?,
+            protocol: *find(entry, &[ORIGINAL, 2, 1])?.first()?,
+            port: u16::from_be_bytes(find(entry, &[ORIGINAL, 2, 3])?.try_into().ok()?),
+        };
+        let pod = address(find(entry, &[REPLY, 1, source])?)?;
+        Some((port, pod))
+    };
+    let status = find(entry, &[STATUS]).and_then(|value| value.try_into().ok());
+    let is_answered = status.is_some_and(|status| u32::from_be_bytes(status) & ANSWERED != 0);
+    target().is_some_and(|target| {
+        let is_open = target.0.protocol == TCP && is_answered;
+        gone.contains(&target) || (!is_open && dead.contains(&target))
+    })
+}
+
+fn address(bytes: &[u8]) -> Option<IpAddr> {
+    let four = <[u8; 4]>::try_from(bytes).map(IpAddr::from).ok();
+    four.or_else(|| <[u8; 16]>::try_from(bytes).map(IpAddr::from).ok())
+}
