@@ -61,9 +61,9 @@ $(NEEDS): needs-%:
 	@command -v cargo >/dev/null || { echo "make: cargo is missing: install Rust 1.95 (rustup.rs)" >&2; exit 1; }
 
 # Labs have no way to the Internet: everything that they take from the cache (PURELB_CACHE, else ~/.cache/purelb) is there before one starts.
-# Linking one program keeps one processor busy, so two are built at once.
-fetch: needs-test ## Fetch and build all that the tests need from elsewhere: after it they need no network
-	@$(MAKE) --no-print-directory -j 2 fetch-kubernetes $(VERSIONS:%=fetch-kubernetes-%) fetch-images fetch-helm fetch-promtool fetch-advisories fetch-released
+# Two jobs run at a time. Kubernetes starts beside the jobs without Go: two Go builds would both compile the standard library.
+fetch: needs-test ## Download or build the tools of the tests, which then need no network
+	@$(MAKE) --no-print-directory -j 2 fetch-kubernetes fetch-images fetch-advisories fetch-released fetch-promtool fetch-helm $(VERSIONS:%=fetch-kubernetes-%)
 
 .PHONY: fetch-kubernetes $(VERSIONS:%=fetch-kubernetes-%) fetch-images fetch-helm fetch-promtool fetch-advisories fetch-released
 
