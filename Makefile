@@ -1,4 +1,4 @@
-# `make help` lists what there is.
+# `make help` lists the targets.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
@@ -17,13 +17,13 @@ vm := $(cluster) busybox-static iputils-arping kmod qemu-system-x86
 # The packages of `make setup`.
 PACKAGES := $(test)
 
-# A failure is told by its causes; a stack of calls would hide them. RUST_LIB_BACKTRACE=1 shows it.
+# Errors list their causes, which a backtrace would hide. RUST_LIB_BACKTRACE=1 shows it.
 export RUST_LIB_BACKTRACE ?= 0
 
-# Tests that start clusters, at a time: they wait for much, and two cores carry four.
+# Number of labs that run at a time. Labs mostly wait, so two cores are enough for four.
 THREADS ?= 4
 
-# How often bench-failover does everything it measures.
+# Rounds of `make bench-failover`.
 ROUNDS ?= 20
 
 # How long the soak lasts.
@@ -42,12 +42,12 @@ SERVICES ?=
 NODES ?=
 # Addresses in `make bench-watch`.
 VIPS ?=
-# Of the pool in `make bench-scale`.
+# Aggregation of the pool in `make bench-scale`.
 AGGREGATION ?=
 
 .PHONY: help setup fetch images images-routing images-test release release-test publish build kubernetes demo lab test lint format unit fuzz e2e versions chart bench bench-failover bench-scale bench-service bench-watch soak bench-routing calico vm docs plugin crds manifest protocol deny clean
 
-help: ## This list
+help: ## List the targets
 	@grep -hE '^[a-z][a-z0-9-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
 setup: ## Install the system packages of `make test` that are missing (apt, as root). Other targets install their own
@@ -94,18 +94,18 @@ images: needs-images ## Build the images of the two programs, without Docker: OC
 images-routing: needs-images ## Build the images of BIRD and FRR from Debian's packages: OCI archives in target/images
 	images/routing
 
-images-test: needs-test kubernetes ## Build them twice for one digest, and install them on real kubelets (two optimised builds)
+images-test: needs-test kubernetes ## Check that the images are reproducible, and install them on real kubelets (two optimised builds)
 	images/test --install
 
-# What a release is called, where it will be pulled from, the key that signs it, and where the plugin's archives will be (images/release).
+# Version, registry and signing key of a release, and the URL of the plugin's archives (images/release).
 VERSION ?=
 REGISTRY ?=
 KEY ?=
 DOWNLOAD ?=
-# What is pushed.
+# Directory of the release to publish.
 FROM ?=
 
-release: needs-images ## Build all that a release has, for amd64 and arm64, in target/release-VERSION (VERSION=1.2.3 REGISTRY=HOST/PATH KEY=FILE)
+release: needs-images ## Build a release for amd64 and arm64 in target/release-VERSION (VERSION=1.2.3 REGISTRY=HOST/PATH KEY=FILE)
 	@REGISTRY="$(REGISTRY)" KEY="$(KEY)" DOWNLOAD="$(DOWNLOAD)" images/release "$(VERSION)"
 
 publish: needs-images ## Push a release to the registry that it names (FROM=target/release-1.2.3), or another one (REGISTRY=HOST/PATH)
@@ -125,15 +125,15 @@ kubernetes: needs-cluster ## Build the Kubernetes programs of the lab and Helm, 
 	@e2e/kubernetes/build >/dev/null
 	@charts/helm/build >/dev/null
 
-demo: demo-build ## A cluster, six Services, a cut cable: two minutes (KEEP=1 leaves it up)
+demo: demo-build ## Show a cluster with six Services and a node failure (KEEP=1 leaves it running)
 	@KEEP=$(KEEP) target/debug/demo
 
-lab: demo-build ## A shell in a cluster with the product installed
+lab: demo-build ## Open a shell in a cluster with Bellwether installed
 	@target/debug/demo --shell
 
 .PHONY: demo-build demo-kubernetes demo-programs
 
-# All that these two run and no more. What Go compiles takes the longest, and Rust fills the processor that it leaves idle.
+# Build only the programs of `demo` and `lab`. Go takes the longest, and Rust fills the processor that it leaves idle.
 demo-build: needs-demo
 	@PROGRESS=$$(mktemp -d); export PROGRESS; trap 'rm -r "$$PROGRESS"' EXIT; \
 	$(MAKE) --no-print-directory -j 2 demo-kubernetes demo-programs
@@ -147,35 +147,35 @@ demo-programs:
 	cargo build --locked --workspace --bin allocator --bin lbnodeagent --bin e2e-backend --bin demo 2>&1 | \
 	  e2e/progress "crates compiled" "$$crates"
 
-test: fetch format deny unit chart e2e versions ## All tests
-# Clippy looks at what is compiled for them in the same go: by itself it would go through all dependencies first.
+test: fetch format deny unit chart e2e versions ## Run all tests
+# Clippy runs while the tests are compiled: a separate run would check all dependencies again.
 test: export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/.cargo/lint
 test: export CARGO_INCREMENTAL := 0
-# They take one processor a minute to compile, in which the other has the rest to do.
+# Compile the labs together with the unit tests: alone they would leave one processor idle for a minute.
 test: LABS := --test labs
 
-lint: format ## Format and clippy, without warnings
+lint: format ## Check formatting and run clippy
 	cargo clippy --quiet --locked --workspace --all-targets -- -D warnings
 
 format: needs-compile
 	cargo fmt --all --check
 
-# What is selected decides with which features dependencies are compiled: e2e/labs selects these as well. The tests of labs are one program,
+# The selected targets decide the features of dependencies, so e2e/labs selects the same ones. The tests of labs are one program,
 # e2e/tests/labs.rs.
 UNITS := --lib $(patsubst %,--test %,$(notdir $(basename $(filter-out e2e/%,$(wildcard */tests/*.rs)))))
 
-unit: needs-unit ## Unit and property tests, and those of the node agent against the kernel
+unit: needs-unit ## Run unit and property tests, and test the node agent against the kernel
 	cargo test --quiet --locked --workspace $(UNITS) $(LABS) --bench decisions --no-run
 	cargo test --quiet --locked --workspace $(UNITS)
 	cargo test --quiet --locked --workspace --doc
 
-fuzz: needs-compile ## Look for bytes that a parser of strangers' bytes does not survive (SECONDS=20 for each, TARGET=pool for one)
+fuzz: needs-compile ## Fuzz the parsers of untrusted input (SECONDS=20 for each, TARGET=pool for one)
 	fuzz/run $(SECONDS) $(TARGET)
 
-chart: needs-chart ## The chart's tests; the manifest must be what it renders
+chart: needs-chart ## Test the chart, and check that install.yaml matches it
 	charts/test
 
-e2e: needs-test kubernetes ## Tests on real clusters in network namespaces (as root); KUBERNETES=1.31 for another version than the newest
+e2e: needs-test kubernetes ## Test on real clusters in network namespaces, as root (KUBERNETES=1.31: the oldest version)
 	@e2e/kubernetes/build --all >/dev/null
 	@images/routing --lab >/dev/null
 	@e2e/released/build >/dev/null
@@ -183,41 +183,41 @@ e2e: needs-test kubernetes ## Tests on real clusters in network namespaces (as r
 	e2e/labs --test-threads $(THREADS)
 	target/debug/e2e-rights
 
-versions: needs-test kubernetes ## The API's tests and the walkthrough on the oldest Kubernetes supported
+versions: needs-test kubernetes ## Test the API and the walkthrough on the oldest supported Kubernetes
 	for version in $(VERSIONS); do KUBERNETES=$$version e2e/kubernetes/build >/dev/null; done
 	for version in $(VERSIONS); do echo "Kubernetes $$version"; \
 	  KUBERNETES=$$version e2e/labs --test-threads $(THREADS) resources:: book:: walkthrough::; done
 
-bench: kubernetes ## The allocator beside the bare API server (SERVICES=10000: as many), and its decisions alone
+bench: kubernetes ## Measure the allocator's throughput and the time of one decision (SERVICES=2000)
 	cargo build --quiet --locked --release --workspace --bin allocator --bin bench-allocator --bin e2e-backend --bin kubectl-purelb
 	PURELB_BIN_DIR=target/release target/release/bench-allocator --services $(or $(SERVICES),2000)
 	cargo bench --quiet --locked --package allocator --bench decisions
 
-bench-failover: needs-failover kubernetes ## How long a client is without an address, beside keepalived (ROUNDS=20)
+bench-failover: needs-failover kubernetes ## Measure the outage of an address, and compare it with keepalived (ROUNDS=20)
 	@cargo build --quiet --locked --workspace --bins
 	@target/debug/bench-failover $(ROUNDS)
 
-bench-scale: kubernetes ## What many Services cost the allocator and an agent (SERVICES=10000 NODES=3 AGGREGATION=/32)
+bench-scale: kubernetes ## Measure processor time and memory with many Services (SERVICES=10000 NODES=3 AGGREGATION=/32)
 	cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent --bin bench-scale --bin e2e-backend --bin kubectl-purelb
 	PURELB_BIN_DIR=target/release target/release/bench-scale --services $(or $(SERVICES),10000) --nodes $(or $(NODES),3) --aggregation $(or $(AGGREGATION),/32)
 
-bench-service: needs-test kubernetes ## How many connections to a Service fail when a node dies: one with a Pod, and the one with the address (ROUNDS=10)
+bench-service: needs-test kubernetes ## Count failed connections when the node of a Pod or of the address dies (ROUNDS=10)
 	@e2e/released/build >/dev/null
 	ROUNDS=$(if $(filter command line,$(origin ROUNDS)),$(ROUNDS),10) e2e/labs --ignored --nocapture --test-threads 1 dead_nodes::measured director::measured
 
-bench-watch: needs-test kubernetes ## What many nodes on one segment cost each other, and how soon they replace one (NODES=60 VIPS=100 MINUTES=1)
+bench-watch: needs-test kubernetes ## Measure monitoring cost and failover time with many nodes (NODES=60 VIPS=100 MINUTES=1)
 	cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent
 	PURELB_BIN_DIR=$(CURDIR)/target/release NODES=$(or $(NODES),60) VIPS=$(or $(VIPS),100) e2e/labs --ignored --nocapture many_nodes::measured
 
-soak: kubernetes ## Watch for false take-overs with all processors busy (MINUTES=30)
+soak: kubernetes ## Check for false failovers while all processors are busy (MINUTES=30)
 	@cargo build --quiet --locked --workspace --bins
 	@target/debug/soak $(MINUTES)
 
-bench-routing: needs-test kubernetes ## What a node's death and next hops that come and go cost, measured
+bench-routing: needs-test kubernetes ## Measure outages and broken connections when next hops fail, leave or join
 	e2e/labs --ignored --nocapture --test-threads 1 routing::measured
 	cargo test --quiet --locked --workspace --test director -- --ignored --nocapture measured
 
-calico: needs-calico kubernetes ## Moves and failures where Calico routes Pods: direct, by VXLAN and by IP-in-IP, on a machine with nothing else to do (minutes)
+calico: needs-calico kubernetes ## Test moves and failures with Calico's routing: direct, VXLAN and IP-in-IP (needs an idle machine)
 	e2e/labs --ignored --nocapture --test-threads 1 routing::pods::
 
 # The address of the repository's files for links from the book, such as https://github.com/OWNER/REPOSITORY/blob/main.
@@ -228,7 +228,7 @@ docs: ## Build the book in target/book (and mdBook itself, once: some minutes); 
 	@sed -i 's#href="\.\./#href="$(SOURCES)/#g' target/book/*.html
 	@rm -f target/book/mdbook target/book/book.toml
 
-vm: needs-vm kubernetes ## A node that is a virtual machine: the real dummy driver, IPVS, a bond and a VLAN (QEMU, some minutes)
+vm: needs-vm kubernetes ## Test the dummy driver, IPVS, a bond and a VLAN on a virtual machine (QEMU)
 	@e2e/vm/build >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 vm::
 
@@ -238,7 +238,7 @@ crds: ## Write crds/*.yaml, docs/reference.md, docs/events.md and docs/codes.md 
 	charts/render >install.yaml
 	charts/test --golden
 
-protocol: ## Make the Rust of ipam.proto (ipam/src/generated.rs)
+protocol: ## Generate ipam/src/generated.rs from ipam.proto
 	cargo run --quiet --locked --package ipam --features generate
 	cargo fmt --package ipam
 
@@ -246,8 +246,8 @@ manifest: ## Write install.yaml and charts/golden from the chart
 	charts/render >install.yaml
 	charts/test --golden
 
-deny: needs-compile ## Licences and sources of the dependencies, and known vulnerabilities where their database can be fetched
+deny: needs-compile ## Check licences and sources of the dependencies, and known vulnerabilities if their database is reachable
 	@.ci/deny
 
-clean: ## Remove what was built here (the Kubernetes programs stay in their cache)
+clean: ## Remove target/ (the Kubernetes programs stay in their cache)
 	cargo clean

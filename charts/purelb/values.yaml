@@ -1,4 +1,4 @@
-# The registry path and tag of the images: REPOSITORY/allocator:TAG and REPOSITORY/lbnodeagent:TAG. No registry has public images yet.
+# The registry path and tag of the images: REPOSITORY/NAME:TAG for allocator, lbnodeagent, bird and frr. None is published yet.
 # `make images` builds images with the default repository: import them on every node. Or set the path of your own registry.
 image:
   repository: localhost/bellwether
@@ -54,10 +54,10 @@ crds:
 
 # Policies of the API server (ValidatingAdmissionPolicy) that limit what each account can write: an agent writes the LBNode of its own node
 # only, the allocator writes only the fields that it needs, and authors of Services cannot set the allocator's annotations.
-# Without them an allocator that was taken over can create any Secret in its namespace (docs/security.md).
+# Without them a compromised allocator can create any Secret in its namespace (docs/security.md).
 admissionPolicies:
   enabled: true
-  # What happens if an author sets such an annotation: Deny, Warn or Audit. The annotation has no effect in any case.
+  # Action if an author sets such an annotation: Deny, Warn or Audit. The annotation has no effect in any case.
   authors: Deny
 
 # `helm test` creates a Service, waits for its address and connects to it.
@@ -153,7 +153,7 @@ lbnodeagent:
   # The Pod's termination grace period is 25 seconds longer.
   routersFollowSeconds: 5
 
-  # Keep new connections to a VIP away from Pods on a dead node, until the control plane removes these Pods after some 50 seconds
+  # Keep new connections to a VIP away from Pods on a dead node, until the control plane removes these Pods after about 50 seconds
   # (docs/failover.md).
   bypassDeadNodes: true
 

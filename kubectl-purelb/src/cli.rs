@@ -1,4 +1,4 @@
-//! What is asked on the command line.
+//! Verbs and options of the command line.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub struct Common {
     /// Refresh every two seconds
     #[arg(short, long, global = true)]
     pub watch: bool,
-    /// Disable colours. They are also off if the output is no terminal or `NO_COLOR` is set
+    /// Disable colours. They are also off if the output is not a terminal or `NO_COLOR` is set
     #[arg(long, global = true)]
     pub no_color: bool,
 }
@@ -58,7 +58,7 @@ pub enum Verb {
     Show(Show),
     /// Move all addresses off a node: sets the label node.kubernetes.io/exclude-from-external-load-balancers and waits
     Drain {
-        /// The node's name, or its beginning
+        /// Name of the node, or a prefix of the name
         node: String,
         /// Drain even if no other node can announce some addresses
         #[arg(long)]
@@ -69,7 +69,7 @@ pub enum Verb {
     },
     /// Let a drained node announce addresses again
     Undrain {
-        /// The node's name, or its beginning
+        /// Name of the node, or a prefix of the name
         node: String,
     },
     /// Convert the configuration of MetalLB, kube-vip, Cilium, K3s' servicelb or PureLB's BGP to YAML for this load balancer.
@@ -110,7 +110,7 @@ pub enum Verb {
 /// Verbs that show one reading of the cluster.
 #[derive(Debug, Subcommand)]
 pub enum Show {
-    /// Summarise the cluster on a few lines
+    /// Summarise the cluster in a few lines
     Status {
         /// Wait until there is no problem: for two minutes, or for the given time (--wait=30s)
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "2m", value_parser = duration)]
@@ -130,7 +130,7 @@ pub enum Show {
     /// Show the state of each node: interfaces, announced addresses, BGP sessions, problems
     #[command(visible_alias = "election")]
     Nodes {
-        /// Only nodes whose name begins like this
+        /// Only nodes whose name begins with this prefix
         #[arg(long)]
         node: Option<String>,
         /// Exit with 1 if a listed node has a problem
@@ -145,7 +145,7 @@ pub enum Show {
         /// Only this node or this address
         what: Option<String>,
     },
-    /// Explain one Service or address: what it asks for, what it has, which node announces it, and what is wrong
+    /// Explain one Service or address: request, assigned addresses, announcing node, problems
     #[command(visible_alias = "inspect")]
     Explain {
         /// SERVICE, NAMESPACE/SERVICE or an address
@@ -172,17 +172,17 @@ pub enum Show {
     },
     /// List events and address moves, sorted by time
     Events {
-        /// Only those of this SERVICE, NAMESPACE/SERVICE or address
+        /// Only events of this SERVICE, NAMESPACE/SERVICE or address
         what: Option<String>,
-        /// Only those of the last time, such as 10m
+        /// Only events newer than this duration, such as 10m
         #[arg(long, value_parser = duration)]
         since: Option<Duration>,
     },
-    /// Show which Service had which address, and which node announced it, also long after events are deleted
+    /// Show which Service had which address, and which node announced it, even after the events have expired
     History {
-        /// Only of this address, SERVICE or NAMESPACE/SERVICE
+        /// Only entries of this address, SERVICE or NAMESPACE/SERVICE
         what: Option<String>,
-        /// Only of the last time, such as 30d
+        /// Only entries newer than this duration, such as 30d
         #[arg(long, value_parser = duration)]
         since: Option<Duration>,
     },
@@ -194,13 +194,13 @@ pub enum Show {
     },
     /// Show BGP sessions, and routes that are not advertised
     Bgp {
-        /// Only nodes whose name begins like this
+        /// Only nodes whose name begins with this prefix
         #[arg(long, global = true)]
         node: Option<String>,
         /// Exit with 1 if a session is down or a route is not advertised
         #[arg(long, global = true)]
         check: bool,
-        /// What to show
+        /// Sessions or routes
         #[command(subcommand)]
         what: Option<Bgp>,
     },
@@ -217,10 +217,10 @@ pub struct ImportArgs {
     /// Read objects from a file instead of the cluster; - reads the standard input
     #[arg(short, long = "filename", value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// A subnet of the nodes, which other load balancers do not know. Can be given several times
+    /// Subnet of the nodes, which the settings of other load balancers lack. Can be repeated
     #[arg(long = "subnet", value_name = "CIDR")]
     pub subnets: Vec<IpNet>,
-    /// Do not write the Services' present addresses into annotations
+    /// Do not write the Services' current addresses into annotations
     #[arg(long)]
     pub no_pin: bool,
     /// Print no Services: `kubectl purelb move` moves them one by one
@@ -237,7 +237,7 @@ pub struct ImportArgs {
 /// Options of `move`.
 #[derive(Args, Clone, Debug)]
 pub struct MoveArgs {
-    /// Only these, each as SERVICE or NAMESPACE/SERVICE. Default: all that have an address of a ServiceGroup
+    /// Only these Services, each as SERVICE or NAMESPACE/SERVICE. Default: all that have an address of a ServiceGroup
     pub services: Vec<String>,
     /// Only print what would be done
     #[arg(long)]
@@ -258,19 +258,19 @@ pub struct LogsArgs {
     /// Wait for new lines
     #[arg(short, long)]
     pub follow: bool,
-    /// Only lines of the last time, such as 10m
+    /// Only lines newer than this duration, such as 10m
     #[arg(long, value_parser = duration)]
     pub since: Option<Duration>,
 }
 
-/// How `import` is tried.
+/// Modes of `import --dry-run`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum DryRun {
     /// Show what would change
     Diff,
 }
 
-/// What `bgp` shows.
+/// Reports of `bgp`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Subcommand)]
 pub enum Bgp {
     /// The sessions of each node's routing daemon

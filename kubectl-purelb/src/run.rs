@@ -1,4 +1,4 @@
-//! Runs a verb: reads, has it judged, shows it.
+//! Runs a verb: reads the cluster, builds the report and prints it.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -27,17 +27,17 @@ use crate::verb::{
 };
 use crate::view::View;
 
-/// How often `--watch` and `--wait` look.
+/// Refresh interval of `--watch` and `--wait`.
 const EVERY: Duration = Duration::from_secs(2);
 
-/// What came of it.
+/// Result of a verb, which decides the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// All is well.
     Well,
     /// Something is wrong.
     Findings,
-    /// A cluster could not be looked at.
+    /// A cluster could not be read.
     Unseen,
 }
 
@@ -181,14 +181,14 @@ async fn show(common: &Common, verb: Show) -> Result<Outcome> {
     }
 }
 
-/// Shows what was seen; returns whether it is to be looked at again.
+/// Prints a report, and returns whether `--watch` continues.
 async fn show_on(common: &Common, text: &str) -> Result<bool> {
     if !common.watch {
         print(text)?;
         return Ok(false);
     }
     let is_screen = std::io::stdout().is_terminal() && matches!(common.output, Format::Table | Format::Wide);
-    // To the upper left, and what was there before is gone.
+    // Clear the screen and move the cursor to the upper left.
     let clear = if is_screen { "\u{1b}[H\u{1b}[2J" } else { "" };
     print(&format!("{clear}{text}"))?;
     tokio::select! {
@@ -224,7 +224,7 @@ const fn wanted(verb: &Show) -> Wanted {
     }
 }
 
-/// The verb's report as text, and what came of it.
+/// The verb's report as text, and its outcome.
 fn look(common: &Common, verb: &Show, cluster: &Cluster, namespace: &str) -> Result<(String, Outcome)> {
     let view = View::of(cluster);
     if !cluster.has_kinds && !matches!(verb, Show::Check { .. } | Show::Version) {
@@ -348,7 +348,7 @@ async fn import(common: &Common, options: &cli::ImportArgs) -> Result<Outcome> {
     Ok(Outcome::Well)
 }
 
-/// Moves Services from another load balancer to ours.
+/// Moves Services from another load balancer to this one.
 async fn move_services(session: &ClusterSession<'_>, options: &cli::MoveArgs) -> Result<Outcome> {
     let cli::MoveArgs {
         services,
@@ -401,7 +401,7 @@ async fn move_services(session: &ClusterSession<'_>, options: &cli::MoveArgs) ->
     Ok(Outcome::of(moves.problem.is_none()))
 }
 
-/// Drains a node, and looks until it has no address any more.
+/// Drains a node, and waits until it has no address.
 async fn drain(session: &ClusterSession<'_>, word: &str, force: bool, patience: Duration) -> Result<Outcome> {
     let cluster = session.read(Wanted::default()).await?;
     let view = View::of(&cluster);
@@ -457,7 +457,7 @@ async fn logs(session: &ClusterSession<'_>, options: cli::LogsArgs) -> Result<Ou
     Ok(Outcome::Well)
 }
 
-/// Writes all that is known of a cluster into an archive.
+/// Writes a cluster's objects, state and logs into an archive.
 async fn report(session: &ClusterSession<'_>, file: Option<&Path>) -> Result<Outcome> {
     let wanted = Wanted {
         events: true,
@@ -502,7 +502,7 @@ async fn page(client: Client, start: ui::Start, is_opened: bool) -> Result<Outco
     }
 }
 
-/// Looks again until all is well.
+/// Reads the cluster until it has no problem, or the time is up.
 async fn wait(session: &ClusterSession<'_>, patience: Duration) -> Result<Outcome> {
     let deadline = Instant::now() + patience;
     let mut said = String::new();
