@@ -116,6 +116,7 @@ struct Known {
 /// The last change of the kernel's table.
 #[derive(Debug)]
 struct Told {
+    /// When all elements were last renewed.
     at: Duration,
     families: BTreeSet<Family>,
     nodes: Arc<Nodes>,
@@ -393,8 +394,10 @@ impl Director {
         if news.are_servers_all {
             news.servers = self.used_servers();
         }
+        let renewed = self.told.as_ref().filter(|_| !is_all);
+        let renewed = renewed.filter(|told| !told.families.is_empty());
         self.told = Some(Told {
-            at: now,
+            at: renewed.map_or(now, |told| told.at),
             families: news.families.clone(),
             nodes: news.nodes.clone(),
         });

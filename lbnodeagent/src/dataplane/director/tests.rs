@@ -585,3 +585,18 @@ fn the_table_is_complete_while_the_kernel_has_room_for_all_ports_and_their_nodes
         assert!(director.is_complete(), "{name}");
     }
 }
+
+#[test]
+fn an_address_is_renewed_in_time_while_others_keep_changing() {
+    let mut director = started();
+    let mut renewed = NOW;
+    for minute in 1..60 {
+        let now = NOW + Duration::from_mins(minute);
+        let other = ip(&format!("10.200.1.{minute}"));
+        director.decided(&Scope::Vips([other].into()), &[(other, routed())].into(), http);
+        if tell(&mut director, now).unwrap().new.contains_key(&ip("10.200.0.1")) {
+            renewed = now;
+        }
+        assert!(now < renewed + REFRESH, "minute {minute}");
+    }
+}
