@@ -253,7 +253,10 @@ impl Director {
         for (vip, verdict) in verdicts.iter().filter(|(_, verdict)| is_announced(verdict)) {
             let ports = ports(*vip).into_iter();
             let ports = ports.filter(|served| matches!(served.port.protocol, TCP | UDP));
+            // Services on one VIP can have the same port until the allocator moves one. The kernel rejects a batch with both.
+            let mut seen = BTreeSet::new();
             let ports: Box<[Port]> = ports
+                .filter(|served| seen.insert((served.port.protocol, served.port.port)))
                 .take(room.min(MOST_PORTS))
                 .map(|served| self.port(served))
                 .collect();

@@ -466,8 +466,10 @@ fn sets_of_nodes_are_new_once_and_forgotten_when_nobody_needs_them() {
     }
     // If there are too many at once, some are left out.
     let many: Vec<Servers> = (0..2 * MOST_SETS).map(|number| on(&format!("node{number}"))).collect();
+    let ports: Vec<slice::Port> = (1..=1_000).map(|number| port("", TCP, number)).collect();
     director.decided(&Scope::All, &one_routed(), |_| {
-        many.iter().map(|servers| by(&web, servers.clone())).collect()
+        let both = ports.iter().zip(&many);
+        both.map(|(port, servers)| by(port, servers.clone())).collect()
     });
     let news = tell(&mut director, NOW).unwrap();
     assert_eq!((news.servers.len(), news.are_servers_all), (MOST_SETS, true));
@@ -599,4 +601,17 @@ fn an_address_is_renewed_in_time_while_others_keep_changing() {
         }
         assert!(now < renewed + REFRESH, "minute {minute}");
     }
+}
+
+#[test]
+fn a_port_that_two_services_of_an_address_have_is_in_the_table_once() {
+    let ports = [port("a", TCP, 53), port("a", UDP, 53), port("b", TCP, 53)];
+    let mut director = started();
+    director.decided(&Scope::All, &one_routed(), |_| {
+        ports.iter().map(|port| by(port, Servers::default())).collect()
+    });
+    let news = tell(&mut director, NOW).unwrap();
+    let ports = news.new[&ip("10.200.0.1")].ports.iter();
+    let ports: Vec<_> = ports.map(|port| (port.protocol, port.port)).collect();
+    assert_eq!(ports, [(TCP, 53), (UDP, 53)]);
 }
