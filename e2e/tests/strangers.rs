@@ -15,6 +15,7 @@
 //! | learn names of other namespaces from errors | `refusal`: `no_author_is_told_the_name_of_a_service_of_another_namespace` |
 //! | block a pool by `spec.externalIPs` | `reserved`: `neither_a_node_nor_a_namespace_takes_a_pool_by_writing_its_addresses_down` |
 //! | create large or very many objects | `strangers/memory`: `five_hundred_large_services_and_a_hundred_thousand_endpoints_stop_no_program_running_or_started_anew`, `slim`: `only_known_annotations_are_read_and_none_beyond_its_length` |
+//! | create Services with thousands of ports | `strangers/memory`: `thousands_of_ports_stop_no_program_when_a_node_dies`, `many_pods_and_nodes_behind_thousands_of_ports_stop_no_agent` |
 //! | create ServiceGroups in other namespaces | `turns`: `groups_of_other_namespaces_are_told_to_their_authors_and_to_who_asks_for_them` |
 //! | write control characters | `annotations`: `no_value_writes_into_its_readers_terminal_or_log`, `render`: `nothing_in_a_text_writes_into_the_terminal_but_our_colours` |
 //! | fill the metrics with names | `lbnodeagent/metrics`: `series_end_with_what_they_tell_of` |
@@ -40,6 +41,7 @@
 //! | change other fields of Services as the allocator | `strangers/admission`: `the_allocator_changes_of_a_service_what_it_has_to_and_nothing_else` |
 //! | change other fields of Pods as the allocator | `dead_nodes`: `most_agents_together_have_the_pods_of_a_dead_node_marked_not_ready` |
 //! | change other ConfigMaps as the allocator | `history`: `who_had_an_address_is_kept_over_restarts_and_costs_few_writes` |
+//! | create other Secrets as the allocator | `strangers/admission`: `the_allocator_creates_the_secret_with_the_gossip_key_and_no_other` |
 //! | join with another key | `membership`: `an_agent_with_another_key_is_let_in_by_nobody_and_announces_nothing`, `conflicts`: `an_address_of_a_foreign_host_is_not_announced_and_the_service_gets_another` |
 //! | overwrite the status of a Service | `strangers/record`: `a_status_that_another_controller_overwrites_is_told_of_and_not_fought_over` |
 #![allow(clippy::expect_used, clippy::unwrap_used, reason = "tests")]

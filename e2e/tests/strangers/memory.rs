@@ -281,3 +281,58 @@ fn thousands_of_ports_stop_no_program_when_a_node_dies() -> Result<()> {
         programs.stop().await
     })
 }
+
+/// A Service of 1,000 ports, and its ten EndpointSlices. Each has a hundred of the ports, and a Pod on each of these nodes.
+async fn create_with_pods(lab: &Lab, name: &str, policy: &str, nodes: impl Fn(u16) -> Vec<String>) -> Result<()> {
+    let port = |n: u16| json!({"name": format!("p{n}"), "port": 1 + n});
+    let endpoint = |(n, node): (usize, String)| json!({"addresses": [format!("10.64.{}.{}", n / 250, 1 + n % 250)], "nodeName": node});
+    let slice = |number: u16| {
+        let slice = json!({
+            "metadata": {"name": format!("{name}-{number}"), "labels": {"kubernetes.io/service-name": name}},
+            "addressType": "IPv4",
+            "ports": (100 * number..100 * (number + 1)).map(port).collect::<Vec<_>>(),
+            "endpoints": nodes(number).into_iter().enumerate().map(endpoint).collect::<Vec<_>>(),
+        });
+        slice.to_string()
+    };
+    let slices: Vec<String> = (0..10).map(slice).collect();
+    create::<EndpointSlice>(lab.client(), "default", slices.into_iter()).await?;
+    let service = json!({
+        "metadata": {"name": name},
+        "spec": {
+            "type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "externalTrafficPolicy": policy,
+            "ports": (0..1_000).map(port).collect::<Vec<_>>(),
+        },
+    });
+    create::<Service>(lab.client(), "default", [service.to_string()].into_iter()).await?;
+    address(lab, name).await.map(drop)
+}
+
+#[test]
+fn many_pods_and_nodes_behind_thousands_of_ports_stop_no_agent() -> Result<()> {
+    let options = Options {
+        proxy: ProxyMode::None,
+        ..Options::one_node()
+    };
+    Lab::run(options, async |lab| {
+        let lab = &lab;
+        lab.install().await?;
+        lab.apply(GROUP).await?;
+        lab.exec("m", ["nft", KUBE_PROXY]).await?;
+        let programs = Limited::start(lab).await?;
+        let m = &lab.node("m")?.name;
+        for number in 0..20 {
+            create_with_pods(lab, &format!("own-{number}"), "Cluster", |_| vec![m.clone(); 32]).await?;
+        }
+        let invented = |slice| (0..1_000).map(|n| format!("nowhere-{slice}-{n}")).collect();
+        create_with_pods(lab, "invented", "Local", invented).await?;
+        let served = is_served(lab, "meanwhile").await;
+        programs.check("meanwhile")?;
+        served?;
+        programs.stop().await?;
+        let programs = Limited::start(lab).await?;
+        is_served(lab, "after").await?;
+        programs.check("started anew")?;
+        programs.stop().await
+    })
+}

@@ -54,6 +54,15 @@ const MOST_PORTS_OF_ALL: usize = 1 << 16;
 const MOST_SETS: usize = 128;
 /// Pods of this node that connections to a port of a VIP are spread over. If there are more, kube-proxy chooses among all Pods.
 const MOST_OWN: usize = 32;
+/// Pairs of a port and a Pod of this node, for a VIP and for all. For further ports kube-proxy chooses among all Pods.
+const MOST_OWN_OF_VIP: usize = MOST_OWN_OF_ALL / 8;
+const MOST_OWN_OF_ALL: usize = 1 << 15;
+/// Names of nodes in the [`Servers`] of all ports of a Service, and in all different ones. Authors of EndpointSlices can invent names.
+const MOST_NAMES: usize = 1 << 17;
+/// EndpointSlices that are searched for a Service, counted again for each port.
+const MOST_SEARCHES: usize = 1 << 14;
+/// The number of no set: the port exceeds a limit, and is served where its packets arrive.
+const NO_ROOM: u32 = 0;
 /// In the number of a set: the port does not count, so that all connections of a client go to one node.
 const BY_ADDRESS: u32 = 1 << 31;
 
@@ -136,6 +145,8 @@ pub struct Director {
     /// The numbers of sets of nodes, and those that the kernel does not know yet.
     servers: BTreeMap<Servers, u32>,
     new_servers: BTreeMap<u32, Servers>,
+    /// The size of all sets in `servers`.
+    names: usize,
     /// The last number of a peer or of a set.
     last_number: u32,
     /// The kernel's data about VIPs that have changed since.
@@ -250,12 +261,13 @@ impl Director {
         let mut before = scope.take(&mut self.vips);
         let others = self.vips.values().map(|vip| vip.ports.len());
         let mut room = MOST_PORTS_OF_ALL.saturating_sub(others.sum());
+        let mut room_for_own = MOST_OWN_OF_ALL.saturating_sub(self.ports().map(|port| port.own.len()).sum());
         for (vip, verdict) in verdicts.iter().filter(|(_, verdict)| is_announced(verdict)) {
             let ports = ports(*vip).into_iter();
             let ports = ports.filter(|served| matches!(served.port.protocol, TCP | UDP));
             // Services on one VIP can have the same port until the allocator moves one. The kernel rejects a batch with both.
             let mut seen = BTreeSet::new();
-            let ports: Box<[Port]> = ports
+            let mut ports: Box<[Port]> = ports
                 .filter(|served| seen.insert((served.port.protocol, served.port.port)))
                 .take(room.min(MOST_PORTS))
                 .map(|served| self.port(served))
@@ -264,6 +276,7 @@ impl Director {
                 continue;
             }
             room = room.saturating_sub(ports.len());
+            room_for_own -= limit_own(&mut ports, room_for_own.min(MOST_OWN_OF_VIP));
             let was = before.remove(vip);
             if !matches!(verdict, Verdict::Local(_) | Verdict::Unclear(_)) {
                 self.formers.remove(vip);
@@ -281,21 +294,34 @@ impl Director {
 
     fn port(&mut self, served: ServedPort) -> Port {
         let ServedPort { port, servers, own } = served;
-        let known = self.servers.get(&servers).copied();
-        let number = known.unwrap_or_else(|| {
-            let flag = if servers.is_sticky { BY_ADDRESS } else { 0 };
-            let number = self.next_number() | flag;
-            self.new_servers.insert(number, servers.clone());
-            self.servers.insert(servers, number);
-            number
-        });
         Port {
             protocol: port.protocol,
             port: port.port,
             is_quic: is_quic(port),
-            servers: number,
+            servers: servers.map_or(NO_ROOM, |servers| self.number_of(servers)),
             own: own.into(),
         }
+    }
+
+    /// The number of a set of nodes, which may be new.
+    fn number_of(&mut self, servers: Servers) -> u32 {
+        if let Some(number) = self.servers.get(&servers) {
+            return *number;
+        }
+        if self.names + servers.size() > MOST_NAMES {
+            return NO_ROOM;
+        }
+        self.names += servers.size();
+        let flag = if servers.is_sticky { BY_ADDRESS } else { 0 };
+        let number = self.next_number() | flag;
+        self.new_servers.insert(number, servers.clone());
+        self.servers.insert(servers, number);
+        number
+    }
+
+    /// The ports of all VIPs.
+    fn ports(&self) -> impl Iterator<Item = &Port> {
+        self.vips.values().flat_map(|vip| &vip.ports)
     }
 
     fn are_gone(&mut self, vips: BTreeMap<IpAddr, Vip>) {
@@ -338,6 +364,7 @@ impl Director {
     pub fn is_complete(&self) -> bool {
         let ports = || self.vips.values().map(|vip| vip.ports.len());
         let has_room = ports().all(|count| count < MOST_PORTS) && ports().sum::<usize>() < MOST_PORTS_OF_ALL;
+        let has_room = has_room && self.ports().all(|port| port.servers != NO_ROOM);
         self.is_answering && has_room && self.servers.len() <= MOST_SETS && self.known.len() <= MOST_PEERS
     }
 
@@ -393,7 +420,8 @@ impl Director {
         news.counts = ports.map(|port| port.own.len()).filter(|count| *count > 0).collect();
         let is_new_family = news.families_before.as_ref() != Some(&news.families);
         news.servers = std::mem::take(&mut self.new_servers);
-        news.are_servers_all = news.is_all || news.are_nodes_new || is_new_family || self.servers.len() > MOST_SETS;
+        let is_crowded = self.servers.len() > MOST_SETS || self.names > MOST_NAMES / 2;
+        news.are_servers_all = news.is_all || news.are_nodes_new || is_new_family || is_crowded;
         if news.are_servers_all {
             news.servers = self.used_servers();
         }
@@ -409,9 +437,9 @@ impl Director {
 
     /// The sets of nodes that serve a port. Forgets the others.
     fn used_servers(&mut self) -> BTreeMap<u32, Servers> {
-        let ports = self.vips.values().flat_map(|vip| &vip.ports);
-        let used: BTreeSet<u32> = ports.map(|port| port.servers).collect();
+        let used: BTreeSet<u32> = self.ports().map(|port| port.servers).collect();
         self.servers.retain(|_, number| used.contains(number));
+        self.names = self.servers.keys().map(Servers::size).sum();
         let servers = self.servers.iter().take(MOST_SETS);
         servers.map(|(servers, number)| (*number, servers.clone())).collect()
     }
@@ -465,13 +493,25 @@ impl Director {
     }
 }
 
+/// Leaves the choice of a Pod to kube-proxy for ports whose own Pods exceed `room`. Returns how many own Pods remain.
+fn limit_own(ports: &mut [Port], room: usize) -> usize {
+    let mut kept = 0;
+    for port in ports {
+        if kept + port.own.len() > room {
+            port.own = Box::default();
+        }
+        kept += port.own.len();
+    }
+    kept
+}
+
 /// A port of a VIP, as it is decided.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServedPort<'a> {
     /// The port.
     pub port: &'a slice::Port,
-    /// The nodes that serve it.
-    pub servers: Servers,
+    /// The nodes that serve it. None if its Service has too many ports and endpoints.
+    pub servers: Option<Servers>,
     /// This node's own Pods, each with its port, if connections are to go to them rather than to any Pod.
     pub own: Vec<(IpAddr, u16)>,
 }
@@ -492,7 +532,13 @@ pub fn serve<'a>(
         && slices.iter().all(|slice| slice.is_whole);
     // Nearly always, all ports have the same slices. There may be thousands of ports and of endpoints.
     let mut last: Option<OfSlices> = None;
+    let (mut searches, mut names) = (0, 0);
     let mut serve = |port: &'a slice::Port| {
+        searches += slices.len();
+        if searches > MOST_SEARCHES || names > MOST_NAMES {
+            let (servers, own) = (None, Vec::new());
+            return ServedPort { port, servers, own };
+        }
         let is_port = |there: &&slice::Port| there.name == port.name && there.protocol == port.protocol;
         // Of a slice with many ports not all are kept.
         let number = |slice: &Usable| {
@@ -533,10 +579,12 @@ pub fn serve<'a>(
                 own: if own.len() > MOST_OWN { Vec::new() } else { own },
             });
         }
+        names += last.as_ref().map_or(0, |last| last.servers.size());
+        let last = last.as_ref().filter(|_| names <= MOST_NAMES);
         let own = last.iter().flat_map(|last| &last.own);
         ServedPort {
             port,
-            servers: last.as_ref().map(|last| last.servers.clone()).unwrap_or_default(),
+            servers: last.map(|last| last.servers.clone()),
             own: own.filter_map(|(at, pod)| Some((*pod, *numbers.get(*at)?))).collect(),
         }
     };

@@ -108,6 +108,16 @@ pub struct WithPods {
 }
 
 impl Servers {
+    /// Memory of the set, in names of nodes. A small set takes as much as one of 16.
+    pub(super) fn size(&self) -> usize {
+        self.count().unwrap_or(0).max(16)
+    }
+
+    /// The number of nodes. None if every node serves the port.
+    pub(super) fn count(&self) -> Option<usize> {
+        self.with_pods.as_ref().map(|pods| pods.ready.len() + pods.others.len())
+    }
+
     /// Whether a node may track connections of the port; and if so, how many Pods it has that take new ones.
     fn pods(&self, node: &Node) -> Option<u32> {
         let Some(with_pods) = &self.with_pods else {

@@ -77,6 +77,7 @@ fn http(_: IpAddr) -> Vec<ServedPort<'static>> {
 
 const fn by(port: &slice::Port, servers: Servers) -> ServedPort<'_> {
     let own = Vec::new();
+    let servers = Some(servers);
     ServedPort { port, servers, own }
 }
 
@@ -381,7 +382,13 @@ fn served(service: &Announced, slices: &[Usable], near: &[&str]) -> Vec<(u16, Wi
             .filter(|name| pods.others.contains(&slice::NodeId::of(name)));
         (ready.collect(), others.copied().collect())
     };
-    let one = |served: ServedPort| (served.port.port, served.servers.with_pods.map(nodes), served.own.len());
+    let one = |served: ServedPort| {
+        (
+            served.port.port,
+            served.servers.unwrap().with_pods.map(nodes),
+            served.own.len(),
+        )
+    };
     served.into_iter().map(one).collect()
 }
 
@@ -614,4 +621,78 @@ fn a_port_that_two_services_of_an_address_have_is_in_the_table_once() {
     let ports = news.new[&ip("10.200.0.1")].ports.iter();
     let ports: Vec<_> = ports.map(|port| (port.protocol, port.port)).collect();
     assert_eq!(ports, [(TCP, 53), (UDP, 53)]);
+}
+
+#[test]
+fn own_pods_are_limited_for_each_address_and_for_all() {
+    let ports: Vec<slice::Port> = (1..=900).map(|number| port("", TCP, number)).collect();
+    let with_own = |port| ServedPort {
+        own: vec![(ip("10.244.0.1"), 80); MOST_OWN],
+        ..by(port, Servers::default())
+    };
+    let mut director = started();
+    for number in 1..=20 {
+        let vip = ip(&format!("10.200.0.{number}"));
+        director.decided(&Scope::Vips([vip].into()), &[(vip, routed())].into(), |_| {
+            ports.iter().map(with_own).collect()
+        });
+    }
+    let news = tell(&mut director, NOW).unwrap();
+    let own = |vip: &Vip| vip.ports.iter().map(|port| port.own.len()).sum::<usize>();
+    assert_eq!(news.new.values().map(own).max(), Some(MOST_OWN_OF_VIP));
+    assert_eq!(news.new.values().map(own).sum::<usize>(), MOST_OWN_OF_ALL);
+    assert!(director.is_complete(), "all ports reach a node with a Pod");
+}
+
+/// Nodes with these numbers, each with a Pod.
+fn on_nodes(numbers: std::ops::Range<u16>) -> Servers {
+    let ready = numbers.map(|number| (slice::NodeId::of(&format!("node{number}")), 1));
+    let with_pods = WithPods {
+        ready: ready.collect(),
+        others: BTreeSet::new(),
+    };
+    Servers {
+        with_pods: Some(with_pods),
+        is_sticky: false,
+    }
+}
+
+#[test]
+fn nodes_and_slices_are_limited_for_each_service_and_for_all() {
+    let service = Announced {
+        ports: (1..=900).map(|number| port("", TCP, number)).collect(),
+        is_traffic_local: true,
+        ..Announced::default()
+    };
+    for (nodes, slices, expected) in [
+        (128, 10, 900),
+        (1_000, 1, MOST_NAMES / 1_000),
+        (1, 100, MOST_SEARCHES / 100),
+    ] {
+        let places = (0..nodes).map(|number| place("10.244.0.1", &format!("node{number}"), true));
+        let slice = endpoints(&[port("", TCP, 80)], &places.collect::<Vec<_>>(), &[]);
+        let served = serve(
+            &service,
+            ip("10.200.0.1"),
+            &vec![&slice; slices],
+            None,
+            &BTreeSet::new(),
+        );
+        assert_eq!(served.iter().filter(|port| port.servers.is_some()).count(), expected);
+        let mut director = started();
+        director.decided(&Scope::All, &one_routed(), |_| served.clone());
+        assert_eq!(director.is_complete(), expected == 900);
+    }
+    // Each port has other nodes.
+    let mut director = started();
+    director.decided(&Scope::All, &one_routed(), |_| {
+        let ports = service.ports.iter().take(100);
+        ports.map(|port| by(port, on_nodes(port.port..2_000))).collect()
+    });
+    tell(&mut director, NOW);
+    assert!(director.servers.keys().map(Servers::size).sum::<usize>() <= MOST_NAMES);
+    assert!(!director.is_complete());
+    director.decided(&Scope::All, &one_routed(), http);
+    tell(&mut director, NOW);
+    assert!(director.is_complete() && director.servers.len() == 1);
 }
