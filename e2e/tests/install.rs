@@ -3,5 +3,6 @@
 mod bgp;
 pub(crate) mod cluster;
 mod helm;
+mod keys;
 pub(crate) mod plugin;
 mod registry;
