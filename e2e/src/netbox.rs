@@ -184,15 +184,11 @@ impl Netbox {
                 let version = self.version(id);
                 let mut answer = match method {
                     Method::GET => self.read(id),
-                    _ if expected
-                        .as_ref()
-                        .is_some_and(|expected| Some(expected) != version.as_ref()) =>
-                    {
-                        respond(
-                            StatusCode::PRECONDITION_FAILED,
-                            &json!({"detail": "The object has been modified."}),
-                        )
-                    }
+                    // Netbox also accepts a change without If-Match. The allocator must send none.
+                    _ if expected != version => respond(
+                        StatusCode::PRECONDITION_FAILED,
+                        &json!({"detail": "The object has been modified."}),
+                    ),
                     _ => self.change(id, &body),
                 };
                 if let Some(version) = self.version(id) {

@@ -205,6 +205,14 @@ fn pools_of_metallb_become_groups() {
             vec![("metallb-system/c", "no L2Advertisement"), ("L2Advertisement", "it names no interfaces")],
         ),
         (
+            "advertisements select Services and prefer nodes",
+            pool("default", "{addresses: [10.0.1.1-10.0.1.9]}")
+                + &advertisement("L2Advertisement", "{serviceSelectors: [{matchLabels: {a: b}}], preferredNodeSelectors: [{weight: 1}]}")
+                + &bgp("{serviceSelectors: [{matchLabels: {a: c}}]}"),
+            vec!["default local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16"],
+            vec![("L2Advertisement", "serviceSelectors"), ("L2Advertisement", "preferredNodeSelectors"), ("BGPAdvertisement", "serviceSelectors")],
+        ),
+        (
             "both kinds for one",
             pool("default", "{addresses: [10.0.1.1-10.0.1.9]}") + &l2() + &bgp("{nodeSelectors: [{matchLabels: {rack: a}}]}"),
             vec!["default local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16"],
