@@ -14,7 +14,9 @@ use std::time::{Duration, Instant};
 use common::{Tap, in_namespace, ip, veth_pair};
 use crds::Family;
 use lbnodeagent::dataplane::director::nft::{self, counted};
-use lbnodeagent::dataplane::director::{MOST_PEERS, News, Node as Name, Nodes, Peer, Port, Servers, Vip, WithPods};
+use lbnodeagent::dataplane::director::{
+    MOST_PEERS, MOST_TRIED, News, Node as Name, Nodes, Peer, Port, Servers, Vip, WithPods,
+};
 use lbnodeagent::vips::neighbor::Announcer;
 use lbnodeagent::vips::neighbor::frame::Mac;
 
@@ -66,6 +68,7 @@ struct Wanted {
     vips: BTreeMap<IpAddr, Vip>,
     nodes: Nodes,
     servers: BTreeMap<u32, Servers>,
+    tried: usize,
 }
 
 /// Tells the kernel the difference, or everything.
@@ -89,6 +92,7 @@ fn tell(wanted: &Wanted, before: Option<&Wanted>, is_refresh: bool, timeout: Dur
         are_nodes_new,
         servers: wanted.servers.clone(),
         are_servers_all: true,
+        tried: wanted.tried,
         counts: {
             let ports = is.values().flat_map(|vip| &vip.ports);
             ports.map(|port| port.own.len()).filter(|count| *count > 0).collect()
@@ -141,6 +145,7 @@ fn with_peers(count: u8) -> Wanted {
             links: BTreeSet::new(),
         },
         servers: [(1, Servers::default())].into(),
+        tried: MOST_TRIED,
     }
 }
 
@@ -847,6 +852,21 @@ fn the_kernel_takes_all_peers_and_a_thousand_ports_of_a_service() {
         let error = tell(&all, Some(&fewer), false, MINUTE).unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
         assert_eq!(listed("map", "ip", "peers").matches("02:00").count(), MOST_PEERS - 1);
+    });
+}
+
+#[test]
+fn a_slot_has_as_many_peers_as_are_tried_and_those_that_seem_dead() {
+    in_namespace(async || {
+        let mut all = with_peers(20);
+        all.nodes.this.serves = false;
+        all.nodes.peers[0].seems_dead = true;
+        for tried in [MOST_TRIED, 1] {
+            all.tried = tried;
+            tell(&all, None, false, MINUTE).unwrap();
+            let next = nft("list map ip purelb-flows next");
+            assert_eq!(next.matches("02:00:00").count(), 251 * (tried + 1));
+        }
     });
 }
 

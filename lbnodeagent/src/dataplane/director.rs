@@ -30,7 +30,8 @@ use decisions::placement::scope::Scope;
 use decisions::placement::slice::{self, Usable};
 use ipnet::IpNet;
 
-pub use self::order::{Node, Nodes, Peer, SLOTS, Servers, WithPods};
+use self::order::MOST_DEAD;
+pub use self::order::{MOST_TRIED, Node, Nodes, Peer, SLOTS, Servers, WithPods};
 use crate::dataplane::netfilter::table::{TCP, UDP};
 use crate::liveness::members::{Living, Member};
 use crate::vips::neighbor::frame::Mac;
@@ -50,8 +51,10 @@ pub const MOST_PEERS: usize = 128;
 /// Ports of a VIP, and of all VIPs together. Authors of Services decide how many there are.
 pub const MOST_PORTS: usize = 1_000;
 const MOST_PORTS_OF_ALL: usize = 1 << 16;
-/// Different [`Servers`] that the kernel knows, which take some 100 KiB each. Other ports are served where their packets arrive.
+/// Different [`Servers`] that the kernel knows. Other ports are served where their packets arrive.
 const MOST_SETS: usize = 128;
+/// Nodes in one slot of all sets and families. Each is [`SLOTS`] elements, which the kernel counts as the agent's memory.
+const MOST_IN_SLOT: usize = 640;
 /// Pods of this node that connections to a port of a VIP are spread over. If there are more, kube-proxy chooses among all Pods.
 const MOST_OWN: usize = 32;
 /// Pairs of a port and a Pod of this node, for a VIP and for all. For further ports kube-proxy chooses among all Pods.
@@ -111,6 +114,8 @@ pub struct News {
     pub servers: BTreeMap<u32, Servers>,
     /// Whether the kernel has to forget all other sets.
     pub are_servers_all: bool,
+    /// Living peers of a slot that are tried after its first node.
+    pub tried: usize,
     /// The numbers of own Pods that ports have.
     pub counts: BTreeSet<usize>,
 }
@@ -129,6 +134,7 @@ struct Told {
     at: Duration,
     families: BTreeSet<Family>,
     nodes: Arc<Nodes>,
+    tried: usize,
 }
 
 /// Decides on the kernel's table.
@@ -420,10 +426,15 @@ impl Director {
         news.counts = ports.map(|port| port.own.len()).filter(|count| *count > 0).collect();
         let is_new_family = news.families_before.as_ref() != Some(&news.families);
         news.servers = std::mem::take(&mut self.new_servers);
-        let is_crowded = self.servers.len() > MOST_SETS || self.names > MOST_NAMES / 2;
+        news.tried = before.map_or(MOST_TRIED, |told| told.tried);
+        let is_too_deep = news.tried > 1 && self.in_slot(&news, news.tried) > MOST_IN_SLOT;
+        let is_crowded = self.servers.len() > MOST_SETS || self.names > MOST_NAMES / 2 || is_too_deep;
         news.are_servers_all = news.is_all || news.are_nodes_new || is_new_family || is_crowded;
         if news.are_servers_all {
             news.servers = self.used_servers();
+            // Leave room for new sets, so that not every change replaces all.
+            let fits = |tried: &usize| self.in_slot(&news, *tried) <= MOST_IN_SLOT * 4 / 5;
+            news.tried = (1..=MOST_TRIED).rfind(fits).unwrap_or(1);
         }
         let renewed = self.told.as_ref().filter(|_| !is_all);
         let renewed = renewed.filter(|told| !told.families.is_empty());
@@ -431,8 +442,19 @@ impl Director {
             at: renewed.map_or(now, |told| told.at),
             families: news.families.clone(),
             nodes: news.nodes.clone(),
+            tried: news.tried,
         });
         Some(news)
+    }
+
+    /// Nodes in one slot of all sets and families, at most, if so many peers are tried after the first.
+    fn in_slot(&self, news: &News, tried: usize) -> usize {
+        let peers = &news.nodes.peers;
+        let dead = peers.iter().filter(|peer| peer.seems_dead).take(MOST_DEAD).count();
+        let most = peers.len().min(1 + tried + dead);
+        let sets = self.servers.keys().take(MOST_SETS);
+        let counts = sets.map(|servers| servers.count().map_or(most, |count| count.min(most)));
+        counts.sum::<usize>() * news.families.len()
     }
 
     /// The sets of nodes that serve a port. Forgets the others.

@@ -435,12 +435,12 @@ impl Side<'_> {
 
     /// Adds the slots of sets of nodes.
     fn add_servers(&self, batch: &mut Batch) {
-        let (mut first, mut rest, mut next) = (Vec::new(), Vec::new(), Vec::new());
         for (number, servers) in &self.news.servers {
+            let (mut first, mut rest, mut next) = (Vec::new(), Vec::new(), Vec::new());
             self.add_slots(*number, servers, &mut first, &mut rest, &mut next);
-        }
-        for (set, elements) in [(FIRST, first), (REST, rest), (NEXT, next)] {
-            self.table.add(batch, set, elements);
+            for (set, elements) in [(FIRST, first), (REST, rest), (NEXT, next)] {
+                self.table.add(batch, set, elements);
+            }
         }
     }
 
@@ -456,7 +456,9 @@ impl Side<'_> {
             let key = [number.to_ne_bytes(), at.to_ne_bytes()].concat();
             let to = |peer: &Peer| peer.number.to_ne_bytes();
             let is_first = if slot.first.is_some() { &mut *first } else { &mut *rest };
-            let tried: Vec<&Peer> = slot.first.into_iter().chain(slot.others.iter().copied()).collect();
+            let others = slot.others.iter().zip(0..);
+            let others = others.filter_map(|(peer, rank)| (rank < self.news.tried || peer.seems_dead).then_some(*peer));
+            let tried: Vec<&Peer> = slot.first.into_iter().chain(others).collect();
             is_first.extend(tried.first().map(|peer| element(&key, Some(&to(peer)))));
             // If two nodes claim one Ethernet address, the later one counts, so that no node is tried twice.
             let mut after = BTreeMap::new();

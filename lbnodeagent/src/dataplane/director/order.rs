@@ -15,9 +15,9 @@ use crate::vips::neighbor::frame::Mac;
 /// Slots that connections are spread over.
 pub const SLOTS: u32 = 251;
 /// Peers of a slot that are tried one after the other, besides those that seem dead.
-const MOST_TRIED: usize = 8;
+pub const MOST_TRIED: usize = 8;
 /// Peers that seem dead and are tried last.
-const MOST_DEAD: usize = 2;
+pub(super) const MOST_DEAD: usize = 2;
 /// Draws of the node with the most Pods.
 const MOST_DRAWS: u32 = 16;
 

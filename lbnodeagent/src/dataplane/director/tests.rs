@@ -696,3 +696,30 @@ fn nodes_and_slices_are_limited_for_each_service_and_for_all() {
     tell(&mut director, NOW);
     assert!(director.is_complete() && director.servers.len() == 1);
 }
+
+#[test]
+fn fewer_peers_are_tried_while_many_services_have_pods_on_many_nodes() {
+    let mut director = started();
+    let all = (3..=120).map(|number| member(&format!("node{number}"), number, &[&format!("10.0.0.{number}/24")]));
+    director.meet(NOW, "this", &own(), &living(all));
+    let ports: Vec<slice::Port> = (1..=100).map(|number| port("", TCP, number)).collect();
+    let (mut in_kernel, mut replaced) = (0, 0);
+    for count in 1..=ports.len() {
+        director.decided(&Scope::All, &one_routed(), |_| {
+            let ports = ports.iter().take(count);
+            ports
+                .map(|port| by(port, on_nodes(port.port..port.port + 20)))
+                .collect()
+        });
+        let news = tell(&mut director, NOW).unwrap();
+        if news.are_servers_all {
+            (in_kernel, replaced) = (0, replaced + 1);
+        }
+        in_kernel += news.servers.len() * (1 + news.tried);
+        assert!(in_kernel <= MOST_IN_SLOT, "{count} sets");
+        assert!(count > 30 || news.tried == MOST_TRIED, "{count} sets");
+    }
+    assert!(replaced < 8 && director.is_complete(), "{replaced}");
+    director.decided(&Scope::All, &one_routed(), http);
+    assert_eq!(tell(&mut director, NOW + REFRESH).unwrap().tried, MOST_TRIED);
+}
