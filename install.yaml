@@ -831,6 +831,13 @@ spec:
                 items:
                   type: string
                 type: array
+              deprecatedPrefixes:
+                description: >-
+                  IPv6 prefixes of these interfaces that the router has deprecated. Pools do not
+                  follow them.
+                items:
+                  type: string
+                type: array
               interfaces:
                 description: The interfaces whose subnets it can announce.
                 items:
@@ -1069,6 +1076,13 @@ spec:
                   multiPool:
                     description: Give each Service one address of every pool instead of one in all.
                     type: boolean
+                  oldPrefixSeconds:
+                    description: |-
+                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. For pools of host parts, such as
+                      `::1:0/112`. Default: 600.
+                    maximum: 2592000.0
+                    minimum: 0.0
+                    type: integer
                   pool:
                     description: Range of the single pool of the flat purelb.io/v1 form.
                     maxLength: 96
@@ -1093,20 +1107,20 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        default: auto
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
                     - pool
-                    - subnet
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: isCIDR(self.subnet)
+                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
@@ -1123,9 +1137,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v4pool takes IPv4 pools only
-                      rule: self.subnet.contains('.')
+                      rule: "!self.pool.contains(':')"
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
@@ -1141,20 +1155,20 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          default: auto
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
                       - pool
-                      - subnet
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: isCIDR(self.subnet)
+                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
@@ -1171,12 +1185,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v4pools takes IPv4 pools only
-                      rule: self.all(p, p.subnet.contains('.'))
+                      rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
                     description: One IPv6 pool, used after those of v6pools.
                     properties:
@@ -1190,20 +1204,20 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        default: auto
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
                     - pool
-                    - subnet
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: isCIDR(self.subnet)
+                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
@@ -1220,9 +1234,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v6pool takes IPv6 pools only
-                      rule: self.subnet.contains(':')
+                      rule: self.pool.contains(':')
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
@@ -1238,20 +1252,20 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          default: auto
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
                       - pool
-                      - subnet
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: isCIDR(self.subnet)
+                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
@@ -1268,12 +1282,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v6pools takes IPv6 pools only
-                      rule: self.all(p, p.subnet.contains(':'))
+                      rule: self.all(p, p.pool.contains(':'))
                 type: object
                 x-kubernetes-validations:
                 - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
@@ -1291,7 +1305,7 @@ spec:
                 - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                   rule: "!has(self.pool) || !has(self.subnet) || (self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim())))))"
                 - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                  rule: "!has(self.pool) || !has(self.subnet) || (!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32)"
+                  rule: "!has(self.pool) || !has(self.subnet) || (!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32)"
                 - message: "pool and subnet double v4pool or v6pool: keep one of the two"
                   rule: "!has(self.pool) || !has(self.subnet) || !(self.subnet.contains(':') ? has(self.v6pool) : has(self.v4pool))"
                 - message: "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools"
@@ -1490,11 +1504,11 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
@@ -1520,9 +1534,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v4pool takes IPv4 pools only
-                      rule: self.subnet.contains('.')
+                      rule: "!self.pool.contains(':')"
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
@@ -1538,11 +1552,11 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
@@ -1568,12 +1582,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v4pools takes IPv4 pools only
-                      rule: self.all(p, p.subnet.contains('.'))
+                      rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
                     description: One IPv6 pool, used after those of v6pools.
                     properties:
@@ -1587,11 +1601,11 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
@@ -1617,9 +1631,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v6pool takes IPv6 pools only
-                      rule: self.subnet.contains(':')
+                      rule: self.pool.contains(':')
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
@@ -1635,11 +1649,11 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
@@ -1665,12 +1679,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v6pools takes IPv6 pools only
-                      rule: self.all(p, p.subnet.contains(':'))
+                      rule: self.all(p, p.pool.contains(':'))
                 type: object
                 x-kubernetes-validations:
                 - message: "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools"
@@ -1863,6 +1877,34 @@ spec:
                   - type
                   type: object
                 type: array
+              detected:
+                description: Subnets of the nodes, for pools that name none.
+                properties:
+                  oldPrefixes:
+                    description: The last eight prefixes before it, the latest first.
+                    items:
+                      description: An IPv6 prefix that was replaced.
+                      properties:
+                        prefix:
+                          description: The prefix.
+                          type: string
+                        until:
+                          description: "Services keep their addresses in it until this time. Absent: the time is over."
+                          format: date-time
+                          type: string
+                      required:
+                      - prefix
+                      type: object
+                    type: array
+                  prefix:
+                    description: The IPv6 prefix of pools of host parts.
+                    type: string
+                  subnets:
+                    description: The subnets that contain these pools.
+                    items:
+                      type: string
+                    type: array
+                type: object
               ipam:
                 description: Cluster, Netbox, or the name of the external provider.
                 type: string
@@ -2003,6 +2045,13 @@ spec:
                   multiPool:
                     description: Give each Service one address of every pool instead of one in all.
                     type: boolean
+                  oldPrefixSeconds:
+                    description: |-
+                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. For pools of host parts, such as
+                      `::1:0/112`. Default: 600.
+                    maximum: 2592000.0
+                    minimum: 0.0
+                    type: integer
                   pool:
                     description: Range of the single pool of the flat purelb.io/v1 form.
                     maxLength: 96
@@ -2027,20 +2076,20 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        default: auto
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
                     - pool
-                    - subnet
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: isCIDR(self.subnet)
+                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
@@ -2057,9 +2106,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v4pool takes IPv4 pools only
-                      rule: self.subnet.contains('.')
+                      rule: "!self.pool.contains(':')"
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
@@ -2075,20 +2124,20 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          default: auto
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
                       - pool
-                      - subnet
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: isCIDR(self.subnet)
+                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
@@ -2105,12 +2154,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v4pools takes IPv4 pools only
-                      rule: self.all(p, p.subnet.contains('.'))
+                      rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
                     description: One IPv6 pool, used after those of v6pools.
                     properties:
@@ -2124,20 +2173,20 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        default: auto
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
                     - pool
-                    - subnet
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: isCIDR(self.subnet)
+                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
@@ -2154,9 +2203,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v6pool takes IPv6 pools only
-                      rule: self.subnet.contains(':')
+                      rule: self.pool.contains(':')
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
@@ -2172,20 +2221,20 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          default: auto
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
                       - pool
-                      - subnet
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: isCIDR(self.subnet)
+                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
@@ -2202,12 +2251,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v6pools takes IPv6 pools only
-                      rule: self.all(p, p.subnet.contains(':'))
+                      rule: self.all(p, p.pool.contains(':'))
                 type: object
                 x-kubernetes-validations:
                 - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
@@ -2225,7 +2274,7 @@ spec:
                 - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                   rule: "!has(self.pool) || !has(self.subnet) || (self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim())))))"
                 - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                  rule: "!has(self.pool) || !has(self.subnet) || (!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32)"
+                  rule: "!has(self.pool) || !has(self.subnet) || (!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32)"
                 - message: "pool and subnet double v4pool or v6pool: keep one of the two"
                   rule: "!has(self.pool) || !has(self.subnet) || !(self.subnet.contains(':') ? has(self.v6pool) : has(self.v4pool))"
                 - message: "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools"
@@ -2424,11 +2473,11 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
@@ -2454,9 +2503,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v4pool takes IPv4 pools only
-                      rule: self.subnet.contains('.')
+                      rule: "!self.pool.contains(':')"
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
@@ -2472,11 +2521,11 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
@@ -2502,12 +2551,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v4pools takes IPv4 pools only
-                      rule: self.all(p, p.subnet.contains('.'))
+                      rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
                     description: One IPv6 pool, used after those of v6pools.
                     properties:
@@ -2521,11 +2570,11 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
@@ -2551,9 +2600,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v6pool takes IPv6 pools only
-                      rule: self.subnet.contains(':')
+                      rule: self.pool.contains(':')
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
@@ -2569,11 +2618,11 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
@@ -2599,12 +2648,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v6pools takes IPv6 pools only
-                      rule: self.all(p, p.subnet.contains(':'))
+                      rule: self.all(p, p.pool.contains(':'))
                 type: object
                 x-kubernetes-validations:
                 - message: "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools"
@@ -2805,6 +2854,34 @@ spec:
                   - type
                   type: object
                 type: array
+              detected:
+                description: Subnets of the nodes, for pools that name none.
+                properties:
+                  oldPrefixes:
+                    description: The last eight prefixes before it, the latest first.
+                    items:
+                      description: An IPv6 prefix that was replaced.
+                      properties:
+                        prefix:
+                          description: The prefix.
+                          type: string
+                        until:
+                          description: "Services keep their addresses in it until this time. Absent: the time is over."
+                          format: date-time
+                          type: string
+                      required:
+                      - prefix
+                      type: object
+                    type: array
+                  prefix:
+                    description: The IPv6 prefix of pools of host parts.
+                    type: string
+                  subnets:
+                    description: The subnets that contain these pools.
+                    items:
+                      type: string
+                    type: array
+                type: object
               ipam:
                 description: Cluster, Netbox, or the name of the external provider.
                 type: string

@@ -109,6 +109,13 @@ spec:
                 items:
                   type: string
                 type: array
+              deprecatedPrefixes:
+                description: >-
+                  IPv6 prefixes of these interfaces that the router has deprecated. Pools do not
+                  follow them.
+                items:
+                  type: string
+                type: array
               interfaces:
                 description: The interfaces whose subnets it can announce.
                 items:

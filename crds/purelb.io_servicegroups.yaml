@@ -86,6 +86,13 @@ spec:
                   multiPool:
                     description: Give each Service one address of every pool instead of one in all.
                     type: boolean
+                  oldPrefixSeconds:
+                    description: |-
+                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. For pools of host parts, such as
+                      `::1:0/112`. Default: 600.
+                    maximum: 2592000.0
+                    minimum: 0.0
+                    type: integer
                   pool:
                     description: Range of the single pool of the flat purelb.io/v1 form.
                     maxLength: 96
@@ -110,20 +117,20 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        default: auto
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
                     - pool
-                    - subnet
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: isCIDR(self.subnet)
+                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
@@ -140,9 +147,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v4pool takes IPv4 pools only
-                      rule: self.subnet.contains('.')
+                      rule: "!self.pool.contains(':')"
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
@@ -158,20 +165,20 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          default: auto
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
                       - pool
-                      - subnet
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: isCIDR(self.subnet)
+                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
@@ -188,12 +195,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v4pools takes IPv4 pools only
-                      rule: self.all(p, p.subnet.contains('.'))
+                      rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
                     description: One IPv6 pool, used after those of v6pools.
                     properties:
@@ -207,20 +214,20 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        default: auto
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
                     - pool
-                    - subnet
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: isCIDR(self.subnet)
+                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
@@ -237,9 +244,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v6pool takes IPv6 pools only
-                      rule: self.subnet.contains(':')
+                      rule: self.pool.contains(':')
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
@@ -255,20 +262,20 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          default: auto
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
                       - pool
-                      - subnet
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: isCIDR(self.subnet)
+                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
@@ -285,12 +292,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v6pools takes IPv6 pools only
-                      rule: self.all(p, p.subnet.contains(':'))
+                      rule: self.all(p, p.pool.contains(':'))
                 type: object
                 x-kubernetes-validations:
                 - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
@@ -308,7 +315,7 @@ spec:
                 - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                   rule: "!has(self.pool) || !has(self.subnet) || (self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim())))))"
                 - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                  rule: "!has(self.pool) || !has(self.subnet) || (!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32)"
+                  rule: "!has(self.pool) || !has(self.subnet) || (!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32)"
                 - message: "pool and subnet double v4pool or v6pool: keep one of the two"
                   rule: "!has(self.pool) || !has(self.subnet) || !(self.subnet.contains(':') ? has(self.v6pool) : has(self.v4pool))"
                 - message: "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools"
@@ -507,11 +514,11 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
@@ -537,9 +544,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v4pool takes IPv4 pools only
-                      rule: self.subnet.contains('.')
+                      rule: "!self.pool.contains(':')"
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
@@ -555,11 +562,11 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
@@ -585,12 +592,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v4pools takes IPv4 pools only
-                      rule: self.all(p, p.subnet.contains('.'))
+                      rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
                     description: One IPv6 pool, used after those of v6pools.
                     properties:
@@ -604,11 +611,11 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
@@ -634,9 +641,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v6pool takes IPv6 pools only
-                      rule: self.subnet.contains(':')
+                      rule: self.pool.contains(':')
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
@@ -652,11 +659,11 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
@@ -682,12 +689,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v6pools takes IPv6 pools only
-                      rule: self.all(p, p.subnet.contains(':'))
+                      rule: self.all(p, p.pool.contains(':'))
                 type: object
                 x-kubernetes-validations:
                 - message: "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools"
@@ -880,6 +887,34 @@ spec:
                   - type
                   type: object
                 type: array
+              detected:
+                description: Subnets of the nodes, for pools that name none.
+                properties:
+                  oldPrefixes:
+                    description: The last eight prefixes before it, the latest first.
+                    items:
+                      description: An IPv6 prefix that was replaced.
+                      properties:
+                        prefix:
+                          description: The prefix.
+                          type: string
+                        until:
+                          description: "Services keep their addresses in it until this time. Absent: the time is over."
+                          format: date-time
+                          type: string
+                      required:
+                      - prefix
+                      type: object
+                    type: array
+                  prefix:
+                    description: The IPv6 prefix of pools of host parts.
+                    type: string
+                  subnets:
+                    description: The subnets that contain these pools.
+                    items:
+                      type: string
+                    type: array
+                type: object
               ipam:
                 description: Cluster, Netbox, or the name of the external provider.
                 type: string
@@ -1020,6 +1055,13 @@ spec:
                   multiPool:
                     description: Give each Service one address of every pool instead of one in all.
                     type: boolean
+                  oldPrefixSeconds:
+                    description: |-
+                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. For pools of host parts, such as
+                      `::1:0/112`. Default: 600.
+                    maximum: 2592000.0
+                    minimum: 0.0
+                    type: integer
                   pool:
                     description: Range of the single pool of the flat purelb.io/v1 form.
                     maxLength: 96
@@ -1044,20 +1086,20 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        default: auto
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
                     - pool
-                    - subnet
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: isCIDR(self.subnet)
+                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
@@ -1074,9 +1116,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v4pool takes IPv4 pools only
-                      rule: self.subnet.contains('.')
+                      rule: "!self.pool.contains(':')"
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
@@ -1092,20 +1134,20 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          default: auto
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
                       - pool
-                      - subnet
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: isCIDR(self.subnet)
+                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
@@ -1122,12 +1164,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v4pools takes IPv4 pools only
-                      rule: self.all(p, p.subnet.contains('.'))
+                      rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
                     description: One IPv6 pool, used after those of v6pools.
                     properties:
@@ -1141,20 +1183,20 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        default: auto
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
                     - pool
-                    - subnet
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: isCIDR(self.subnet)
+                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
@@ -1171,9 +1213,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v6pool takes IPv6 pools only
-                      rule: self.subnet.contains(':')
+                      rule: self.pool.contains(':')
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
@@ -1189,20 +1231,20 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          default: auto
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
                       - pool
-                      - subnet
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: isCIDR(self.subnet)
+                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
@@ -1219,12 +1261,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v6pools takes IPv6 pools only
-                      rule: self.all(p, p.subnet.contains(':'))
+                      rule: self.all(p, p.pool.contains(':'))
                 type: object
                 x-kubernetes-validations:
                 - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
@@ -1242,7 +1284,7 @@ spec:
                 - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                   rule: "!has(self.pool) || !has(self.subnet) || (self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim())))))"
                 - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                  rule: "!has(self.pool) || !has(self.subnet) || (!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32)"
+                  rule: "!has(self.pool) || !has(self.subnet) || (!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32)"
                 - message: "pool and subnet double v4pool or v6pool: keep one of the two"
                   rule: "!has(self.pool) || !has(self.subnet) || !(self.subnet.contains(':') ? has(self.v6pool) : has(self.v4pool))"
                 - message: "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools"
@@ -1441,11 +1483,11 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
@@ -1471,9 +1513,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v4pool takes IPv4 pools only
-                      rule: self.subnet.contains('.')
+                      rule: "!self.pool.contains(':')"
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
@@ -1489,11 +1531,11 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
@@ -1519,12 +1561,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v4pools takes IPv4 pools only
-                      rule: self.all(p, p.subnet.contains('.'))
+                      rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
                     description: One IPv6 pool, used after those of v6pools.
                     properties:
@@ -1538,11 +1580,11 @@ spec:
                       pool:
                         description: |-
                           First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned.
+                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                         maxLength: 49
                         type: string
                     required:
@@ -1568,9 +1610,9 @@ spec:
                     - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                       rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                     - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                      rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     - message: v6pool takes IPv6 pools only
-                      rule: self.subnet.contains(':')
+                      rule: self.pool.contains(':')
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
@@ -1586,11 +1628,11 @@ spec:
                         pool:
                           description: |-
                             First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned.
+                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: The subnet the pool lies in, as a CIDR. Several pools may share one.
+                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
                           maxLength: 49
                           type: string
                       required:
@@ -1616,12 +1658,12 @@ spec:
                       - message: pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4
                         rule: "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))"
                       - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
-                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32"
+                        rule: "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32"
                     maxItems: 64
                     type: array
                     x-kubernetes-validations:
                     - message: v6pools takes IPv6 pools only
-                      rule: self.all(p, p.subnet.contains(':'))
+                      rule: self.all(p, p.pool.contains(':'))
                 type: object
                 x-kubernetes-validations:
                 - message: "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools"
@@ -1822,6 +1864,34 @@ spec:
                   - type
                   type: object
                 type: array
+              detected:
+                description: Subnets of the nodes, for pools that name none.
+                properties:
+                  oldPrefixes:
+                    description: The last eight prefixes before it, the latest first.
+                    items:
+                      description: An IPv6 prefix that was replaced.
+                      properties:
+                        prefix:
+                          description: The prefix.
+                          type: string
+                        until:
+                          description: "Services keep their addresses in it until this time. Absent: the time is over."
+                          format: date-time
+                          type: string
+                      required:
+                      - prefix
+                      type: object
+                    type: array
+                  prefix:
+                    description: The IPv6 prefix of pools of host parts.
+                    type: string
+                  subnets:
+                    description: The subnets that contain these pools.
+                    items:
+                      type: string
+                    type: array
+                type: object
               ipam:
                 description: Cluster, Netbox, or the name of the external provider.
                 type: string

@@ -24,6 +24,7 @@ mod service_state;
 mod showing;
 mod slim;
 mod strangers;
+mod subnets;
 mod turn;
 mod writes;
 
@@ -66,6 +67,7 @@ use crate::deaths::Deaths;
 use crate::ipam::Access;
 use crate::lasting::Lasting;
 use crate::metrics::Metrics;
+use crate::subnets::Votes;
 
 /// The allocator's settings.
 #[derive(Clone, Debug)]
@@ -95,6 +97,8 @@ enum Alarm {
     Stranger(ServiceKey),
     /// All Services, since the nodes' subnets have changed.
     Subnets,
+    /// The time of an old IPv6 prefix is over.
+    OldPrefix,
     /// A Service that was told why it waits, so long ago that the event is about to expire.
     Reminder(ServiceKey),
     /// A group's provider that failed a Service.
@@ -195,6 +199,8 @@ pub struct Controller {
     lbnodes: reserved::Seen,
     /// When all Services may be looked at again for the sake of the nodes' subnets.
     subnets_due: Duration,
+    /// Subnets of the nodes, for pools that name none.
+    votes: Votes,
     /// LBNodeAgents, and what nodes say of themselves.
     agents: agents::Agents,
     /// Which nodes are dead.
@@ -236,6 +242,7 @@ impl Controller {
             nodes: Nodes::default(),
             lbnodes: reserved::Seen::default(),
             subnets_due: Duration::ZERO,
+            votes: Votes::default(),
             agents: agents::Agents::default(),
             deaths: Deaths::default(),
             outside: Outside::default(),
@@ -324,6 +331,7 @@ impl Controller {
             Alarm::Unpaused(key) | Alarm::Silence(key) => self.reconcile(&key),
             Alarm::Stranger(key) => self.look_at_stranger_again(&key),
             Alarm::Subnets => self.look_at_subnets(),
+            Alarm::OldPrefix => self.usage_changed(),
             Alarm::Reminder(key) => self.remind(&key),
             Alarm::Provider(group, key, act) => self.again(&key, &group, act),
             Alarm::Forget(ip) => self.forget_stranger(ip),

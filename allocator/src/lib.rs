@@ -11,3 +11,4 @@ pub mod lasting;
 pub mod lease;
 pub mod metrics;
 pub mod runtime;
+pub mod subnets;

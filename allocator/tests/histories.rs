@@ -10,6 +10,8 @@
 mod providers;
 #[path = "histories/server.rs"]
 mod server;
+#[path = "histories/subnets.rs"]
+mod subnets;
 #[path = "histories/turns.rs"]
 mod turns;
 

@@ -110,6 +110,9 @@ pub struct LBNodeStatus {
     /// The interfaces whose subnets it can announce.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub interfaces: Vec<Interface>,
+    /// IPv6 prefixes of these interfaces that the router has deprecated. Pools do not follow them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub deprecated_prefixes: Vec<String>,
     /// The addresses on its interfaces besides those that its agent put there: its own, and what keepalived and the like have
     /// put there. No Service is given one.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -16,6 +16,7 @@ pub mod lbnodeagent;
 pub mod manifest;
 pub mod mirror;
 pub mod pool;
+pub mod prefix;
 pub mod record;
 mod schema;
 pub mod selector;

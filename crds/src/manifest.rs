@@ -7,6 +7,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use kube::CustomResourceExt;
 use serde_json::json;
 
+use crate::pool::AUTO;
 use crate::{LBNode, LBNodeAgent, ServiceGroup};
 
 /// The definitions with the name of the file each is kept in.
@@ -195,11 +196,15 @@ fn pool_rules(schema: &mut JSONSchemaProps) {
                 continue;
             };
             let is_v6 = name.starts_with("v6");
-            let holds = if is_v6 { "contains(':')" } else { "contains('.')" };
+            match &mut field.items {
+                Some(JSONSchemaPropsOrArray::Schema(pool)) => subnet_rules(pool, parent == "local"),
+                _ => subnet_rules(field, parent == "local"),
+            }
+            let not = if is_v6 { "" } else { "!" };
             let rule = if name.ends_with('s') {
-                format!("self.all(p, p.subnet.{holds})")
+                format!("self.all(p, {not}p.pool.contains(':'))")
             } else {
-                format!("self.subnet.{holds}")
+                format!("{not}self.pool.contains(':')")
             };
             let family = if is_v6 { "IPv6" } else { "IPv4" };
             let message = format!("{name} takes {family} pools only");
@@ -207,6 +212,19 @@ fn pool_rules(schema: &mut JSONSchemaProps) {
             all.extend(rules(&[(rule.as_str(), message.as_str())]));
             field.x_kubernetes_validations = Some(all);
         }
+    }
+}
+
+/// Lets a local pool leave out its subnet, and requires that of a remote pool.
+fn subnet_rules(pool: &mut JSONSchemaProps, is_local: bool) {
+    if is_local {
+        let rules = pool.x_kubernetes_validations.iter_mut().flatten();
+        for rule in rules.filter(|rule| rule.rule == "isCIDR(self.subnet)") {
+            rule.rule = format!("self.subnet == '{AUTO}' || {}", rule.rule);
+        }
+    } else {
+        pool.required.get_or_insert_default().push("subnet".into());
+        without_defaults(pool);
     }
 }
 

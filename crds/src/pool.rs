@@ -6,6 +6,9 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 
+/// The `subnet` of a local pool that names none. The API server fills it in, because older releases cannot list groups without the field.
+pub const AUTO: &str = "auto";
+
 /// An IP address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
@@ -133,6 +136,20 @@ impl AddressRange {
         Family::of(ip) == self.family() && self.first <= ip && ip <= self.last
     }
 
+    /// Whether a subnet contains the whole range.
+    pub fn is_inside(&self, subnet: IpNet) -> bool {
+        subnet.contains(&self.first) && subnet.contains(&self.last)
+    }
+
+    /// The /24 or /64 around the range, or the narrowest wider subnet that contains it.
+    fn usual_subnet(&self) -> IpNet {
+        let usual = if self.first.is_ipv4() { 24 } else { 64 };
+        let mut around = (0..=usual)
+            .rev()
+            .filter_map(|length| IpNet::new(self.first, length).ok());
+        around.find(|net| self.is_inside(*net)).unwrap_or_default().trunc()
+    }
+
     /// Whether the two ranges have an address in common.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.family() == other.family() && self.first <= other.last && other.first <= self.last
@@ -256,8 +273,10 @@ impl Aggregation {
 pub struct Pool {
     /// The addresses given out.
     pub range: AddressRange,
-    /// The subnet, as written: it contains the range.
+    /// The subnet: it contains the range.
     pub subnet: IpNet,
+    /// Whether the subnet is that of the nodes. Until they report one, the usual /24 or /64 is assumed.
+    pub is_subnet_detected: bool,
     /// Prefix on the dummy interface when the address is routed.
     pub aggregation: Aggregation,
     /// The range as its author wrote it, for status and messages.
@@ -271,8 +290,13 @@ impl Pool {
     /// The first thing wrong with them, naming it as written.
     pub fn parse(pool: &str, subnet: &str, aggregation: Option<&str>) -> Result<Self, PoolError> {
         let range: AddressRange = pool.parse()?;
-        let net: IpNet = subnet.trim().parse().map_err(|_| PoolError::Subnet(subnet.into()))?;
-        if !(net.contains(&range.first()) && net.contains(&range.last())) {
+        let is_subnet_detected = subnet == AUTO;
+        let net: IpNet = if is_subnet_detected {
+            range.usual_subnet()
+        } else {
+            subnet.trim().parse().map_err(|_| PoolError::Subnet(subnet.into()))?
+        };
+        if !range.is_inside(net) {
             return Err(PoolError::OutsideSubnet {
                 first: range.first(),
                 last: range.last(),
@@ -282,6 +306,7 @@ impl Pool {
         Ok(Self {
             range,
             subnet: net,
+            is_subnet_detected,
             aggregation: Aggregation::parse(aggregation.unwrap_or_default(), range.family())?,
             text: pool.into(),
         })
@@ -290,6 +315,8 @@ impl Pool {
     /// Prefix length in bits of this pool's addresses on the dummy interface.
     pub fn routed_prefix(&self) -> u8 {
         match self.aggregation {
+            // Routers must not learn a subnet that is only assumed.
+            Aggregation::Subnet if self.is_subnet_detected => self.range.family().bits(),
             Aggregation::Subnet => self.subnet.prefix_len(),
             Aggregation::Length(n) => n,
         }

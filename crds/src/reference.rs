@@ -203,7 +203,12 @@ fn fields(tables: &mut Tables, path: &str, schema: &JSONSchemaProps, defaults: &
         );
         match (shared, items) {
             (Some(name), _) => {
-                tables.shared.insert(name, items.unwrap_or(field).clone());
+                let mut schema = items.unwrap_or(field).clone();
+                // A field counts as required only if it is required wherever the type is used.
+                if let (Some(required), Some(known)) = (&mut schema.required, tables.shared.get(name)) {
+                    required.retain(|field| known.required.iter().flatten().any(|other| other == field));
+                }
+                tables.shared.insert(name, schema);
             }
             (None, Some(items)) => fields(tables, &format!("{path}[]"), items, defaults),
             (None, None) => fields(tables, &path, field, defaults),

@@ -8,13 +8,15 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector};
+use ipnet::IpNet;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector, Time};
 use kube::core::Selector;
 use kube::{CustomResource, KubeSchema};
 use serde::{Deserialize, Serialize};
 
 use crate::bgp::RouteAttributes;
-use crate::pool::{Aggregation, Family, Pool, PoolError};
+use crate::pool::{AUTO, AddressRange, Aggregation, Family, Pool, PoolError};
+use crate::prefix::{self, Following};
 use crate::selector::{self, SelectorError};
 
 /// A named set of address pools for Services of type LoadBalancer.
@@ -157,6 +159,11 @@ pub struct LocalPools {
     /// Skip duplicate address detection of IPv6 addresses.
     #[serde(default, rename = "skipIPv6DAD", skip_serializing_if = "Option::is_none")]
     pub skip_ipv6_dad: Option<bool>,
+    /// Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. For pools of host parts, such as
+    /// `::1:0/112`. Default: 600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0, max = 2_592_000))]
+    pub old_prefix_seconds: Option<u32>,
 }
 
 /// Pools of addresses that routers learn.
@@ -221,16 +228,17 @@ pub struct Pools {
         "pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4"
     ),
     validation = (
-        "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.subnet.contains(':') || int(self.aggregation.substring(1)) <= 32",
+        "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32",
         "aggregation of an IPv4 pool must be default or a length from /8 to /32"
     )
 )]
 pub struct AddressPool {
     /// First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-    /// it are not assigned.
+    /// it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
     #[schemars(length(max = 96))]
     pub pool: String,
-    /// The subnet the pool lies in, as a CIDR. Several pools may share one.
+    /// The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface.
+    #[serde(default = "auto")]
     #[schemars(length(max = 49))]
     pub subnet: String,
     /// Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
@@ -241,6 +249,10 @@ pub struct AddressPool {
         regex(pattern = r"^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$")
     )]
     pub aggregation: Option<String>,
+}
+
+fn auto() -> String {
+    AUTO.to_owned()
 }
 
 /// An address book behind a Unix socket.
@@ -311,6 +323,9 @@ pub struct ServiceGroupStatus {
     /// The ranges as written, IPv4 before IPv6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses: Option<Vec<String>>,
+    /// Subnets of the nodes, for pools that name none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detected: Option<Detected>,
     /// IPv4 addresses in use.
     #[serde(default, rename = "allocatedIPv4")]
     #[schemars(range(min = 0))]
@@ -338,6 +353,42 @@ pub struct ServiceGroupStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::conditions")]
     pub conditions: Option<Vec<Condition>>,
+}
+
+/// Subnets of the nodes, for pools that name none.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Detected {
+    /// The subnets that contain these pools.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subnets: Vec<String>,
+    /// The IPv6 prefix of pools of host parts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
+    /// The last eight prefixes before it, the latest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub old_prefixes: Vec<OldPrefix>,
+}
+
+/// An IPv6 prefix that was replaced.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct OldPrefix {
+    /// The prefix.
+    pub prefix: String,
+    /// Services keep their addresses in it until this time. Absent: the time is over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "crate::schema::time")]
+    pub until: Option<Time>,
+}
+
+impl Detected {
+    /// The narrowest subnet that contains a pool.
+    pub fn subnet_of(&self, pool: &Pool) -> Option<IpNet> {
+        let subnets = self.subnets.iter().filter_map(|net| net.parse().ok());
+        subnets
+            .filter(|net| pool.range.is_inside(*net))
+            .max_by_key(IpNet::prefix_len)
+    }
 }
 
 /// How the addresses of a group reach the network.
@@ -395,6 +446,8 @@ pub struct Group {
     pub returns_directly: bool,
     /// Nodes that announce its addresses.
     pub nodes: NodeRules,
+    /// Its pools of host parts. [`Group::resolve`] adds them to the source.
+    pub following: Following,
 }
 
 /// The nodes that announce the addresses of a group.
@@ -488,6 +541,9 @@ pub enum GroupError {
     /// A Netbox that cannot be found.
     #[error("Netbox URL invalid: \"{0}\" must start with http:// or https:// and end with /")]
     NetboxUrl(String),
+    /// A remote pool without a subnet.
+    #[error("the remote pool {0} has no subnet: add one")]
+    NoSubnet(String),
     /// Half a flat pool.
     #[error("spec.local.pool and spec.local.subnet belong together: add the missing one")]
     HalfFlat,
@@ -589,7 +645,20 @@ impl ServiceGroupSpec {
                 return Err(GroupError::OverlapInside(one.text.clone(), other.text.clone()));
             }
         }
+        if announce == Announce::Remote
+            && let Some(pool) = read.iter().find(|pool| pool.is_subnet_detected)
+        {
+            return Err(GroupError::NoSubnet(pool.text.clone()));
+        }
+        let follows = |pool: &Pool| pool.is_subnet_detected && prefix::is_host_part(pool.range.last());
+        let (following, read) = read.into_iter().partition(follows);
+        let seconds = self.local.as_ref().and_then(|local| local.old_prefix_seconds);
         Ok(Group {
+            following: Following {
+                pools: following,
+                seconds: seconds.unwrap_or(prefix::OLD_PREFIX_SECONDS),
+                ..Following::default()
+            },
             multi_pool: pools.multi_pool.unwrap_or(false),
             balance_pools: pools.balance_pools.unwrap_or(false),
             skip_ipv6_dad,
@@ -610,7 +679,57 @@ impl Group {
             is_disabled: false,
             returns_directly: true,
             nodes: NodeRules::default(),
+            following: Following::default(),
         }
+    }
+
+    /// Whether some of its pools name no subnet.
+    pub fn needs_detection(&self) -> bool {
+        !self.following.pools.is_empty() || self.pools().iter().any(|pool| pool.is_subnet_detected)
+    }
+
+    /// Completes the pools that name no subnet. A prefix is not used if pools would overlap one of the `fixed` ranges in it.
+    pub fn resolve(&mut self, detected: &Detected, fixed: &[AddressRange]) {
+        let Source::Pools(pools) = &mut self.source else { return };
+        for pool in pools.iter_mut().filter(|pool| pool.is_subnet_detected) {
+            pool.subnet = detected.subnet_of(pool).unwrap_or(pool.subnet);
+        }
+        let Some(prefix) = detected.prefix.as_deref().and_then(prefix::parse) else {
+            return;
+        };
+        let placed: Vec<Pool> = self.following.pools_in(prefix).collect();
+        if placed
+            .iter()
+            .any(|pool| fixed.iter().any(|range| range.overlaps(&pool.range)))
+        {
+            return;
+        }
+        pools.extend(placed);
+        let old = detected.old_prefixes.iter().take(prefix::MOST_OLD);
+        let old = old.filter_map(|old| Some((prefix::parse(&old.prefix)?, old.until.is_some())));
+        self.following.old = old.collect();
+        self.following.prefix = Some(prefix);
+    }
+
+    /// Why its pools of host parts assign no addresses, if they do not.
+    pub fn prefix_problem(&self, detected: Option<&Detected>) -> Option<String> {
+        let pool = &self
+            .following
+            .pools
+            .first()
+            .filter(|_| self.following.prefix.is_none())?
+            .text;
+        Some(
+            match detected.and_then(|detected| prefix::parse(detected.prefix.as_ref()?)) {
+                Some(prefix) => format!(
+                    "its pools of host parts overlap another pool in {prefix}, the prefix of the nodes: change {pool} or the other pool"
+                ),
+                None => format!(
+                    "its pool {pool} has no prefix: no IPv6 /64 is on more than half of the nodes. kubectl purelb nodes lists their subnets; \
+                 select the nodes of one network with nodeSelector"
+                ),
+            },
+        )
     }
 
     /// Whether its addresses come from a provider, not from pools of its own.
@@ -743,9 +862,29 @@ local:
     }
 
     #[test]
+    fn a_subnet_is_assumed_until_it_is_detected_and_never_routed() {
+        for (pool, assumed, detected) in [
+            ("10.0.0.1-10.0.0.9", "10.0.0.0/24", "10.0.0.0/25"),
+            ("10.0.0.200-10.0.1.9", "10.0.0.0/23", "10.0.0.0/16"),
+            ("1.0.0.0-200.0.0.0", "0.0.0.0/0", "0.0.0.0/0"),
+        ] {
+            let mut group = spec(&format!("local: {{v4pool: {{pool: {pool}}}}}")).parse().unwrap();
+            assert_eq!(group.pools()[0].subnet.to_string(), assumed);
+            let status = "{subnets: [10.0.0.0/16, nonsense, 10.0.0.0/25, 'fd00::/64'], prefix: nonsense}";
+            group.resolve(&serde_saphyr::from_str(status).unwrap(), &[]);
+            assert_eq!(group.pools()[0].subnet.to_string(), detected);
+            assert_eq!(group.pools()[0].routed_prefix(), 32);
+        }
+    }
+
+    #[test]
     fn a_bad_group_says_why() {
         for (yaml, sentence) in [
             ("{}", "Pool must specify local, remote, or external"),
+            (
+                "remote: {v4pool: {pool: 10.0.0.1}}",
+                "the remote pool 10.0.0.1 has no subnet: add one",
+            ),
             ("local: {}", "no valid address range found"),
             (
                 "netbox: {url: 'netbox.example', tenant: k8s, aggregation: /32}",

@@ -36,6 +36,7 @@ mod questions;
 mod resources;
 mod routing;
 mod strangers;
+mod subnets;
 mod takeover;
 mod told;
 mod ui;

@@ -43,6 +43,24 @@ const ROWS: &[Row] = &[
         "{remote: {v4pools: [{pool: 10.0.0.1, subnet: 10.0.0.0/24}, {pool: '10.0.0.5 - 10.0.0.9', subnet: 10.0.0.0/24}, {pool: 10.0.0.16/28, subnet: 10.0.0.0/24}]}}",
         None,
     ),
+    (
+        "local pools without subnets",
+        "v2",
+        "{local: {v4pools: [{pool: 10.0.0.1}], v6pool: {pool: '::1:0/112', aggregation: /128}}}",
+        None,
+    ),
+    (
+        "remote without a subnet",
+        "v2",
+        "{remote: {v4pool: {pool: 10.0.0.1}}}",
+        Some("subnet: Required value"),
+    ),
+    (
+        "remote in the nodes' subnet",
+        "v2",
+        "{remote: {v4pools: [{pool: 10.0.0.1, subnet: auto}]}}",
+        Some("subnet must be a CIDR"),
+    ),
     ("external", "v2", "{external: {provider: p, announce: remote}}", None),
     (
         "namespaces",

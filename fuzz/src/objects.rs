@@ -227,7 +227,7 @@ pub(crate) fn service_group(bytes: &[u8]) {
         Err(error) => return assert!(error.to_string().len() <= 4 * bytes.len() + 256),
     };
     if let Source::Pools(pools) = &group.source {
-        assert!(!pools.is_empty());
+        assert!(!pools.is_empty() || !group.following.pools.is_empty());
         pools.iter().for_each(check_pool);
         for (index, pool) in pools.iter().enumerate() {
             assert!(pools[..index].iter().all(|other| !other.range.overlaps(&pool.range)));

@@ -319,7 +319,7 @@ impl<'a> View<'a> {
         }
         for (key, ip, conflict) in strangers {
             let is_pinned = match self.holdings.get(&key).map(|holding| &holding.reading) {
-                Some(Reading::Wants(request)) => request.pinned.contains(&ip),
+                Some(Reading::Wants(request)) => request.pins(ip),
                 _ => true,
             };
             if !is_pinned && self.ledger.holders_of(ip) == 1 {
@@ -408,7 +408,7 @@ impl<'a> View<'a> {
             .iter()
             .filter(|(_, agent)| agent.is_carrying() && agent.is_near(ip));
         let mut order = election::order(near.map(|(name, _)| name.as_str()), ip);
-        let group = self.ledger.pool_of(ip).map(|(group, _)| group);
+        let group = self.ledger.group_of(ip);
         if let Some(ranking) = group.and_then(|group| self.picture.groups().ranking(group)) {
             order.retain(|node| ranking.place(node).is_some());
             order.sort_by_key(|node| ranking.place(node));

@@ -1186,6 +1186,36 @@ fn pins_are_yaml_that_the_api_server_takes() {
 }
 
 #[test]
+fn verbs_know_pools_that_follow_the_prefix() {
+    let group = |status: &str| {
+        format!(
+            "{{kind: ServiceGroup, metadata: {{name: six, namespace: purelb}}, spec: {{local: {{v6pool: {{pool: '::1:0/112'}}}}}}, status: {status}}}"
+        )
+    };
+    assert!(sentence(&with(&[&group("{}")]), "PLB301").contains("its pool ::1:0/112 has no prefix"));
+    let changed = "{detected: {prefix: '2001:db8:b::/64', oldPrefixes: [{prefix: '2001:db8:a::/64', until: '2026-01-01T12:05:00Z'}]}}";
+    let service = "
+kind: Service
+metadata: {name: six}
+spec: {type: LoadBalancer, clusterIP: 'fd00::1', ports: [{port: 80}]}
+status:
+  loadBalancer: {ingress: [{ip: '2001:db8:b::1:7'}, {ip: '2001:db8:a::1:7'}]}
+  conditions:
+  - {type: purelb.io/Granted, status: 'True', reason: Local, message: '2001:db8:b::1:7 from six, 2001:db8:a::1:7 from six', lastTransitionTime: '2026-01-01T11:00:00Z'}
+";
+    let cluster = with(&[&group(changed), service]);
+    assert!(found(&cluster).iter().all(|(code, _)| *code != "PLB307"));
+    let view = View::of(&cluster);
+    let pins = json!(pin::pin(&view, None));
+    assert_eq!(
+        pins["items"][0]["metadata"]["annotations"]["purelb.io/addresses"],
+        "::1:7"
+    );
+    let shown = text(&explain::All::from(explain::explain(&view, "six", "default").unwrap()));
+    assert!(shown.contains("from an old prefix of group six"), "{shown}");
+}
+
+#[test]
 fn sessions_and_versions_are_those_that_the_nodes_say() {
     let mut cluster = healthy();
     assert_eq!(

@@ -12,6 +12,7 @@ use daemon::{Turn, WriteError, Writes};
 use decisions::allocation::agents::{Labels, Use, judge, unmatched};
 use decisions::allocation::nodes::Report;
 use decisions::allocation::troubles::Troubles;
+use kube::core::SelectorExt;
 use kube::runtime::watcher;
 
 use super::groups::STATUS_DELAY;
@@ -34,6 +35,12 @@ impl Agents {
     /// Whether there is a Node of this name.
     pub(super) fn is_node(&self, name: &str) -> bool {
         self.labels.contains_key(name)
+    }
+
+    /// Whether a Node exists and may announce the addresses of a group.
+    pub(super) fn is_selected(&self, node: &str, group: &Group) -> bool {
+        let labels = self.labels.get(node);
+        labels.is_some_and(|labels| group.nodes.selector.iter().all(|selector| selector.matches(labels)))
     }
 
     /// Problem of a ServiceGroup that selects no node.

@@ -177,6 +177,7 @@ impl Controller {
         let mut again = self.write_agent_statuses();
         self.unrouted.retain(|key| self.verdicts.contains_key(key));
         let routes = conflicting_routes(self.groups.objects(), &self.verdicts);
+        let detected = self.detect_subnets();
         for (key, verdict) in &self.verdicts {
             let known = self
                 .statuses
@@ -208,7 +209,10 @@ impl Controller {
                 Verdict::Valid(group) => self.agents.unselected(group),
                 _ => None,
             };
+            let no_prefix = self.prefix_problem(key, detected.get(key));
             let remarks = Remarks {
+                detected: detected.get(key),
+                no_prefix: no_prefix.as_deref(),
                 no_node: no_node.as_deref(),
                 routes: routes.get(key.1.as_str()).map(String::as_str),
                 hosts: hosts.as_deref(),

@@ -24,6 +24,7 @@ impl Controller {
         for (name, report) in changes {
             self.note_node(&name, report.as_ref());
             self.note_deaths(&name, report.as_ref());
+            self.note_subnets(&name, report.as_ref());
             let addresses = report.as_ref().map(Report::addresses).unwrap_or_default();
             self.ledger.note_interfaces(self.now.at, &name, addresses);
             if let Some(report) = &report {

@@ -37,7 +37,7 @@ impl Controller {
         let key = &request.service;
         let mut is_unheeded = false;
         for ip in self.ledger.addresses_of(key).to_vec() {
-            let is_pinned = request.pinned.contains(&ip);
+            let is_pinned = request.pins(ip);
             let Some(conflict) = found.get(&ip).filter(|_| !is_pinned) else {
                 if self.ledger.forget_stranger(ip) {
                     self.alarms.cancel(&Alarm::Forget(ip));

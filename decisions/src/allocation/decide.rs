@@ -1,6 +1,7 @@
 //! Addresses for a Service: a pure function of its request, its current addresses and the ledger.
 
 pub mod offered;
+mod renumber;
 
 use std::net::IpAddr;
 
@@ -86,6 +87,20 @@ struct SideNotes {
 /// # Errors
 /// Why it gets none. What it has already is not taken away by an error.
 pub fn decide(ledger: &Ledger, request: &Request, current: &[IpAddr]) -> Result<Grant, Refusal> {
+    let Some(renumbered) = renumber::Renumbered::of(ledger, request, current) else {
+        return choose(ledger, request, current);
+    };
+    let grant = choose(ledger, &renumbered.request, &renumbered.current)?;
+    Ok(Grant {
+        is_multi_pool: grant.is_multi_pool,
+        chosen: grant.chosen,
+        shortfall: grant.shortfall,
+        ..keep(ledger, &request.service, renumbered.with_old(grant.addresses))
+    })
+}
+
+/// Decides about a request without host parts, for a Service without addresses of old prefixes.
+fn choose(ledger: &Ledger, request: &Request, current: &[IpAddr]) -> Result<Grant, Refusal> {
     let case = Case::new(ledger, request);
     if request.re_evaluate {
         // Without a group of its own there is nothing to move to.
@@ -143,7 +158,7 @@ pub fn decide(ledger: &Ledger, request: &Request, current: &[IpAddr]) -> Result<
 pub fn keep(ledger: &Ledger, service: &ServiceKey, addresses: Vec<IpAddr>) -> Grant {
     let origin = |ip: &IpAddr| {
         let reserved = ledger.offers().group_of(service, *ip);
-        let origin = reserved.or_else(|| Some(ledger.pool_of(*ip)?.0));
+        let origin = reserved.or_else(|| ledger.group_of(*ip));
         origin.map(ToOwned::to_owned)
     };
     let origins: Vec<Option<String>> = addresses.iter().map(origin).collect();
@@ -322,6 +337,9 @@ impl<'a> Case<'a> {
     fn take_one_pinned(&self, ip: IpAddr) -> Result<(), Refusal> {
         let Self { ledger, request, .. } = self;
         let Some((group, _)) = ledger.pool_of(ip) else {
+            if let Some(group) = ledger.group_of_host_part(ip) {
+                return Err(Refusal::NoPrefix(group.to_owned()));
+            }
             let Some(home) = self.usable().find(|home| home.group.is_elsewhere()) else {
                 let pools = ledger.pools(Family::of(ip));
                 return Err(Refusal::NotInAnyGroup {
@@ -558,6 +576,9 @@ impl<'a> Case<'a> {
         let Self { ledger, request, .. } = self;
         let (group, service) = (home.name.to_owned(), request.service.clone());
         if home.group.pools().iter().all(|pool| pool.range.family() != family) {
+            if family == Family::V6 && !home.group.following.pools.is_empty() {
+                return Refusal::NoPrefix(group);
+            }
             return Refusal::NoFamily { group, family, service };
         }
         let usage = ledger.usage(home.name, family);

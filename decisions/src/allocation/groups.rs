@@ -116,6 +116,17 @@ pub fn judge(
         };
         verdicts.insert(key.clone(), verdict);
     }
+    // Groups are judged as written, so a new prefix of the nodes makes none of them invalid.
+    let fixed = valid.iter().flat_map(|(_, group)| group.pools());
+    let fixed: Vec<_> = fixed.map(|pool| pool.range).collect();
+    for (key, verdict) in &mut verdicts {
+        let detected = objects
+            .get(key)
+            .and_then(|object| object.status.as_ref()?.detected.as_ref());
+        if let (Verdict::Valid(group), Some(detected)) = (verdict, detected) {
+            group.resolve(detected, &fixed);
+        }
+    }
     verdicts
 }
 
@@ -143,8 +154,9 @@ pub fn conflicting_routes(
 
 /// Two ranges as written, one of each group, that have addresses in common.
 fn overlap(one: &Group, other: &Group) -> Option<(String, String)> {
-    one.pools().iter().find_map(|a| {
-        let found = other.pools().iter().find(|b| a.range.overlaps(&b.range))?;
+    one.pools().iter().chain(&one.following.pools).find_map(|a| {
+        let mut others = other.pools().iter().chain(&other.following.pools);
+        let found = others.find(|b| a.range.overlaps(&b.range))?;
         Some((a.text.clone(), found.text.clone()))
     })
 }

@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use crds::conflict::Mac;
 use crds::pool::AddressRange;
+use crds::prefix::{is_host_part, within};
 use crds::servicegroup::{Announce, Group};
 use crds::{Family, Pool, ServiceKey};
+use ipnet::Ipv6Net;
 use k8s_openapi::jiff::Timestamp;
 
 pub use crate::allocation::claim::{Claim, Endpoints, Port, Ports, Sharing};
@@ -43,6 +45,19 @@ pub struct Conflict {
     pub why: Refusal,
     /// Whether it may stay where there is no other address: it does nobody harm.
     pub is_bearable: bool,
+}
+
+/// An address of a prefix that its group has left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Retired<'a> {
+    /// Name of the group.
+    pub group: &'a str,
+    /// The old prefix.
+    pub prefix: Ipv6Net,
+    /// The address with the same host part in the new prefix. No other Service gets it.
+    pub successor: IpAddr,
+    /// Whether Services still keep the old address.
+    pub is_kept: bool,
 }
 
 /// Holders of all addresses.
@@ -102,6 +117,73 @@ impl Ledger {
             (name, book)
         };
         self.books = groups.into_iter().map(book).collect();
+        if self.books.values().any(|book| !book.group.following.old.is_empty()) {
+            for ip in self.holders.keys().copied().collect::<Vec<_>>() {
+                self.mark(ip);
+            }
+        }
+    }
+
+    /// Marks an address as used or free in its pool. An address of an old prefix occupies its successor.
+    fn mark(&mut self, ip: IpAddr) {
+        let ip = self.retired(ip).map_or(ip, |retired| retired.successor);
+        let is_used = self.holders.contains_key(&ip) || self.predecessors(ip).next().is_some();
+        for space in self.books.values_mut().flat_map(|book| &mut book.spaces) {
+            if is_used {
+                space.take(ip);
+            } else {
+                space.give_back(ip);
+            }
+        }
+    }
+
+    /// The group and the successor of an address of an old prefix; `None` for other addresses.
+    pub fn retired(&self, ip: IpAddr) -> Option<Retired<'_>> {
+        let IpAddr::V6(v6) = ip else { return None };
+        let found = self.books.iter().find_map(|(group, book)| {
+            let following = &book.group.following;
+            let &(prefix, is_kept) = following.old.iter().find(|(prefix, _)| prefix.contains(&v6))?;
+            let successor = following.current(ip)?;
+            Some(Retired {
+                group,
+                prefix,
+                successor,
+                is_kept,
+            })
+        });
+        found.filter(|_| self.pool_of(ip).is_none())
+    }
+
+    /// The held addresses whose successor is `ip`.
+    fn predecessors(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
+        let following = self.books.values().map(|book| &book.group.following);
+        let following = following.filter(move |following| following.current(ip) == Some(ip));
+        let old = following.flat_map(|following| &following.old);
+        old.map(move |(prefix, _)| within(*prefix, ip))
+            .filter(|old| self.holders.contains_key(old) && self.pool_of(*old).is_none())
+    }
+
+    /// The group with a pool that contains a host part such as `::1:7`.
+    pub fn group_of_host_part(&self, host: IpAddr) -> Option<&str> {
+        let mut books = self.books.iter().filter(|_| is_host_part(host));
+        let (name, _) = books.find(|(_, book)| book.group.following.pool_of(host).is_some())?;
+        Some(name)
+    }
+
+    /// The address of a host part in the prefix of its group.
+    pub fn completed(&self, host: IpAddr) -> Option<IpAddr> {
+        self.group(self.group_of_host_part(host)?)?.following.current(host)
+    }
+
+    /// Whether `service` may hold an address, and no foreign host has it.
+    pub fn is_available(&self, ip: IpAddr, service: &ServiceKey, claim: &Claim) -> bool {
+        self.check(ip, service, claim).is_ok() && !self.strangers.all().contains_key(&ip)
+    }
+
+    /// The group whose pool contains an address, in the current prefix or an old one.
+    pub fn group_of(&self, ip: IpAddr) -> Option<&str> {
+        let current = self.pool_of(ip).map(|(group, _)| group);
+        current.or_else(|| Some(self.retired(ip)?.group))
     }
 
     fn left_out_of(&self, range: &AddressRange) -> Vec<(AddressRange, Why)> {
@@ -222,7 +304,7 @@ impl Ledger {
     pub fn origin(&self, ip: IpAddr) -> Option<&str> {
         let mut holders = self.holders.get(&ip).into_iter().flat_map(Holders::iter);
         let reserved = holders.find_map(|holder| self.offers.group_of(&holder.service, ip));
-        reserved.or_else(|| Some(self.pool_of(ip)?.0))
+        reserved.or_else(|| self.group_of(ip))
     }
 
     /// How messages name where a group's addresses come from.
@@ -325,7 +407,11 @@ impl Ledger {
     ) -> impl Iterator<Item = IpAddr> {
         let key = claim.sharing_key().map(|key| (key.to_owned(), family));
         let bound = key.and_then(|key| self.bound.get(&key)).into_iter().flatten();
-        bound.copied().filter(|ip| self.has_mates(*ip, service, claim))
+        let bound = bound.copied().filter(|ip| self.has_mates(*ip, service, claim));
+        // The others may not have followed a new prefix yet.
+        let successors = bound.clone().filter_map(|ip| Some(self.retired(ip)?.successor));
+        let successors = successors.filter(|ip| self.is_available(*ip, service, claim));
+        bound.filter(|ip| self.retired(*ip).is_none()).chain(successors)
     }
 
     /// Whether an address has another holder who shares with `service`.
@@ -382,7 +468,9 @@ impl Ledger {
             let why = why.told_to(service);
             return Err(Refusal::Reserved { ip, why });
         }
-        self.refusal(ip, service, self.obstacles(ip, service, claim))
+        let mut occupied = std::iter::once(ip).chain(self.predecessors(ip));
+        occupied
+            .find_map(|ip| self.refusal(ip, service, self.obstacles(ip, service, claim)))
             .map_or(Ok(()), Err)
     }
 
@@ -499,9 +587,7 @@ impl Ledger {
                 let slot = (key.to_owned(), Family::of(ip));
                 made_room |= self.bound.entry(slot).or_default().insert(ip);
             }
-            for space in self.books.values_mut().flat_map(|book| &mut book.spaces) {
-                space.take(ip);
-            }
+            self.mark(ip);
         }
         if !addresses.is_empty() {
             self.by_service.insert(service.clone(), addresses.to_vec());
@@ -568,9 +654,7 @@ impl Ledger {
         let claim = holders.remove(service);
         if holders.is_empty() {
             self.holders.remove(&ip);
-            for space in self.books.values_mut().flat_map(|book| &mut book.spaces) {
-                space.give_back(ip);
-            }
+            self.mark(ip);
         }
         if let Some(claim) = claim {
             self.unbind(ip, &claim);

@@ -86,6 +86,7 @@ pub struct Report {
     is_withdrawn: bool,
     is_routing: bool,
     nets: Vec<IpNet>,
+    deprecated: Vec<IpNet>,
     addresses: Vec<IpAddr>,
     words: Vec<(IpAddr, Word)>,
     uid: Option<String>,
@@ -102,7 +103,9 @@ impl Report {
             return Self::default();
         };
         let nets = status.interfaces.iter().flat_map(|interface| &interface.subnets);
+        let deprecated = status.deprecated_prefixes.iter().take(MOST_NETS);
         Self {
+            deprecated: deprecated.filter_map(|net| net.parse().ok()).collect(),
             renewed: status.renewed.as_ref().map(|time| time.0),
             is_withdrawn: status.withdrawn,
             is_routing: status.routed > 0,
@@ -125,6 +128,12 @@ impl Report {
     /// The addresses on its interfaces that its agent did not put there.
     pub fn addresses(&self) -> &[IpAddr] {
         &self.addresses
+    }
+
+    /// The subnets in which the node announces, each with whether it is preferred, that is, not deprecated.
+    pub fn subnets(&self) -> BTreeMap<IpNet, bool> {
+        let nets = self.nets.iter().filter(|_| !self.is_withdrawn).map(IpNet::trunc);
+        nets.map(|net| (net, !self.deprecated.contains(&net))).collect()
     }
 
     /// The nodes that its agent believes dead.

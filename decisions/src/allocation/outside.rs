@@ -27,8 +27,9 @@ impl Outside {
         for (ip, group) in granted.into_iter().flat_map(|granted| &granted.addresses) {
             let Some(name) = group else { continue };
             let has_ranges = ledger.group(name).is_some_and(|group| !group.is_elsewhere());
+            let is_kept = ledger.retired(*ip).is_some_and(|retired| retired.is_kept);
             // One that has moved to the range of another group is that group's.
-            if has_ranges && ledger.pool_of(*ip).is_none() {
+            if has_ranges && !is_kept && ledger.pool_of(*ip).is_none() {
                 now.entry(name.clone()).or_default().insert(*ip);
             }
         }

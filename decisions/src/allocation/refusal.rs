@@ -80,6 +80,9 @@ pub enum Refusal {
         /// The Service that asked.
         service: ServiceKey,
     },
+    /// The group has pools of host parts, and no prefix for them.
+    #[error("pool \"{0}\" waits for an IPv6 prefix of the nodes: see the column PROBLEM of kubectl get servicegroups")]
+    NoPrefix(String),
     /// The group assigns no more addresses.
     #[error("pool \"{0}\" is disabled: use another ServiceGroup, or remove spec.disabled from this one")]
     Disabled(String),
@@ -269,7 +272,7 @@ impl Refusal {
     pub fn word(&self) -> &'static str {
         match self {
             Self::UnknownGroup { .. } => "UnknownPool",
-            Self::Rejected { .. } | Self::Disabled(_) | Self::NotSelected(_) => "NoUsablePool",
+            Self::Rejected { .. } | Self::Disabled(_) | Self::NoPrefix(_) | Self::NotSelected(_) => "NoUsablePool",
             Self::NoneOf { refusals, .. } => Self::foremost(refusals).map_or("NoUsablePool", Self::word),
             Self::Awaited { .. } => "Awaited",
             Self::Provider { problem, .. } => match problem {
@@ -337,6 +340,7 @@ impl Refusal {
             | Self::GroupClosed { group, .. }
             | Self::NamespaceConfined { group, .. }
             | Self::Disabled(group)
+            | Self::NoPrefix(group)
             | Self::NotSelected(group)
             | Self::MultiPoolBalanced(group)
             | Self::RangesFull { group, .. } => Some(group),
@@ -394,9 +398,11 @@ impl Refusal {
                 ..
             } => "exhausted",
             Self::NoneOf { refusals, .. } => Self::foremost(refusals).map_or("other", Self::reason),
-            Self::NoFamily { .. } | Self::Rejected { .. } | Self::Disabled(_) | Self::NotSelected(_) => {
-                "no_usable_pool"
-            }
+            Self::NoFamily { .. }
+            | Self::Rejected { .. }
+            | Self::Disabled(_)
+            | Self::NoPrefix(_)
+            | Self::NotSelected(_) => "no_usable_pool",
             Self::SharingKey { .. }
             | Self::BoundElsewhere { .. }
             | Self::OtherNamespace { .. }
@@ -518,6 +524,7 @@ mod tests {
             // The reason of each group is a refusal itself.
             Refusal::NoneOf { .. }
             | Refusal::Disabled(_)
+            | Refusal::NoPrefix(_)
             | Refusal::NotSelected(_)
             | Refusal::UnknownGroup { .. }
             | Refusal::Rejected { .. }

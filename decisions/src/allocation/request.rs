@@ -42,6 +42,13 @@ pub struct Request {
     pub remarks: Vec<Notice>,
 }
 
+impl Request {
+    /// Whether the Service requests an address, as a whole or by its host part.
+    pub fn pins(&self, ip: IpAddr) -> bool {
+        self.pinned.contains(&ip) || self.pinned.contains(&crds::prefix::host_part(ip))
+    }
+}
+
 /// Result of reading a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reading {

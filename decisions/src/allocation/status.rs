@@ -2,7 +2,7 @@
 
 use crds::event::{LONGEST, cut};
 use crds::record::replacing;
-use crds::servicegroup::Source;
+use crds::servicegroup::{Detected, Source};
 use crds::{Family, ServiceGroupStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
@@ -43,6 +43,10 @@ pub struct Remarks<'a> {
     pub no_node: Option<&'a str>,
     /// Another group announces the same route with other attributes.
     pub routes: Option<&'a str>,
+    /// Subnets of the nodes, for its pools that name none.
+    pub detected: Option<&'a Detected>,
+    /// Its pools of host parts have no prefix.
+    pub no_prefix: Option<&'a str>,
 }
 
 /// Addresses of a group that are never assigned, with the reason; `None` if there are none.
@@ -106,6 +110,8 @@ pub fn status(
     let Verdict::Valid(group) = verdict else {
         return ServiceGroupStatus {
             problem: verdict.fault(namespace).map(|fault| cut(&fault, LONGEST)),
+            // Services follow the prefix again when the group is corrected.
+            detected: known.and_then(|known| known.detected.clone()),
             ..ServiceGroupStatus::default()
         };
     };
@@ -136,7 +142,11 @@ pub fn status(
         allocated_ipv6: signed(v6.used),
         available_ipv4: has_v4.then(|| signed(v4.free)),
         available_ipv6: has_v6.then(|| signed(v6.free)),
-        problem: remarks.routes.map(|problem| cut(problem, LONGEST)),
+        detected: remarks.detected.cloned(),
+        problem: remarks
+            .routes
+            .or(remarks.no_prefix)
+            .map(|problem| cut(problem, LONGEST)),
         conditions: Some(conditions(name, ledger, remarks, said, now)).filter(|conditions| !conditions.is_empty()),
     }
 }

@@ -741,12 +741,16 @@ fn pool_of<'a>(
         let pool = group.pools().iter().find(|pool| pool.range.contains(vip))?;
         Some((name.as_str(), group, pool))
     };
-    let named = service
-        .groups
-        .iter()
-        .filter_map(|name| groups.get_key_value(name.as_str()))
-        .find_map(find);
-    named.or_else(|| groups.iter().find_map(find))
+    // Agents need not know the prefix of a pool of host parts: the record of the Service names the group.
+    let follows = |(name, group): (&'a String, &'a Group)| Some((name.as_str(), group, group.following.pool_of(vip)?));
+    let named = || {
+        service
+            .groups
+            .iter()
+            .filter_map(|name| groups.get_key_value(name.as_str()))
+    };
+    let fixed = named().chain(groups).find_map(find);
+    fixed.or_else(|| named().find_map(follows))
 }
 
 #[cfg(test)]

@@ -178,7 +178,8 @@ pub(crate) fn left_over(view: &View<'_>) -> BTreeMap<String, Vec<(IpAddr, String
             let is_outside = view.ledger.group(group).is_some_and(|known| {
                 !known.is_elsewhere() && !known.pools().iter().any(|pool| pool.range.contains(vip.ip))
             });
-            if is_outside {
+            let is_kept = view.ledger.retired(vip.ip).is_some_and(|retired| retired.is_kept);
+            if is_outside && !is_kept {
                 found.entry(group.clone()).or_default().push((vip.ip, key.to_string()));
             }
         }
@@ -228,6 +229,11 @@ fn of_status(view: &View<'_>, namespace: &str, name: &str, object: &str) -> Vec<
             format!("it gives out no addresses: {problem}"),
         ));
     }
+    let no_prefix = view
+        .ledger
+        .group(name)
+        .and_then(|group| group.prefix_problem(status.detected.as_ref()));
+    found.extend(no_prefix.map(|problem| Finding::new(&PLB301, object, problem)));
     let conditions = status.conditions.iter().flatten();
     for said in conditions.filter(|said| said.type_ == FOREIGN_HOSTS && said.status == "True") {
         found.push(Finding::new(&PLB309, object, said.message.clone()));

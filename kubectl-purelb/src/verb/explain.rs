@@ -354,6 +354,7 @@ fn given(facts: &mut Facts, view: &View<'_>, holding: &Holding<'_>) {
                     usage.free.to_string()
                 }
             ),
+            None if view.ledger.retired(vip.ip).is_some() => format!("from an old prefix of group {name}"),
             None => format!("from group {name}, which no longer contains it"),
         };
         let others = view.ledger.holders_of(vip.ip).saturating_sub(1);

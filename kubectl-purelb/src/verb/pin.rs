@@ -1,14 +1,17 @@
 //! `pin`: the addresses of Services as annotations, so that they have them again elsewhere.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use crds::annotations;
+use crds::prefix::host_part;
 use decisions::allocation::record::Standing;
+use decisions::allocation::request::Reading;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::render::{Ink, Report, document};
-use crate::view::View;
+use crate::view::{Holding, View};
 
 /// Services with the annotation that names their addresses.
 #[derive(Debug, Serialize)]
@@ -31,11 +34,28 @@ struct Metadata {
     annotations: BTreeMap<&'static str, String>,
 }
 
+/// The text that requests an address again: the host part, if the Service follows the nodes' prefix. `None` if the address is replaced.
+fn pinned(view: &View<'_>, holding: &Holding<'_>, ip: IpAddr) -> Option<String> {
+    if matches!(&holding.reading, Reading::Wants(request) if request.pinned.contains(&ip)) {
+        return Some(ip.to_string());
+    }
+    let is_current = |ip| view.ledger.completed(host_part(ip)) == Some(ip);
+    let is_old = view.ledger.retired(ip).is_some();
+    if is_old && holding.vips.iter().any(|vip| is_current(vip.ip)) {
+        return None;
+    }
+    Some(if is_old || is_current(ip) { host_part(ip) } else { ip }.to_string())
+}
+
 /// The Services of a namespace, or of all.
 pub fn pin(view: &View<'_>, namespace: Option<&str>) -> Pins {
     let mut items = Vec::new();
     for (key, holding) in &view.holdings {
-        let ips: Vec<String> = holding.vips.iter().map(|vip| vip.ip.to_string()).collect();
+        let ips: Vec<String> = holding
+            .vips
+            .iter()
+            .filter_map(|vip| pinned(view, holding, vip.ip))
+            .collect();
         if namespace.is_some_and(|namespace| namespace != key.namespace)
             || !matches!(holding.standing, Standing::Ours(_) | Standing::Adopted(_))
             || ips.is_empty()

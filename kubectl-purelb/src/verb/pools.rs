@@ -185,6 +185,14 @@ fn fill(row: &mut Row, view: &View<'_>, group: &Group, options: &Options, held: 
     if let Some(pool) = far.filter(|_| group.announce == Announce::Local && view.cluster.asked("lbnodes")) {
         row.problem = Some(format!("no node has {}", pool.subnet.trunc()));
     }
+    if let Some(pool) = group
+        .following
+        .pools
+        .first()
+        .filter(|_| group.following.prefix.is_none())
+    {
+        row.problem = Some(format!("no prefix for {}", pool.text));
+    }
     for pool in group.pools() {
         let inside = held.range(pool.range.first()..=pool.range.last());
         if options.services {

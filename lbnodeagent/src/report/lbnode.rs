@@ -164,7 +164,10 @@ pub fn status(state: &State<'_>, problems: BTreeMap<Problem, Option<String>>) ->
         .config
         .filter(|_| state.serves)
         .map_or_else(BTreeMap::new, |config| plan::offered(state.kernel, config));
+    let subnets = interfaces.values().flatten().map(ipnet::IpNet::trunc);
+    let deprecated = subnets.filter(|net| state.kernel.is_deprecated(*net));
     LBNodeStatus {
+        deprecated_prefixes: deprecated.map(|net| net.to_string()).collect(),
         version: env!("CARGO_PKG_VERSION").into(),
         renewed: None,
         members: u32::try_from(state.members.len()).unwrap_or(u32::MAX),

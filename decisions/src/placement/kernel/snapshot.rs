@@ -121,7 +121,10 @@ impl Address {
             IpAddr::V4(ip) => ip.is_link_local(),
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
-        let doubtful = self.ip.is_ipv6() && (self.is_tentative || self.is_dad_failed || self.is_deprecated);
+        // A prefix that the router has deprecated works until it expires (RFC 4862). Other deprecated addresses are VIPs of some program.
+        let is_expiring = self.expires_in.is_some() && self.prefix_len == crds::prefix::LENGTH;
+        let doubtful =
+            self.ip.is_ipv6() && (self.is_tentative || self.is_dad_failed || self.is_deprecated && !is_expiring);
         !self.is_ours && !link_local && !doubtful
     }
 }
@@ -212,8 +215,8 @@ impl Snapshot {
     /// The prefixes a link offers to VIPs: those of its own addresses, truncated and without duplicates.
     ///
     /// Left out are addresses of ours (a VIP does not vouch for its own subnet), link-local ones, and IPv6 ones that
-    /// are tentative, deprecated or failed duplicate address detection. A /32 or /128 counts only where its family has
-    /// nothing wider on the link.
+    /// are tentative, failed duplicate address detection, or are deprecated and in no expiring /64. A /32 or /128 counts only where its
+    /// family has nothing wider on the link.
     pub fn usable_subnets(&self, link: u32) -> BTreeSet<IpNet> {
         let candidates: Vec<&Address> = self
             .addresses_on(link)
@@ -237,8 +240,15 @@ impl Snapshot {
     /// sends from.
     pub fn own_address_in(&self, link: u32, subnet: IpNet) -> Option<IpNet> {
         let own = self.addresses_on(link).filter(|address| address.makes_subnet_usable());
-        let address = own.into_iter().find(|address| address.subnet() == Some(subnet))?;
+        let own = own.filter(|address| address.subnet() == Some(subnet));
+        let address = own.min_by_key(|address| address.ip.is_ipv6() && address.is_deprecated)?;
         IpNet::new(address.ip, address.prefix_len).ok()
+    }
+
+    /// Whether the node has only deprecated addresses in an IPv6 prefix.
+    pub fn is_deprecated(&self, prefix: IpNet) -> bool {
+        let mut own = self.addresses.iter().filter(|address| address.makes_subnet_usable());
+        prefix.addr().is_ipv6() && own.all(|address| address.is_deprecated || address.subnet() != Some(prefix))
     }
 
     /// Whether a link is a port of a bridge or of a bond, whose addresses belong on the bridge or bond. A part of a VRF
@@ -300,6 +310,27 @@ mod tests {
             has_carrier: true,
             ..Link::default()
         }
+    }
+
+    #[test]
+    fn a_deprecated_prefix_is_usable_until_it_expires() {
+        let expiring = |text| Address {
+            is_deprecated: true,
+            expires_in: Some(7200),
+            ..address(2, text)
+        };
+        let snapshot = Snapshot {
+            addresses: vec![
+                expiring("2001:db8:1::1/64"),
+                expiring("2001:db8:2::9/64"),
+                address(2, "2001:db8:2::1/64"),
+            ],
+            ..Snapshot::default()
+        };
+        let [old, new] = ["2001:db8:1::/64", "2001:db8:2::/64"].map(|net| net.parse().unwrap());
+        assert_eq!(snapshot.usable_subnets(2), [old, new].into());
+        assert!(snapshot.is_deprecated(old) && !snapshot.is_deprecated(new));
+        assert_eq!(snapshot.own_address_in(2, new), "2001:db8:2::1/64".parse().ok());
     }
 
     #[test]

@@ -1,0 +1,160 @@
+//! Local pools without a subnet, and pools that follow the nodes' IPv6 prefix.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use e2e::product::Version;
+use e2e::{Lab, Options, scene, stays, wait_until};
+use serde_json::{Value, json};
+
+const SOON: Duration = Duration::from_mins(1);
+
+async fn add_group(lab: &Lab, name: &str, spec: Value) -> Result<()> {
+    let metadata = json!({"name": name, "namespace": "purelb"});
+    let group = json!({"apiVersion": "purelb.io/v2", "kind": "ServiceGroup", "metadata": metadata, "spec": spec});
+    wait_until("the group is accepted", SOON, async || {
+        lab.apply(&group.to_string()).await.map(drop)
+    })
+    .await
+}
+
+async fn add_service(lab: &Lab, name: &str, families: &[&str], annotations: Value) -> Result<()> {
+    let policy = if families.len() > 1 {
+        "RequireDualStack"
+    } else {
+        "SingleStack"
+    };
+    let service = json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "annotations": annotations},
+        "spec": {"type": "LoadBalancer", "ipFamilies": families, "ipFamilyPolicy": policy, "selector": {"app": "web"}, "ports": [{"port": 80}]},
+    });
+    lab.apply(&service.to_string()).await.map(drop)
+}
+
+async fn answers(lab: &Lab, ip: &str) -> Result<()> {
+    let address = std::net::SocketAddr::new(ip.parse()?, 80);
+    lab.get("client", &format!("http://{address}/")).await.map(drop)
+}
+
+/// Waits until a Service has exactly these addresses, and all of them answer.
+async fn serves(lab: &Lab, name: &str, ips: &[&str]) -> Result<()> {
+    wait_until(&format!("{name} answers at {ips:?}"), 2 * SOON, async || {
+        let path = "jsonpath={.status.loadBalancer.ingress[*].ip}";
+        let shown = lab.kubectl(["get", "service", name, "-o", path]).await?;
+        ensure!(shown == ips.join(" "), "{shown}");
+        for ip in ips {
+            answers(lab, ip).await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[test]
+fn a_local_pool_needs_no_subnet() -> Result<()> {
+    without_subnet(None)
+}
+
+#[test]
+fn a_pool_without_a_subnet_does_not_stop_the_last_release() -> Result<()> {
+    // A clone without history has no last release.
+    Version::released(None)?.map_or(Ok(()), |released| without_subnet(Some(&released)))
+}
+
+/// Serves a Service from pools without a subnet. Then replaces the programs by those of a release, if one is given.
+fn without_subnet(released: Option<&Version>) -> Result<()> {
+    let options = Options {
+        nodes: 1,
+        ..Options::default()
+    };
+    Lab::run(options, async |lab| {
+        lab.install().await?;
+        let product = lab.start_product().await?;
+        lab.apply(&scene::web("default", 1)).await?;
+        // In a /24, this would be the broadcast address.
+        let ips = ["10.31.200.255", "fd00:10:31::c8:1"];
+        let local = json!({"v4pool": {"pool": ips[0]}, "v6pools": [{"pool": ips[1]}]});
+        add_group(&lab, "default", json!({"local": local})).await?;
+        add_service(&lab, "web", &["IPv4", "IPv6"], json!({})).await?;
+        serves(&lab, "web", &ips).await?;
+        let path = "jsonpath={.status.detected.subnets[*]}";
+        let shown = lab
+            .kubectl(["get", "sg", "default", "-n", "purelb", "-o", path])
+            .await?;
+        ensure!(shown == "10.31.0.0/16 fd00:10:31::/64", "{shown}");
+
+        let Some(released) = released else {
+            return Ok(());
+        };
+        for process in product.agents.values().chain([&product.allocator]) {
+            process.stop().await?;
+        }
+        lab.start_allocator_of(released).await?;
+        lab.start_agent_of(released, "m").await?;
+        let pool = json!({"pool": "10.31.201.1", "subnet": "10.31.0.0/16"});
+        add_group(&lab, "other", json!({"local": {"v4pool": pool}})).await?;
+        add_service(&lab, "other", &["IPv4"], json!({"purelb.io/service-group": "other"})).await?;
+        serves(&lab, "other", &["10.31.201.1"]).await?;
+        serves(&lab, "web", &ips).await
+    })
+}
+
+/// Gives all hosts an address in `2001:db8:NET::/64` with the lifetimes of a router advertisement.
+async fn advertise(lab: &Lab, net: &str, preferred: u32) -> Result<()> {
+    for (ns, host) in [("client", 200), ("m", 1), ("w11", 11), ("w12", 12)] {
+        let lifetimes = format!("valid_lft 7200 preferred_lft {preferred}");
+        let command = format!("ip address replace 2001:db8:{net}::{host}/64 dev eth0 nodad {lifetimes}");
+        lab.exec(ns, command.split(' ')).await?;
+    }
+    Ok(())
+}
+
+#[test]
+fn services_follow_a_new_prefix_while_the_old_address_answers() -> Result<()> {
+    Lab::run(Options::default(), async |lab| {
+        lab.install().await?;
+        // The nodes have a unique local prefix too.
+        advertise(&lab, "a", 3600).await?;
+        let product = lab.start_product().await?;
+        lab.apply(&scene::web("default", 2)).await?;
+        let w12 = json!({"matchLabels": {"kubernetes.io/hostname": lab.node("w12")?.name}});
+        let spec = json!({
+            "local": {"v6pool": {"pool": "::1:0/112"}, "oldPrefixSeconds": 45},
+            "preferredNodes": [{"weight": 1, "preference": w12}],
+        });
+        add_group(&lab, "default", spec).await?;
+        add_service(&lab, "web", &["IPv6"], json!({})).await?;
+        add_service(&lab, "pinned", &["IPv6"], json!({"purelb.io/addresses": "::1:7"})).await?;
+        let (old, new) = ("2001:db8:a::1:0", "2001:db8:b::1:0");
+        lab.held_by(old, Some("eth0"), &["w12"], SOON).await?;
+        serves(&lab, "web", &[old]).await?;
+        serves(&lab, "pinned", &["2001:db8:a::1:7"]).await?;
+
+        advertise(&lab, "a", 0).await?;
+        advertise(&lab, "b", 3600).await?;
+        stays("the old address answers", Duration::from_secs(5), async || {
+            answers(&lab, old).await
+        })
+        .await?;
+        serves(&lab, "web", &[new, old]).await?;
+        serves(&lab, "pinned", &["2001:db8:b::1:7", "2001:db8:a::1:7"]).await?;
+        for ip in [old, new] {
+            lab.held_by(ip, Some("eth0"), &["w12"], SOON).await?;
+        }
+
+        product.allocator.kill().await?;
+        lab.start_allocator().await?;
+        serves(&lab, "web", &[new]).await?;
+        serves(&lab, "pinned", &["2001:db8:b::1:7"]).await?;
+        lab.held_by(old, None, &[], SOON).await?;
+
+        // The order is the other way round: the deprecation alone causes the change.
+        advertise(&lab, "c", 3600).await?;
+        stays("the prefix stays", Duration::from_secs(5), async || {
+            serves(&lab, "web", &[new]).await
+        })
+        .await?;
+        advertise(&lab, "b", 0).await?;
+        lab.held_by("2001:db8:c::1:0", Some("eth0"), &["w12"], SOON / 2).await
+    })
+}
