@@ -110,9 +110,12 @@ pub struct ServiceGroupSpec {
     /// Nodes that announce its local addresses if they can. The weights of all entries that select a node are added, and the nodes with the
     /// highest sum come first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 16))]
+    #[schemars(length(max = MOST_PREFERENCES))]
     pub preferred_nodes: Option<Vec<PreferredNodes>>,
 }
+
+/// Most entries of `preferredNodes`.
+pub const MOST_PREFERENCES: usize = 16;
 
 /// Nodes that are preferred to others.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -22,7 +22,7 @@ use crds::bgp::{RouteAttributes, route_conflicts};
 use crds::event::line;
 use crds::pool::{AddressRange, address, number};
 use crds::selector::SelectorError;
-use crds::servicegroup::{AddressPool, Group, LocalPools, Pools, RemotePools};
+use crds::servicegroup::{AddressPool, Group, LocalPools, Pools, PreferredNodes, RemotePools};
 use crds::{Family, LBNodeAgent, LBNodeAgentSpec, ServiceGroup, ServiceGroupSpec};
 use decisions::allocation::groups::{GroupKey, Verdict, judge};
 use decisions::placement::config::NodeConfig;
@@ -232,6 +232,10 @@ struct Pool {
     is_disabled: bool,
     /// Attributes of its routes.
     routes: Option<Vec<RouteAttributes>>,
+    /// Labels of the nodes that announce it; none: any.
+    nodes: Option<LabelSelector>,
+    /// Nodes that announce it if they can.
+    preferred: Option<Vec<PreferredNodes>>,
 }
 
 impl Pool {
@@ -557,6 +561,8 @@ fn groups(draft: &mut Draft, known: &Known, options: &Options) -> Vec<ServiceGro
             namespaces: (!pool.namespaces.is_empty()).then(|| pool.namespaces.iter().cloned().collect()),
             enforce_namespaces: pool.is_enforced.then_some(true),
             service_selector: pool.selector.clone(),
+            node_selector: pool.nodes.clone(),
+            preferred_nodes: pool.preferred.clone(),
             order: pool.order,
             disabled: pool.is_disabled.then_some(true),
             routes: pool.routes.clone().filter(|_| pool.way != Way::Local),

@@ -1611,3 +1611,35 @@ spec:
         alone.remarks
     );
 }
+
+#[test]
+fn nodes_of_metallbs_advertisements_become_those_of_the_group() {
+    let [a, b] = ["a", "b"].map(|rack| json!({"matchLabels": {"rack": rack}}));
+    let preferred = json!([{"weight": 10, "preference": b}]);
+    let (l2, bgp, nothing) = ("L2Advertisement", "BGPAdvertisement", json!([null, null]));
+    for (kind, specs, expected) in [
+        (bgp, vec![json!({"nodeSelectors": [a]})], &json!([a, null])),
+        (bgp, vec![json!({"nodeSelectors": [a, b]})], &nothing),
+        (bgp, vec![json!({"nodeSelectors": [a]}), json!({})], &nothing),
+        (
+            l2,
+            vec![json!({"nodeSelectors": [a], "preferredNodeSelectors": preferred})],
+            &json!([a, preferred]),
+        ),
+        (
+            l2,
+            vec![json!({"preferredNodeSelectors": [{"weight": 0, "preference": b}]})],
+            &nothing,
+        ),
+    ] {
+        let text: String = specs
+            .iter()
+            .map(|spec| advertisement(kind, &spec.to_string()))
+            .collect();
+        let import = of(&(pool("default", "{addresses: [10.0.1.1-10.0.1.9]}") + &text));
+        let spec = &import.groups[0].spec;
+        assert_eq!(json!([spec.node_selector, spec.preferred_nodes]), *expected, "{text}");
+        let is_named = remarked(&import, "", "only some nodes") || remarked(&import, "", "preferredNodeSelectors");
+        assert_eq!(is_named, *expected == nothing, "{text}");
+    }
+}

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::bgp::RouteAttributes;
+use crds::selector;
+use crds::servicegroup::{MOST_PREFERENCES, PreferredNodes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
@@ -65,7 +67,7 @@ struct Names<'a> {
 }
 
 fn resource(object: &Value, is_legacy: bool, l2: &[&Value], bgp: &[&Value], names: &Names<'_>, draft: &mut Draft) {
-    let mut attributes = None;
+    let (mut attributes, mut nodes, mut preferred) = (None, None, None);
     let (origin, name) = (called(object), name_of(object));
     let is_careful = is_true(object, "/spec/avoidBuggyIPs");
     let found = ranges_of(&origin, texts(object, "/spec/addresses"), is_careful, draft);
@@ -80,7 +82,13 @@ fn resource(object: &Value, is_legacy: bool, l2: &[&Value], bgp: &[&Value], name
         }
     } else {
         let routes: Vec<&Value> = bgp.iter().copied().filter(|one| is_for(one, object)).collect();
-        let has_l2 = l2.iter().any(|one| is_for(one, object));
+        let l2: Vec<&Value> = l2.iter().copied().filter(|one| is_for(one, object)).collect();
+        let has_l2 = !l2.is_empty();
+        nodes = common_nodes(if has_l2 { &l2 } else { &routes });
+        preferred = preferred_nodes(&l2, draft);
+        if has_l2 || nodes.is_none() {
+            lost_nodes(&routes, draft);
+        }
         if has_l2 && !routes.is_empty() {
             draft.remark(
                 &origin,
@@ -127,6 +135,8 @@ fn resource(object: &Value, is_legacy: bool, l2: &[&Value], bgp: &[&Value], name
         priority: priority.filter(|priority| *priority > 0).unwrap_or(u64::MAX),
         namespaces: audience.namespaces,
         selector: audience.selector,
+        nodes,
+        preferred,
         routes: attributes,
         ..Pool::default()
     });
@@ -312,6 +322,7 @@ fn layer2(advertisement: &Value, draft: &mut Draft) {
         "ipAddressPoolSelectors",
         "ipAddressPools",
         "nodeSelectors",
+        "preferredNodeSelectors",
     ];
     lost(
         &called(advertisement),
@@ -341,12 +352,54 @@ fn routes(advertisement: &Value, draft: &mut Draft) {
         &others(advertisement.get("spec"), &known),
         draft,
     );
-    if list(advertisement, "/spec/nodeSelectors").any(|selector| !selects_all(Some(selector))) {
-        draft.remark(
-            called(advertisement),
-            "only some nodes advertised its routes; here all do that have a routing daemon, unless spec.nodeSelector of the group says \
-             otherwise",
-        );
+}
+
+/// The node selector of a pool, if all of its advertisements have the same single one.
+fn common_nodes(advertisements: &[&Value]) -> Option<LabelSelector> {
+    let only = |advertisement: &&Value| match advertisement.pointer("/spec/nodeSelectors")?.as_array()?.as_slice() {
+        [only] => serde_json::from_value::<LabelSelector>(only.clone()).ok(),
+        _ => None,
+    };
+    let mut all = advertisements.iter().map(only);
+    let first = all.next()??;
+    let is_common = all.all(|other| other.as_ref() == Some(&first));
+    (is_common && selector::read("nodeSelector", &first).is_ok()).then_some(first)
+}
+
+/// Names the BGP advertisements with node selectors, for a pool whose group does not get these.
+fn lost_nodes(advertisements: &[&Value], draft: &mut Draft) {
+    for advertisement in advertisements {
+        if list(advertisement, "/spec/nodeSelectors").any(|selector| !selects_all(Some(selector))) {
+            draft.remark(
+                called(advertisement),
+                "only some nodes advertised its routes; here all do that have a routing daemon, unless spec.nodeSelector of the group says \
+                 otherwise",
+            );
+        }
+    }
+}
+
+/// The preferred nodes of a pool with these L2 advertisements.
+fn preferred_nodes(advertisements: &[&Value], draft: &mut Draft) -> Option<Vec<PreferredNodes>> {
+    let at = "/spec/preferredNodeSelectors";
+    let read = |entry: &Value| {
+        let entry: PreferredNodes = serde_json::from_value(entry.clone()).ok()?;
+        let is_valid = (1..=100).contains(&entry.weight) && selector::read("preferredNodes", &entry.preference).is_ok();
+        is_valid.then_some(entry)
+    };
+    let entries = advertisements.iter().flat_map(|one| list(one, at));
+    match entries.map(read).collect::<Option<Vec<_>>>() {
+        Some(all) if all.is_empty() => None,
+        Some(all) if all.len() <= MOST_PREFERENCES && advertisements.len() == 1 => Some(all),
+        _ => {
+            for one in advertisements.iter().filter(|one| list(one, at).next().is_some()) {
+                draft.remark(
+                    called(one),
+                    "preferredNodeSelectors is left out: write spec.preferredNodes of its groups",
+                );
+            }
+            None
+        }
     }
 }
 
