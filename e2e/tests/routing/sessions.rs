@@ -468,3 +468,127 @@ fn a_node_finds_its_router_by_gateway_and_by_interface() -> Result<()> {
         Ok(())
     })
 }
+
+/// `MetalLB`'s objects for twelve pools with attributes of their own, and a Service of each.
+///
+/// Two switches learn the pools, except that one node alone announces pool 11, and one switch alone learns pool 12.
+fn twelve_pools() -> (String, String) {
+    let object = |kind: &str, name: &str, spec: Value| {
+        json!({"apiVersion": "metallb.io/v1beta1", "kind": kind, "metadata": {"name": name}, "spec": spec}).to_string()
+    };
+    let (mut objects, mut services) = (Vec::new(), Vec::new());
+    for (name, address, rack) in [
+        ("left4", "10.31.254.251", "a"),
+        ("left6", "fd00:10:31::254:251", "a"),
+        ("right4", "10.31.254.252", "a"),
+        ("right6", "fd00:10:31::254:252", "a"),
+        ("elsewhere", "10.31.254.253", "b"),
+    ] {
+        let spec = json!({"myASN": 64515, "peerASN": 64515, "peerAddress": address, "nodeSelectors": [{"matchLabels": {"rack": rack}}]});
+        objects.push(object("BGPPeer", name, spec));
+    }
+    for n in 1..=12 {
+        let name = format!("pool{n}");
+        let addresses = [format!("10.200.{n}.16/28"), format!("fd00:200:{n}::10/124")];
+        objects.push(object(
+            "IPAddressPool",
+            &name,
+            json!({"addresses": addresses, "autoAssign": false}),
+        ));
+        let spec = json!({
+            "ipAddressPools": [name],
+            "communities": [format!("64515:{n}"), format!("large:64515:1:{n}")],
+            "localPref": 200 + n,
+            "nodeSelectors": if n == 11 { json!([{"matchLabels": {"daemon": "frr"}}]) } else { json!([]) },
+            "peers": if n == 12 { json!(["left4", "left6"]) } else { json!(["left4", "left6", "right4", "right6"]) },
+        });
+        objects.push(object("BGPAdvertisement", &name, spec));
+        let service = json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "annotations": {"purelb.io/service-group": name}},
+            "spec": {"type": "LoadBalancer", "ipFamilyPolicy": "RequireDualStack", "ports": [{"port": 80}]},
+        });
+        services.push(service.to_string());
+    }
+    [objects, services]
+        .map(|all| format!("---\n{}", all.join("\n---\n")))
+        .into()
+}
+
+#[test]
+fn twelve_pools_of_metallb_are_imported_and_reach_both_switches() -> Result<()> {
+    Lab::run(Options::default(), async |lab| {
+        lab.install().await?;
+        lab.start_allocator().await?;
+        start_agents(&lab).await?;
+        let ipv6 = std::net::Ipv6Addr::new(0xfd00, 0x10, 0x31, 0, 0, 0, 0x254, 0x252);
+        lab.add_host("switch", std::net::Ipv4Addr::new(10, 31, 254, 252), ipv6)
+            .await?;
+        let left = lab
+            .start_speaker(Daemon::Bird, "router", &Config::read("sessions/switch-bird.conf")?)
+            .await?;
+        let right = lab
+            .start_speaker(Daemon::GoBgp, "switch", &Config::read("sessions/switch-gobgp.conf")?)
+            .await?;
+        lab.kubectl(["label", "nodes", "--all", "rack=a"]).await?;
+        let (metallb, services) = twelve_pools();
+        let path = "/run/lab/metallb.yaml";
+        std::fs::write(lab.outside(path), metallb)?;
+        let imported = lab.purelb(["import", "-f", path]).await?.success()?;
+        wait_until("the import is applied", SOON, async || lab.apply(&imported).await).await?;
+        lab.apply(&services).await?;
+        run_daemons(&lab).await?;
+        for n in 1..=12 {
+            for (family, prefix) in [
+                ("ipv4", format!("10.200.{n}.16/32")),
+                ("ipv6", format!("fd00:200:{n}::10/128")),
+            ] {
+                let (nodes, preference) = (if n == 11 { 1 } else { 2 }, 200 + n);
+                wait_until(&format!("the switches learn {prefix}"), SOON, async || {
+                    let shown = left.shell(&format!("show route {prefix} all")).await?;
+                    for part in [
+                        format!(": (64515,{n})\n"),
+                        format!(": (64515, 1, {n})\n"),
+                        format!("local_pref: {preference}"),
+                    ] {
+                        ensure!(shown.matches(&part).count() == nodes, "{part}: {shown}");
+                    }
+                    let shown = right.shell(&format!("global rib -a {family} {prefix}")).await?;
+                    let nodes = if n == 12 { 0 } else { nodes };
+                    for part in [
+                        prefix.clone(),
+                        format!(": 64515:{n}}}"),
+                        format!("64515:1:{n}]"),
+                        format!("LocalPref: {preference}"),
+                    ] {
+                        ensure!(shown.matches(&part).count() == nodes, "{part}: {shown}");
+                    }
+                    Ok(())
+                })
+                .await?;
+            }
+        }
+        // No node has a session with the switch of the other rack.
+        for (node, expected) in [("w11", [10, 10, 11, 11]), ("w12", [11, 11, 12, 12])] {
+            wait_until(
+                &format!("the LBNode of {node} lists its sessions"),
+                2 * SOON,
+                async || {
+                    let path = "jsonpath={.status.routingDaemon.sessions}";
+                    let shown = lab
+                        .kubectl(["get", "lbnode", &lab.node(node)?.name, "-n", "purelb", "-o", path])
+                        .await?;
+                    let sessions: Vec<crds::lbnode::Session> = serde_json::from_str(&shown)?;
+                    let mut sent: Vec<_> = sessions.iter().map(|session| session.prefixes).collect();
+                    sent.sort_unstable();
+                    ensure!(
+                        sent == expected.map(Some) && sessions.iter().all(|session| session.since.is_some()),
+                        "{shown}"
+                    );
+                    Ok(())
+                },
+            )
+            .await?;
+        }
+        Ok(())
+    })
+}
