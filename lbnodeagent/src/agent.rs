@@ -1,28 +1,15 @@
-//! The agent of a node as a value: changes come in, effects go out, and time is a parameter.
+//! The agent of a node as a value. Each change (of an object of the API, of a member, of the kernel) leads to a turn, and so does time.
 //!
-//! Each change (of an object of the API, of a member, of the kernel) leads to a turn, and so does time. [`Agent::turn`] begins one,
-//! [`Agent::next_effect`] returns the next effect, and [`Agent::done`] takes its result and goes on. [`crate::runtime`] carries the effects out,
-//! and so does a simulation.
-//!
-//! A turn about everything lists the kernel's addresses, and takes these steps. Each part of the agent owns its state:
-//!
-//! 1. `Configuration` selects the settings of this node.
-//! 2. `Participation` tells the members that this node takes part, and `Liveness` judges the other nodes.
-//! 3. `VipPlanner` decides which addresses the kernel has to hold.
-//! 4. `DataPlane` prepares open connections that move, and then the kernel changes the addresses.
-//! 5. `VipPlanner` informs the neighbours of new addresses, and `NodeReport` the users.
-//! 6. `Participation` informs the members, which then release addresses that have moved here: a new node holds them first.
-//! 7. `DataPlane` directs new connections away from dead nodes: while an address has no owner, all of its connections fail.
-//!
-//! If a Service changes, only its own VIPs are decided again, by the last look at everything. No step waits for the API server: while it is
-//! away, the last known objects count.
+//! [`Agent::turn`] has the order of all steps. It reaches the node only through a [`Host`]: [`crate::runtime`] is one, and so is a simulation.
+//! Each part of the agent owns its state. No step waits for the API server: while it is away, the last known objects count.
 
 mod agenda;
 mod announcements;
 mod configuration;
 mod conflicts;
 mod dataplane;
-mod effect;
+mod host;
+mod jobs;
 mod leaving;
 mod liveness;
 mod owners;
@@ -47,16 +34,18 @@ use decisions::placement::scope::{Place, Scope};
 use self::agenda::Agenda;
 use self::configuration::Configuration;
 use self::dataplane::DataPlane;
-pub use self::effect::{Effect, News, Outcome, SentOn};
+pub use self::host::{Effect, HeldChange, Host, SentOn};
+use self::jobs::{Demand, Jobs};
+pub use self::jobs::{Job, JobResult};
 use self::liveness::{Electorate, Liveness};
 use self::participation::Participation;
 use self::report::NodeReport;
 use self::situation::Situation;
 pub use self::situation::{Facts, Settings};
-use self::vips::{Decided, VipPlanner};
+use self::vips::VipPlanner;
 use crate::liveness::members::Meta;
 use crate::report::metrics::Metrics;
-use crate::vips::kernel::{Address, Applied, KernelError, Snapshot};
+use crate::vips::kernel::{KernelError, Snapshot};
 use crate::vips::neighbor::frame::Mac;
 
 /// Wait before a failed step is tried again.
@@ -74,6 +63,10 @@ pub enum Input {
     Asked(Vec<Place>, io::Result<BTreeMap<IpAddr, Mac>>),
     /// A host told the neighbours on a link that an address lives there, though this node announces it.
     Claimed(Place, Mac),
+    /// Another node considered this one dead, and has announced its VIPs meanwhile.
+    TakenOver,
+    /// A [`Job`] has ended.
+    Done(JobResult),
 }
 
 /// Results of the last look at everything. Until the next one, single VIPs are decided by them.
@@ -87,44 +80,14 @@ struct Basis {
     reserved: BTreeMap<IpAddr, User>,
 }
 
-/// The result for which a turn waits.
-#[derive(Debug, Default)]
-enum Stage {
-    /// None: there is no turn.
-    #[default]
-    Resting,
-    /// All that the kernel holds.
-    Looking { began: Duration, has_dummy: bool },
-    /// The addresses that the kernel holds of these VIPs.
-    Recalling(Box<Basis>, BTreeSet<IpAddr>),
-    /// The changes of addresses.
-    Applying(Box<Turn>),
-    /// All that the kernel holds, to withdraw it.
-    Leaving { has_others: bool },
-    /// The withdrawal of everything.
-    Left,
-}
-
-/// A turn whose decisions the kernel carries out.
-#[derive(Debug)]
-struct Turn {
-    began: Duration,
-    basis: Basis,
-    decided: Decided,
-    /// Metadata that the members get afterwards.
-    meta: Option<Meta>,
-}
-
 /// The agent of one node.
 #[derive(Debug)]
 pub struct Agent {
     known: Situation,
     agenda: Agenda,
-    stage: Stage,
+    jobs: Jobs,
     /// None if everything has to be decided.
     basis: Option<Basis>,
-    /// Whether the last look was only about VIPs of nodes that had just died. The next one is about everything.
-    has_hurried: bool,
     configuration: Configuration,
     participation: Participation,
     liveness: Liveness,
@@ -139,9 +102,8 @@ impl Agent {
         Self {
             known: Situation::new(settings, metrics),
             agenda: Agenda::default(),
-            stage: Stage::default(),
+            jobs: Jobs::default(),
             basis: None,
-            has_hurried: false,
             configuration: Configuration::default(),
             participation: Participation::new(generation),
             liveness: Liveness::default(),
@@ -151,16 +113,16 @@ impl Agent {
         }
     }
 
-    // ---- input ------------------------------------------------------------------------------------
-
     /// Notes an event. The next [`Agent::turn`] decides about all events since the last one.
     pub fn take(&mut self, now: Now, input: Input) {
         let Self { known, agenda, .. } = self;
         known.now = now;
         match input {
-            Input::Seen(seen) => {
-                if known.see(seen, agenda) {
-                    self.report.belong(known, agenda);
+            Input::Seen(seen) => known.see(seen, agenda),
+            Input::TakenOver => agenda.announce_again(),
+            Input::Done(result) => {
+                if self.jobs.done(known, result) {
+                    agenda.look_at_all(now.at);
                 }
             }
             Input::Asked(places, answer) => self.vips.answered(known, &places, answer, agenda),
@@ -178,105 +140,79 @@ impl Agent {
         self.liveness.listen(asked_in, received)
     }
 
-    // ---- output -----------------------------------------------------------------------------------
-
-    /// The next effect. If it has an [`Outcome`], call [`Agent::done`] before the next call.
-    pub fn next_effect(&mut self) -> Option<Effect> {
-        self.agenda.next_effect()
-    }
-
     /// When the next turn is due if nothing happens.
     pub fn wake_at(&self) -> Option<Duration> {
         // Only turns with a basis do these.
-        let of_basis = self
-            .basis
-            .as_ref()
-            .map(|_| [self.report.due(), self.vips.conflicts().ahead()]);
-        let of_basis = of_basis.into_iter().flatten().flatten();
-        of_basis.chain(self.agenda.next_look()).min()
+        let of_basis = [self.report.due(), self.vips.conflicts().ahead()].map(|at| at.filter(|_| self.basis.is_some()));
+        let others = [self.agenda.next_look(), self.vips.announced_again_at(), self.jobs.due()];
+        of_basis.into_iter().chain(others).flatten().min()
     }
 
-    // ---- a turn -----------------------------------------------------------------------------------
-
-    /// Begins a turn: about everything if `is_about_all`, or if an event or the time requires it, and else about single VIPs. `facts` is
-    /// called for a turn about everything.
-    pub fn turn(&mut self, now: Now, is_about_all: bool, facts: impl FnOnce() -> Facts) {
-        let Self { known, agenda, .. } = self;
-        known.now = now;
-        let touched = known.cluster.touched();
-        let scope = agenda.due(now.at, touched, is_about_all || self.basis.is_none());
-        if scope == Scope::All {
-            known.learn(facts(), agenda);
-            self.liveness.admit(known, agenda);
-        }
-        match (scope, self.basis.take()) {
-            (Scope::Vips(vips), Some(basis)) if vips.is_empty() => self.end(basis, false),
-            (Scope::Vips(vips), Some(basis)) => {
-                agenda.act(Effect::Recall(vips.clone()));
-                self.stage = Stage::Recalling(Box::new(basis), vips);
-            }
-            _ => {
-                if known.cluster.is_ready() && self.participation.settle(known, agenda) {
-                    agenda.act(Effect::Look);
-                    let (began, has_dummy) = (now.at, false);
-                    self.stage = Stage::Looking { began, has_dummy };
-                } else {
-                    self.direct_connections(true);
+    /// Takes a turn: about everything if `is_about_all`, or if an event or the time requires it, and else about single VIPs.
+    ///
+    /// # Errors
+    /// If the connection to the kernel has ended. After other errors the agent tries again.
+    pub async fn turn(&mut self, host: &mut impl Host, is_about_all: bool) -> Result<(), KernelError> {
+        self.known.now = host.now();
+        let touched = self.known.cluster.touched();
+        let scope = self
+            .agenda
+            .due(self.known.now.at, touched, is_about_all || self.basis.is_none());
+        let is_about_all = scope == Scope::All;
+        self.basis = match (scope, self.basis.take()) {
+            (Scope::Vips(vips), Some(mut basis)) => {
+                self.look_at(host, &mut basis, vips).await;
+                if self.report.is_due(self.known.now.at, self.vips.plan().verdicts.len()) {
+                    self.write_status(&basis.kernel, Some(&basis.config));
                 }
+                Some(basis)
             }
-        }
-    }
-
-    /// Takes the result of an effect, and goes on with the turn.
-    pub fn done(&mut self, now: Now, outcome: Outcome) {
-        let Self { known, agenda, .. } = self;
-        known.now = now;
-        match (outcome, std::mem::take(&mut self.stage)) {
-            (Outcome::Looked(Ok(kernel)), Stage::Looking { began, has_dummy }) => {
-                self.look_at_all(began, kernel, has_dummy);
-            }
-            (Outcome::DummyThere(name, Ok(link)), Stage::Looking { began, .. }) => {
-                self.configuration.use_dummy(&name, &link, agenda);
-                agenda.act(Effect::Look);
-                let has_dummy = true;
-                self.stage = Stage::Looking { began, has_dummy };
-            }
-            (Outcome::Looked(Err(error)) | Outcome::DummyThere(_, Err(error)), Stage::Looking { .. }) => {
-                self.fail(&error);
-            }
-            (Outcome::Recalled(held), Stage::Recalling(basis, vips)) => self.look_at(*basis, held, vips),
-            (Outcome::Applied(applied), Stage::Applying(turn)) => self.conclude(*turn, &applied),
-            (Outcome::Looked(kernel), Stage::Leaving { has_others }) => self.withdraw_all(kernel.ok(), has_others),
-            (Outcome::Applied(applied), Stage::Left) => {
-                leaving::log(&applied);
-                self.stage = Stage::Left;
-            }
-            (Outcome::SentOn(result), stage) => {
-                self.dataplane.sent_on(known, result, agenda);
-                // The end of a turn does this too.
-                if matches!(stage, Stage::Resting) {
-                    self.participation
-                        .answers(self.dataplane.is_answering(), self.dataplane.directs(known), agenda);
+            (_, basis) => {
+                let died = self.known.learn(host.facts(), &mut self.agenda);
+                if let Some(basis) = basis.filter(|_| !died.is_empty()) {
+                    self.fail_over(host, basis, &died).await;
                 }
-                self.stage = stage;
+                self.look_at_all(host).await.or_else(|error| self.retry(error))?
             }
-            (_, stage) => self.stage = stage,
-        }
-    }
-
-    /// Looks at everything.
-    fn look_at_all(&mut self, began: Duration, mut kernel: Snapshot, has_dummy: bool) {
-        let Self { known, agenda, .. } = self;
-        let (config, told) = self.configuration.choose(known, &kernel);
-        self.report.tell_of_configuration(known, told, agenda);
-        let Some(config) = config else {
-            return self.idle(&kernel);
         };
-        if !has_dummy && !self.configuration.has_dummy(&config, &kernel) {
-            agenda.act(Effect::EnsureDummy(config.dummy));
-            self.stage = Stage::Looking { began, has_dummy };
+        self.direct_connections(host, is_about_all).await;
+        self.start_jobs();
+        self.flush(host).await;
+        Ok(())
+    }
+
+    /// Replaces nodes that have just died, by the last look at everything: clients wait for this.
+    async fn fail_over(&mut self, host: &mut impl Host, mut basis: Basis, died: &BTreeSet<String>) {
+        self.look_at(host, &mut basis, self.vips.of(died)).await;
+        self.dataplane.suspect(&self.known);
+        self.dataplane.give_up(&self.known);
+        self.forward(host).await;
+    }
+
+    /// Decides about single VIPs by the last look at everything.
+    async fn look_at(&mut self, host: &mut impl Host, basis: &mut Basis, vips: BTreeSet<IpAddr>) {
+        if vips.is_empty() {
             return;
         }
+        self.known.metrics.looked("some");
+        basis.kernel.addresses.extend(host.held(&vips));
+        if self.place(host, basis, Scope::Vips(vips)).await {
+            self.agenda.gather(self.known.now.at);
+        }
+        self.report.write_soon(self.known.now.at);
+        basis.kernel.addresses.retain(|address| !address.is_ours);
+    }
+
+    /// Judges all nodes, and decides about all VIPs. Returns no basis while this node takes no part in elections.
+    async fn look_at_all(&mut self, host: &mut impl Host) -> Result<Option<Basis>, KernelError> {
+        self.liveness.admit(&self.known, &mut self.agenda);
+        if !self.known.cluster.is_ready() || !self.participation.settle(&self.known, &mut self.agenda) {
+            return Ok(None);
+        }
+        let Some((config, mut kernel)) = self.configure(host).await? else {
+            return Ok(None);
+        };
+        let Self { known, agenda, .. } = self;
         known.metrics.looked("all");
         self.configuration.stand_in(known, &mut kernel);
         self.vips.claim_leftovers(known, &config, &mut kernel);
@@ -284,7 +220,7 @@ impl Agent {
         let Some(this) = self.participation.introduce(known, &kernel, &config, agenda) else {
             let others = self.liveness.others(known, false);
             self.vips.look_around(known, &kernel, &config, &others);
-            return self.direct_connections(true);
+            return Ok(None);
         };
         let families = self.vips.families(known);
         let electorate = self.liveness.judge(known, &kernel, &config, &this, families, agenda);
@@ -296,124 +232,143 @@ impl Agent {
             electorate,
             reserved,
         };
-        let orphans = self.vips.of(&self.liveness.died(known));
-        self.has_hurried = !self.has_hurried && !orphans.is_empty();
-        if !self.has_hurried {
-            return self.decide(began, basis, Scope::All, Some(this.meta));
+        self.place(host, &basis, Scope::All).await;
+        self.write_status(&basis.kernel, Some(&basis.config));
+        // The members come last: they release the addresses that have moved here.
+        let meta = Meta {
+            is_starting: false,
+            is_answering: self.dataplane.is_answering(),
+            directs: self.dataplane.directs(&self.known),
+            given_back: self.vips.given_back(),
+            ..this.meta
+        };
+        self.participation.tell(meta, &mut self.agenda);
+        self.agenda.look_at_all(self.known.now.at + LOOK_AT_ALL);
+        basis.kernel.addresses.retain(|address| !address.is_ours);
+        Ok(Some(basis))
+    }
+
+    /// Lists the kernel's state, and selects the settings of this node. Withdraws everything if no LBNodeAgent applies.
+    async fn configure(&mut self, host: &mut impl Host) -> Result<Option<(NodeConfig, Snapshot)>, KernelError> {
+        self.flush(host).await;
+        let mut kernel = host.look().await?;
+        self.known.now = host.now();
+        let (config, told) = self.configuration.choose(&self.known, &kernel);
+        self.report.tell_of_configuration(&self.known, told, &mut self.agenda);
+        let Some(config) = config else {
+            self.idle(host, &kernel).await;
+            return Ok(None);
+        };
+        if !self.configuration.has_dummy(&config, &kernel) {
+            let link = host.ensure_dummy(&config.dummy).await?;
+            self.configuration.use_dummy(&config.dummy, &link, &mut self.agenda);
+            self.flush(host).await;
+            kernel = host.look().await?;
+            self.known.now = host.now();
         }
-        // All other VIPs can wait until those of dead nodes are announced again.
-        agenda.look_at_all(known.now.at);
-        let addresses = &mut basis.kernel.addresses;
-        addresses.retain(|address| !address.is_ours || orphans.contains(&address.ip));
-        self.decide(began, basis, Scope::Vips(orphans), None);
+        Ok(Some((config, kernel)))
     }
 
-    /// Looks at single VIPs, of which the kernel holds these addresses.
-    fn look_at(&mut self, mut basis: Basis, held: Vec<Address>, vips: BTreeSet<IpAddr>) {
-        self.known.metrics.looked("some");
-        basis.kernel.addresses.extend(held);
-        self.decide(self.known.now.at, basis, Scope::Vips(vips), None);
-    }
-
-    /// Decides about VIPs, and has the kernel hold them.
-    fn decide(&mut self, began: Duration, basis: Basis, scope: Scope, meta: Option<Meta>) {
+    /// Decides about VIPs, has the kernel hold them, and informs neighbours and users. Returns whether any address was changed.
+    async fn place(&mut self, host: &mut impl Host, basis: &Basis, scope: Scope) -> bool {
         let Self { known, agenda, .. } = self;
-        let (decided, changes) = self.vips.decide(known, &basis, scope, self.report.memory(), agenda);
+        let began = known.now.at;
+        let (decided, changes) = self.vips.decide(known, basis, scope, self.report.memory(), agenda);
         self.liveness
             .watch(&decided.plan, &decided.scope, &basis.electorate, agenda);
-        self.dataplane.prepare(known, &decided, agenda);
-        agenda.act(Effect::Apply(changes));
-        self.stage = Stage::Applying(Box::new(Turn {
-            began,
-            basis,
-            decided,
-            meta,
-        }));
-    }
+        // Open connections need their rules before the first packet arrives.
+        self.dataplane.prepare(known, &decided);
+        self.forward(host).await;
+        let applied = host.apply(changes).await;
 
-    /// Reports the decisions, once the kernel has carried them out as far as possible.
-    fn conclude(&mut self, turn: Turn, applied: &[Applied]) {
-        let Turn {
-            began,
-            mut basis,
-            decided,
-            meta,
-        } = turn;
         let Self { known, agenda, .. } = self;
-        let begun = self.vips.applied(known, &basis, &decided, applied, agenda);
-        self.report.tell(known, &self.vips, &decided, &begun, agenda);
+        known.now = host.now();
+        let announced = self.vips.applied(known, basis, &decided, &applied, agenda);
+        self.flush(host).await;
+
+        let Self { known, agenda, .. } = self;
+        self.report.tell(known, &self.vips, &decided, &announced, agenda);
         self.report.count_takeovers(known, &decided.takeovers, began);
-        let is_about_all = decided.scope == Scope::All;
         self.vips.remember(known, decided);
         if !self.vips.families(known).is_subset(&basis.electorate.families) {
             // The first VIP of its family: from now on nodes monitor each other by that family all the time.
             agenda.look_at_all(known.now.at);
         }
-        if is_about_all {
-            agenda.look_at_all(known.now.at + LOOK_AT_ALL);
-            self.write_status(&basis.kernel, Some(&basis.config));
-        } else {
-            if !applied.is_empty() {
-                agenda.gather(known.now.at);
-            }
-            self.report.write_soon(known.now.at);
-        }
-        if let Some(meta) = meta {
-            let meta = Meta {
-                is_starting: false,
-                is_answering: self.dataplane.is_answering(),
-                directs: self.dataplane.directs(&self.known),
-                given_back: self.vips.given_back(),
-                ..meta
-            };
-            self.participation.tell(meta, &mut self.agenda);
-        }
-        basis.kernel.addresses.retain(|address| !address.is_ours);
-        self.end(basis, is_about_all);
-    }
-
-    /// Ends a turn with tasks that need a look at all VIPs, and do not follow every change.
-    fn end(&mut self, basis: Basis, is_about_all: bool) {
-        if self.report.is_due(self.known.now.at, self.vips.plan().verdicts.len()) {
-            self.write_status(&basis.kernel, Some(&basis.config));
-        }
-        self.vips.look_ahead(&self.known, &basis, &mut self.agenda);
-        self.basis = Some(basis);
-        self.direct_connections(is_about_all);
+        !applied.is_empty()
     }
 
     /// Directs connections to living nodes, and new ones away from Pods of dead nodes.
-    fn direct_connections(&mut self, is_about_all: bool) {
+    async fn direct_connections(&mut self, host: &mut impl Host, is_about_all: bool) {
         let Self {
             known,
             agenda,
             dataplane,
             ..
         } = self;
-        // The result of the last change of the table.
-        self.participation
-            .answers(dataplane.is_answering(), dataplane.directs(known), agenda);
         let moved = known.cluster.moved();
         dataplane.follow_pods(known, &moved, &self.vips.plan().verdicts);
         let is_settled = self.participation.is_settled();
+        if is_about_all && is_settled {
+            dataplane.suspect(known);
+        }
         if !known.settings.bypasses {
-            if is_about_all && is_settled {
-                dataplane.suspect(known, agenda);
-            }
-            dataplane.bypass_nothing(agenda);
+            dataplane.bypass_nothing();
         } else if is_settled && dataplane.bypass_dead_pods(known, is_about_all, &moved, agenda) {
             self.report.write_soon(known.now.at);
         }
-        if is_about_all || self.has_hurried {
+        if is_about_all {
             dataplane.give_up(known);
         }
-        dataplane.direct(known, agenda);
+        self.forward(host).await;
+        let directs = self.dataplane.directs(&self.known);
+        self.participation
+            .answers(self.dataplane.is_answering(), directs, &mut self.agenda);
     }
 
-    /// Ends a turn in which the kernel's addresses could not be listed.
-    fn fail(&mut self, error: &KernelError) {
+    /// Starts the work that is due, and for which no turn waits.
+    fn start_jobs(&mut self) {
+        let Self { known, agenda, .. } = self;
+        if let Some(basis) = &self.basis {
+            self.vips.look_ahead(known, basis, agenda);
+        }
+        self.vips.announcements().repeat(known.now.at, agenda);
+        let demand = Demand {
+            status: self.report.status(),
+            suspects: self.dataplane.suspects(),
+            bypassed: self.dataplane.bypassed(),
+            routed: self.vips.announcements().routed(),
+            is_forwarding: self.dataplane.is_answering(),
+            is_alone: self.liveness.is_alone(),
+        };
+        for job in self.jobs.start(known, &demand) {
+            agenda.act(Effect::Start(job));
+        }
+    }
+
+    /// Carries out the effects so far, and updates the nodes to which the kernel forwards packets.
+    async fn forward(&mut self, host: &mut impl Host) {
+        self.flush(host).await;
+        if let Some(news) = self.dataplane.direct(&self.known, &mut self.agenda) {
+            let result = host.forward(news).await;
+            self.known.now = host.now();
+            self.dataplane.sent_on(&self.known, result, &mut self.agenda);
+        }
+    }
+
+    /// Carries out the effects so far.
+    async fn flush(&mut self, host: &mut impl Host) {
+        for effect in self.agenda.take_effects() {
+            host.act(effect).await;
+        }
+    }
+
+    /// Has a failed look at everything repeated, if that can help.
+    fn retry(&mut self, error: KernelError) -> Result<Option<Basis>, KernelError> {
+        if matches!(error, KernelError::Closed) {
+            return Err(error);
+        }
         tracing::error!(%error, "reconciling failed, will try again");
         self.agenda.look_at_all(self.known.now.at + RETRY);
-        self.direct_connections(true);
+        Ok(None)
     }
 }

@@ -9,4 +9,5 @@ pub mod dataplane;
 pub mod liveness;
 pub mod report;
 pub mod runtime;
+pub mod timer;
 pub mod vips;

@@ -1,6 +1,6 @@
 //! The runtime of the agent: carries out its effects and passes events to it. Nothing is decided here.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,7 +8,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use crds::event::LBNODEAGENT;
-use crds::lbnode::{LBNodeStatus, RoutingDaemon};
 use crds::state::AgentState;
 use daemon::{Question, Questions, Ready, Reporter, Selection};
 use decisions::placement::api_cache::{self, Seen};
@@ -18,23 +17,22 @@ use k8s_openapi::jiff::Timestamp;
 use kube::Client;
 use kube::api::Api;
 use nix::net::if_::if_nametoindex;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::agent::{Agent, Effect, Facts, Input, Now, Outcome, SentOn, Settings};
-use crate::dataplane::bypass::{self, Answers, Suspects};
-use crate::dataplane::proxy::{self, Ailment};
-use crate::dataplane::{director, netfilter};
+use crate::agent::{Agent, Effect, Facts, Host, Input, Job, JobResult, Now, SentOn, Settings};
+use crate::dataplane::{bypass, director, netfilter, proxy};
 use crate::liveness::allowlist::Known;
 use crate::liveness::isolation;
-use crate::liveness::members::{self, Keys, Living, Members, MembersError, Meta, Peers};
+use crate::liveness::members::{self, Keys, Living, Members, MembersError, Peers};
 use crate::liveness::standby::{self, Term, Verdict, Watcher, WatcherError};
+use crate::report::lbnode;
 use crate::report::metrics::Metrics;
-use crate::report::{lbnode, routing};
-use crate::vips::kernel::{IPVS_INTERFACE, Kernel, KernelError};
+use crate::report::routing::DaemonState;
+use crate::vips::kernel::{Address, Applied, Change, DummyLink, IPVS_INTERFACE, Kernel, KernelError, Snapshot};
 use crate::vips::neighbor::Announcer;
-use crate::vips::refresh::{self, Held};
+use crate::vips::refresh::Held;
 use crate::vips::{contest, probe};
 
 /// How often it is looked whether other nodes still ask this one.
@@ -71,18 +69,19 @@ async fn live(
         .context("announcing addresses; the agent needs NET_RAW")?
         .counting(metrics.sent.clone());
     let known = Known::default();
-    let (members, mut living) = start_gossip(&settings, &keys, &known, &metrics).await?;
+    let (members, living) = start_gossip(&settings, &keys, &known, &metrics).await?;
     let watcher = start_watching(&settings, keys, &known, &metrics)?;
     let (sender, mut inputs) = mpsc::unbounded_channel();
     watch_all(&client, &settings.namespace, &sender);
 
-    let world = World {
+    let mut host = Linux {
         started: Instant::now(),
         kernel: &kernel,
         members: &members,
         watcher: &watcher,
         announcer: Arc::new(announcer),
-        again: Arc::new(Notify::new()),
+        living,
+        heard: watcher.verdicts(),
         known,
         reporter: Reporter::new(
             client.clone(),
@@ -92,45 +91,35 @@ async fn live(
         ),
         ready,
         inputs: sender,
-        published: Published::default(),
+        client,
+        settings: Arc::new(settings.clone()),
+        peers: watch::Sender::default(),
+        held: watch::Sender::default(),
+        writing: None,
     };
-    // Before this node takes part: it could not serve the addresses that it would take.
-    let has_rules = proxy::rules_in_kernel().await;
-    let mut observed = world.start_asking(&client, &settings, &metrics, has_rules);
-    let writing = world.start_writing(client.clone(), &settings, &metrics);
-    let mut announcing = std::pin::pin!(refresh::keep_announcing(
-        world.announcer.clone(),
-        world.published.held.subscribe(),
-        world.again.clone(),
-        refresh::Times::SHIPPED
-    ));
-    world.start_hearing();
-    let mut joining = std::pin::pin!(members.keep_joined(world.published.peers.subscribe()));
-    let mut heard = watcher.verdicts();
+    host.start_hearing();
+    let mut joining = std::pin::pin!(members.keep_joined(host.peers.subscribe()));
     let gossip = metrics.gossip.clone();
     let mut agent = Agent::new(settings, metrics, generation());
+    // Before this node takes part: it could not serve the addresses that it would take.
+    let rules = JobResult::ProxyRules(proxy::rules_in_kernel().await);
+    agent.take(host.now(), Input::Done(rules));
     let mut look_round = looking_round();
     loop {
-        let wake = agent.wake_at().map(|at| world.started + at);
+        let wake = agent.wake_at().map(|at| host.started + at);
         let mut is_about_all = true;
         tokio::select! {
             input = inputs.recv() => {
-                agent.take(world.now(), input.context("the agent's inputs ended")?);
+                agent.take(host.now(), input.context("the agent's inputs ended")?);
                 is_about_all = false;
             }
-            Ok(()) = living.changed() => {}
-            Ok(()) = heard.changed() => {}
-            Ok(()) = observed.is_api_reachable.changed() => {}
-            Ok(()) = observed.unadvertised.changed() => {}
-            Ok(()) = observed.sessions.changed() => {}
-            Ok(()) = observed.proxy.changed() => {}
-            Ok(()) = observed.has_rules.changed() => {}
-            Ok(()) = observed.answers.changed() => {}
+            Ok(()) = host.living.changed() => {}
+            Ok(()) = host.heard.changed() => {}
             () = kernel.changed() => {}
             () = watcher.taken_over() => {
                 tracing::info!("another node announced addresses of this node meanwhile: announcing them again");
-                world.again.notify_one();
-                continue;
+                agent.take(host.now(), Input::TakenOver);
+                is_about_all = false;
             }
             () = gossip.refused() => {
                 tracing::warn!("Dropped a gossip packet that does not decrypt; further ones are not logged");
@@ -140,10 +129,9 @@ async fn live(
                 if !agent.looks_round(watcher.asked_in(), gossip.received()) { continue }
             }
             question = questions.next() => {
-                tokio::spawn(answer(question, agent.state(world.now()), watcher.terms()));
+                tokio::spawn(answer(question, agent.state(host.now()), watcher.terms()));
                 continue;
             }
-            never = &mut announcing => match never {},
             () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => is_about_all = false,
             // memberlist has ended by itself: without it nodes would take each other for dead.
             () = &mut joining => anyhow::bail!("gossip has ended"),
@@ -151,21 +139,15 @@ async fn live(
         }
         // Inputs that have piled up meanwhile are decided in one go.
         while let Ok(input) = inputs.try_recv() {
-            agent.take(world.now(), input);
+            agent.take(host.now(), input);
         }
-        is_about_all |= living.has_changed().unwrap_or(true);
-        agent.turn(world.now(), is_about_all, || {
-            world.facts(&mut living, &mut heard, &mut observed)
-        });
-        world.carry_out(&mut agent).await?;
+        is_about_all |= host.living.has_changed().unwrap_or(true) || host.heard.has_changed().unwrap_or(false);
+        agent.turn(&mut host, is_about_all).await?;
     }
-    agent.leave(world.now(), members.snapshot().len() > 1);
-    if let Err(error) = world.carry_out(&mut agent).await {
-        tracing::warn!(error = format!("{error:#}"), "some addresses may still be on this node");
+    agent.leave(&mut host, members.snapshot().len() > 1).await;
+    if let Some(writing) = host.writing {
+        let _ = tokio::time::timeout(LAST_WORD, writing).await;
     }
-    // The last status is written once no sender is left.
-    drop(world);
-    let _ = tokio::time::timeout(LAST_WORD, writing).await;
     members.leave().await;
     Ok(())
 }
@@ -261,121 +243,35 @@ fn answering_for_all() -> BTreeSet<String> {
     names.filter(|name| answers(name)).collect()
 }
 
-/// Desired state, published to the background tasks.
-#[derive(Default)]
-struct Published {
-    peers: watch::Sender<Peers>,
-    held: watch::Sender<Held>,
-    routed: watch::Sender<BTreeSet<IpAddr>>,
-    sends_on: watch::Sender<bool>,
-    suspects: watch::Sender<Suspects>,
-    bypassed: watch::Sender<Option<Arc<bypass::Wanted>>>,
-    is_alone: watch::Sender<bool>,
-    status: watch::Sender<Option<LBNodeStatus>>,
-    owner: watch::Sender<Option<lbnode::Owner>>,
-}
-
-/// State that those tasks observe.
-struct Observed {
-    answers: watch::Receiver<Answers>,
-    is_api_reachable: watch::Receiver<bool>,
-    unadvertised: watch::Receiver<BTreeMap<IpAddr, routing::Cause>>,
-    sessions: watch::Receiver<Option<RoutingDaemon>>,
-    proxy: watch::Receiver<Option<Ailment>>,
-    has_rules: watch::Receiver<Option<bool>>,
-}
-
-/// The ways to the world outside.
-struct World<'a> {
+/// The node on which this process runs.
+struct Linux<'a> {
     started: Instant,
+    settings: Arc<Settings>,
+    client: Client,
     kernel: &'a Kernel,
     members: &'a Members,
+    living: watch::Receiver<Living>,
+    peers: watch::Sender<Peers>,
     watcher: &'a Watcher,
+    heard: watch::Receiver<standby::Verdicts>,
     announcer: Arc<Announcer>,
-    /// Asks for everything held to be announced again.
-    again: Arc<Notify>,
+    held: watch::Sender<Held>,
     /// Hosts that may speak to this agent.
     known: Known,
     reporter: Reporter,
     ready: Ready,
     inputs: mpsc::UnboundedSender<Input>,
-    published: Published,
+    /// The last write of the LBNode.
+    writing: Option<JoinHandle<()>>,
 }
 
-impl World<'_> {
+impl Host for Linux<'_> {
     fn now(&self) -> Now {
         Now::since(self.started)
     }
 
-    /// Starts to write what is said. The task ends with the last word, some time after this value has.
-    fn start_writing(&self, client: Client, settings: &Settings, metrics: &Metrics) -> JoinHandle<()> {
-        let from = lbnode::Writing {
-            status: self.published.status.subscribe(),
-            owner: self.published.owner.subscribe(),
-            errors: metrics.client.update_errors.clone(),
-        };
-        let (namespace, node) = (settings.namespace.clone(), settings.node.clone());
-        tokio::spawn(lbnode::keep_writing(client, namespace, node, from))
-    }
-
-    /// Starts what asks beside the loop, which a long answer must not hold up.
-    fn start_asking(
-        &self,
-        client: &Client,
-        settings: &Settings,
-        metrics: &Metrics,
-        has_rules: Option<bool>,
-    ) -> Observed {
-        let published = &self.published;
-        let (answers, answered) = watch::channel(Answers::new());
-        tokio::spawn(bypass::run::keep_asking(published.suspects.subscribe(), answers));
-        tokio::spawn(bypass::run::keep_telling(published.bypassed.subscribe()));
-        tokio::spawn(director::run::keep_counting(
-            published.sends_on.subscribe(),
-            metrics.clone(),
-        ));
-        let (reachable, is_api_reachable) = watch::channel(true);
-        let is_alone = published.is_alone.subscribe();
-        tokio::spawn(isolation::ask_api_server(client.clone(), is_alone, reachable));
-        let (ailment, proxy) = watch::channel(None);
-        if let Some(port) = settings.proxy_port {
-            tokio::spawn(proxy::keep_asking(port, ailment));
-        }
-        let (rules, has_rules) = watch::channel(has_rules);
-        tokio::spawn(proxy::keep_looking(rules));
-        let (not_advertised, unadvertised) = watch::channel(BTreeMap::new());
-        let (seen, sessions) = watch::channel(None);
-        if let Some(daemon) = settings.routing_daemon.clone() {
-            let (routed, metrics) = (published.routed.subscribe(), metrics.clone());
-            tokio::spawn(routing::keep_looking(daemon, routed, not_advertised, seen, metrics));
-        }
-        Observed {
-            answers: answered,
-            is_api_reachable,
-            unadvertised,
-            sessions,
-            proxy,
-            has_rules,
-        }
-    }
-
-    /// Starts to hear which hosts claim addresses that this node announces.
-    fn start_hearing(&self) {
-        let (held, inputs) = (self.published.held.subscribe(), self.inputs.clone());
-        let report = move |place, mac| _ = inputs.send(Input::Claimed(place, mac));
-        tokio::spawn(async move {
-            let Err(error) = contest::keep_hearing(held, report).await;
-            tracing::error!(%error, "cannot detect whether other hosts claim addresses of Services");
-        });
-    }
-
-    fn facts(
-        &self,
-        living: &mut watch::Receiver<Living>,
-        heard: &mut watch::Receiver<standby::Verdicts>,
-        observed: &mut Observed,
-    ) -> Facts {
-        let heard = heard.borrow_and_update().clone();
+    fn facts(&mut self) -> Facts {
+        let heard = self.heard.borrow_and_update().clone();
         let silent = heard.iter().filter(|(_, verdict)| **verdict == Verdict::Silent);
         let last_signs = silent.filter_map(|(watched, _)| {
             let last = self.watcher.last_sign(watched)?;
@@ -383,69 +279,72 @@ impl World<'_> {
         });
         Facts {
             last_signs: last_signs.collect(),
-            living: living.borrow_and_update().clone(),
+            living: self.living.borrow_and_update().clone(),
             refusal: self.members.refusal(),
             heard,
-            answers: observed.answers.borrow_and_update().clone(),
-            is_api_reachable: *observed.is_api_reachable.borrow_and_update(),
-            unadvertised: observed.unadvertised.borrow_and_update().clone(),
-            sessions: observed.sessions.borrow_and_update().clone(),
-            proxy: *observed.proxy.borrow_and_update(),
-            has_rules: *observed.has_rules.borrow_and_update(),
             answering_for_all: answering_for_all(),
         }
     }
 
-    /// Carries out all that the agent wants done, one after the other.
-    ///
-    /// # Errors
-    /// Only what trying again does not mend.
-    async fn carry_out(&self, agent: &mut Agent) -> anyhow::Result<()> {
-        while let Some(effect) = agent.next_effect() {
-            match self.act(effect).await {
-                Some(
-                    Outcome::Looked(Err(error @ KernelError::Closed))
-                    | Outcome::DummyThere(_, Err(error @ KernelError::Closed)),
-                ) => return Err(error.into()),
-                Some(outcome) => agent.done(self.now(), outcome),
-                None => {}
-            }
-        }
-        Ok(())
+    async fn look(&mut self) -> Result<Snapshot, KernelError> {
+        self.kernel.snapshot().await
     }
 
-    async fn act(&self, effect: Effect) -> Option<Outcome> {
-        let published = &self.published;
+    fn held(&mut self, vips: &BTreeSet<IpAddr>) -> Vec<Address> {
+        self.kernel.held(vips.iter().copied())
+    }
+
+    async fn ensure_dummy(&mut self, name: &str) -> Result<DummyLink, KernelError> {
+        self.kernel.ensure_dummy(name).await
+    }
+
+    async fn forward(&mut self, news: director::News) -> SentOn {
+        if !news.families.is_empty() && !netfilter::is_tracking() {
+            return SentOn::NotNow;
+        }
+        let tell = move || director::nft::tell(&news, bypass::nft::masquerade, director::TIMEOUT);
+        beside(tell).await.map_or_else(SentOn::Refused, |()| SentOn::Done)
+    }
+
+    async fn apply(&mut self, changes: Vec<Change>) -> Vec<Applied> {
+        self.kernel.apply(&changes).await
+    }
+
+    async fn act(&mut self, effect: Effect) {
         match effect {
-            Effect::Look => return Some(Outcome::Looked(self.kernel.snapshot().await)),
-            Effect::Recall(vips) => return Some(Outcome::Recalled(self.kernel.held(vips))),
-            Effect::EnsureDummy(name) => {
-                let link = self.kernel.ensure_dummy(&name).await;
-                return Some(Outcome::DummyThere(name, link));
-            }
             Effect::RemoveDummy(name) => {
                 if let Err(error) = self.kernel.remove_dummy(&name).await {
                     tracing::warn!(interface = name, %error, "dummy interface not removed");
                 }
             }
-            Effect::SendOn(news) => return Some(self.send_on(news).await),
-            Effect::Apply(changes) => return Some(Outcome::Applied(self.kernel.apply(&changes).await)),
-            Effect::Bypass(wanted) => _ = published.bypassed.send_replace(Some(wanted)),
-            Effect::Hold(news) => published.held.send_modify(|held| news.apply(held)),
-            Effect::Greet {
+            Effect::SetHeldVips(change) => self.held.send_modify(|held| change.apply(held)),
+            Effect::Announce {
                 target,
                 repetition,
                 verifies,
             } => {
                 // Before each round it is verified that this node still holds it there: on that link, which is up, and with that
                 // Ethernet address.
-                let (announcer, held) = (self.announcer.clone(), published.held.subscribe());
+                let (announcer, held) = (self.announcer.clone(), self.held.subscribe());
                 tokio::spawn(async move {
                     let holds = || held.borrow().get(&target.ip) == Some(&target);
                     announcer.repeat(target, repetition, || !verifies || holds()).await;
                 });
             }
-            Effect::GreetAgain => self.again.notify_one(),
+            Effect::AnnounceAgain(targets) => {
+                let (announcer, held) = (self.announcer.clone(), self.held.subscribe());
+                tokio::spawn(async move {
+                    for target in targets {
+                        // The address may have moved while the link's queue was full.
+                        let holds = held.borrow().get(&target.ip) == Some(&target);
+                        if holds && let Err(error) = announcer.announce(&target).await {
+                            tracing::debug!(vip = %target.ip, link = target.link, %error, "repeated announcement not sent");
+                        }
+                        // Gossip shares the threads with thousands of these.
+                        tokio::task::consume_budget().await;
+                    }
+                });
+            }
             Effect::Ask(places, question) => {
                 let (announcer, inputs) = (self.announcer.clone(), self.inputs.clone());
                 tokio::spawn(async move {
@@ -453,53 +352,72 @@ impl World<'_> {
                     let _ = inputs.send(Input::Asked(places, answer));
                 });
             }
-            Effect::Meet(peers) => _ = published.peers.send_replace(peers),
-            Effect::Know(addresses) => self.known.set(addresses),
-            Effect::Introduce(meta) => self.introduce(&meta).await,
+            Effect::SetPeers(peers) => _ = self.peers.send_replace(peers),
+            Effect::SetAllowlist(addresses) => self.known.set(addresses),
+            Effect::UpdateMeta(meta) => match self.members.set_meta(&meta).await {
+                Ok(0) => {}
+                Ok(left_out) => tracing::warn!(left_out, "too many subnets for the gossip: the last ones are left out"),
+                Err(error) => tracing::warn!(%error, "metadata not sent to the members"),
+            },
             Effect::Watch(watching) => self.watcher.watch(watching),
-            Effect::TellWhenMissing(members) => self.watcher.tell(members),
+            Effect::SetAlerted(members) => self.watcher.tell(members),
             Effect::Forget(watched) => self.watcher.forget(watched),
-            Effect::Suspect(suspects) => _ = published.suspects.send_replace(suspects),
-            Effect::Route(news) => published.routed.send_modify(|routed| {
-                for ip in &news.gone {
-                    routed.remove(ip);
-                }
-                routed.extend(news.new);
-            }),
-            Effect::Alone(is_alone) => _ = published.is_alone.send_replace(is_alone),
-            Effect::Tell(object, notice) => self.reporter.tell_of(*object, &notice),
-            Effect::BelongTo(owner) => _ = published.owner.send_replace(owner),
-            Effect::Say(status) => _ = published.status.send_replace(Some(*status)),
+            Effect::EmitEvent(object, notice) => self.reporter.tell_of(*object, &notice),
             Effect::Ready(ready) => self.ready.set(ready),
+            Effect::Start(job) => self.start(job),
             Effect::Pause(pause) => tokio::time::sleep(pause).await,
         }
-        None
-    }
-
-    async fn introduce(&self, meta: &Meta) {
-        match self.members.set_meta(meta).await {
-            Ok(0) => {}
-            Ok(left_out) => tracing::warn!(left_out, "too many subnets for the gossip: the last ones are left out"),
-            Err(error) => tracing::warn!(%error, "metadata not sent to the members"),
-        }
-    }
-
-    async fn send_on(&self, news: director::News) -> Outcome {
-        let is_on = !news.families.is_empty();
-        if is_on && !netfilter::is_tracking() {
-            return Outcome::SentOn(SentOn::NotNow);
-        }
-        let tell = move || director::nft::tell(&news, bypass::nft::masquerade, director::TIMEOUT);
-        let result = beside(tell).await;
-        let is_on = is_on && result.is_ok();
-        self.published
-            .sends_on
-            .send_if_modified(|known| std::mem::replace(known, is_on) != is_on);
-        Outcome::SentOn(result.map_or_else(SentOn::Refused, |()| SentOn::Done))
     }
 }
 
-/// Runs what takes some milliseconds beside the tasks here, among which the standby watch goes on.
-async fn beside(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+impl Linux<'_> {
+    /// Starts to hear which hosts claim addresses that this node announces.
+    fn start_hearing(&self) {
+        let (held, inputs) = (self.held.subscribe(), self.inputs.clone());
+        let report = move |place, mac| _ = inputs.send(Input::Claimed(place, mac));
+        tokio::spawn(async move {
+            let Err(error) = contest::keep_hearing(held, report).await;
+            tracing::error!(%error, "cannot detect whether other hosts claim addresses of Services");
+        });
+    }
+
+    /// Runs a job in a task of its own.
+    fn start(&mut self, job: Job) {
+        let (client, settings, inputs) = (self.client.clone(), self.settings.clone(), self.inputs.clone());
+        let is_write = matches!(job, Job::WriteLbNode(..));
+        // The last status of an agent that leaves must not overtake the one before it.
+        let before = self.writing.take_if(|_| is_write);
+        let task = tokio::spawn(async move {
+            if let Some(before) = before {
+                let _ = before.await;
+            }
+            let _ = inputs.send(Input::Done(work(job, &client, &settings).await));
+        });
+        if is_write {
+            self.writing = Some(task);
+        }
+    }
+}
+
+/// Does a job.
+async fn work(job: Job, client: &Client, settings: &Settings) -> JobResult {
+    match job {
+        Job::WriteLbNode(owner, status) => {
+            JobResult::LbNode(lbnode::write(client, &settings.namespace, &settings.node, owner, &status).await)
+        }
+        Job::ProbeSuspect(name, suspect) => {
+            JobResult::Suspect(name, suspect, bypass::jobs::answers_at(suspect.address).await)
+        }
+        Job::Bypass(change) => JobResult::Bypass(beside(|| change.apply()).await),
+        Job::ReadCounters => JobResult::Counters(beside(|| Ok(director::nft::counted())).await.unwrap_or_default()),
+        Job::ProbeApiServer => JobResult::ApiServer(isolation::ask_api_server(client).await),
+        Job::ProbeProxy(port) => JobResult::Proxy(proxy::ask(port).await),
+        Job::ReadProxyRules => JobResult::ProxyRules(proxy::rules_in_kernel().await),
+        Job::ReadRoutes(daemon, vips) => JobResult::Routes(DaemonState::read(&daemon, &vips).await),
+    }
+}
+
+/// Runs blocking work on a thread of its own, so that gossip goes on.
+async fn beside<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await?
 }

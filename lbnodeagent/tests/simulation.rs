@@ -12,7 +12,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -21,20 +21,23 @@ use crds::record::{Announced, Granted, Voice};
 use crds::{Announce, Family};
 use decisions::placement::api_cache::Seen;
 use decisions::placement::plan::Candidate;
+use futures::FutureExt;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::watcher::Event as Watched;
-use lbnodeagent::agent::{Agent, Effect, Facts, Input, Now, Outcome, SentOn, Settings};
+use lbnodeagent::agent::{Agent, Effect, Facts, Host, Input, Job, JobResult, Now, SentOn, Settings};
+use lbnodeagent::dataplane::director;
 use lbnodeagent::liveness::members::{Living, Member, Meta};
 use lbnodeagent::liveness::standby::packet::node_id;
 use lbnodeagent::liveness::standby::{self, Assignment, Message, PORT, Pace, Standby, Verdict as Direct, Verdicts};
 use lbnodeagent::liveness::watch_assignment::{self, WATCHERS};
 use lbnodeagent::report::metrics::Metrics;
 use lbnodeagent::vips::kernel::{
-    Added, Address, Applied, Change, DefaultRoute, DummyKind, DummyLink, Lifetime, Link, Snapshot, VipAddress,
+    Added, Address, Applied, Change, DefaultRoute, DummyKind, DummyLink, KernelError, Lifetime, Link, Snapshot,
+    VipAddress,
 };
-use lbnodeagent::vips::refresh::{self, Held};
+use lbnodeagent::vips::refresh::Held;
 use serde_json::json;
 
 const MS: Duration = Duration::from_millis(1);
@@ -114,12 +117,6 @@ enum Event {
         by: usize,
         vip: IpAddr,
     },
-    /// The next round of greetings of all its VIPs.
-    Round {
-        node: usize,
-        generation: u64,
-        round: usize,
-    },
     /// Time for it to do something though nothing happens, and the end of a pause while it leaves.
     Due(usize),
     GoOn(usize),
@@ -174,9 +171,9 @@ enum Answer {
 }
 
 /// An agent that runs.
-#[allow(clippy::struct_excessive_bools)] // Independent of each other.
 struct Running {
-    agent: Agent,
+    /// None during a turn.
+    agent: Option<Agent>,
     started: Duration,
     /// When it is due.
     due: Option<Duration>,
@@ -184,9 +181,8 @@ struct Running {
     /// How many turns in a row ended with something due, all at the same time, and when that was.
     hurries: u32,
     turned: Duration,
-    /// Whether it greets all neighbours again, and is to do so once more.
-    is_greeting: bool,
-    greets_again: bool,
+    /// The steps that are left of an agent that leaves.
+    last_steps: VecDeque<Step>,
     /// Whether its Pod is ready.
     is_ready: bool,
     /// The VIPs that it announces to the neighbours, and says that it does.
@@ -336,8 +332,10 @@ struct World {
     /// How long a VIP was announced by two nodes that reach each other.
     doubled_since: BTreeMap<IpAddr, Duration>,
     longest_double: Duration,
-    /// Effects of agents that came too early or too late, by [`place`].
+    /// Effects of agents that came too early or too late.
     misordered: u32,
+    /// Whether the first node that changed addresses in the time of trouble has listed its kernel before.
+    looked_first: Option<bool>,
     /// When kernels were told to change addresses, and how many.
     changed: Vec<(Duration, usize)>,
 }
@@ -370,6 +368,7 @@ impl World {
             doubled_since: BTreeMap::new(),
             longest_double: Duration::ZERO,
             misordered: 0,
+            looked_first: None,
             changed: Vec::new(),
         };
         for index in 0..count {
@@ -587,12 +586,7 @@ impl World {
             }
             Event::Greet { by, vip, verifies } => self.greet(by, vip, verifies),
             Event::Greeted { by, vip } => _ = self.neighbours.insert(vip, by),
-            Event::Round {
-                node,
-                generation,
-                round,
-            } => self.round(node, generation, round),
-            Event::GoOn(node) => self.carry_out(node),
+            Event::GoOn(node) => self.go_on(node),
             Event::Write(node) => self.write(node),
             Event::See(node) => self.see(node),
             Event::Remake => {
@@ -637,7 +631,7 @@ impl World {
                 }
                 if has_taken_over {
                     // Its neighbours were told otherwise meanwhile.
-                    self.greet_again(at);
+                    self.input(at, Input::TakenOver);
                 }
                 self.nodes[at].standby.asked(self.now, question);
                 self.poll(at);
@@ -721,14 +715,11 @@ impl World {
                 }
                 if let Some(running) = self.nodes[node].running.as_mut().filter(|it| !it.is_leaving) {
                     running.is_leaving = true;
-                    running.agent.leave(moment(now, running.started), has_others);
-                    self.carry_out(node);
+                    self.with_host(node, async |agent, host| agent.leave(host, has_others).await);
+                    self.go_on(node);
                 }
             }
-            Event::Serve(node) => {
-                self.nodes[node].has_rules = true;
-                self.after(MS, Event::Turn(node, true));
-            }
+            Event::Serve(node) => self.nodes[node].has_rules = true,
             Event::Record => {
                 if let Some(node) = self.unrecorded.take() {
                     self.after(MS, Event::See(node));
@@ -820,9 +811,13 @@ impl World {
 
     /// A watch shows an agent an object.
     fn show(&mut self, node: usize, seen: Seen) {
+        self.input(node, Input::Seen(seen));
+    }
+
+    fn input(&mut self, node: usize, input: Input) {
         let now = self.now;
         if let Some(running) = &mut self.nodes[node].running {
-            running.agent.take(moment(now, running.started), Input::Seen(seen));
+            running.take(now, input);
             self.after(Duration::ZERO, Event::Turn(node, false));
         }
     }
@@ -994,14 +989,13 @@ impl World {
             proxy_port: None,
         };
         this.running = Some(Running {
-            agent: Agent::new(settings, Metrics::default(), this.generation),
+            agent: Some(Agent::new(settings, Metrics::default(), this.generation)),
             started: self.now,
             due: None,
             is_leaving: false,
             hurries: 0,
             turned: Duration::ZERO,
-            is_greeting: false,
-            greets_again: false,
+            last_steps: VecDeque::new(),
             is_ready: false,
             held: Held::new(),
             said: BTreeSet::new(),
@@ -1040,9 +1034,11 @@ impl World {
                 Seen::Service(Watched::InitDone),
             ])
             .collect::<Vec<_>>();
+        let rules = JobResult::ProxyRules(Some(self.nodes[node].has_rules));
         let running = self.nodes[node].running.as_mut().unwrap();
+        running.take(self.now, Input::Done(rules));
         for seen in objects {
-            running.agent.take(moment(self.now, running.started), Input::Seen(seen));
+            running.take(self.now, Input::Seen(seen));
         }
         self.after(20 * MS, Event::Turn(node, true));
     }
@@ -1050,18 +1046,16 @@ impl World {
     fn turn(&mut self, node: usize, is_about_all: bool, event: Event) {
         let now = self.now;
         let this = &self.nodes[node];
-        let Some(running) = this.running.as_ref().filter(|it| !it.is_leaving) else {
+        if this.running.as_ref().is_none_or(|it| it.is_leaving) {
             return;
-        };
+        }
         let wait = this.paused_until.saturating_sub(now);
         if !wait.is_zero() {
             let again = Event::Turn(node, is_about_all || matches!(event, Event::Turn(_, true)));
             return self.after(wait, again);
         }
-        let facts = self.facts(node, running.started);
-        let running = self.nodes[node].running.as_mut().unwrap();
-        running.agent.turn(moment(now, running.started), is_about_all, || facts);
-        self.carry_out(node);
+        self.with_host(node, async |agent, host| agent.turn(host, is_about_all).await.unwrap());
+        self.sleep(node);
         self.poll(node);
     }
 
@@ -1085,43 +1079,54 @@ impl World {
                 .collect(),
             heard: this.standby.verdicts(),
             last_signs: signs.map(|(who, at)| (who, at.saturating_sub(started))).collect(),
-            is_api_reachable: this.is_reached_by(Family::V4),
-            has_rules: Some(this.has_rules),
             ..Facts::default()
         }
     }
 
-    /// Does what the agent wants, as [`lbnodeagent::runtime`] does.
-    fn carry_out(&mut self, node: usize) {
-        let mut order = 0;
-        loop {
-            let Some(running) = self.nodes[node].running.as_mut() else {
-                return;
-            };
-            let Some(effect) = running.agent.next_effect() else {
-                break;
-            };
-            if !running.is_leaving {
-                let place = place(&effect).unwrap_or(order);
-                self.misordered += u32::from(place < order);
-                order = place;
-            }
-            if let Effect::Pause(pause) = effect {
-                return self.after(pause, Event::GoOn(node));
-            }
-            if let Some(outcome) = self.act(node, effect) {
-                let now = self.now;
-                let running = self.nodes[node].running.as_mut().unwrap();
-                running.agent.done(moment(now, running.started), outcome);
+    /// Runs a node's agent. Its host answers at once, and its jobs end afterwards.
+    fn with_host(&mut self, node: usize, run: impl AsyncFnOnce(&mut Agent, &mut Model<'_>)) {
+        let running = self.nodes[node].running.as_mut().unwrap();
+        let (mut agent, started) = (running.agent.take().unwrap(), running.started);
+        let mut host = Model {
+            world: self,
+            node,
+            started,
+            place: 0,
+            has_looked: false,
+            results: Vec::new(),
+        };
+        run(&mut agent, &mut host).now_or_never().unwrap();
+        let results = host.results;
+        self.nodes[node].running.as_mut().unwrap().agent = Some(agent);
+        for result in results {
+            self.input(node, Input::Done(result));
+        }
+    }
+
+    /// Takes the steps of an agent that leaves, up to its next pause.
+    fn go_on(&mut self, node: usize) {
+        while let Some(running) = self.nodes[node].running.as_mut().filter(|it| it.is_leaving) {
+            match running.last_steps.pop_front() {
+                Some(Step::Act(Effect::Pause(pause))) => return self.after(pause, Event::GoOn(node)),
+                Some(Step::Act(effect)) => _ = self.act(node, effect),
+                Some(Step::Apply(change)) => _ = self.apply(node, change),
+                None => {
+                    assert!(
+                        running.said.is_empty(),
+                        "seed {}: the last status is written",
+                        self.seed
+                    );
+                    self.nodes[node].running = None;
+                    self.gossip_leaves(node);
+                }
             }
         }
-        let (now, this) = (self.now, &mut self.nodes[node]);
-        let Some(running) = &mut this.running else { return };
-        if running.is_leaving {
-            this.running = None;
-            return self.gossip_leaves(node);
-        }
-        let due = running.agent.wake_at().map(|at| running.started + at);
+    }
+
+    /// Schedules the next turn of an agent.
+    fn sleep(&mut self, node: usize) {
+        let (now, running) = (self.now, self.nodes[node].running.as_mut().unwrap());
+        let due = running.agent.as_ref().unwrap().wake_at().map(|at| running.started + at);
         // What a turn leaves for the next one is done in that one.
         let before = if running.turned == now { running.hurries } else { 0 };
         running.hurries = due.filter(|due| *due <= now).map_or(0, |_| before + 1);
@@ -1136,41 +1141,14 @@ impl World {
         }
     }
 
-    fn act(&mut self, node: usize, effect: Effect) -> Option<Outcome> {
+    fn act(&mut self, node: usize, effect: Effect) -> Option<JobResult> {
         match effect {
-            Effect::Look => return Some(Outcome::Looked(Ok(self.nodes[node].kernel(node)))),
-            Effect::Recall(vips) => {
-                let held = self.nodes[node].vips.values();
-                let held = held.filter(|address| vips.contains(&address.ip));
-                return Some(Outcome::Recalled(held.copied().collect()));
-            }
-            Effect::EnsureDummy(name) => {
-                let is_new = !std::mem::replace(&mut self.nodes[node].has_dummy, true);
-                let link = DummyLink {
-                    index: DUMMY,
-                    kind: DummyKind::Dummy,
-                    is_new,
-                };
-                return Some(Outcome::DummyThere(name, Ok(link)));
-            }
             Effect::RemoveDummy(_) => self.nodes[node].has_dummy = false,
-            Effect::SendOn(_) if self.nodes[node].lacks_dup => {
-                let error = std::io::ErrorKind::Unsupported.into();
-                return Some(Outcome::SentOn(SentOn::Refused(error)));
-            }
-            Effect::SendOn(_) => return Some(Outcome::SentOn(SentOn::Done)),
-            Effect::Apply(changes) => {
-                if !changes.is_empty() {
-                    self.changed.push((self.now, changes.len()));
-                }
-                let applied = changes.into_iter().map(|change| self.apply(node, change));
-                return Some(Outcome::Applied(applied.collect()));
-            }
-            Effect::Hold(news) => {
+            Effect::SetHeldVips(news) => {
                 let held = &mut self.nodes[node].running.as_mut().unwrap().held;
                 news.apply(held);
             }
-            Effect::Greet {
+            Effect::Announce {
                 target,
                 repetition,
                 verifies,
@@ -1182,12 +1160,16 @@ impl World {
                     self.after(wait, Event::Greet { by, vip, verifies });
                 }
             }
-            Effect::GreetAgain => self.greet_again(node),
+            Effect::AnnounceAgain(targets) => {
+                for target in targets {
+                    self.greet(node, target.ip, true);
+                }
+            }
             Effect::Ready(ready) => self.nodes[node].running.as_mut().unwrap().is_ready = ready.is_ok(),
-            Effect::Tell(about, notice) if notice.reason == Reason::AnnouncingLocal => {
+            Effect::EmitEvent(about, notice) if notice.reason == Reason::AnnouncingLocal => {
                 self.told.push((about.uid.unwrap_or_default(), node, notice.message));
             }
-            Effect::Introduce(mut meta) => {
+            Effect::UpdateMeta(mut meta) => {
                 meta.reads_selectors &= !self.nodes[node].is_old;
                 meta.directs &= !self.nodes[node].is_old;
                 self.say(|| format!("node{node} says {meta:?}"));
@@ -1201,51 +1183,33 @@ impl World {
             }
             Effect::Watch(watching) => self.nodes[node].standby.watch(self.now, &watching),
             Effect::Forget(watched) => self.nodes[node].standby.forget(self.now, &watched),
-            Effect::Say(status) => {
-                let local = status.announcing.iter().filter(|all| all.interface == "eth0");
-                let addresses = local.flat_map(|all| &all.addresses);
-                let said = addresses.map(|held| held.ip.parse().unwrap()).collect();
-                self.nodes[node].running.as_mut().unwrap().said = said;
-                let wait = self.lot.between(10 * MS, 300 * MS);
-                self.after(wait, Event::Write(node));
-            }
+            Effect::Start(job) => return Some(self.work(node, job)),
             _ => {}
         }
         None
     }
 
-    /// All VIPs are to be greeted in rounds, as in [`lbnodeagent::vips::refresh`]: what asks for it meanwhile leads to as many more.
-    fn greet_again(&mut self, node: usize) {
-        if let Some(running) = &mut self.nodes[node].running {
-            running.greets_again = true;
-            if !running.is_greeting {
-                running.is_greeting = true;
-                let generation = self.nodes[node].generation;
-                self.round(node, generation, 0);
+    fn work(&mut self, node: usize, job: Job) -> JobResult {
+        match job {
+            Job::WriteLbNode(_, status) => {
+                let local = status.announcing.iter().filter(|all| all.interface == "eth0");
+                let addresses = local.flat_map(|all| &all.addresses);
+                let said = addresses.map(|held| held.ip.parse().unwrap()).collect();
+                self.nodes[node].running.as_mut().unwrap().said = said;
+                let wait = self.lot.between(10 * MS, 150 * MS);
+                self.after(wait, Event::Write(node));
+                JobResult::LbNode(Ok(()))
             }
+            Job::ProbeSuspect(name, suspect) => {
+                let other = self.nodes.iter().position(|other| other.name == name).unwrap();
+                JobResult::Suspect(name, suspect, self.are_connected(node, other, Family::V4))
+            }
+            Job::Bypass(_) => JobResult::Bypass(Ok(())),
+            Job::ReadCounters => JobResult::Counters(BTreeMap::new()),
+            Job::ProbeApiServer => JobResult::ApiServer(self.nodes[node].is_reached_by(Family::V4)),
+            Job::ReadProxyRules => JobResult::ProxyRules(Some(self.nodes[node].has_rules)),
+            Job::ProbeProxy(_) | Job::ReadRoutes(..) => panic!("{job:?} is not configured"),
         }
-    }
-
-    fn round(&mut self, node: usize, generation: u64, round: usize) {
-        let this = &mut self.nodes[node];
-        let Some(running) = this.running.as_mut().filter(|_| this.generation == generation) else {
-            return;
-        };
-        let waits = refresh::Times::SHIPPED.win_back;
-        let round = if round < waits.len() { round } else { 0 };
-        if round == 0 && !std::mem::take(&mut running.greets_again) {
-            running.is_greeting = false;
-            return;
-        }
-        for vip in running.held.keys().copied().collect::<Vec<_>>() {
-            self.greet(node, vip, true);
-        }
-        let next = Event::Round {
-            node,
-            generation,
-            round: round + 1,
-        };
-        self.after(waits[round], next);
     }
 
     fn greet(&mut self, by: usize, vip: IpAddr, verifies: bool) {
@@ -1335,7 +1299,7 @@ impl World {
         let is_reached = this.is_reached_by(Family::V4);
         if let Some(running) = this.running.as_mut().filter(|_| is_reached) {
             let seen = Input::Seen(Seen::Service(Watched::Apply(object(&service))));
-            running.agent.take(moment(now, running.started), seen);
+            running.take(now, seen);
             self.after(Duration::ZERO, Event::Turn(node, false));
         }
     }
@@ -1555,7 +1519,7 @@ impl World {
             .filter_map(|node| Some((&node.name, node.running.as_ref()?)));
         let names: Vec<&str> = running.clone().map(|(name, _)| name.as_str()).collect();
         for (name, running) in running {
-            let state = running.agent.state(moment(self.now, running.started));
+            let state = running.agent.as_ref().unwrap().state(moment(self.now, running.started));
             assert_eq!(state.members.len(), names.len(), "seed {}: {name}", self.seed);
             let said = state.vips.iter().map(|vip| {
                 let is_here = vip.interface.is_some() && vip.since.is_some();
@@ -1591,18 +1555,115 @@ fn mac(node: usize) -> [u8; 6] {
     [2, 0, 0, 0, 0, u8::try_from(node).unwrap()]
 }
 
-/// The place of an effect in a turn: connections are provided for before addresses change, neighbours and users are told of what is there, and then
-/// the members, who let go of what they had; dead nodes' Pods are the last. What is wanted of the watch and of the API has no place.
-fn place(effect: &Effect) -> Option<u32> {
-    match effect {
-        Effect::Look | Effect::Recall(_) | Effect::EnsureDummy(_) => Some(0),
-        Effect::SendOn(news) if news.new.values().any(|vip| vip.former.is_some()) => Some(1),
-        Effect::Apply(_) => Some(2),
-        Effect::Hold(_) | Effect::Greet { .. } | Effect::Route(_) | Effect::Tell(..) | Effect::Say(_) => Some(3),
-        // One that begins is introduced before it takes anything.
-        Effect::Introduce(meta) if !meta.is_starting => Some(4),
-        Effect::Bypass(_) => Some(5),
-        _ => None,
+impl Running {
+    fn take(&mut self, now: Duration, input: Input) {
+        self.agent.as_mut().unwrap().take(moment(now, self.started), input);
+    }
+}
+
+/// A step of an agent that leaves. Its pauses take virtual time, so the steps are recorded first.
+enum Step {
+    Act(Effect),
+    Apply(Change),
+}
+
+/// A node as the host of its agent, for one turn.
+struct Model<'a> {
+    world: &'a mut World,
+    node: usize,
+    started: Duration,
+    /// The place of the last step.
+    place: u32,
+    has_looked: bool,
+    results: Vec<JobResult>,
+}
+
+impl Model<'_> {
+    /// Checks the order of steps: rules for open connections, addresses, neighbours and users, members, and at last Pods of dead nodes.
+    fn reach(&mut self, place: u32) {
+        self.world.misordered += u32::from(place < self.place);
+        self.place = place;
+    }
+
+    fn last_steps(&mut self) -> Option<&mut VecDeque<Step>> {
+        let running = self.world.nodes[self.node].running.as_mut()?;
+        running.is_leaving.then_some(&mut running.last_steps)
+    }
+}
+
+impl Host for Model<'_> {
+    fn now(&self) -> Now {
+        moment(self.world.now, self.started)
+    }
+
+    fn facts(&mut self) -> Facts {
+        self.world.facts(self.node, self.started)
+    }
+
+    async fn look(&mut self) -> Result<Snapshot, KernelError> {
+        // Only a failover comes before the first look, and it does not inform the members.
+        self.reach(if self.has_looked { 0 } else { 3 });
+        (self.place, self.has_looked) = (0, true);
+        Ok(self.world.nodes[self.node].kernel(self.node))
+    }
+
+    fn held(&mut self, vips: &BTreeSet<IpAddr>) -> Vec<Address> {
+        self.reach(0);
+        let held = self.world.nodes[self.node].vips.values();
+        held.filter(|address| vips.contains(&address.ip)).copied().collect()
+    }
+
+    async fn ensure_dummy(&mut self, _: &str) -> Result<DummyLink, KernelError> {
+        self.reach(0);
+        let is_new = !std::mem::replace(&mut self.world.nodes[self.node].has_dummy, true);
+        Ok(DummyLink {
+            index: DUMMY,
+            kind: DummyKind::Dummy,
+            is_new,
+        })
+    }
+
+    async fn forward(&mut self, news: director::News) -> SentOn {
+        if news.new.values().any(|vip| vip.former.is_some()) {
+            self.reach(1);
+        }
+        if self.world.nodes[self.node].lacks_dup {
+            return SentOn::Refused(std::io::ErrorKind::Unsupported.into());
+        }
+        SentOn::Done
+    }
+
+    async fn apply(&mut self, changes: Vec<Change>) -> Vec<Applied> {
+        if let Some(steps) = self.last_steps() {
+            steps.extend(changes.into_iter().map(Step::Apply));
+            return Vec::new();
+        }
+        self.reach(2);
+        let world = &mut *self.world;
+        if !changes.is_empty() {
+            world.changed.push((world.now, changes.len()));
+            if world.now >= TROUBLED.0 {
+                world.looked_first.get_or_insert(self.has_looked);
+            }
+        }
+        changes
+            .into_iter()
+            .map(|change| world.apply(self.node, change))
+            .collect()
+    }
+
+    async fn act(&mut self, effect: Effect) {
+        if let Some(steps) = self.last_steps() {
+            return steps.push_back(Step::Act(effect));
+        }
+        match &effect {
+            Effect::SetHeldVips(_) | Effect::Announce { .. } | Effect::EmitEvent(..) => self.reach(3),
+            // An agent that begins is introduced before it takes anything.
+            Effect::UpdateMeta(meta) if !meta.is_starting => self.reach(4),
+            Effect::Start(_) => self.reach(5),
+            _ => {}
+        }
+        self.results.extend(self.world.act(self.node, effect));
     }
 }
 
@@ -1814,6 +1875,20 @@ fn whatever_fails_every_vip_has_one_owner_in_the_end_and_is_not_long_without_one
         outages[outages.len() * 99 / 100].0,
         &outages[outages.len().saturating_sub(5)..]
     );
+}
+
+#[test]
+fn vips_of_a_dead_node_are_taken_over_before_the_kernel_is_listed() {
+    let options = |_| Options {
+        nodes: 3,
+        vips: 8,
+        loss_percent: 0,
+        trouble: Trouble::LateProxy,
+        time: TROUBLED.1 + SECOND,
+    };
+    simulate(10, options, |world| {
+        assert_eq!(world.looked_first, Some(false), "seed {}", world.seed);
+    });
 }
 
 #[test]

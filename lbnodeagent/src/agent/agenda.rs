@@ -1,6 +1,5 @@
 //! The work of an agent: effects of this turn, and the times of the next ones.
 
-use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -17,7 +16,9 @@ const GATHER: Duration = Duration::from_millis(100);
 /// Effects in the order in which they are carried out, and the VIPs to decide about later.
 #[derive(Debug, Default)]
 pub(super) struct Agenda {
-    effects: VecDeque<Effect>,
+    effects: Vec<Effect>,
+    /// Whether neighbours may send the VIPs of this node elsewhere.
+    announces_again: bool,
     /// When to look at everything.
     all: Option<Duration>,
     /// When to look at single VIPs.
@@ -31,22 +32,27 @@ pub(super) struct Agenda {
 impl Agenda {
     /// Adds an effect.
     pub(super) fn act(&mut self, effect: Effect) {
-        self.effects.push_back(effect);
+        self.effects.push(effect);
     }
 
     /// Creates an event about an object.
     pub(super) fn tell<K: kube::Resource<DynamicType = ()>>(&mut self, object: &K, notice: Notice) {
-        self.act(Effect::Tell(Box::new(object.object_ref(&())), notice));
+        self.act(Effect::EmitEvent(Box::new(object.object_ref(&())), notice));
     }
 
-    /// Takes out the next effect.
-    pub(super) fn next_effect(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
+    /// Takes out all effects.
+    pub(super) fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
     }
 
-    /// Drops all effects.
-    pub(super) fn drop_effects(&mut self) {
-        self.effects.clear();
+    /// Has all local VIPs announced again at the end of the turn.
+    pub(super) const fn announce_again(&mut self) {
+        self.announces_again = true;
+    }
+
+    /// Takes out the request of [`Self::announce_again`].
+    pub(super) fn take_announce_again(&mut self) -> bool {
+        std::mem::take(&mut self.announces_again)
     }
 
     /// Has everything looked at, at this time at the latest.

@@ -2,20 +2,22 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use decisions::placement::plan::{Plan, Verdict};
 use decisions::placement::scope::{Place, Scope};
 
 use super::agenda::Agenda;
-use super::{Basis, Effect, News};
+use super::{Basis, Effect, HeldChange};
 use crate::vips::neighbor::Target;
-use crate::vips::refresh::Held;
+use crate::vips::refresh::{Held, Refresh};
 
 /// The VIPs that neighbours and routers know.
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     /// Local VIPs, which are announced again and again.
     held: Held,
+    refresh: Refresh,
     /// Routed VIPs, of which the routing daemon is asked.
     routed: BTreeSet<IpAddr>,
 }
@@ -51,7 +53,7 @@ impl Announcements {
         let moved = self.hold(scope, held.clone(), agenda);
         let is_new = |target: &&Target| moved.contains(&target.ip) || added.contains(&(target.link, target.ip));
         for target in held.values().filter(is_new) {
-            agenda.act(Effect::Greet {
+            agenda.act(Effect::Announce {
                 target: *target,
                 repetition,
                 verifies: basis.config.verifies,
@@ -63,42 +65,48 @@ impl Announcements {
     fn hold(&mut self, scope: &Scope, held: Held, agenda: &mut Agenda) -> BTreeSet<IpAddr> {
         let before = scope.take(&mut self.held);
         let is_news = |(ip, target): &(&IpAddr, &Target)| before.get(ip) != Some(*target);
-        let news = News {
+        let news = HeldChange {
             new: held.iter().filter(is_news).map(|(_, target)| *target).collect(),
             gone: before.keys().filter(|ip| !held.contains_key(ip)).copied().collect(),
         };
         let moved = news.new.iter().map(|target| target.ip);
         let moved = moved.filter(|ip| before.contains_key(ip)).collect();
         self.held.extend(held);
-        if !news.is_empty() {
-            agenda.act(Effect::Hold(news));
+        if news != HeldChange::default() {
+            agenda.act(Effect::SetHeldVips(news));
         }
         moved
     }
 
-    /// Updates the routed VIPs.
-    pub(super) fn route(&mut self, scope: &Scope, routed: BTreeSet<IpAddr>, agenda: &mut Agenda) {
-        let before: BTreeSet<IpAddr> = match scope {
-            Scope::All => std::mem::take(&mut self.routed),
-            Scope::Vips(vips) => vips.iter().filter(|vip| self.routed.remove(vip)).copied().collect(),
-        };
-        let news = News {
-            new: routed.difference(&before).copied().collect(),
-            gone: before.difference(&routed).copied().collect(),
-        };
-        self.routed.extend(routed);
-        if !news.is_empty() {
-            agenda.act(Effect::Route(news));
+    /// Repeats the announcements that are due.
+    pub(super) fn repeat(&mut self, now: Duration, agenda: &mut Agenda) {
+        let targets = self.refresh.poll(now, &self.held, agenda.take_announce_again());
+        if !targets.is_empty() {
+            agenda.act(Effect::AnnounceAgain(targets));
         }
+    }
+
+    /// When [`Self::repeat`] is due.
+    pub(super) const fn due(&self) -> Option<Duration> {
+        self.refresh.due()
+    }
+
+    /// The routed VIPs.
+    pub(super) const fn routed(&self) -> &BTreeSet<IpAddr> {
+        &self.routed
+    }
+
+    /// Updates the routed VIPs.
+    pub(super) fn route(&mut self, scope: &Scope, routed: impl IntoIterator<Item = IpAddr>) {
+        match scope {
+            Scope::All => self.routed.clear(),
+            Scope::Vips(vips) => vips.iter().for_each(|vip| _ = self.routed.remove(vip)),
+        }
+        self.routed.extend(routed);
     }
 
     /// Ends the announcements to neighbours.
     pub(super) fn end_local(&mut self, agenda: &mut Agenda) {
         self.hold(&Scope::All, Held::new(), agenda);
-    }
-
-    /// Ends the questions to the routing daemon.
-    pub(super) fn end_routed(&mut self, agenda: &mut Agenda) {
-        self.route(&Scope::All, BTreeSet::new(), agenda);
     }
 }

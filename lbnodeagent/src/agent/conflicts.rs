@@ -134,7 +134,7 @@ impl Conflicts {
             // One announcement: both hosts would go on for ever with more (RFC 5227 section 2.4).
             if let Some(target) = held.get(&ip).copied() {
                 let (repetition, verifies) = (DEFENCE, true);
-                agenda.act(Effect::Greet {
+                agenda.act(Effect::Announce {
                     target,
                     repetition,
                     verifies,

@@ -15,11 +15,11 @@ use decisions::placement::plan::{self, Verdict};
 use decisions::placement::scope::Scope;
 use decisions::placement::slice::{NodeId, Usable};
 
+use super::SentOn;
 use super::agenda::Agenda;
 use super::participation::Introduced;
 use super::situation::Situation;
 use super::vips::Decided;
-use super::{Effect, SentOn};
 use crate::dataplane::bypass::{self, Bypass, Suspects, Wanted};
 use crate::dataplane::director::{self, Director, ServedPort};
 use crate::report::metrics::Cause;
@@ -36,9 +36,7 @@ pub(super) struct DataPlane {
     director: Director,
     nodes: bypass::Nodes,
     bypass: Bypass,
-    /// The nodes that are probed.
-    suspects: Suspects,
-    /// Ports with dead Pods, as the kernel knows them. None while a process before this one knows better.
+    /// Ports with dead Pods. None while a process before this one knows better.
     bypassed: Option<Arc<Wanted>>,
 }
 
@@ -50,7 +48,7 @@ impl DataPlane {
 
     /// Whether packets reach a node with a Pod, whichever node receives them. With eBPF in kube-proxy's place the kernel's table sees none.
     pub(super) fn directs(&self, known: &Situation) -> bool {
-        self.director.is_complete() && known.facts.has_rules == Some(true)
+        self.director.is_complete() && known.observed.has_rules == Some(true)
     }
 
     /// Names of the dead nodes.
@@ -71,8 +69,8 @@ impl DataPlane {
             .meet(known.now.at, known.node(), &this.subnets, &known.facts.living);
     }
 
-    /// Updates the kernel's table before this node gets addresses, so that no packet is lost.
-    pub(super) fn prepare(&mut self, known: &Situation, decided: &Decided, agenda: &mut Agenda) {
+    /// Updates the VIPs of a turn, and the nodes from which they come.
+    pub(super) fn prepare(&mut self, known: &Situation, decided: &Decided) {
         self.serve(known, &decided.scope, &decided.plan.verdicts);
         for (vip, takeover) in &decided.takeovers {
             let is_living = matches!(takeover.cause, Cause::HandedOver | Cause::Elected);
@@ -80,7 +78,6 @@ impl DataPlane {
                 self.director.take_over(*vip, &from.node);
             }
         }
-        self.direct(known, agenda);
     }
 
     /// Updates the nodes that serve these VIPs.
@@ -118,26 +115,25 @@ impl DataPlane {
     /// Updates which peers seem dead: new connections go to others.
     pub(super) fn give_up(&mut self, known: &Situation) {
         if known.is_connected() {
-            let (nodes, answers) = (&self.nodes, &known.facts.answers);
+            let (nodes, answers) = (&self.nodes, &known.observed.answers);
             let is_dead = |name: &str| nodes.seems_dead(name, answers);
             self.director.give_up(known.now.at, patience(known), is_dead);
         }
     }
 
-    /// Changes the kernel's table if necessary.
-    pub(super) fn direct(&mut self, known: &Situation, agenda: &mut Agenda) {
+    /// The next change of the kernel's table, if any.
+    pub(super) fn direct(&mut self, known: &Situation, agenda: &mut Agenda) -> Option<director::News> {
         let now = known.now.at;
         if !known.settings.sends_flows_on {
             if now < KNOWN {
-                return agenda.look_at_all(KNOWN);
+                agenda.look_at_all(KNOWN);
+                return None;
             }
             self.director.clear();
         }
         let news = self.director.news(now);
         self.look_at_table_again(known, agenda);
-        if let Some(news) = news {
-            agenda.act(Effect::SendOn(news));
-        }
+        news
     }
 
     /// Handles the result of a change of the kernel's table.
@@ -201,40 +197,39 @@ impl DataPlane {
         let is_heard = |name: &str| known.facts.living.contains_key(name) || name == known.node();
         let is_certain = known.now.at > bypass::TIMEOUT || cluster.nodes().all(|(name, _)| is_heard(name));
         if let Some(wanted) = self.bypass.wanted(is_certain) {
-            self.have_bypassed(wanted, agenda);
+            self.bypassed.take_if(|known| *known != wanted);
+            self.bypassed.get_or_insert(wanted);
         }
         are_nodes_news
     }
 
     /// Removes the table of a process before this one that bypassed dead Pods.
-    pub(super) fn bypass_nothing(&mut self, agenda: &mut Agenda) {
-        self.have_bypassed(Arc::default(), agenda);
+    pub(super) fn bypass_nothing(&mut self) {
+        self.bypassed.get_or_insert_default();
     }
 
-    fn have_bypassed(&mut self, wanted: Arc<Wanted>, agenda: &mut Agenda) {
-        if self.bypassed.as_ref() != Some(&wanted) {
-            self.bypassed = Some(wanted.clone());
-            agenda.act(Effect::Bypass(wanted));
-        }
+    /// Ports with dead Pods. The pointer changes only if they do.
+    pub(super) const fn bypassed(&self) -> Option<&Arc<Wanted>> {
+        self.bypassed.as_ref()
+    }
+
+    /// The nodes to probe.
+    pub(super) fn suspects(&self) -> &Suspects {
+        self.nodes.suspects()
     }
 
     /// Updates which nodes are probed.
-    pub(super) fn suspect(&mut self, known: &Situation, agenda: &mut Agenda) {
+    pub(super) fn suspect(&mut self, known: &Situation) {
         let is_node = |name: &str| known.cluster.node(name).is_some();
         let (living, heard) = (&known.facts.living, &known.facts.heard);
         self.nodes.look(known.now.at, known.node(), living, heard, is_node);
-        if self.suspects != *self.nodes.suspects() {
-            self.suspects.clone_from(self.nodes.suspects());
-            agenda.act(Effect::Suspect(self.suspects.clone()));
-        }
     }
 
     /// Updates the dead nodes. Returns whether they have changed.
     fn look_for_dead_nodes(&mut self, known: &Situation, agenda: &mut Agenda) -> bool {
-        self.suspect(known, agenda);
         let now = known.now.at;
         let reset_after = known.settings.reset_after.filter(|_| known.is_connected());
-        let (dead, again) = self.nodes.dead(now, &known.facts.answers, reset_after);
+        let (dead, again) = self.nodes.dead(now, &known.observed.answers, reset_after);
         if let Some(wait) = again {
             agenda.look_at_all(now + wait);
         }

@@ -43,8 +43,6 @@ pub(super) struct Liveness {
     watching: Assignment,
     /// Members that the standby watch alerts if a node does not answer.
     alerted: Vec<IpAddr>,
-    /// The nodes that were silent at the last look at everything.
-    silent: BTreeSet<Watched>,
 }
 
 /// The nodes at the last look at everything. Until the next one, single VIPs are decided by it.
@@ -65,7 +63,7 @@ impl Liveness {
     pub(super) fn admit(&mut self, known: &Situation, agenda: &mut Agenda) {
         if let Some(nodes) = known.cluster.node_addresses() {
             let addresses = self.addresses.of(&nodes, &known.facts.living);
-            agenda.act(Effect::Know(addresses));
+            agenda.act(Effect::SetAllowlist(addresses));
         }
     }
 
@@ -147,7 +145,7 @@ impl Liveness {
         let members: Vec<IpAddr> = known.others().map(|member| member.addr.ip()).collect();
         if self.alerted != members {
             self.alerted.clone_from(&members);
-            agenda.act(Effect::TellWhenMissing(members));
+            agenda.act(Effect::SetAlerted(members));
         }
         Electorate {
             candidates,
@@ -188,9 +186,7 @@ impl Liveness {
                 Stand::Hold => {}
             }
         }
-        if std::mem::replace(&mut self.is_alone, is_alone) != is_alone {
-            agenda.act(Effect::Alone(is_alone));
-        }
+        self.is_alone = is_alone;
         let_go
     }
 
@@ -211,7 +207,7 @@ impl Liveness {
                 // Any host can answer ARP: it proves that the cable works, not which node answers.
                 || heard.any(|(_, verdict)| *verdict == Verdict::Agent)
                 || self.asked_in.contains(&family),
-            is_api_reachable: known.facts.is_api_reachable && api.is_none_or(|api| Family::of(api) == family),
+            is_api_reachable: known.observed.is_api_reachable && api.is_none_or(|api| Family::of(api) == family),
         }
     }
 
@@ -231,15 +227,9 @@ impl Liveness {
         metrics.watched.set(count(steady.count()));
     }
 
-    /// The nodes that have become silent since the last look at everything.
-    pub(super) fn died(&mut self, known: &Situation) -> BTreeSet<String> {
-        let heard = known.facts.heard.iter();
-        let silent = heard.filter(|(_, verdict)| **verdict == Verdict::Silent);
-        let silent: BTreeSet<Watched> = silent.map(|(watched, _)| watched.clone()).collect();
-        let died = silent.difference(&self.silent).map(|watched| watched.node.clone());
-        let died = died.collect();
-        self.silent = silent;
-        died
+    /// Whether no other node is heard, though there should be some.
+    pub(super) const fn is_alone(&self) -> bool {
+        self.is_alone
     }
 
     /// Monitors the nodes from which this one would take over VIPs.

@@ -171,7 +171,7 @@ impl Participation {
             subnets: offered,
             generation: self.generation,
             is_drained: known.cluster.is_excluded(known.node()),
-            has_rules: known.facts.has_rules == Some(true),
+            has_rules: known.observed.has_rules == Some(true),
             reads_selectors: true,
             ..self.meta.clone()
         };
@@ -226,7 +226,7 @@ impl Participation {
         let lacks_network = |name: &str| known.cluster.node(name).is_some_and(|node| node.lacks_network);
         // A CNI plugin that starts again says so as well, while Pods have their network.
         let has_served = self.has_served || kernel.ours().next().is_some();
-        let lack = if known.facts.has_rules == Some(false) && known.others().any(|other| other.meta.has_rules) {
+        let lack = if known.observed.has_rules == Some(false) && known.others().any(|other| other.meta.has_rules) {
             Some(Lack::Rules)
         } else if !has_served && lacks_network(known.node()) && known.others().any(|other| !lacks_network(&other.name))
         {
@@ -311,7 +311,7 @@ impl Participation {
         }
         tracing::info!(subnets = ?meta.subnets, starting = meta.is_starting, leaving = meta.is_leaving, drained = meta.is_drained, "telling the members");
         self.meta.clone_from(&meta);
-        agenda.act(Effect::Introduce(meta));
+        agenda.act(Effect::UpdateMeta(meta));
     }
 }
 

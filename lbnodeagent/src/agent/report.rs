@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crds::conflict::Conflict;
@@ -11,13 +12,12 @@ use crds::{LBNodeAgent, ServiceKey};
 use decisions::placement::plan::{Reason, Verdict};
 use decisions::placement::{config, election};
 
-use super::Effect;
 use super::agenda::Agenda;
 use super::owners::Takeover;
 use super::situation::Situation;
 use super::vips::{Decided, VipPlanner};
 use crate::report::event_dedup::EventDedup;
-use crate::report::lbnode::{Memory, Owner};
+use crate::report::lbnode::Memory;
 use crate::report::metrics::{Cause, UNKNOWN};
 use crate::report::notices::{self, Came};
 use crate::report::routing;
@@ -39,28 +39,14 @@ pub(super) struct NodeReport {
     /// Past moves of VIPs.
     memory: Memory,
     /// The last status of the LBNode, and when it was put together.
-    status: Option<LBNodeStatus>,
+    status: Option<Arc<LBNodeStatus>>,
     written: Option<Duration>,
     /// When to put it together again.
     due: Option<Duration>,
-    /// The Node that the LBNode belongs to.
-    owner: Option<Owner>,
 }
 
 impl NodeReport {
     // ---- the LBNode -----------------------------------------------------------------------------
-
-    /// Updates the Node that the LBNode belongs to.
-    pub(super) fn belong(&mut self, known: &Situation, agenda: &mut Agenda) {
-        let owner = known.cluster.uid(known.node()).map(|uid| Owner {
-            node: known.node().to_owned(),
-            uid: uid.to_owned(),
-        });
-        if self.owner != owner {
-            self.owner.clone_from(&owner);
-            agenda.act(Effect::BelongTo(owner));
-        }
-    }
 
     pub(super) const fn memory(&self) -> &Memory {
         &self.memory
@@ -76,17 +62,16 @@ impl NodeReport {
     }
 
     /// The last status of the LBNode.
-    pub(super) const fn status(&self) -> Option<&LBNodeStatus> {
+    pub(super) const fn status(&self) -> Option<&Arc<LBNodeStatus>> {
         self.status.as_ref()
     }
 
-    /// Writes the status of the LBNode, unless the LBNode has it.
-    pub(super) fn write(&mut self, now: Duration, status: LBNodeStatus, agenda: &mut Agenda) {
+    /// Updates the status of the LBNode. Its pointer changes only if the status does.
+    pub(super) fn write(&mut self, now: Duration, status: LBNodeStatus) {
         self.written = Some(now);
         self.due = None;
-        if self.status.as_ref() != Some(&status) {
-            self.status = Some(status.clone());
-            agenda.act(Effect::Say(Box::new(status)));
+        if self.status.as_deref() != Some(&status) {
+            self.status = Some(Arc::new(status));
         }
     }
 
@@ -107,17 +92,16 @@ impl NodeReport {
         self.due
     }
 
-    /// Writes that this node announces nothing.
-    pub(super) fn write_farewell(&mut self, agenda: &mut Agenda) {
-        if let Some(mut status) = self.status.take() {
-            status.withdrawn = true;
-            (status.local, status.routed) = (0, 0);
-            status.announcing.clear();
-            status.conflicts.clear();
-            status.unannounced.clear();
-            status.unadvertised.clear();
-            agenda.act(Effect::Say(Box::new(status)));
-        }
+    /// The last status of a node that leaves: it announces nothing.
+    pub(super) fn farewell(&mut self) -> Option<Arc<LBNodeStatus>> {
+        let mut status = Arc::unwrap_or_clone(self.status.take()?);
+        status.withdrawn = true;
+        (status.local, status.routed) = (0, 0);
+        status.announcing.clear();
+        status.conflicts.clear();
+        status.unannounced.clear();
+        status.unadvertised.clear();
+        Some(Arc::new(status))
     }
 
     // ---- events ---------------------------------------------------------------------------------
@@ -253,7 +237,7 @@ impl NodeReport {
             if vips.refusal(*ip).is_some() {
                 continue;
             }
-            let cause = known.facts.unadvertised.get(ip);
+            let cause = known.observed.unadvertised.get(ip);
             let name = cause.map(routing::Cause::name);
             for (key, _) in known.cluster.announced().users(*ip) {
                 let slot = (key.clone(), *ip);

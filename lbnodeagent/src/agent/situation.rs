@@ -12,7 +12,7 @@ use super::{Effect, Now};
 use crate::dataplane::bypass::Answers;
 use crate::dataplane::proxy::Ailment;
 use crate::liveness::members::{Living, Member, Peers, Refusal};
-use crate::liveness::standby::{Verdicts, Watched};
+use crate::liveness::standby::{Verdict, Verdicts, Watched};
 use crate::report::metrics::Metrics;
 use crate::report::routing::{Cause, Daemon};
 
@@ -52,20 +52,25 @@ pub struct Facts {
     pub heard: Verdicts,
     /// When those that are silent now gave their last sign of life.
     pub last_signs: BTreeMap<Watched, Duration>,
-    /// Whether suspects answer.
-    pub answers: Answers,
-    /// Whether the API server answers, as far as it was asked.
-    pub is_api_reachable: bool,
-    /// Routed addresses that no route is advertised to.
-    pub unadvertised: BTreeMap<IpAddr, Cause>,
-    /// The routing daemon's sessions.
-    pub sessions: Option<RoutingDaemon>,
-    /// The problem of this node's kube-proxy.
-    pub proxy: Option<Ailment>,
-    /// Whether kube-proxy's rules are in this node's kernel; `None` if that cannot be told.
-    pub has_rules: Option<bool>,
     /// In IPVS mode: the interfaces on which the kernel answers ARP for the addresses of all others (ip-sysctl, `arp_ignore`).
     pub answering_for_all: BTreeSet<String>,
+}
+
+/// Results of the jobs that run beside the turns.
+#[derive(Debug, Default)]
+pub(super) struct Observed {
+    /// Whether suspects answer.
+    pub(super) answers: Answers,
+    /// Whether the API server answers, as far as it was asked.
+    pub(super) is_api_reachable: bool,
+    /// Routed addresses that no route is advertised to.
+    pub(super) unadvertised: BTreeMap<IpAddr, Cause>,
+    /// The routing daemon's sessions.
+    pub(super) sessions: Option<RoutingDaemon>,
+    /// The problem of this node's kube-proxy.
+    pub(super) proxy: Option<Ailment>,
+    /// Whether kube-proxy's rules are in this node's kernel; `None` if that cannot be told.
+    pub(super) has_rules: Option<bool>,
 }
 
 /// Settings, time, objects of the API and facts. The parts of an agent read them, and change nothing here.
@@ -78,6 +83,7 @@ pub(super) struct Situation {
     /// The other Nodes of the cluster.
     pub(super) peers: Peers,
     pub(super) facts: Facts,
+    pub(super) observed: Observed,
 }
 
 impl Situation {
@@ -89,15 +95,16 @@ impl Situation {
             settings,
             metrics,
             peers: Peers::new(),
-            facts: Facts {
+            facts: Facts::default(),
+            observed: Observed {
                 is_api_reachable: true,
-                ..Facts::default()
+                ..Observed::default()
             },
         }
     }
 
-    /// Takes a watch event. Returns whether it is about a Node.
-    pub(super) fn see(&mut self, seen: Seen, agenda: &mut Agenda) -> bool {
+    /// Takes a watch event.
+    pub(super) fn see(&mut self, seen: Seen, agenda: &mut Agenda) {
         self.metrics.client.updates.inc();
         let is_node = matches!(seen, Seen::Node(_));
         self.cluster.see(seen);
@@ -112,22 +119,31 @@ impl Situation {
             let peers = self.cluster.peers();
             if self.peers != peers {
                 self.peers.clone_from(&peers);
-                agenda.act(Effect::Meet(peers));
+                agenda.act(Effect::SetPeers(peers));
             }
         }
-        is_node
     }
 
-    /// Takes new facts.
-    pub(super) fn learn(&mut self, facts: Facts, agenda: &mut Agenda) {
+    /// Takes new facts. Returns the nodes that have become silent, unless the members have changed too: then the last election is outdated.
+    pub(super) fn learn(&mut self, facts: Facts, agenda: &mut Agenda) -> BTreeSet<String> {
         let said = |member: &Member| (member.meta.generation, member.meta.given_back);
         let mut members = facts.living.iter();
         if members.any(|(name, member)| self.facts.living.get(name).map(said) != Some(said(member))) {
             // This member may have considered this node dead, and told the neighbours so: also one that gossip did not miss while its agent
             // restarted, or while this agent did not run, and one that reports that it was wrong about a node.
-            agenda.act(Effect::GreetAgain);
+            agenda.announce_again();
+        }
+        let is_silent = |facts: &Facts, watched: &Watched| facts.heard.get(watched) == Some(&Verdict::Silent);
+        let died = facts
+            .heard
+            .keys()
+            .filter(|watched| is_silent(&facts, watched) && !is_silent(&self.facts, watched));
+        let mut died: BTreeSet<String> = died.map(|watched| watched.node.clone()).collect();
+        if !died.is_empty() && facts.living != self.facts.living {
+            died.clear();
         }
         self.facts = facts;
+        died
     }
 
     /// Name of this node.
@@ -143,6 +159,6 @@ impl Situation {
 
     /// Whether this node reaches another one or the API server. If not, it is itself cut off, and its connections go on later.
     pub(super) fn is_connected(&self) -> bool {
-        self.facts.living.len() > 1 || self.facts.is_api_reachable
+        self.facts.living.len() > 1 || self.observed.is_api_reachable
     }
 }

@@ -34,7 +34,7 @@ impl Agent {
             configuration: self.configuration.title(),
             problem: self.configuration.problem().map(ToOwned::to_owned),
             is_withdrawn: known.cluster.is_excluded(known.node()),
-            proxy: facts.proxy.zip(known.settings.proxy_port),
+            proxy: known.observed.proxy.zip(known.settings.proxy_port),
             serves: self.participation.is_serving(),
             unmet: self.participation.problem(known),
             closed: self.liveness.problem(),
@@ -47,15 +47,15 @@ impl Agent {
             plan: self.vips.plan(),
             services: known.cluster.announced(),
             failed: &self.vips.refusals(),
-            unadvertised: &facts.unadvertised,
+            unadvertised: &known.observed.unadvertised,
             daemon: known.settings.routing_daemon.as_ref(),
-            routing: facts.sessions.as_ref(),
+            routing: known.observed.sessions.as_ref(),
             memory: self.report.memory(),
         };
         let problems = lbnode::problems(&state);
         known.metrics.problems(&problems);
         let status = lbnode::status(&state, problems);
-        self.report.write(known.now.at, status, &mut self.agenda);
+        self.report.write(known.now.at, status);
     }
 
     /// The state of this node for `/state`. Only the standby watch knows since when it monitors others.
@@ -90,7 +90,7 @@ impl Agent {
             interfaces: self.basis.as_ref().map_or_else(Vec::new, interfaces),
             vips: self.vip_states(),
             watches: self.watches(),
-            routing_daemon: known.facts.sessions.clone(),
+            routing_daemon: known.observed.sessions.clone(),
             moves: self.report.memory().moves().iter().cloned().collect(),
         }
     }

@@ -20,7 +20,7 @@ use super::conflicts::Conflicts;
 use super::liveness::Electorate;
 use super::owners::{Owners, Takeover};
 use super::situation::Situation;
-use super::{Basis, Effect, RETRY};
+use super::{Basis, RETRY};
 use crate::report::lbnode::Memory;
 use crate::vips::kernel::{Added, Address, Applied, Change, Snapshot, VipAddress, difference, refresh_in};
 use crate::vips::neighbor::frame::Mac;
@@ -106,6 +106,11 @@ impl VipPlanner {
 
     pub(super) const fn announcements(&mut self) -> &mut Announcements {
         &mut self.announcements
+    }
+
+    /// When announcements are repeated.
+    pub(super) const fn announced_again_at(&self) -> Option<Duration> {
+        self.announcements.due()
     }
 
     /// See [`Owners::given_back`].
@@ -351,7 +356,7 @@ impl VipPlanner {
             let verdicts = plan.verdicts.iter();
             let routed = verdicts.filter(|(_, verdict)| matches!(verdict, Verdict::Routed(_)));
             let routed = routed.map(|(ip, _)| *ip).filter(|ip| !self.refused.contains_key(ip));
-            announcements.route(scope, routed.collect(), agenda);
+            announcements.route(scope, routed);
         }
         let mut begun = BTreeMap::new();
         for (ip, here) in &after {
@@ -371,7 +376,7 @@ impl VipPlanner {
         self.announcing.extend(after);
         if !decided.adopted.is_empty() {
             // While no agent ran here others may have taken them over, and told the neighbours so.
-            agenda.act(Effect::GreetAgain);
+            agenda.announce_again();
         }
         begun
     }
@@ -534,17 +539,8 @@ impl VipPlanner {
 
     // ---- the end --------------------------------------------------------------------------------
 
-    /// Withdraws all VIPs, as no LBNodeAgent applies to this node.
-    pub(super) fn withdraw(&mut self, known: &Situation, kernel: &Snapshot, agenda: &mut Agenda) {
-        let changes = difference(&BTreeSet::new(), kernel);
-        if !changes.is_empty() {
-            tracing::info!(
-                addresses = changes.len(),
-                cause = "no LBNodeAgent applies",
-                "all addresses were withdrawn"
-            );
-            agenda.act(Effect::Apply(changes));
-        }
+    /// Forgets all VIPs, as no LBNodeAgent applies to this node.
+    pub(super) fn withdraw(&mut self, known: &Situation, agenda: &mut Agenda) {
         for (ip, here) in std::mem::take(&mut self.announcing) {
             for (service, _) in &here.services {
                 known.metrics.announcing(service, known.node(), ip, false);
@@ -553,7 +549,7 @@ impl VipPlanner {
         self.plan = Plan::default();
         self.refused.clear();
         self.announcements.end_local(agenda);
-        self.announcements.end_routed(agenda);
+        self.announcements.route(&Scope::All, []);
     }
 }
 

@@ -7,11 +7,11 @@
 //! living Pod. Nothing is written to the API server, and after a false alarm the table is removed.
 //!
 //! This module decides which nodes are dead and what the kernel has to do; time is an argument. [`nft`] and [`conntrack`] program the
-//! kernel, and [`run`] drives them.
+//! kernel, and [`jobs`] drives them.
 
 pub mod conntrack;
+pub mod jobs;
 pub mod nft;
-pub mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

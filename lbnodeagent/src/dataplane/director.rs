@@ -13,11 +13,10 @@
 //! no node tracks the connection, kube-proxy tells the client. A node that seems dead is tried last for a while: it may be alive.
 //!
 //! The kernel alone handles packets, also without an agent. This module decides what the kernel has to know; time is an argument. [`nft`]
-//! programs the kernel, and [`run`] reads its counters.
+//! programs the kernel and reads its counters.
 
 pub mod nft;
 pub mod order;
-pub mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -15,8 +15,7 @@ use crds::Family;
 pub use decisions::placement::problem::Ailment;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::dataplane::netfilter::{GET_RULE, attribute, is_ipvs, list, protocol};
 
@@ -24,7 +23,7 @@ use crate::dataplane::netfilter::{GET_RULE, attribute, is_ipvs, list, protocol};
 pub const PORT: u16 = 10256;
 
 /// Time between two probes, and the time it has to answer.
-const INTERVAL: Duration = Duration::from_secs(10);
+pub const INTERVAL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it must not work until that is a problem: it is restarted within seconds.
 pub const PATIENCE: Duration = Duration::from_secs(30);
@@ -38,7 +37,7 @@ const STATUS_LINE: usize = 64;
 
 /// Result of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
+pub enum ProxyAnswer {
     /// kube-proxy works.
     Well,
     /// kube-proxy reports that it does not work.
@@ -51,7 +50,7 @@ enum Answer {
 
 /// Knowledge about kube-proxy.
 #[derive(Debug, Default)]
-struct ProxyHealth {
+pub struct ProxyHealth {
     /// Its rules were in the kernel when the agent started.
     has_run: bool,
     has_answered: bool,
@@ -60,18 +59,27 @@ struct ProxyHealth {
 }
 
 impl ProxyHealth {
-    fn hear(&mut self, now: Duration, answer: Answer) -> Option<Ailment> {
+    /// No answers yet. `has_run` says whether kube-proxy's rules are in the kernel.
+    pub fn new(has_run: bool) -> Self {
+        Self {
+            has_run,
+            ..Self::default()
+        }
+    }
+
+    /// Takes the result of a probe, and returns the problem of kube-proxy.
+    pub fn hear(&mut self, now: Duration, answer: ProxyAnswer) -> Option<Ailment> {
         let ailment = match answer {
-            Answer::Well => None,
-            Answer::Ill => Some(Ailment::Ill),
-            Answer::Silence if self.has_answered => Some(Ailment::Silent),
-            Answer::Silence => self.has_run.then_some(Ailment::Absent),
-            Answer::Stranger => {
+            ProxyAnswer::Well => None,
+            ProxyAnswer::Ill => Some(Ailment::Ill),
+            ProxyAnswer::Silence if self.has_answered => Some(Ailment::Silent),
+            ProxyAnswer::Silence => self.has_run.then_some(Ailment::Absent),
+            ProxyAnswer::Stranger => {
                 *self = Self::default();
                 return None;
             }
         };
-        self.has_answered |= answer != Answer::Silence;
+        self.has_answered |= answer != ProxyAnswer::Silence;
         if ailment.is_none() {
             self.since = None;
         }
@@ -92,6 +100,11 @@ pub struct ProxyRules {
 }
 
 impl ProxyRules {
+    /// Time until the next reading.
+    pub fn interval(&self) -> Duration {
+        if self.has == Some(false) { SOON } else { LATER }
+    }
+
     /// Takes in a reading; `None` if the kernel did not tell, which changes nothing. Returns what holds now.
     pub fn read(&mut self, now: Duration, reading: Option<bool>) -> Option<bool> {
         match reading {
@@ -105,33 +118,6 @@ impl ProxyRules {
             Some(_) => (self.has, self.missing) = (reading, None),
         }
         self.has
-    }
-}
-
-/// Probes kube-proxy again and again, and publishes its problem whenever that changes. Never returns.
-pub async fn keep_asking(port: u16, ailment: watch::Sender<Option<Ailment>>) {
-    let started = Instant::now();
-    let mut health = ProxyHealth {
-        has_run: rules_in_kernel().await == Some(true),
-        ..ProxyHealth::default()
-    };
-    loop {
-        let answer = ask(port).await;
-        let now = health.hear(started.elapsed(), answer);
-        ailment.send_if_modified(|known| std::mem::replace(known, now) != now);
-        sleep(INTERVAL).await;
-    }
-}
-
-/// Looks for kube-proxy's rules again and again, and publishes whether they are there. Never returns.
-pub async fn keep_looking(has_rules: watch::Sender<Option<bool>>) {
-    let started = Instant::now();
-    let mut rules = ProxyRules::default();
-    rules.read(Duration::ZERO, *has_rules.borrow());
-    loop {
-        sleep(if rules.has == Some(false) { SOON } else { LATER }).await;
-        let now = rules.read(started.elapsed(), rules_in_kernel().await);
-        has_rules.send_if_modified(|known| std::mem::replace(known, now) != now);
     }
 }
 
@@ -169,15 +155,15 @@ fn read_rules() -> Option<bool> {
     (is_told && !is_legacy).then_some(false)
 }
 
-/// Probes it once.
-async fn ask(port: u16) -> Answer {
+/// Probes kube-proxy.
+pub async fn ask(port: u16) -> ProxyAnswer {
     match status(port, "/healthz").await {
-        None => Answer::Silence,
-        Some(200) => Answer::Well,
+        None => ProxyAnswer::Silence,
+        Some(200) => ProxyAnswer::Well,
         // kube-proxy also reports this on a node that is about to go (KEP-3836), where it works.
-        Some(503) if status(port, "/livez").await == Some(200) => Answer::Well,
-        Some(503) => Answer::Ill,
-        Some(_) => Answer::Stranger,
+        Some(503) if status(port, "/livez").await == Some(200) => ProxyAnswer::Well,
+        Some(503) => ProxyAnswer::Ill,
+        Some(_) => ProxyAnswer::Stranger,
     }
 }
 
@@ -225,12 +211,12 @@ mod tests {
     use super::*;
 
     /// Seconds in which what is wrong becomes something else, when the answers change in these seconds.
-    fn told(has_run: bool, changes: &[(u64, Answer)]) -> Vec<(u64, Option<Ailment>)> {
+    fn told(has_run: bool, changes: &[(u64, ProxyAnswer)]) -> Vec<(u64, Option<Ailment>)> {
         let mut health = ProxyHealth {
             has_run,
             ..ProxyHealth::default()
         };
-        let (mut answer, mut before) = (Answer::Silence, None);
+        let (mut answer, mut before) = (ProxyAnswer::Silence, None);
         let mut told = Vec::new();
         for now in (0..200).step_by(10) {
             answer = changes
@@ -248,7 +234,7 @@ mod tests {
 
     #[test]
     fn one_that_answered_and_does_not_work_for_half_a_minute_is_told_until_it_does() {
-        use Answer::{Ill, Silence, Stranger, Well};
+        use ProxyAnswer::{Ill, Silence, Stranger, Well};
         let (silent, ill) = (Some(Ailment::Silent), Some(Ailment::Ill));
         for (name, changes, expected) in [
             ("nobody ever answered", vec![], vec![]),
@@ -303,7 +289,7 @@ mod tests {
     }
 
     /// The result of probing a server with these answers.
-    async fn asked(answers: &[(&'static str, &'static [u8])]) -> Answer {
+    async fn asked(answers: &[(&'static str, &'static [u8])]) -> ProxyAnswer {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let serve = async {
@@ -331,29 +317,29 @@ mod tests {
             b"HTTP/1.1 503 Service Unavailable\r\n".as_slice(),
         );
         for (name, answers, expected) in [
-            ("well", vec![("/healthz", ok)], Answer::Well),
-            ("ill", vec![("/healthz", no), ("/livez", no)], Answer::Ill),
-            ("ill, and without livez", vec![("/healthz", no)], Answer::Ill),
+            ("well", vec![("/healthz", ok)], ProxyAnswer::Well),
+            ("ill", vec![("/healthz", no), ("/livez", no)], ProxyAnswer::Ill),
+            ("ill, and without livez", vec![("/healthz", no)], ProxyAnswer::Ill),
             (
                 "well on a node that is about to go",
                 vec![("/healthz", no), ("/livez", ok)],
-                Answer::Well,
+                ProxyAnswer::Well,
             ),
             (
                 "another program",
                 vec![("/healthz", b"HTTP/1.1 404 Not Found\r\n".as_slice())],
-                Answer::Stranger,
+                ProxyAnswer::Stranger,
             ),
             (
                 "no HTTP",
                 vec![("/healthz", b"SSH-2.0-OpenSSH_9.9\r\n".as_slice())],
-                Answer::Stranger,
+                ProxyAnswer::Stranger,
             ),
-            ("closes at once", vec![], Answer::Silence),
+            ("closes at once", vec![], ProxyAnswer::Silence),
         ] {
             assert_eq!(asked(&answers).await, expected, "{name}");
         }
-        assert_eq!(ask(1).await, Answer::Silence, "nobody listens");
+        assert_eq!(ask(1).await, ProxyAnswer::Silence, "nobody listens");
     }
 
     #[test]

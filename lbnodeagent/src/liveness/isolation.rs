@@ -9,15 +9,13 @@ use std::time::Duration;
 
 use crds::Family;
 use kube::Client;
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// How long a node must be cut off. Its successors need less than a second; half a minute outlasts the restart of an API
 /// server or of a switch, for which nobody wants to lose the VIPs of all nodes at once.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How often the API server is asked while no member is there, and how long it has to answer.
-const ASK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the API server has to answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Evidence of contact to other nodes, for one family.
@@ -80,15 +78,11 @@ impl Isolation {
     }
 }
 
-/// Probes the API server while this node is alone, and publishes whether it answers.
-pub async fn ask_api_server(client: Client, mut is_alone: watch::Receiver<bool>, is_reachable: watch::Sender<bool>) {
-    while is_alone.wait_for(|alone| *alone).await.is_ok() {
-        let answer = timeout(ASK_TIMEOUT, client.apiserver_version()).await;
-        // An error response comes from an API server too.
-        let is_there = matches!(answer, Ok(Ok(_) | Err(kube::Error::Api(_))));
-        is_reachable.send_if_modified(|known| std::mem::replace(known, is_there) != is_there);
-        sleep(ASK_INTERVAL).await;
-    }
+/// Whether the API server answers.
+pub async fn ask_api_server(client: &Client) -> bool {
+    let answer = timeout(ASK_TIMEOUT, client.apiserver_version()).await;
+    // An error response comes from an API server too.
+    matches!(answer, Ok(Ok(_) | Err(kube::Error::Api(_))))
 }
 
 /// Detects that no gossip arrives at all. If the kernel rejects the packets that this node sends, as an output filter does, memberlist

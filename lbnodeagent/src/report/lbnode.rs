@@ -19,7 +19,7 @@ use decisions::placement::plan::{self, Plan, Reason, Services, Verdict};
 use decisions::placement::problem::{Problem, listed};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-pub use write::{Owner, Writing, keep_writing};
+pub use write::{Owner, StatusWriter, write};
 
 use crate::dataplane::proxy::Ailment;
 use crate::report::notices;

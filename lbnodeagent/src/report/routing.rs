@@ -22,7 +22,7 @@ use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
-pub use look::{keep_looking, sessions};
+pub use look::{DaemonMonitor, DaemonState, sessions};
 
 /// How long something must be so before it is said, in either direction: a daemon that starts again, as when it is upgraded,
 /// has its sessions back within it.

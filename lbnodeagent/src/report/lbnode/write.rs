@@ -1,5 +1,6 @@
 //! Writes the LBNode: one PATCH at a time, of all that has changed meanwhile.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crds::lbnode::{LBNode, LBNodeStatus, RENEW_SECONDS};
@@ -9,11 +10,10 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::Request;
 use kube::{Client, Resource};
-use prometheus_client::metrics::counter::Counter;
 use serde::de::IgnoredAny;
 use serde_json::json;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+
+use crate::timer::Timer;
 
 /// The field manager (server-side apply, KEP-555).
 const MANAGER: &str = "purelb-lbnodeagent";
@@ -24,7 +24,7 @@ const GAP: Duration = Duration::from_millis(500);
 /// The most time between two writes.
 const RENEW: Duration = Duration::from_secs(RENEW_SECONDS);
 
-/// What the LBNode belongs to: it goes with its Node.
+/// The Node with which the LBNode is deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
     /// Name of the Node.
@@ -33,85 +33,60 @@ pub struct Owner {
     pub uid: String,
 }
 
-/// The ends of the writing task.
-#[derive(Debug)]
-pub struct Writing {
-    /// What the LBNode is to say; `None` before anything is known.
-    pub status: watch::Receiver<Option<LBNodeStatus>>,
-    /// The Node, once it is known.
-    pub owner: watch::Receiver<Option<Owner>>,
-    /// Counts writes that failed.
-    pub errors: Counter,
+/// Decides when the status is written: after a change, after a failure, and now and then as a sign of life.
+#[derive(Debug, Default)]
+pub struct StatusWriter {
+    timer: Timer,
+    pace: Pace,
+    /// The status of the last write, unless that failed, and its start.
+    written: Option<Arc<LBNodeStatus>>,
+    began: Duration,
+    /// Since when the status is another one.
+    changed: Option<Duration>,
 }
 
-/// Writes what is to be said whenever it changes, and now and then though nothing has. When the sender of the status is gone
-/// it says the last word, once, and returns.
-pub async fn keep_writing(client: Client, namespace: String, node: String, mut from: Writing) {
-    let mut pace = Pace::default();
-    let mut written: Option<LBNodeStatus> = None;
-    let (mut not_before, mut renew_at) = (Instant::now(), Instant::now());
-    let mut is_last = false;
-    loop {
-        let is_due = pace.is_failing();
-        tokio::select! {
-            changed = from.status.changed(), if !is_due => is_last = changed.is_err(),
-            () = sleep_until(renew_at), if written.is_some() && !is_due => {}
-            () = std::future::ready(()), if is_due => {}
-        }
-        if !is_last {
-            // While it waits the agent may end, and has a last word then.
-            tokio::select! {
-                () = sleep_until(not_before.max(Instant::now() + GATHER)) => {}
-                () = gone(from.status.clone()) => is_last = true,
-            }
-        }
-        let Some(status) = from.status.borrow_and_update().clone() else {
-            if is_last {
-                return;
-            }
-            continue;
+impl StatusWriter {
+    /// Whether to write this status now.
+    pub fn start(&mut self, now: Duration, status: &Arc<LBNodeStatus>) -> bool {
+        let written = self.written.as_ref();
+        let due = if written.is_some_and(|written| Arc::ptr_eq(written, status) || written == status) {
+            (self.written, self.changed) = (Some(status.clone()), None);
+            self.began + RENEW
+        } else {
+            *self.changed.get_or_insert(now) + GATHER
         };
-        let began = Instant::now();
-        if written.as_ref() == Some(&status) && began < renew_at {
-            if is_last {
-                return;
-            }
-            continue;
+        let starts = self.timer.start(now, Some(due));
+        if starts {
+            (self.written, self.began, self.changed) = (Some(status.clone()), now, None);
         }
-        let owner = from.owner.borrow().clone();
-        let result = write(&client, &namespace, &node, owner, &status).await;
-        if is_last {
-            return;
-        }
-        match result {
-            Ok(()) => {
-                if pace.succeeded() > 0 {
-                    tracing::info!("LBNode written again");
-                }
-                written = Some(status);
-                (not_before, renew_at) = (began + GAP, began + RENEW);
+        starts
+    }
+
+    /// Takes the result of the write.
+    pub fn done(&mut self, now: Duration, result: Result<(), WriteError>) {
+        let Err(error) = result else {
+            if self.pace.succeeded() > 0 {
+                tracing::info!("LBNode written again");
             }
-            Err(error) => {
-                from.errors.inc();
-                // The API server may have carried it out all the same.
-                written = None;
-                let pause = pace.failed(&error);
-                not_before = Instant::now() + pause.wait;
-                if pause.is_news {
-                    tracing::warn!(%error, "LBNode not written, will try again");
-                }
-            }
+            return self.timer.done(self.began + GAP);
+        };
+        // The API server may have carried it out all the same.
+        self.written = None;
+        let pause = self.pace.failed(&error);
+        self.timer.done(now + pause.wait);
+        if pause.is_news {
+            tracing::warn!(%error, "LBNode not written, will try again");
         }
+    }
+
+    /// When the next write is due.
+    pub const fn due(&self) -> Option<Duration> {
+        self.timer.due()
     }
 }
 
-/// Waits until nobody sends any more.
-async fn gone(mut status: watch::Receiver<Option<LBNodeStatus>>) {
-    while status.changed().await.is_ok() {}
-}
-
 /// Writes the status, and the object first where there is none.
-async fn write(
+pub async fn write(
     client: &Client,
     namespace: &str,
     node: &str,
@@ -162,17 +137,15 @@ async fn create(client: &Client, requests: &Request, node: &str, owner: Owner) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Mutex;
 
     use http::{Method, Request, Response, StatusCode};
     use kube::client::Body;
     use serde_json::Value;
-    use tokio::time::sleep;
 
-    /// An API server: what it answers, whether there is an LBNode, and what it was asked.
+    /// An API server: whether there is an LBNode, and what it was asked.
     #[derive(Default)]
     struct Server {
-        trouble: Option<u16>,
         has_object: bool,
         asked: Vec<(Method, String, Value)>,
     }
@@ -181,9 +154,6 @@ mod tests {
         fn answer(&mut self, method: Method, path: String, body: &[u8]) -> StatusCode {
             let is_create = method == Method::POST;
             self.asked.push((method, path, serde_json::from_slice(body).unwrap()));
-            if let Some(code) = self.trouble {
-                return StatusCode::from_u16(code).unwrap();
-            }
             if is_create {
                 self.has_object = true;
                 return StatusCode::CREATED;
@@ -198,8 +168,8 @@ mod tests {
 
     type Shared = Arc<Mutex<Server>>;
 
-    /// A writer in front of a server.
-    fn writer() -> (Shared, watch::Sender<Option<LBNodeStatus>>, tokio::task::JoinHandle<()>) {
+    /// A server and its client.
+    fn server() -> (Shared, Client) {
         let server = Shared::default();
         let asked = server.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
@@ -209,55 +179,23 @@ mod tests {
                 let body = body.collect_bytes().await?;
                 let path = parts.uri.path().to_owned();
                 let code = asked.lock().unwrap().answer(parts.method, path, &body);
-                let answer = Response::builder().status(code).header("retry-after", "1");
+                let answer = Response::builder().status(code);
                 Ok::<_, kube::Error>(answer.body(Body::from(b"{}".to_vec())).unwrap())
             }
         });
-        let (status, owner) = (watch::Sender::new(None), watch::Sender::new(None));
-        let from = Writing {
-            status: status.subscribe(),
-            owner: owner.subscribe(),
-            errors: Counter::default(),
-        };
-        owner.send_replace(Some(Owner {
+        (server, Client::new(service, "default"))
+    }
+
+    #[tokio::test]
+    async fn a_missing_object_is_created() {
+        let (server, client) = server();
+        let owner = Owner {
             node: "a".into(),
             uid: "1".into(),
-        }));
-        let client = Client::new(service, "default");
-        let writing = tokio::spawn(keep_writing(client, "purelb".into(), "a".into(), from));
-        (server, status, writing)
-    }
-
-    fn say(status: &watch::Sender<Option<LBNodeStatus>>, local: u32) {
-        status.send_replace(Some(LBNodeStatus {
-            local,
-            ..LBNodeStatus::default()
-        }));
-    }
-
-    async fn written(server: &Shared, local: u32) {
-        for _ in 0..300 {
-            let last = server
-                .lock()
-                .unwrap()
-                .asked
-                .last()
-                .map(|(_, _, body)| body["status"]["local"].clone());
-            if last == Some(json!(local)) && server.lock().unwrap().trouble.is_none() {
-                return;
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-        panic!("{local} not written");
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn changes_that_come_together_are_one_write_and_a_missing_object_is_made() {
-        let (server, status, _writing) = writer();
-        for local in 1..=100 {
-            say(&status, local);
-        }
-        written(&server, 100).await;
+        };
+        let status = LBNodeStatus::default();
+        let write = || write(&client, "purelb", "a", Some(owner.clone()), &status);
+        write().await.unwrap();
         let asked = server.lock().unwrap().asked.clone();
         let path = "/apis/purelb.io/v2/namespaces/purelb/lbnodes";
         let of_status = format!("{path}/a/status");
@@ -272,56 +210,58 @@ mod tests {
         );
         assert_eq!(asked[1].2["metadata"]["ownerReferences"][0]["uid"], "1");
         assert!(asked[2].2["status"]["renewed"].is_string());
-        // It is deleted by hand.
+        // An administrator deletes it.
         server.lock().unwrap().has_object = false;
-        say(&status, 101);
-        written(&server, 101).await;
+        write().await.unwrap();
         assert_eq!(server.lock().unwrap().asked.len(), 6);
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_server_in_trouble_is_asked_seldom_however_much_changes() {
-        for trouble in [429, 503] {
-            let (server, status, _writing) = writer();
-            server.lock().unwrap().trouble = Some(trouble);
-            for local in 1..=30 {
-                say(&status, local);
-                sleep(Duration::from_millis(100)).await;
+    /// The writes until the millisecond `end`, each with its time and number of local VIPs. `trouble` returns the server's error at a time.
+    fn writes(end: u32, local: impl Fn(u32) -> u32, trouble: impl Fn(u32) -> Option<u16>) -> Vec<(u32, u32)> {
+        let (mut writer, mut all) = (StatusWriter::default(), Vec::new());
+        for at in (0..end).step_by(10) {
+            let (now, local) = (Duration::from_millis(at.into()), local(at));
+            if writer.start(
+                now,
+                &Arc::new(LBNodeStatus {
+                    local,
+                    ..LBNodeStatus::default()
+                }),
+            ) {
+                all.push((at, local));
+                let error = trouble(at).map(|code| WriteError::Refused {
+                    code,
+                    message: String::new(),
+                    retry_after: Some(Duration::from_secs(1)),
+                });
+                writer.done(now, error.map_or(Ok(()), Err));
             }
-            let asked = server.lock().unwrap().asked.len();
-            assert!((1..=4).contains(&asked), "{trouble}: {asked} requests in three seconds");
-            server.lock().unwrap().trouble = None;
-            written(&server, 30).await;
+        }
+        all
+    }
+
+    #[test]
+    fn changes_that_come_together_are_one_write_and_the_last_is_renewed() {
+        let renew = u32::try_from(RENEW.as_millis()).unwrap();
+        assert_eq!(
+            writes(2 * renew, |at| at.min(200), |_| None),
+            [(150, 150), (650, 200), (650 + renew, 200)]
+        );
+    }
+
+    #[test]
+    fn a_server_in_trouble_is_asked_seldom_however_much_changes() {
+        for trouble in [429, 503] {
+            let all = writes(30_000, |at| at.min(3000), |at| (at < 3000).then_some(trouble));
+            assert!((2..=5).contains(&all.len()), "{trouble}: {all:?}");
+            assert_eq!(all.last().unwrap().1, 3000);
         }
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_write_without_an_answer_has_left_is_put_right() {
-        let (server, status, _writing) = writer();
-        say(&status, 1);
-        written(&server, 1).await;
-        // It is carried out, and nobody hears of it.
-        server.lock().unwrap().trouble = Some(504);
-        say(&status, 2);
-        while server.lock().unwrap().asked.last().unwrap().2["status"]["local"] != 2 {
-            sleep(Duration::from_millis(10)).await;
-        }
-        say(&status, 1);
-        server.lock().unwrap().trouble = None;
-        written(&server, 1).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_last_word_is_written_when_the_agent_ends() {
-        let (server, status, writing) = writer();
-        say(&status, 1);
-        written(&server, 1).await;
-        say(&status, 0);
-        drop(status);
-        tokio::time::timeout(Duration::from_secs(30), writing)
-            .await
-            .unwrap()
-            .unwrap();
-        written(&server, 0).await;
+    #[test]
+    fn what_a_write_without_an_answer_has_left_is_put_right() {
+        let is_brief = |at| (1000..1200).contains(&at);
+        let all = writes(10_000, |at| is_brief(at).into(), |at| is_brief(at).then_some(504));
+        assert!(all.iter().map(|(_, local)| *local).eq([0, 1, 0]), "{all:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Asks the routing daemon, again and again, and publishes why addresses are not advertised.
+//! Asks the routing daemon why addresses are not advertised.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -10,12 +10,12 @@ use crds::lbnode::RoutingDaemon;
 use k8s_openapi::jiff::Timestamp;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use super::socket::{Bird, Frr, in_words};
 use super::{Cause, Daemon, Kind, Session, Settled, bird, frr, judge, peers, prefixes_sent, problem_file, shown};
 use crate::report::metrics::Metrics;
+use crate::timer::Timer;
 
 /// How often the daemon is asked while there are addresses to advertise, and how long it has to answer.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -25,74 +25,87 @@ const IDLE: Duration = Duration::from_secs(30);
 /// Bytes that are read of a report about the configuration.
 const MOST_PROBLEM: u64 = 1024;
 
-/// Asks about the addresses held as long as there are any, counts what is not advertised, and publishes the causes when they
-/// become others, and the daemon's sessions likewise. Never returns.
-pub async fn keep_looking(
-    daemon: Daemon,
-    mut held: watch::Receiver<BTreeSet<IpAddr>>,
-    causes: watch::Sender<BTreeMap<IpAddr, Cause>>,
-    sessions: watch::Sender<Option<RoutingDaemon>>,
-    metrics: Metrics,
-) {
-    let started = Instant::now();
-    let mut settled = Settled::default();
-    let mut has_answered = false;
-    let mut counted = BTreeMap::new();
-    loop {
-        let vips = held.borrow_and_update().clone();
-        let found = if vips.is_empty() {
-            // It is not asked, so of it nothing more is known than that it is there.
-            let is_there = has_answered || is_meant_here(&daemon.socket);
-            sessions.send_if_modified(|known| {
-                let now = is_there.then(|| RoutingDaemon {
-                    configuration_problem: configuration_problem(&daemon.socket),
-                    ..shown(daemon.kind, &Ok(Vec::new()), None)
-                });
-                let is_news = *known != now;
-                *known = now;
-                is_news
-            });
-            metrics.peers(&peers(&[]));
-            metrics.sessions(&BTreeMap::new(), &std::mem::take(&mut counted));
-            BTreeMap::new()
+/// One reading of the routing daemon.
+#[derive(Debug)]
+pub struct DaemonState {
+    kind: Kind,
+    is_meant_here: bool,
+    configuration_problem: Option<String>,
+    sessions: Result<Vec<Session>, String>,
+    /// The VIPs, each with the cause if it is not advertised.
+    found: BTreeMap<IpAddr, Option<Cause>>,
+}
+
+impl DaemonState {
+    /// Asks the daemon about these VIPs. Without any, only its files are read.
+    pub async fn read(daemon: &Daemon, vips: &BTreeSet<IpAddr>) -> Self {
+        let sessions = if vips.is_empty() {
+            Ok(Vec::new())
         } else {
-            let answer = timeout(TIMEOUT, ask(&daemon)).await;
-            let state = answer.unwrap_or_else(|_| Err("no answer within five seconds".to_owned()));
-            has_answered |= state.is_ok();
-            let is_meant_here = state.is_ok() || has_answered || is_meant_here(&daemon.socket);
-            sessions.send_if_modified(|known| {
-                let now = is_meant_here.then(|| RoutingDaemon {
-                    configuration_problem: configuration_problem(&daemon.socket),
-                    ..shown(daemon.kind, &state, known.as_ref())
-                });
-                let is_news = *known != now;
-                *known = now;
-                is_news
-            });
-            let known = state.as_deref().unwrap_or_default();
-            metrics.peers(&peers(known));
-            let now = prefixes_sent(known);
-            metrics.sessions(&now, &counted);
-            counted = now;
-            if is_meant_here {
-                judge(&vips, &state)
-            } else {
-                vips.iter().map(|ip| (*ip, None)).collect()
-            }
+            let answer = timeout(TIMEOUT, ask(daemon)).await;
+            answer.unwrap_or_else(|_| Err("no answer within five seconds".to_owned()))
         };
-        let causes_now = settled.look(started.elapsed(), found).cloned();
-        metrics.unadvertised(&settled.counts());
-        if let Some(causes_now) = causes_now {
-            causes.send_replace(causes_now);
+        Self {
+            kind: daemon.kind,
+            is_meant_here: is_meant_here(&daemon.socket),
+            configuration_problem: configuration_problem(&daemon.socket),
+            found: judge(vips, &sessions),
+            sessions,
         }
-        if vips.is_empty() {
-            match timeout(IDLE, held.changed()).await {
-                Ok(Err(_)) => return std::future::pending().await,
-                Ok(Ok(())) => {}
-                Err(_) => continue,
-            }
+    }
+}
+
+/// Decides when the routing daemon is read, and what its readings mean.
+#[derive(Debug, Default)]
+pub struct DaemonMonitor {
+    timer: Timer,
+    next: Duration,
+    settled: Settled,
+    has_answered: bool,
+    /// The prefixes sent to each neighbour, as the metrics have them.
+    counted: BTreeMap<String, Option<usize>>,
+}
+
+impl DaemonMonitor {
+    /// Whether to read the daemon now.
+    pub fn start(&mut self, now: Duration, has_vips: bool) -> bool {
+        if has_vips {
+            self.next = self.next.min(now + INTERVAL);
         }
-        sleep(INTERVAL).await;
+        self.timer.start(now, Some(self.next))
+    }
+
+    /// Takes a reading. Returns the sessions, which were `known` before, and why VIPs are not advertised if that has changed.
+    pub fn done(
+        &mut self,
+        now: Duration,
+        mut state: DaemonState,
+        known: Option<&RoutingDaemon>,
+        metrics: &Metrics,
+    ) -> (Option<RoutingDaemon>, Option<BTreeMap<IpAddr, Cause>>) {
+        let was_asked = !state.found.is_empty();
+        self.timer.done(now);
+        self.next = now + if was_asked { INTERVAL } else { IDLE };
+        self.has_answered |= was_asked && state.sessions.is_ok();
+        let daemon = (self.has_answered || state.is_meant_here).then(|| RoutingDaemon {
+            configuration_problem: state.configuration_problem,
+            ..shown(state.kind, &state.sessions, known.filter(|_| was_asked))
+        });
+        if daemon.is_none() {
+            state.found.clear();
+        }
+        let sessions = state.sessions.unwrap_or_default();
+        metrics.peers(&peers(&sessions));
+        let before = std::mem::replace(&mut self.counted, prefixes_sent(&sessions));
+        metrics.sessions(&self.counted, &before);
+        let causes = self.settled.look(now, state.found).cloned();
+        metrics.unadvertised(&self.settled.counts());
+        (daemon, causes)
+    }
+
+    /// When the next reading is due.
+    pub const fn due(&self) -> Option<Duration> {
+        self.timer.due()
     }
 }
 
