@@ -56,8 +56,10 @@ struct Metadata {
     resource_version: Option<String>,
     creation_timestamp: Option<Time>,
     deletion_timestamp: Option<Time>,
-    finalizers: Option<Finalizers>,
-    labels: Option<ServiceLabels>,
+    #[serde(default, deserialize_with = "finalizers")]
+    finalizers: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "labels")]
+    labels: Option<BTreeMap<String, String>>,
     #[serde(deserialize_with = "read_annotations")]
     annotations: BTreeMap<String, String>,
 }
@@ -72,16 +74,8 @@ impl From<Wire> for Slim {
                 resource_version: wire.metadata.resource_version,
                 creation_timestamp: wire.metadata.creation_timestamp,
                 deletion_timestamp: wire.metadata.deletion_timestamp,
-                finalizers: wire
-                    .metadata
-                    .finalizers
-                    .map(|Finalizers(ours)| ours)
-                    .filter(|ours| !ours.is_empty()),
-                labels: wire
-                    .metadata
-                    .labels
-                    .map(|ServiceLabels(read)| read)
-                    .filter(|read| !read.is_empty()),
+                finalizers: wire.metadata.finalizers.filter(|ours| !ours.is_empty()),
+                labels: wire.metadata.labels.filter(|read| !read.is_empty()),
                 annotations: Some(wire.metadata.annotations).filter(|read| !read.is_empty()),
                 ..ObjectMeta::default()
             },
@@ -112,65 +106,95 @@ fn shrink(service: &mut Service) {
     });
 }
 
-/// The finalizers that are ours, one more than there can be where somebody has made some up. Others are nobody's here.
-struct Finalizers(Vec<String>);
+/// Reads the first `most` elements of a list that `keeps` accepts, and skips the rest.
+struct Bounded<T> {
+    most: usize,
+    keeps: fn(&T) -> bool,
+}
 
-impl<'de> Deserialize<'de> for Finalizers {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Seq;
+impl<'de, T: Deserialize<'de>> Visitor<'de> for Bounded<T> {
+    type Value = Option<Vec<T>>;
 
-        impl<'de> Visitor<'de> for Seq {
-            type Value = Finalizers;
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list")
+    }
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("finalizers")
-            }
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
 
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-                let mut read = Vec::new();
-                while let Some(name) = seq.next_element::<Cow<str>>()? {
-                    if read.len() <= MOST_RESERVED && name.starts_with(RESERVED) {
-                        read.push(name.into_owned());
-                    }
-                }
-                Ok(Finalizers(read))
-            }
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
+        let mut read = Vec::new();
+        while read.len() < self.most
+            && let Some(element) = seq.next_element()?
+        {
+            read.extend(Some(element).filter(self.keeps));
         }
-
-        deserializer.deserialize_seq(Seq)
+        while seq.next_element::<IgnoredAny>()?.is_some() {}
+        Ok(Some(read))
     }
 }
 
-/// The first labels of a Service, by which ServiceGroups select it.
-struct ServiceLabels(BTreeMap<String, String>);
+/// Reads so many labels, and skips the rest.
+struct BoundedLabels(usize);
 
-impl<'de> Deserialize<'de> for ServiceLabels {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct LabelVisitor;
+impl<'de> Visitor<'de> for BoundedLabels {
+    type Value = Option<BTreeMap<String, String>>;
 
-        impl<'de> Visitor<'de> for LabelVisitor {
-            type Value = ServiceLabels;
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("labels")
+    }
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("labels")
-            }
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-                let mut read = BTreeMap::new();
-                while read.len() < MOST_LABELS
-                    && let Some((name, value)) = map.next_entry::<Cow<str>, Cow<str>>()?
-                {
-                    if name.len() + value.len() <= LONGEST_LABEL {
-                        read.insert(name.into_owned(), value.into_owned());
-                    }
-                }
-                while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
-                Ok(ServiceLabels(read))
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut read = BTreeMap::new();
+        while read.len() < self.0
+            && let Some((name, value)) = map.next_entry::<String, String>()?
+        {
+            if name.len() + value.len() <= LONGEST_LABEL {
+                read.insert(name, value);
             }
         }
-
-        deserializer.deserialize_map(LabelVisitor)
+        while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
+        Ok(Some(read))
     }
+}
+
+/// Reads the allocator's finalizers: one more than there can be, if an author has made some up.
+fn finalizers<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+    from.deserialize_any(Bounded {
+        most: MOST_RESERVED + 1,
+        keeps: |name: &String| name.starts_with(RESERVED),
+    })
+}
+
+fn external_ips<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+    from.deserialize_any(Bounded {
+        most: EXTERNAL_IPS,
+        keeps: |text: &String| text.parse::<IpAddr>().is_ok(),
+    })
+}
+
+/// Reads one more than [`MOST_PORTS`] if there are more.
+fn ports<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Port>>, D::Error> {
+    from.deserialize_any(Bounded {
+        most: MOST_PORTS + 1,
+        keeps: |_| true,
+    })
+}
+
+/// Reads the first labels of a Service, by which ServiceGroups select it.
+fn labels<'de, D: Deserializer<'de>>(from: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
+    from.deserialize_any(BoundedLabels(MOST_LABELS))
+}
+
+/// Reads a selector. With more than [`LABELS`] it is empty, as one that selects nothing.
+fn selector<'de, D: Deserializer<'de>>(from: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
+    let read = from.deserialize_any(BoundedLabels(LABELS + 1))?;
+    Ok(read.map(|read| if read.len() > LABELS { BTreeMap::new() } else { read }))
 }
 
 /// The part of a Service's spec that is read.
@@ -183,141 +207,25 @@ struct Spec {
     #[serde(rename = "clusterIPs")]
     cluster_ips: Option<Vec<String>>,
     #[serde(rename = "externalIPs")]
-    external_ips: Option<ExternalIps>,
-    selector: Option<Selector>,
+    #[serde(default, deserialize_with = "external_ips")]
+    external_ips: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "selector")]
+    selector: Option<BTreeMap<String, String>>,
     external_traffic_policy: Option<String>,
     ip_families: Option<Vec<String>>,
     ip_family_policy: Option<String>,
     load_balancer_class: Option<String>,
     #[serde(rename = "loadBalancerIP")]
     load_balancer_ip: Option<Address>,
-    ports: Option<Ports>,
+    #[serde(default, deserialize_with = "ports")]
+    ports: Option<Vec<Port>>,
     session_affinity: Option<String>,
-    load_balancer_source_ranges: Option<Ranges>,
-}
-
-/// The first of `spec.externalIPs`.
-struct ExternalIps(Vec<String>);
-
-impl<'de> Deserialize<'de> for ExternalIps {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Seq;
-
-        impl<'de> Visitor<'de> for Seq {
-            type Value = ExternalIps;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("addresses")
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-                let mut read = Vec::new();
-                while read.len() < EXTERNAL_IPS
-                    && let Some(text) = seq.next_element::<String>()?
-                {
-                    read.extend(Some(text).filter(|text| text.parse::<IpAddr>().is_ok()));
-                }
-                while seq.next_element::<IgnoredAny>()?.is_some() {}
-                Ok(ExternalIps(read))
-            }
-        }
-
-        deserializer.deserialize_seq(Seq)
-    }
-}
-
-/// A selector; empty, as one that selects nothing, where it has more than [`LABELS`].
-struct Selector(BTreeMap<String, String>);
-
-impl<'de> Deserialize<'de> for Selector {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Labels;
-
-        impl<'de> Visitor<'de> for Labels {
-            type Value = Selector;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("labels")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-                let mut read = BTreeMap::new();
-                while read.len() <= LABELS
-                    && let Some((key, value)) = map.next_entry()?
-                {
-                    read.insert(key, value);
-                }
-                while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
-                if read.len() > LABELS {
-                    read.clear();
-                }
-                Ok(Selector(read))
-            }
-        }
-
-        deserializer.deserialize_map(Labels)
-    }
-}
-
-/// `spec.loadBalancerSourceRanges`, of which it is kept whether there are any.
-struct Ranges(bool);
-
-impl<'de> Deserialize<'de> for Ranges {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Seq;
-
-        impl<'de> Visitor<'de> for Seq {
-            type Value = Ranges;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("ranges of addresses")
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-                let mut are_there = false;
-                while seq.next_element::<IgnoredAny>()?.is_some() {
-                    are_there = true;
-                }
-                Ok(Ranges(are_there))
-            }
-        }
-
-        deserializer.deserialize_seq(Seq)
-    }
+    /// Only counted: the elements take no memory.
+    load_balancer_source_ranges: Option<Vec<IgnoredAny>>,
 }
 
 /// Services with more ports share no address: comparing them, and keeping them, takes too long.
 pub const MOST_PORTS: usize = 1_000;
-
-/// The first ports, one more than [`MOST_PORTS`] where there are more.
-struct Ports(Vec<Port>);
-
-impl<'de> Deserialize<'de> for Ports {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Seq;
-
-        impl<'de> Visitor<'de> for Seq {
-            type Value = Ports;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("ports")
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-                let mut read = Vec::new();
-                while read.len() <= MOST_PORTS
-                    && let Some(port) = seq.next_element()?
-                {
-                    read.push(port);
-                }
-                while seq.next_element::<IgnoredAny>()?.is_some() {}
-                Ok(Ports(read))
-            }
-        }
-
-        deserializer.deserialize_seq(Seq)
-    }
-}
 
 /// The longest name of a port.
 const PORT_NAME: usize = 63;
@@ -353,22 +261,21 @@ impl From<Spec> for ServiceSpec {
             type_: spec.r#type,
             cluster_ip: spec.cluster_ip,
             cluster_ips: spec.cluster_ips,
-            external_ips: spec.external_ips.map(|ExternalIps(read)| read),
+            external_ips: spec.external_ips,
             // Only asked for where it tells which node's endpoints serve it.
             selector: spec
                 .selector
-                .filter(|_| spec.external_traffic_policy.as_deref() == Some("Local"))
-                .map(|Selector(read)| read),
+                .filter(|_| spec.external_traffic_policy.as_deref() == Some("Local")),
             external_traffic_policy: spec.external_traffic_policy,
             ip_families: spec.ip_families,
             ip_family_policy: spec.ip_family_policy,
             load_balancer_class: spec.load_balancer_class,
             load_balancer_ip: spec.load_balancer_ip.map(|Address(text)| text),
-            ports: spec.ports.map(|Ports(read)| read.into_iter().map(port).collect()),
+            ports: spec.ports.map(|read| read.into_iter().map(port).collect()),
             session_affinity: spec.session_affinity.filter(|affinity| affinity == "ClientIP"),
             load_balancer_source_ranges: spec
                 .load_balancer_source_ranges
-                .and_then(|Ranges(are_there)| are_there.then(|| vec![String::new()])),
+                .and_then(|ranges| (!ranges.is_empty()).then(|| vec![String::new()])),
             ..Self::default()
         }
     }

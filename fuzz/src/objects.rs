@@ -237,7 +237,7 @@ pub(crate) fn service_group(bytes: &[u8]) {
 
 /// An EndpointSlice in JSON: what is kept of it is what the whole of it says.
 pub(crate) fn endpoint_slice(bytes: &[u8]) {
-    let Ok(slim) = serde_json::from_slice::<slice::Slim>(bytes) else {
+    let Ok(slim) = serde_json::from_slice::<slice::WireSlice>(bytes) else {
         return;
     };
     let kept: Arc<slice::Kept> = slim.into();
@@ -269,7 +269,7 @@ pub(crate) fn endpoint_slice(bytes: &[u8]) {
 
 /// A Node in JSON.
 pub(crate) fn node(bytes: &[u8]) {
-    let Ok(slim) = serde_json::from_slice::<node::Slim>(bytes) else {
+    let Ok(slim) = serde_json::from_slice::<node::WireNode>(bytes) else {
         return;
     };
     let kept: Arc<node::Kept> = slim.into();

@@ -35,7 +35,7 @@ pub struct Cluster {
     /// All Services, reduced to what the programs read of them.
     pub services: Vec<Service>,
     /// EndpointSlices, reduced to the nodes with endpoints.
-    pub slices: Vec<slice::Slim>,
+    pub slices: Vec<slice::WireSlice>,
     /// Addresses of the API server.
     pub api_server: Vec<IpAddr>,
     /// The networks of cluster IPs, by the name of their `ServiceCIDR`.

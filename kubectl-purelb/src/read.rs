@@ -178,7 +178,7 @@ pub async fn read(client: &Client, install: Option<&str>, wanted: Wanted) -> Res
                 list::<LBNodeAgent>(Api::all(client.clone()), &all),
                 list::<LBNode>(Api::all(client.clone()), &all),
                 list::<Node>(Api::all(client.clone()), &all),
-                list::<slice::Slim>(Api::all(client.clone()), &slices),
+                list::<slice::WireSlice>(Api::all(client.clone()), &slices),
             )
         },
         async {

@@ -694,7 +694,7 @@ fn picture_of(cluster: &Cluster) -> api_cache::Cluster {
     let mut picture = api_cache::Cluster::of("", &cluster.namespace);
     let nodes = cluster.nodes.iter().filter_map(|node| {
         let value = serde_json::to_value(node).ok()?;
-        serde_json::from_value::<node::Slim>(value).ok()
+        serde_json::from_value::<node::WireNode>(value).ok()
     });
     feed(&mut picture, nodes, Seen::Node);
     let services = cluster.services.iter().map(|service| crds::Slim(service.clone()));

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use common::{Tap, in_namespace, ip, ip_addresses, veth_pair};
+use common::{Tap, add, in_namespace, ip, ip_addresses, veth_pair};
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan::offered;
 use lbnodeagent::vips::kernel::{
@@ -205,7 +205,7 @@ fn a_vip_that_is_primary_goes_without_taking_the_nodes_own_address_along() {
         let eth0 = index(&kernel, "eth0").await;
         ip("address del 10.31.0.1/16 dev eth0");
         let vip = VipAddress::local(eth0, addr("10.31.0.64"), 16);
-        kernel.add_address(&vip).await.unwrap();
+        add(&kernel, &vip).await.unwrap();
         ip("address add 10.31.0.1/16 dev eth0");
         reconcile(&kernel, &BTreeSet::new(), nobody).await;
         assert_eq!(on_eth0(), [OWN_V4, OWN_V6]);

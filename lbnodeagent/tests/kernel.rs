@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::{in_namespace, ip, ip_addresses, veth_pair};
+use common::{add, in_namespace, ip, ip_addresses, veth_pair};
 use crds::Family;
 use lbnodeagent::vips::kernel::{
     ADDRESS_PROTOCOL, Added, Change, DummyKind, Kernel, Lifetime, Snapshot, VipAddress, difference,
@@ -18,6 +18,21 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 const SOON: Duration = Duration::from_secs(2);
+
+/// Removes an address with each mask that the kernel lists.
+async fn remove(kernel: &Kernel, link: u32, ip: IpAddr) {
+    let listed = kernel.snapshot().await.unwrap();
+    let masks = listed
+        .addresses_on(link)
+        .filter(|address| address.ip == ip)
+        .map(|address| address.prefix_len);
+    let changes: Vec<_> = masks
+        .map(|prefix_len| Change::Remove { link, ip, prefix_len })
+        .collect();
+    for applied in kernel.apply(&changes).await {
+        applied.result.unwrap();
+    }
+}
 
 fn addr(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -48,8 +63,7 @@ fn a_local_ipv4_vip_has_the_mask_and_broadcast_of_its_subnet_and_is_secondary() 
         veth_pair();
         let kernel = Kernel::connect().unwrap();
         let eth0 = index(&kernel, "eth0").await;
-        let added = kernel
-            .add_address(&VipAddress::local(eth0, addr("10.31.188.64"), 16))
+        let added = add(&kernel, &VipAddress::local(eth0, addr("10.31.188.64"), 16))
             .await
             .unwrap();
         assert_eq!(added, Added::New);
@@ -73,12 +87,10 @@ fn a_routed_vip_of_one_address_has_no_broadcast() {
     in_namespace(async || {
         let kernel = Kernel::connect().unwrap();
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap();
-        kernel
-            .add_address(&VipAddress::routed(dummy.index, addr("10.189.0.0"), 32))
+        add(&kernel, &VipAddress::routed(dummy.index, addr("10.189.0.0"), 32))
             .await
             .unwrap();
-        kernel
-            .add_address(&VipAddress::routed(dummy.index, addr("10.190.0.5"), 24))
+        add(&kernel, &VipAddress::routed(dummy.index, addr("10.190.0.5"), 24))
             .await
             .unwrap();
 
@@ -98,8 +110,7 @@ fn a_local_ipv6_vip_is_deprecated_permanent_and_skips_duplicate_address_detectio
         veth_pair();
         let kernel = Kernel::connect().unwrap();
         let eth0 = index(&kernel, "eth0").await;
-        kernel
-            .add_address(&VipAddress::local(eth0, addr("2001:db8::64"), 64))
+        add(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 64))
             .await
             .unwrap();
 
@@ -125,12 +136,12 @@ fn an_address_that_is_there_already_is_no_error_and_a_foreign_one_stays_foreign(
         let eth0 = index(&kernel, "eth0").await;
         for (ip_text, prefix) in [("10.31.0.64", 16), ("2001:db8::64", 64)] {
             let vip = VipAddress::local(eth0, addr(ip_text), prefix);
-            assert_eq!(kernel.add_address(&vip).await.unwrap(), Added::New);
-            assert_eq!(kernel.add_address(&vip).await.unwrap(), Added::Present);
+            assert_eq!(add(&kernel, &vip).await.unwrap(), Added::New);
+            assert_eq!(add(&kernel, &vip).await.unwrap(), Added::Present);
         }
         for (ip_text, prefix) in [("10.31.0.1", 16), ("2001:db8::1", 64)] {
             let vip = VipAddress::local(eth0, addr(ip_text), prefix);
-            assert_eq!(kernel.add_address(&vip).await.unwrap(), Added::Foreign, "{ip_text}");
+            assert_eq!(add(&kernel, &vip).await.unwrap(), Added::Foreign, "{ip_text}");
             let snapshot = kernel.snapshot().await.unwrap();
             let address = held(&snapshot, ip_text);
             assert!(
@@ -179,7 +190,7 @@ fn an_address_with_another_prefix_or_other_flags_becomes_as_wanted() {
             ),
         ];
         for (old, new) in rows {
-            kernel.add_address(&old).await.unwrap();
+            add(&kernel, &old).await.unwrap();
             let snapshot = kernel.snapshot().await.unwrap();
             let desired: BTreeSet<VipAddress> = snapshot
                 .ours()
@@ -215,12 +226,10 @@ fn adding_with_another_prefix_replaces_an_ipv6_address_of_ours() {
         veth_pair();
         let kernel = Kernel::connect().unwrap();
         let eth0 = index(&kernel, "eth0").await;
-        kernel
-            .add_address(&VipAddress::local(eth0, addr("2001:db8::64"), 128))
+        add(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 128))
             .await
             .unwrap();
-        let added = kernel
-            .add_address(&VipAddress::local(eth0, addr("2001:db8::64"), 64))
+        let added = add(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 64))
             .await
             .unwrap();
         assert_eq!(added, Added::Replaced);
@@ -239,9 +248,9 @@ fn a_finite_lifetime_runs_and_is_refreshed_by_adding_again() {
                 valid: Lifetime::Seconds(seconds),
                 ..VipAddress::local(eth0, addr(text), prefix)
             };
-            kernel.add_address(&lasting(100)).await.unwrap();
+            add(&kernel, &lasting(100)).await.unwrap();
             assert!(shown("eth0", text).remove(0)["valid_life_time"].as_u64().unwrap() <= 100);
-            assert_eq!(kernel.add_address(&lasting(300)).await.unwrap(), Added::Present);
+            assert_eq!(add(&kernel, &lasting(300)).await.unwrap(), Added::Present);
             assert!(shown("eth0", text).remove(0)["valid_life_time"].as_u64().unwrap() > 290);
         }
     });
@@ -257,9 +266,9 @@ fn removal_takes_the_address_off_whatever_its_mask_and_is_no_error_when_it_is_go
         ip("address add 10.31.0.64/32 dev eth0");
         ip("address add 2001:db8::64/64 dev eth0");
         for text in ["10.31.0.64", "2001:db8::64"] {
-            kernel.remove_address(eth0, addr(text)).await.unwrap();
+            remove(&kernel, eth0, addr(text)).await;
             assert_eq!(shown("eth0", text), Vec::<Value>::new());
-            kernel.remove_address(eth0, addr(text)).await.unwrap();
+            remove(&kernel, eth0, addr(text)).await;
         }
         let missing = Change::Remove {
             link: eth0,
@@ -383,10 +392,7 @@ fn an_address_that_goes_stays_the_nodes_own_where_kube_proxy_uses_ipvs() {
         let vips = [("10.31.0.64", 16, 32), ("2001:db8::64", 64, 128)];
         let add = || async {
             for (vip, prefix, _) in vips {
-                kernel
-                    .add_address(&VipAddress::local(eth0, addr(vip), prefix))
-                    .await
-                    .unwrap();
+                add(&kernel, &VipAddress::local(eth0, addr(vip), prefix)).await.unwrap();
             }
         };
         let remove = vips.map(|(vip, prefix_len, _)| Change::Remove {
@@ -422,9 +428,9 @@ fn removing_the_first_vip_of_a_subnet_keeps_the_others() {
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap();
         for host in 1..=3 {
             let vip = VipAddress::routed(dummy.index, IpAddr::from([10, 190, 0, host]), 24);
-            kernel.add_address(&vip).await.unwrap();
+            add(&kernel, &vip).await.unwrap();
         }
-        kernel.remove_address(dummy.index, addr("10.190.0.1")).await.unwrap();
+        remove(&kernel, dummy.index, addr("10.190.0.1")).await;
         let left: Vec<IpAddr> = kernel
             .snapshot()
             .await

@@ -34,9 +34,9 @@ pub enum Seen {
     /// An LBNodeAgent of the install namespace.
     Agent(watcher::Event<LBNodeAgent>),
     /// A Node.
-    Node(watcher::Event<node::Slim>),
+    Node(watcher::Event<node::WireNode>),
     /// An EndpointSlice.
-    Slice(watcher::Event<slice::Slim>),
+    Slice(watcher::Event<slice::WireSlice>),
 }
 
 /// Addresses of the peers by node name.
@@ -97,8 +97,8 @@ pub struct Cluster {
     services: Mirror<crds::Slim, KeptService>,
     groups: Mirror<ServiceGroup>,
     agents: Mirror<LBNodeAgent>,
-    nodes: Mirror<node::Slim, Arc<node::Kept>>,
-    slices: Mirror<slice::Slim, Arc<slice::Kept>>,
+    nodes: Mirror<node::WireNode, Arc<node::Kept>>,
+    slices: Mirror<slice::WireSlice, Arc<slice::Kept>>,
     announced: Services,
     valid_groups: Groups,
     /// This node's labels.
@@ -389,7 +389,7 @@ impl Cluster {
         }
     }
 
-    fn node_event(&mut self, event: watcher::Event<node::Slim>) {
+    fn node_event(&mut self, event: watcher::Event<node::WireNode>) {
         let labels = match &event {
             watcher::Event::Apply(node) | watcher::Event::InitApply(node) if node.name_any() == self.this => {
                 Some(node.labels().clone())
@@ -451,7 +451,7 @@ impl Cluster {
     }
 
     /// The Service whose slice this is may be another one than before.
-    fn slice_event(&mut self, event: watcher::Event<slice::Slim>) {
+    fn slice_event(&mut self, event: watcher::Event<slice::WireSlice>) {
         let before = match &event {
             watcher::Event::Apply(slice) | watcher::Event::InitApply(slice) => {
                 let key = (slice.namespace().unwrap_or_default().into(), slice.name_any().into());
@@ -844,7 +844,7 @@ mod tests {
         assert!(cluster.labels().is_empty());
     }
 
-    fn slice(name: &str, service: &str, conditions: &serde_json::Value, node: &str) -> slice::Slim {
+    fn slice(name: &str, service: &str, conditions: &serde_json::Value, node: &str) -> slice::WireSlice {
         serde_json::from_value(json!({
             "metadata": {"namespace": "default", "name": name, "labels": {"kubernetes.io/service-name": service}},
             "addressType": "IPv4",

@@ -3,7 +3,6 @@
 //! Anybody who may write EndpointSlices decides how many there are and what is in them. A thousand endpoints on ten nodes
 //! are ten numbers here, and a hundred addresses.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -12,7 +11,6 @@ use std::num::NonZeroU64;
 use std::sync::{Arc, LazyLock};
 
 use crds::mirror::Keep;
-use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
@@ -53,9 +51,10 @@ impl<'de> Deserialize<'de> for NodeId {
 }
 
 /// An EndpointSlice as it comes from the API server.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Resource)]
+#[resource(inherit = EndpointSlice)]
 #[serde(from = "Wire")]
-pub struct Slim {
+pub struct WireSlice {
     metadata: ObjectMeta,
     service: Option<SmolStr>,
     usable: Usable,
@@ -94,7 +93,7 @@ struct Labels {
     service: Option<String>,
 }
 
-impl From<Wire> for Slim {
+impl From<Wire> for WireSlice {
     fn from(wire: Wire) -> Self {
         let mut usable = wire.endpoints;
         let ports = wire.ports.unwrap_or_default();
@@ -122,35 +121,6 @@ impl From<Wire> for Slim {
                 .and_then(|labels| labels.service.map(SmolStr::from)),
             usable,
         }
-    }
-}
-
-impl Resource for Slim {
-    type DynamicType = ();
-    type Scope = NamespaceResourceScope;
-
-    fn kind((): &()) -> Cow<'_, str> {
-        EndpointSlice::kind(&())
-    }
-
-    fn group((): &()) -> Cow<'_, str> {
-        EndpointSlice::group(&())
-    }
-
-    fn version((): &()) -> Cow<'_, str> {
-        EndpointSlice::version(&())
-    }
-
-    fn plural((): &()) -> Cow<'_, str> {
-        EndpointSlice::plural(&())
-    }
-
-    fn meta(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn meta_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
     }
 }
 
@@ -191,8 +161,8 @@ pub struct Kept {
     pub usable: Usable,
 }
 
-impl From<Slim> for Arc<Kept> {
-    fn from(mut slim: Slim) -> Self {
+impl From<WireSlice> for Arc<Kept> {
+    fn from(mut slim: WireSlice) -> Self {
         let name = |text: &Option<String>| text.as_deref().unwrap_or_default().to_owned();
         if !is_api_servers(&name(&slim.metadata.namespace), &name(&slim.metadata.name)) {
             slim.usable.addresses = Box::default();
@@ -209,7 +179,7 @@ impl From<Slim> for Arc<Kept> {
     }
 }
 
-impl Keep<Slim> for Arc<Kept> {
+impl Keep<WireSlice> for Arc<Kept> {
     fn version(&self) -> u64 {
         self.version
     }
@@ -362,7 +332,7 @@ mod tests {
     use super::*;
 
     fn read(value: &serde_json::Value) -> Arc<Kept> {
-        let slim: Slim = serde_json::from_str(&value.to_string()).unwrap();
+        let slim: WireSlice = serde_json::from_str(&value.to_string()).unwrap();
         slim.into()
     }
 

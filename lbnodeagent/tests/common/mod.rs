@@ -6,6 +6,7 @@
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Child, Command};
 
+use lbnodeagent::vips::kernel::{Added, Change, Kernel, KernelError, VipAddress};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, recvfrom, socket};
@@ -127,4 +128,14 @@ impl Drop for Neighbour {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// Adds one VIP.
+pub(crate) async fn add(kernel: &Kernel, vip: &VipAddress) -> Result<Added, KernelError> {
+    kernel
+        .apply(&[Change::Add(*vip)])
+        .await
+        .remove(0)
+        .result
+        .map(Option::unwrap)
 }

@@ -1,13 +1,11 @@
 //! A Node reduced, while it is read, to what the agents look at: most of a Node is its images and its conditions.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use crds::mirror::Keep;
 use ipnet::IpNet;
-use k8s_openapi::ClusterResourceScope;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Resource, ResourceExt};
@@ -25,9 +23,10 @@ const NO_NETWORK: &str = "NetworkUnavailable";
 const MOST: usize = 64;
 
 /// A Node as it comes from the API server.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Resource)]
+#[resource(inherit = Node)]
 #[serde(from = "Wire")]
-pub struct Slim {
+pub struct WireNode {
     metadata: ObjectMeta,
     is_to_be_deleted: bool,
     lacks_network: bool,
@@ -88,7 +87,7 @@ struct Address {
     address: String,
 }
 
-impl From<Wire> for Slim {
+impl From<Wire> for WireNode {
     fn from(wire: Wire) -> Self {
         let spec = wire.spec.unwrap_or_default();
         let status = wire.status.unwrap_or_default();
@@ -122,36 +121,7 @@ impl From<Wire> for Slim {
     }
 }
 
-impl Resource for Slim {
-    type DynamicType = ();
-    type Scope = ClusterResourceScope;
-
-    fn kind((): &()) -> Cow<'_, str> {
-        Node::kind(&())
-    }
-
-    fn group((): &()) -> Cow<'_, str> {
-        Node::group(&())
-    }
-
-    fn version((): &()) -> Cow<'_, str> {
-        Node::version(&())
-    }
-
-    fn plural((): &()) -> Cow<'_, str> {
-        Node::plural(&())
-    }
-
-    fn meta(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn meta_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
-    }
-}
-
-/// What is kept of a Node.
+/// The stored part of a Node.
 #[derive(Debug)]
 pub struct Kept {
     version: u64,
@@ -183,8 +153,8 @@ impl Kept {
     }
 }
 
-impl From<Slim> for Arc<Kept> {
-    fn from(slim: Slim) -> Self {
+impl From<WireNode> for Arc<Kept> {
+    fn from(slim: WireNode) -> Self {
         Self::new(Kept {
             version: crds::mirror::version(&slim),
             uid: slim.metadata.uid.as_deref().map(Into::into),
@@ -199,7 +169,7 @@ impl From<Slim> for Arc<Kept> {
     }
 }
 
-impl Keep<Slim> for Arc<Kept> {
+impl Keep<WireNode> for Arc<Kept> {
     fn version(&self) -> u64 {
         self.version
     }
@@ -226,7 +196,7 @@ mod tests {
             "spec": {"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24", "fd00:10:244::/64", "odd"], "taints": null},
             "status": {"addresses": addresses.into_iter().chain(more).collect::<Vec<_>>(), "images": [{"names": ["x"]}]},
         });
-        let slim: Slim = serde_json::from_value(node).unwrap();
+        let slim: WireNode = serde_json::from_value(node).unwrap();
         assert_eq!(slim.labels().len(), 1);
         let kept = Arc::<Kept>::from(slim);
         assert_eq!(kept.version, 9);
@@ -249,7 +219,7 @@ mod tests {
                 true,
             ),
         ] {
-            let slim: Slim = serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap();
+            let slim: WireNode = serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap();
             assert_eq!(Arc::<Kept>::from(slim).lacks_network, expected, "{conditions}");
         }
     }

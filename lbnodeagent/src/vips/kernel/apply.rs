@@ -47,31 +47,6 @@ pub struct Applied {
 }
 
 impl Kernel {
-    /// Puts a VIP on a link and marks it as ours. An address that is already there is no error, see [`Added`].
-    ///
-    /// IPv4 gets a broadcast address as `ip address add … brd +` gives it (none from /31 on). IPv6 skips duplicate
-    /// address detection: on a take-over the previous owner may still answer, and the VIP must not wait for it.
-    pub async fn add_address(&self, vip: &VipAddress) -> Result<Added, KernelError> {
-        match self.request_add(vip, false) {
-            Ok(()) => Ok(Added::New),
-            Err(error) if error.is_any_of(&[Errno::EEXIST]) => {
-                let actual = self.addresses().await?;
-                self.settle_existing(vip, &actual)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Takes an address off a link, whatever its mask and whoever put it there. One that is not there is no error.
-    pub async fn remove_address(&self, link: u32, ip: IpAddr) -> Result<(), KernelError> {
-        for address in self.addresses().await? {
-            if (address.link, address.ip) == (link, ip) {
-                self.request_remove(link, ip, address.prefix_len)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Carries out changes, in the order of [`super::difference`]: all additions, then replacements, then removals,
     /// each many at a time. A change that fails does not hold up the others. Answers in the order given within each
     /// kind.
@@ -110,6 +85,10 @@ impl Kernel {
         applied
     }
 
+    /// Puts VIPs on their links and marks them. An address that is already there is no error, see [`Added`].
+    ///
+    /// IPv4 gets a broadcast address as `ip address add … brd +` gives it (none from /31 on). IPv6 skips duplicate
+    /// address detection: on a take-over the previous owner may still answer, and the VIP must not wait for it.
     async fn apply_additions(&self, changes: &[Change]) -> Vec<Applied> {
         let vips = changes.iter().filter_map(|change| match change {
             Change::Add(vip) => Some(*vip),
