@@ -81,6 +81,7 @@ reasons! {
     NotAnnounced
     AddressInUse
     AnnouncementFailed
+    PodsOutOfReach
     NotAdvertised
     Advertised
     Parsed

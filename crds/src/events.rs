@@ -163,6 +163,11 @@ const SERVICE: EventSection = EventSection {
             "The kernel of a node rejected the address.",
         ),
         warning(
+            Reason::PodsOutOfReach,
+            EventSource::NodeAgent,
+            "With `externalTrafficPolicy: Local`, the node that announces the address [reaches no Pod](announcing.md#endpoints) of the Service.",
+        ),
+        warning(
             Reason::NotAdvertised,
             EventSource::NodeAgent,
             "The routing daemon of a node sends [no route](routing.md#is-it-advertised) to the address.",

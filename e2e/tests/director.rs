@@ -43,6 +43,10 @@ async fn start(lab: &Lab, policy: &str) -> Result<()> {
     lab.install().await?;
     lab.start_product().await?;
     prepare(lab, policy).await?;
+    all_serve(lab).await
+}
+
+async fn all_serve(lab: &Lab) -> Result<()> {
     wait_until("every node serves", SOON, async || {
         let all = Clients::open(lab)?;
         for (vip, sessions) in &all.0 {
@@ -209,6 +213,47 @@ fn connections_go_on_while_pods_and_agents_come_and_go() -> Result<()> {
             lab.held_by(&VIP.to_string(), None, &[owner], SOON).await?;
             clients.go_on(&format!("{owner} has the address"))?;
             later.go_on(&format!("{owner} has the address, those opened later"))?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn connections_go_on_when_a_node_is_added_wires_are_full_and_pods_are_replaced() -> Result<()> {
+    Lab::run(Options::default(), async |lab| {
+        lab.install().await?;
+        lab.start_allocator().await?;
+        lab.start_agent("m").await?;
+        lab.start_agent("w12").await?;
+        prepare(&lab, "Local").await?;
+        let mut clients = wait_until("two nodes serve", SOON, async || {
+            let clients = Clients::open(&lab)?;
+            for sessions in clients.0.values() {
+                let nodes: BTreeSet<&str> = sessions.iter().map(|session| session.node.as_str()).collect();
+                ensure!(nodes.len() == 2, "{nodes:?}");
+            }
+            Ok(clients)
+        })
+        .await?;
+        lab.start_agent("w11").await?;
+        lab.held_by(&VIP.to_string(), None, &["w11"], SOON).await?;
+        all_serve(&lab).await?;
+        clients.go_on("w11 was added")?;
+
+        for node in lab.nodes() {
+            let limit = "tc qdisc add dev eth0 root tbf rate 200mbit burst 128k latency 80ms";
+            lab.exec(&node.ns, limit.split(' ')).await?;
+        }
+        tokio::task::block_in_place(|| lab.in_network("client", measured::download))??;
+        clients.go_on("the wires were full")?;
+
+        for node in lab.nodes() {
+            let (_ended, mut others) = Clients::open(&lab)?.split(&node.name);
+            let on = format!("--field-selector=spec.nodeName={}", node.name);
+            lab.kubectl(["delete", "pods", "-l", "app=web", &on]).await?;
+            others.go_on(&format!("the Pod of {} is gone", node.ns))?;
+            all_serve(&lab).await?;
+            others.go_on(&format!("the Pod of {} was replaced", node.ns))?;
         }
         Ok(())
     })

@@ -320,7 +320,7 @@ impl Agent {
             dataplane.give_up(known);
         }
         self.forward(host).await;
-        let directs = self.dataplane.directs(&self.known);
+        let directs = self.dataplane.report(&self.known);
         self.participation
             .answers(self.dataplane.is_answering(), directs, &mut self.agenda);
     }

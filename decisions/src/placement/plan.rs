@@ -577,8 +577,9 @@ fn candidates<'a>(picture: &'a Picture<'_>, of: &Vip<'_>) -> Box<dyn Iterator<It
     let vip = of.ip;
     // An affinity says nothing where the address is shared.
     let is_alone = of.users.len() == 1;
+    let is_directed = of.is_directed && has_room(&of.users);
     let asks = |service: &Announced| {
-        let needs_endpoints = service.is_traffic_local && !(of.is_directed && is_forwarded(picture.groups, service));
+        let needs_endpoints = service.is_traffic_local && !(is_directed && is_forwarded(picture.groups, service));
         needs_endpoints || (service.is_drawn_to_endpoints && is_alone)
     };
     let is_near = move |(name, it): &(&str, &Candidate)| picture.is_near(name, it, vip);
@@ -619,6 +620,48 @@ fn is_forwarded(groups: &Groups, service: &Announced) -> bool {
     let mut own = service.groups.iter().filter_map(|name| groups.get(name.as_str()));
     let mut ports = service.ports.iter();
     own.all(|group| group.returns_directly) && ports.all(|port| matches!(port.protocol, slice::TCP | slice::UDP))
+}
+
+/// Whether the kernel's table has room for all ports of the Services that share a VIP.
+fn has_room(users: &[&Announced]) -> bool {
+    users.iter().map(|service| service.ports.len()).sum::<usize>() <= crds::slim::MOST_PORTS
+}
+
+/// Cause why packets of a Service with `externalTrafficPolicy: Local` reach none of its Pods from this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutOfReach {
+    /// The address is here for another Service, and packets are not forwarded.
+    NoCommonNode,
+    /// All Pods are on nodes outside the subnet of the local address.
+    OtherSubnet,
+}
+
+/// The Services whose Pods get no packets from this node, though it announces their address by this plan.
+pub fn out_of_reach(picture: &Picture<'_>, plan: &Plan) -> BTreeMap<(IpAddr, crds::ServiceKey), OutOfReach> {
+    let mut found = BTreeMap::new();
+    for (ip, verdict) in &plan.verdicts {
+        if !matches!(verdict, Verdict::Local(_) | Verdict::Routed(_)) {
+            continue;
+        }
+        let is_far = |node: &SmolStr| {
+            let node = picture.candidates.get(node.as_str());
+            node.is_some_and(|node| !node.addresses.is_empty() && node.address_near(*ip).is_none())
+        };
+        let users: Vec<_> = picture.services.users(*ip).map(|(_, service)| service).collect();
+        let is_shared = users.len() > 1;
+        let is_directed = is_shared && has_room(&users) && picture.all_direct();
+        for (key, service) in picture.services.users(*ip) {
+            if !service.is_traffic_local || service.endpoint_nodes.is_empty() || service.has_endpoint_on(picture.node) {
+                continue;
+            }
+            if matches!(verdict, Verdict::Local(_)) && service.endpoint_nodes.iter().all(is_far) {
+                found.insert((*ip, key.clone()), OutOfReach::OtherSubnet);
+            } else if is_shared && !(is_directed && is_forwarded(picture.groups, service)) {
+                found.insert((*ip, key.clone()), OutOfReach::NoCommonNode);
+            }
+        }
+    }
+    found
 }
 
 /// Whether a node has the labels that a Service prefers. None are preferred by none.
@@ -1321,6 +1364,13 @@ mod tests {
             };
             assert_eq!(shown(&World::new().judge_service(&service)), expected, "{protocol}");
         }
+        for (count, expected) in [(1_000, mine), (1_001, &*its)] {
+            let service = Announced {
+                ports: vec![port(slice::TCP); count].into(),
+                ..service.clone()
+            };
+            assert_eq!(shown(&World::new().judge_service(&service)), expected, "{count} ports");
+        }
         let mut world = World::new();
         let spec = "{directServerReturn: false, local: {v4pool: {pool: 10.31.188.64/26, subnet: 10.31.188.64/26}}}";
         let group = serde_saphyr::from_str::<ServiceGroupSpec>(spec)
@@ -1354,6 +1404,35 @@ mod tests {
                 "{standing:?} {is_withdrawn}"
             );
         }
+    }
+
+    #[test]
+    fn pods_that_no_packet_reaches_are_found() {
+        let found = |world: &World, nodes: &[&str]| {
+            let service = |node: &&str| {
+                let service = Announced {
+                    vips: ["10.31.188.64".parse().unwrap()].into(),
+                    groups: ["v1".into()].into(),
+                    is_traffic_local: true,
+                    has_endpoints: true,
+                    endpoint_nodes: [(*node).into()].into(),
+                    ..Announced::default()
+                };
+                (ServiceKey::new("default", *node), service)
+            };
+            let services = nodes.iter().map(service).collect();
+            let picture = world.picture(&services);
+            out_of_reach(&picture, &plan(&picture))
+                .into_values()
+                .collect::<Vec<_>>()
+        };
+        let mut world = World::new();
+        let both = [world.node, NODES[0]];
+        assert_eq!(found(&world, &both), []);
+        assert_eq!(found(&World::new().apart(), &both), [OutOfReach::NoCommonNode]);
+        assert_eq!(found(&world, &[NODES[0]]), []);
+        world.candidates.get_mut(NODES[0]).unwrap().addresses = ["192.0.2.1/24".parse().unwrap()].into();
+        assert_eq!(found(&world, &[NODES[0]]), [OutOfReach::OtherSubnet]);
     }
 
     /// Some nodes by their numbers, as a Service has them: in order, each once.

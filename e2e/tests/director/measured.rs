@@ -110,7 +110,7 @@ fn what_the_death_of_the_owner_costs_open_connections() -> Result<()> {
 }
 
 /// Megabits in a second that all downloads together get.
-fn download() -> Result<f64> {
+pub(super) fn download() -> Result<f64> {
     let began = Instant::now();
     let one = || -> Result<usize> {
         let mut stream = TcpStream::connect((VIP, 80))?;

@@ -13,7 +13,7 @@ use decisions::placement::api_cache::Cluster;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan::{self, Verdict};
 use decisions::placement::scope::Scope;
-use decisions::placement::slice::{NodeId, Usable};
+use decisions::placement::slice::{NodeId, TCP, UDP, Usable};
 
 use super::SentOn;
 use super::agenda::Agenda;
@@ -36,6 +36,8 @@ pub(super) struct DataPlane {
     director: Director,
     nodes: bypass::Nodes,
     bypass: Bypass,
+    /// The limit of forwarding that was logged last.
+    limit: Option<&'static str>,
     /// Ports with dead Pods. None while a process before this one knows better.
     bypassed: Option<Arc<Wanted>>,
 }
@@ -49,6 +51,26 @@ impl DataPlane {
     /// Whether packets reach a node with a Pod, whichever node receives them. With eBPF in kube-proxy's place the kernel's table sees none.
     pub(super) fn directs(&self, known: &Situation) -> bool {
         self.director.is_complete() && known.observed.has_rules == Some(true)
+    }
+
+    /// Reports and returns whether this node [directs](Self::directs) packets.
+    pub(super) fn report(&mut self, known: &Situation) -> bool {
+        let directs = self.directs(known);
+        known.metrics.forwarding.set(directs.into());
+        let limit = match known.observed.has_rules {
+            _ if directs || !self.is_answering() => None,
+            Some(true) => Some("the kernel's table has no room for all nodes and ports"),
+            Some(false) | None => Some("no rules of kube-proxy were found, as with eBPF in its place"),
+        };
+        if std::mem::replace(&mut self.limit, limit) != limit
+            && let Some(cause) = limit
+        {
+            tracing::info!(
+                cause,
+                "forwarding is limited: addresses with policy Local follow their Pods"
+            );
+        }
+        directs
     }
 
     /// Names of the dead nodes.
@@ -264,7 +286,12 @@ fn ports<'a>(cluster: &'a Cluster, this: &str, near: &BTreeSet<NodeId>, vip: IpA
             continue;
         }
         let slices: Vec<&Usable> = cluster.endpoints(key).collect();
-        ports.extend(director::serve(service, vip, &slices, this, near));
+        let served = director::serve(service, vip, &slices, this, near).into_iter();
+        ports.extend(served.filter(|served| matches!(served.port.protocol, TCP | UDP)));
+        // Any number of Services may share the VIP.
+        if ports.len() >= director::MOST_PORTS {
+            break;
+        }
     }
     ports
 }

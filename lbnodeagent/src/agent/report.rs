@@ -180,6 +180,16 @@ impl NodeReport {
                 tell_begun(known, key, *ip, verdict, decided.takeovers.get(ip), agenda);
             }
         }
+        for ((ip, key), cause) in &decided.out_of_reach {
+            if let Some(service) = known.cluster.service(key) {
+                self.tell_once(
+                    &about(key, *ip),
+                    &service,
+                    notices::out_of_reach(node, *ip, *cause),
+                    agenda,
+                );
+            }
+        }
         self.tell_of_routes(known, vips, decided, agenda);
     }
 
@@ -210,14 +220,17 @@ impl NodeReport {
             let Some(ip) = address.filter(is_decided) else {
                 return true;
             };
-            let is_had = services.users(ip).any(|(key, _)| self::about(key, ip) == about);
-            match decided.plan.verdicts.get(&ip).filter(|_| is_had) {
+            let Some((key, _)) = services.users(ip).find(|(key, _)| self::about(key, ip) == about) else {
+                return false;
+            };
+            match decided.plan.verdicts.get(&ip) {
                 Some(Verdict::Local(placed) | Verdict::Routed(placed)) => match reason {
                     Why::AnnouncementFailed => vips.refusal(ip).is_some(),
                     Why::AddressConflict => vips.conflicts().foreign_host((placed.address.link, ip)).is_some(),
+                    Why::PodsOutOfReach => decided.out_of_reach.contains_key(&(ip, key.clone())),
                     _ => false,
                 },
-                Some(_) => true,
+                Some(_) => reason != Why::PodsOutOfReach,
                 None => false,
             }
         });

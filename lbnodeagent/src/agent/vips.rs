@@ -10,7 +10,7 @@ use crds::servicegroup::Group;
 use crds::{Family, ServiceKey};
 use decisions::placement::config::NodeConfig;
 use decisions::placement::election::Orders;
-use decisions::placement::plan::{self, Candidate, Picture, Plan, User, Verdict};
+use decisions::placement::plan::{self, Candidate, OutOfReach, Picture, Plan, User, Verdict};
 use decisions::placement::scope::{Place, Scope};
 use smol_str::SmolStr;
 
@@ -79,6 +79,8 @@ pub(super) struct Decided {
     pub(super) plan: Plan,
     /// Those of them that this node takes over.
     pub(super) takeovers: BTreeMap<IpAddr, Takeover>,
+    /// Services whose Pods get no packets from this node.
+    pub(super) out_of_reach: BTreeMap<(IpAddr, ServiceKey), OutOfReach>,
     /// Addresses that were there when this process started, which is no news.
     adopted: BTreeSet<Place>,
 }
@@ -277,6 +279,7 @@ impl VipPlanner {
             Scope::All => plan::plan(&picture),
             Scope::Vips(vips) => plan::decide(&picture, vips.iter().copied()),
         };
+        let out_of_reach = plan::out_of_reach(&picture, &plan);
         self.conflicts.probe(known, &plan, basis, &scope, agenda);
         let candidates = &basis.electorate.candidates;
         let owners = &mut self.owners;
@@ -299,6 +302,7 @@ impl VipPlanner {
             scope,
             plan,
             takeovers,
+            out_of_reach,
             adopted,
         };
         (decided, changes)

@@ -139,6 +139,8 @@ pub struct Metrics {
     pub local_subnets: Gauge,
     /// Other nodes that are dead as far as this one knows.
     pub dead_nodes: Gauge,
+    /// Whether this node forwards packets to the nodes that serve them.
+    pub forwarding: Gauge,
     /// Addresses of nodes watched all the time.
     pub watched: Gauge,
     announced: Family<Announced, Gauge>,
@@ -216,6 +218,7 @@ impl Metrics {
             self.announced.clone(),
         );
         self.sent.register(agent);
+        agent.register("forwarding", "1 if it forwards to other nodes", self.forwarding.clone());
         agent.register(
             "dead_nodes",
             "Other nodes of which neither agent nor kernel answers",

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crds::event::{Notice, Reason};
 use decisions::placement::config::ConfigError;
-use decisions::placement::plan::User;
+use decisions::placement::plan::{OutOfReach, User};
 
 use crate::report::metrics::Cause;
 
@@ -78,6 +78,21 @@ pub fn in_use(ip: IpAddr, user: User) -> Notice {
          purelb.io/addresses"
     );
     Notice::warning(Reason::AddressInUse, message)
+}
+
+/// Packets that this node receives reach no Pod of a Service.
+pub fn out_of_reach(node: &str, ip: IpAddr, cause: OutOfReach) -> Notice {
+    let cause = match cause {
+        OutOfReach::NoCommonNode => {
+            "the Services that share the address have no node in common, and nodes do not forward its packets. Run their Pods on the same \
+             nodes"
+        }
+        OutOfReach::OtherSubnet => "all are on nodes of other subnets. Run one in the subnet of the address",
+    };
+    let message = format!(
+        "Node {node} announces {ip} but reaches no Pod of this Service: {cause}, or set externalTrafficPolicy: Cluster"
+    );
+    Notice::warning(Reason::PodsOutOfReach, message)
 }
 
 /// The reasons of events about invalid LBNodeAgents.
