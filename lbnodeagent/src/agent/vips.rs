@@ -83,6 +83,8 @@ pub(super) struct Decided {
     pub(super) out_of_reach: BTreeMap<(IpAddr, ServiceKey), OutOfReach>,
     /// Addresses that were there when this process started, which is no news.
     adopted: BTreeSet<Place>,
+    /// Addresses that were lingering here. If this node has won one back, another node may have announced it meanwhile.
+    lingered: BTreeSet<Place>,
 }
 
 impl VipPlanner {
@@ -285,6 +287,7 @@ impl VipPlanner {
         let owners = &mut self.owners;
         let takeovers = owners.decided(known, &plan, candidates, &scope, memory, agenda);
         let mut desired = plan.addresses();
+        let lingered = self.lingering.keys().copied().collect();
         self.linger(now, &plan, &basis.kernel, &mut desired, &scope, agenda);
         let found = basis.kernel.ours().filter(|_| !self.has_begun);
         let adopted = found.map(|address| (address.link, address.ip)).collect();
@@ -304,6 +307,7 @@ impl VipPlanner {
             takeovers,
             out_of_reach,
             adopted,
+            lingered,
         };
         (decided, changes)
     }
@@ -355,7 +359,7 @@ impl VipPlanner {
         let after = self.announced(known, plan);
         self.count(known, plan, applied, &before, &after);
         let announcements = &mut self.announcements;
-        announcements.inform_neighbors(basis, plan, scope, &added, agenda);
+        announcements.inform_neighbors(basis, plan, scope, &(&added | &decided.lingered), agenda);
         if known.settings.routing_daemon.is_some() {
             let verdicts = plan.verdicts.iter();
             let routed = verdicts.filter(|(_, verdict)| matches!(verdict, Verdict::Routed(_)));
