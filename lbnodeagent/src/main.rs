@@ -30,10 +30,10 @@ struct Flags {
     /// A second key that is accepted too, while keys are changed.
     #[arg(long, env = "ML_GROUP_SECONDARY", hide_env_values = true)]
     second_gossip_key: Option<String>,
-    /// Seconds between taking routed addresses off and the end of this process: routers follow within them.
+    /// Seconds to wait before the agent exits, after it has withdrawn routed addresses, so that routers can follow.
     #[arg(long, env = "PURELB_ROUTERS_FOLLOW_SECONDS", default_value = "5", value_parser = clap::value_parser!(u16).range(0..=600))]
     routers_follow_seconds: u16,
-    /// The routing daemon of this node, `bird=SOCKET` or `frr=SOCKET`: it is asked whether it advertises the routed addresses.
+    /// Routing daemon to check for advertised routes: `bird=SOCKET` or `frr=SOCKET`.
     /// Without a daemon there, the agent reports nothing.
     #[arg(
         long,
@@ -41,16 +41,16 @@ struct Flags {
         default_value = "bird=/run/purelb/bird/bird.ctl"
     )]
     routing_daemon: Daemon,
-    /// Whether new connections to VIPs bypass Pods of nodes that are dead, until the control plane has given those nodes up.
+    /// Direct new connections away from Pods of dead nodes, until Kubernetes removes these Pods from their Services.
     #[arg(long, env = "PURELB_BYPASS_DEAD_NODES", default_value = "true", action = clap::ArgAction::Set)]
     bypass_dead_nodes: bool,
-    /// Whether open connections that come to another node than before, as when an address moves, are sent on to the node that has them.
+    /// Forward packets to the node that serves their connection, so that connections survive when an address moves.
     #[arg(long, env = "PURELB_SEND_FLOWS_ON", default_value = "true", action = clap::ArgAction::Set)]
     send_flows_on: bool,
-    /// Seconds a node has to be dead until connections that are open to its Pods by VIPs are reset; 0: they never are.
+    /// Reset open connections to Pods of a node that has been dead for so many seconds. 0 never resets them.
     #[arg(long, env = "PURELB_RESET_AFTER_SECONDS", default_value = "30")]
     reset_after_seconds: u16,
-    /// The port of loopback on which kube-proxy of this node, or what stands in for it, says that it works; 0: it is not asked.
+    /// Health port of kube-proxy or its replacement, on loopback. 0 turns the check off.
     #[arg(long, env = "PURELB_KUBE_PROXY_HEALTH_PORT", default_value_t = proxy::PORT)]
     kube_proxy_health_port: u16,
 }

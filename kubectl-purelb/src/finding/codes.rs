@@ -123,7 +123,7 @@ codes! {
         "`kubectl get lbnodeagents -n purelb`"
         "Change the `nodeSelector` of one of them.";
     PLB213 Warning "agents do not answer on UDP port 7935"
-        "A firewall or a network policy drops the packets by which nodes monitor each other. Failover still works and takes longer."
+        "A firewall or a network policy drops the packets by which nodes monitor each other. Failover still works, but can take longer."
         "`kubectl get lbnodes -n purelb`, column PROBLEM"
         "Open UDP port 7935 between all nodes. See [failover](failover.md).";
     PLB214 Error "kube-proxy does not work on a node"
