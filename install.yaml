@@ -307,7 +307,7 @@ spec:
                     type: string
                   sendgarp:
                     description: |-
-                      Kept for objects of purelb.io/v1, whose earlier releases stored false without being asked: it is
+                      Kept for objects of purelb.io/v1, in which old releases of PureLB always stored false: it is
                       not read. Write garpConfig.enabled.
                     type: boolean
                 type: object
@@ -659,7 +659,7 @@ spec:
                     type: string
                   sendgarp:
                     description: |-
-                      Kept for objects of purelb.io/v1, whose earlier releases stored false without being asked: it is
+                      Kept for objects of purelb.io/v1, in which old releases of PureLB always stored false: it is
                       not read. Write garpConfig.enabled.
                     type: boolean
                 type: object
@@ -3467,10 +3467,6 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-            - name: PURELB_POD_UID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.uid
             - name: PURELB_LOG_LEVEL
               value: "info"
             - name: PURELB_ROUTERS_FOLLOW_SECONDS

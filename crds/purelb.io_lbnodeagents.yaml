@@ -294,7 +294,7 @@ spec:
                     type: string
                   sendgarp:
                     description: |-
-                      Kept for objects of purelb.io/v1, whose earlier releases stored false without being asked: it is
+                      Kept for objects of purelb.io/v1, in which old releases of PureLB always stored false: it is
                       not read. Write garpConfig.enabled.
                     type: boolean
                 type: object
@@ -646,7 +646,7 @@ spec:
                     type: string
                   sendgarp:
                     description: |-
-                      Kept for objects of purelb.io/v1, whose earlier releases stored false without being asked: it is
+                      Kept for objects of purelb.io/v1, in which old releases of PureLB always stored false: it is
                       not read. Write garpConfig.enabled.
                     type: boolean
                 type: object

@@ -431,10 +431,6 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-            - name: PURELB_POD_UID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.uid
             - name: PURELB_LOG_LEVEL
               value: "info"
             - name: PURELB_ROUTERS_FOLLOW_SECONDS

@@ -1157,10 +1157,6 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-            - name: PURELB_POD_UID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.uid
             - name: PURELB_LOG_LEVEL
               value: "debug"
             - name: PURELB_LOG_FORMAT

@@ -102,7 +102,7 @@ pub struct LocalConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 15))]
     pub extlbint: Option<String>,
-    /// Kept for objects of purelb.io/v1, whose earlier releases stored false without being asked: it is
+    /// Kept for objects of purelb.io/v1, in which old releases of PureLB always stored false: it is
     /// not read. Write garpConfig.enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sendgarp: Option<bool>,

@@ -68,10 +68,6 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-            - name: PURELB_POD_UID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.uid
             - name: PURELB_LOG_LEVEL
               value: {{ .Values.logLevel | quote }}
             {{- if ne .Values.logFormat "text" }}
