@@ -48,7 +48,7 @@ pub const ABSENCE: Duration = Duration::from_mins(5);
 /// Peers that packets are forwarded to. On larger segments the others serve only what they receive.
 pub const MOST_PEERS: usize = 128;
 /// Ports of a VIP, and of all VIPs together. Authors of Services decide how many there are.
-pub const MOST_PORTS: usize = 1_000;
+pub const MOST_PORTS: usize = crds::slim::MOST_PORTS;
 const MOST_PORTS_OF_ALL: usize = 1 << 16;
 /// Different [`Servers`] that the kernel knows. Other ports are served where their packets arrive.
 const MOST_SETS: usize = 128;
@@ -136,6 +136,39 @@ struct Told {
     tried: usize,
 }
 
+/// Sums over the ports of all VIPs, so that the change of one VIP needs no look at the others.
+#[derive(Debug, Default)]
+struct PortTotals {
+    /// The number of ports, by their number of own Pods.
+    by_own: BTreeMap<usize, usize>,
+    without_room: usize,
+}
+
+impl PortTotals {
+    fn add(&mut self, vip: &Vip) {
+        for port in &vip.ports {
+            *self.by_own.entry(port.own.len()).or_default() += 1;
+            self.without_room += usize::from(port.servers == NO_ROOM);
+        }
+    }
+
+    fn remove(&mut self, vip: &Vip) {
+        for port in &vip.ports {
+            self.by_own.entry(port.own.len()).and_modify(|ports| *ports -= 1);
+            self.without_room -= usize::from(port.servers == NO_ROOM);
+        }
+        self.by_own.retain(|_, ports| *ports > 0);
+    }
+
+    fn ports(&self) -> usize {
+        self.by_own.values().sum()
+    }
+
+    fn own_pods(&self) -> usize {
+        self.by_own.iter().map(|(own, ports)| own * ports).sum()
+    }
+}
+
 /// Decides on the kernel's table.
 #[derive(Debug, Default)]
 pub struct Director {
@@ -145,6 +178,7 @@ pub struct Director {
     this: Node,
     links: BTreeSet<u32>,
     vips: BTreeMap<IpAddr, Vip>,
+    totals: PortTotals,
     /// The nodes that had the VIPs which have moved to this node.
     formers: BTreeMap<IpAddr, String>,
     /// The numbers of sets of nodes, and those that the kernel does not know yet.
@@ -264,9 +298,11 @@ impl Director {
     ) {
         self.is_decided = true;
         let mut before = scope.take(&mut self.vips);
-        let others = self.vips.values().map(|vip| vip.ports.len());
-        let mut room = MOST_PORTS_OF_ALL.saturating_sub(others.sum());
-        let mut room_for_own = MOST_OWN_OF_ALL.saturating_sub(self.ports().map(|port| port.own.len()).sum());
+        for vip in before.values() {
+            self.totals.remove(vip);
+        }
+        let mut room = MOST_PORTS_OF_ALL.saturating_sub(self.totals.ports());
+        let mut room_for_own = MOST_OWN_OF_ALL.saturating_sub(self.totals.own_pods());
         for (vip, verdict) in verdicts.iter().filter(|(_, verdict)| is_announced(verdict)) {
             let ports = ports(*vip).into_iter();
             let ports = ports.filter(|served| matches!(served.port.protocol, TCP | UDP));
@@ -292,6 +328,7 @@ impl Director {
             if was.as_ref() != Some(&is) {
                 self.changed.entry(*vip).or_insert(was);
             }
+            self.totals.add(&is);
             self.vips.insert(*vip, is);
         }
         self.are_gone(before);
@@ -350,6 +387,7 @@ impl Director {
     /// Removes all VIPs.
     pub fn clear(&mut self) {
         self.is_decided = true;
+        self.totals = PortTotals::default();
         let vips = std::mem::take(&mut self.vips);
         self.are_gone(vips);
     }
@@ -367,9 +405,8 @@ impl Director {
 
     /// Whether the kernel knows the nodes of every port, so that packets reach a Pod whichever node receives them.
     pub fn is_complete(&self) -> bool {
-        let ports = || self.vips.values().map(|vip| vip.ports.len());
-        let has_room = ports().all(|count| count < MOST_PORTS) && ports().sum::<usize>() < MOST_PORTS_OF_ALL;
-        let has_room = has_room && self.ports().all(|port| port.servers != NO_ROOM);
+        // Elections know by themselves which VIPs exceed MOST_PORTS.
+        let has_room = self.totals.ports() < MOST_PORTS_OF_ALL && self.totals.without_room == 0;
         self.is_answering && has_room && self.servers.len() <= MOST_SETS && self.known.len() <= MOST_PEERS
     }
 
@@ -421,8 +458,7 @@ impl Director {
         if !news.is_all && news.new.is_empty() && news.old.is_empty() && !news.are_nodes_new {
             return None;
         }
-        let ports = self.vips.values().flat_map(|vip| &vip.ports);
-        news.counts = ports.map(|port| port.own.len()).filter(|count| *count > 0).collect();
+        news.counts = self.totals.by_own.range(1..).map(|(own, _)| *own).collect();
         let is_new_family = news.families_before.as_ref() != Some(&news.families);
         news.servers = std::mem::take(&mut self.new_servers);
         news.tried = before.map_or(MOST_TRIED, |told| told.tried);

@@ -588,7 +588,7 @@ fn the_table_is_complete_while_the_kernel_has_room_for_all_ports_and_their_nodes
             ports.iter().take(count).map(served).collect()
         });
         tell(&mut director, NOW);
-        assert!(!director.is_complete(), "{name}");
+        assert_eq!(director.is_complete(), !has_own_nodes, "{name}");
         director.decided(&Scope::All, &one_routed(), http);
         tell(&mut director, NOW);
         assert!(director.is_complete(), "{name}");
