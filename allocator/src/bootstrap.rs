@@ -12,7 +12,7 @@ use kube::api::{Api, ListParams, ObjectMeta, PostParams};
 use serde_json::json;
 
 /// Name of the Secret with the gossip key, under [`KEY`].
-pub const SECRET: &str = "purelb-memberlist";
+pub(crate) const SECRET: &str = "purelb-memberlist";
 /// Where in the Secret the key is: 32 characters, so that it can be an environment variable.
 pub const KEY: &str = "secretkey";
 

@@ -220,7 +220,7 @@ impl Metrics {
     }
 
     /// The status of a ServiceGroup was written, or was not.
-    pub fn status_written(&self, result: &Result<(), WriteError>) {
+    pub(crate) fn status_written(&self, result: &Result<(), WriteError>) {
         let outcome = match result.as_ref().map_err(WriteError::code) {
             Ok(()) => "success",
             Err(Some(409)) => "conflict",

@@ -112,7 +112,7 @@ fn elect(counts: &BTreeMap<IpNet, usize>, nodes: usize, before: Option<Ipv6Net>)
 }
 
 /// Time until Services give up the next old prefix.
-pub fn next_expiry(detected: &Detected, now: Timestamp) -> Option<Duration> {
+pub(crate) fn next_expiry(detected: &Detected, now: Timestamp) -> Option<Duration> {
     let ends = detected.old_prefixes.iter().filter_map(|old| old.until.as_ref());
     ends.filter_map(|until| until.0.duration_since(now).try_into().ok())
         .min()

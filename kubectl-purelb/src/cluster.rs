@@ -178,7 +178,7 @@ pub struct Unasked {
 }
 
 /// How long an agent may be silent before it is taken for gone: it writes its LBNode once a minute.
-pub const SILENT_SECONDS: u64 = 2 * crds::lbnode::RENEW_SECONDS + 30;
+pub(crate) const SILENT_SECONDS: u64 = 2 * crds::lbnode::RENEW_SECONDS + 30;
 
 /// The load balancers that are recognised: what a workload's name or image contains, the load balancer's name, and what keeps
 /// it from Services of ours.
@@ -256,7 +256,7 @@ impl Cluster {
     }
 
     /// The value of an environment variable of the allocator, as its Deployment or one of its Pods says.
-    pub fn allocator_env(&self, name: &str) -> Option<&str> {
+    pub(crate) fn allocator_env(&self, name: &str) -> Option<&str> {
         let of_deployment = self.allocator.iter().filter_map(|deployment| deployment.spec.as_ref());
         let of_deployment = of_deployment.filter_map(|spec| spec.template.spec.as_ref());
         let of_pods = self.pods.iter().filter(|pod| component(pod) == Some("allocator"));

@@ -175,6 +175,6 @@ pub fn is_near(view: &View<'_>, pool: &crds::Pool) -> bool {
 }
 
 /// Addresses that came from a group that has them no more, by group, each with its Service.
-pub fn left_over(view: &View<'_>) -> std::collections::BTreeMap<String, Vec<(std::net::IpAddr, String)>> {
+pub(crate) fn left_over(view: &View<'_>) -> std::collections::BTreeMap<String, Vec<(std::net::IpAddr, String)>> {
     groups::left_over(view)
 }

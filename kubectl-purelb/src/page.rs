@@ -17,15 +17,15 @@ use crate::verb::{bgp, check, history, nodes, pools, status, vips};
 use crate::view::View;
 
 /// How many of each there are at most.
-pub const MOST_FINDINGS: usize = 200;
+pub(crate) const MOST_FINDINGS: usize = 200;
 /// Nodes.
-pub const MOST_NODES: usize = 1_000;
+pub(crate) const MOST_NODES: usize = 1_000;
 /// Addresses, and Services without one.
 pub const MOST_VIPS: usize = 5_000;
 /// ServiceGroups.
-pub const MOST_GROUPS: usize = 200;
+pub(crate) const MOST_GROUPS: usize = 200;
 /// Cells of the maps of all groups together.
-pub const MOST_CELLS: usize = 32 * 1024;
+pub(crate) const MOST_CELLS: usize = 32 * 1024;
 /// Addresses with a line of time.
 pub const MOST_TRACKS: usize = 400;
 /// Spans of all these lines together.

@@ -592,7 +592,7 @@ const CILIUM: [&str; 7] = [
 ///
 /// # Errors
 /// When the API server does not answer, or Services may not be read.
-pub async fn others_objects(client: &Client) -> Result<Objects> {
+pub(crate) async fn others_objects(client: &Client) -> Result<Objects> {
     now(client).await.context("the API server does not answer")?;
     let mut read = Objects::default();
     let kinds = KINDS.map(|(group, versions, kinds, selector)| (group, versions, kinds, selector.to_owned()));

@@ -139,7 +139,7 @@ fn to_json(value: &impl Serialize) -> anyhow::Result<String> {
 ///
 /// # Errors
 /// When the value cannot be written, which does not happen.
-pub fn to_yaml(value: &impl Serialize) -> anyhow::Result<String> {
+pub(crate) fn to_yaml(value: &impl Serialize) -> anyhow::Result<String> {
     let value = serde_json::to_value(value)?;
     let text = serde_saphyr::to_string(&value)?;
     if text.chars().any(|letter| letter != '\n' && is_wild(letter)) {
@@ -165,7 +165,7 @@ pub fn document(object: &Value) -> anyhow::Result<String> {
 }
 
 /// A text on one line that ends there, with the colours of [`Ink`]: whatever its parts are.
-pub fn one_line(text: &str) -> String {
+pub(crate) fn one_line(text: &str) -> String {
     harmless(&text.replace('\n', " ")) + "\n"
 }
 
@@ -254,7 +254,7 @@ impl Table {
     }
 
     /// Adds a row whose last cell has a colour.
-    pub fn painted(&mut self, cells: impl IntoIterator<Item = String>, colour: Option<Colour>) {
+    pub(crate) fn painted(&mut self, cells: impl IntoIterator<Item = String>, colour: Option<Colour>) {
         let cells = cells.into_iter().map(|cell| line(&cell).into_owned());
         self.rows.push((cells.collect(), colour));
     }
@@ -316,7 +316,7 @@ pub fn some<T: ToString>(items: impl IntoIterator<Item = T>, most: usize, separa
 }
 
 /// A dash where there is nothing.
-pub fn or_dash(text: Option<impl Into<String>>) -> String {
+pub(crate) fn or_dash(text: Option<impl Into<String>>) -> String {
     text.map(Into::into)
         .filter(|text: &String| !text.is_empty())
         .unwrap_or_else(|| "–".to_owned())
@@ -348,7 +348,7 @@ pub fn count(number: usize, one: &str) -> String {
 }
 
 /// A bar of ten cells.
-pub fn bar(used: u64, all: u64) -> String {
+pub(crate) fn bar(used: u64, all: u64) -> String {
     let full = if all == 0 {
         0
     } else {

@@ -136,7 +136,7 @@ fn yaml(what: &impl Serialize) -> Result<String> {
 }
 
 /// Leaves out of an object what may be a secret, or is of no use.
-pub fn clean(object: &mut Value) {
+pub(crate) fn clean(object: &mut Value) {
     match object {
         Value::Array(items) => items.iter_mut().for_each(clean),
         Value::Object(fields) => {

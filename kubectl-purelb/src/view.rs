@@ -29,7 +29,7 @@ use decisions::placement::config::{self, ConfigError, NodeConfig};
 use decisions::placement::conflict::Findings;
 use decisions::placement::election::{self, Orders};
 use decisions::placement::kernel::{Address, Link, Snapshot};
-use decisions::placement::plan::{self, Announced, Candidate, Picture, Reason};
+use decisions::placement::plan::{self, Announced, Candidate, PlanInput, Reason};
 use decisions::placement::verdicts::Verdicts;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
@@ -55,7 +55,7 @@ pub struct View<'a> {
     pub holdings: BTreeMap<ServiceKey, Holding<'a>>,
     /// Nodes, and agents that speak for nodes that are gone.
     pub agents: BTreeMap<String, Agent<'a>>,
-    picture: api_cache::Cluster,
+    picture: api_cache::ApiCache,
 }
 
 /// What a Service has, and what it waits for.
@@ -165,7 +165,7 @@ pub struct Agent<'a> {
 
 impl Agent<'_> {
     /// Whether it announces addresses, or would.
-    pub fn is_carrying(&self) -> bool {
+    pub(crate) fn is_carrying(&self) -> bool {
         self.presence == Presence::Speaking && !self.said.is_none_or(|said| said.withdrawn)
     }
 
@@ -369,7 +369,7 @@ impl<'a> View<'a> {
     }
 
     /// Services of ours that have no address.
-    pub fn without_address(&self) -> impl Iterator<Item = (&ServiceKey, &Holding<'a>)> {
+    pub(crate) fn without_address(&self) -> impl Iterator<Item = (&ServiceKey, &Holding<'a>)> {
         self.holdings.iter().filter(|(_, holding)| holding.vips.is_empty())
     }
 
@@ -452,7 +452,7 @@ impl<'a> View<'a> {
         };
         let orders = Orders::among(candidates.keys());
         let decide = |node: &str, vips: Vec<IpAddr>| {
-            let picture = Picture {
+            let picture = PlanInput {
                 node,
                 services,
                 groups: self.picture.groups(),
@@ -690,8 +690,8 @@ fn fill(ledger: &mut Ledger, cluster: &Cluster, verdicts: &BTreeMap<GroupKey, Ve
 }
 
 /// What an agent keeps of what the API server says.
-fn picture_of(cluster: &Cluster) -> api_cache::Cluster {
-    let mut picture = api_cache::Cluster::of("", &cluster.namespace);
+fn picture_of(cluster: &Cluster) -> api_cache::ApiCache {
+    let mut picture = api_cache::ApiCache::of("", &cluster.namespace);
     let nodes = cluster.nodes.iter().filter_map(|node| {
         let value = serde_json::to_value(node).ok()?;
         serde_json::from_value::<node::WireNode>(value).ok()
@@ -714,7 +714,7 @@ fn picture_of(cluster: &Cluster) -> api_cache::Cluster {
     picture
 }
 
-fn feed<K>(picture: &mut api_cache::Cluster, objects: impl Iterator<Item = K>, seen: fn(Event<K>) -> Seen) {
+fn feed<K>(picture: &mut api_cache::ApiCache, objects: impl Iterator<Item = K>, seen: fn(Event<K>) -> Seen) {
     picture.see(seen(Event::Init));
     for object in objects {
         picture.see(seen(Event::InitApply(object)));
@@ -748,7 +748,7 @@ fn kernel(agent: Option<&Agent<'_>>, dummy: &str) -> (Snapshot, Vec<String>) {
     (kernel, names)
 }
 
-fn agents<'a>(cluster: &'a Cluster, picture: &api_cache::Cluster) -> BTreeMap<String, Agent<'a>> {
+fn agents<'a>(cluster: &'a Cluster, picture: &api_cache::ApiCache) -> BTreeMap<String, Agent<'a>> {
     let configs: Vec<&LBNodeAgent> = cluster
         .agents
         .iter()

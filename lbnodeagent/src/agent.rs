@@ -136,7 +136,7 @@ impl Agent {
 
     /// Notes the families in which other nodes probe this one, and the number of gossip bytes received since the start. Returns whether a
     /// turn about everything is necessary.
-    pub fn looks_round(&mut self, asked_in: BTreeSet<Family>, received: u64) -> bool {
+    pub(crate) fn looks_round(&mut self, asked_in: BTreeSet<Family>, received: u64) -> bool {
         self.liveness.listen(asked_in, received)
     }
 

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::agent::{Agent, Effect, Facts, Host, Input, Job, JobResult, Now, SentOn, Settings};
 use crate::dataplane::{bypass, director, netfilter, proxy};
-use crate::liveness::allowlist::Known;
+use crate::liveness::allowlist::PeerAllowlist;
 use crate::liveness::isolation;
 use crate::liveness::members::{self, Keys, Living, Members, MembersError, Peers};
 use crate::liveness::standby::{self, Term, Verdict, Watcher, WatcherError};
@@ -68,7 +68,7 @@ async fn live(
     let announcer = Announcer::open()
         .context("announcing addresses; the agent needs NET_RAW")?
         .counting(metrics.sent.clone());
-    let known = Known::default();
+    let known = PeerAllowlist::default();
     let (members, living) = start_gossip(&settings, &keys, &known, &metrics).await?;
     let watcher = start_watching(&settings, keys, &known, &metrics)?;
     let (sender, mut inputs) = mpsc::unbounded_channel();
@@ -184,7 +184,7 @@ fn looking_round() -> tokio::time::Interval {
 async fn start_gossip(
     settings: &Settings,
     keys: &Keys,
-    known: &Known,
+    known: &PeerAllowlist,
     metrics: &Metrics,
 ) -> Result<(Members, watch::Receiver<Living>), MembersError> {
     Members::start(members::Config {
@@ -195,7 +195,12 @@ async fn start_gossip(
     .await
 }
 
-fn start_watching(settings: &Settings, keys: Keys, known: &Known, metrics: &Metrics) -> Result<Watcher, WatcherError> {
+fn start_watching(
+    settings: &Settings,
+    keys: Keys,
+    known: &PeerAllowlist,
+    metrics: &Metrics,
+) -> Result<Watcher, WatcherError> {
     Watcher::start(&standby::Config {
         counters: metrics.standby.clone(),
         known: known.clone(),
@@ -257,7 +262,7 @@ struct Linux<'a> {
     announcer: Arc<Announcer>,
     held: watch::Sender<Held>,
     /// Hosts that may speak to this agent.
-    known: Known,
+    known: PeerAllowlist,
     reporter: Reporter,
     ready: Ready,
     inputs: mpsc::UnboundedSender<Input>,

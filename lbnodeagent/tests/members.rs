@@ -12,7 +12,7 @@ use std::sync::mpsc::{Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use common::{in_namespace, ip};
-use lbnodeagent::liveness::allowlist::Known;
+use lbnodeagent::liveness::allowlist::PeerAllowlist;
 use lbnodeagent::liveness::members::admission::{HEAD_LEN, MAX_FRAME, MAX_OPEN_OF_ONE};
 use lbnodeagent::liveness::members::{Config, Keys, Living, Members, MembersError, Meta, Obstacle, PORT, Refusal};
 use prometheus_client::metrics::counter::Counter;
@@ -578,7 +578,7 @@ fn a_length_of_4_gib_makes_no_buffer_whoever_states_it() {
 #[test]
 fn one_address_has_so_many_streams_and_strangers_none_while_members_join() {
     in_namespace(async || {
-        let known = Known::default();
+        let known = PeerAllowlist::default();
         let refused = Counter::default();
         let config = Config {
             known: known.clone(),

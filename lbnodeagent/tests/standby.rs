@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use common::in_namespace;
-use lbnodeagent::liveness::allowlist::Known;
+use lbnodeagent::liveness::allowlist::PeerAllowlist;
 use lbnodeagent::liveness::members::Keys;
 use lbnodeagent::liveness::standby::packet::{Kind, PACKET_LEN, Packet, PacketKeys, node_id};
 use lbnodeagent::liveness::standby::{Assignment, Config, INTERVAL, PORT, Verdict, Watched, Watcher};
@@ -26,7 +26,7 @@ fn address(n: u8) -> SocketAddr {
     (IpAddr::from([127, 0, 0, n]), PORT).into()
 }
 
-fn watcher(n: u8, known: &Known) -> Watcher {
+fn watcher(n: u8, known: &PeerAllowlist) -> Watcher {
     let config = Config {
         known: known.clone(),
         bind: vec![address(n)],
@@ -53,7 +53,7 @@ async fn is_answered(socket: &UdpSocket, packet: &[u8], to: u8) -> bool {
 fn a_question_that_was_overheard_is_answered_once_and_only_to_a_node() {
     in_namespace(async || {
         // Node 2 asks node 3, whose packets end up here.
-        let asker = watcher(2, &Known::default());
+        let asker = watcher(2, &PeerAllowlist::default());
         let overheard = UdpSocket::bind(address(3)).await.unwrap();
         asker.watch(extend(&Assignment::new(), &[(watched(3), None)].into()));
         let mut packets = Vec::new();
@@ -64,7 +64,7 @@ fn a_question_that_was_overheard_is_answered_once_and_only_to_a_node() {
             packets.push(packet[..length].to_vec());
         }
         drop(overheard);
-        let known = Known::default();
+        let known = PeerAllowlist::default();
         let _owner = watcher(3, &known);
         asker.watch(Assignment::new());
         let stranger = UdpSocket::bind("127.0.0.9:0").await.unwrap();
@@ -87,7 +87,7 @@ fn a_question_that_was_overheard_is_answered_once_and_only_to_a_node() {
 #[test]
 fn a_node_is_watched_as_before_when_it_knows_who_asks() {
     in_namespace(async || {
-        let known = Known::default();
+        let known = PeerAllowlist::default();
         known.set([address(2).ip(), address(3).ip()].into());
         let asker = watcher(2, &known);
         let _owner = watcher(3, &known);
@@ -101,9 +101,9 @@ fn a_node_is_watched_as_before_when_it_knows_who_asks() {
 #[test]
 fn nodes_send_their_heartbeats_at_the_same_moments_whenever_they_began() {
     in_namespace(async || {
-        let _first = watcher(2, &Known::default());
+        let _first = watcher(2, &PeerAllowlist::default());
         tokio::time::sleep(INTERVAL / 2).await;
-        let _second = watcher(3, &Known::default());
+        let _second = watcher(3, &PeerAllowlist::default());
         let asker = UdpSocket::bind("127.0.0.4:0").await.unwrap();
         let keys = PacketKeys::new(&Keys::new(KEY, []).unwrap());
         for n in [2, 3] {

@@ -83,7 +83,7 @@ impl Access {
     }
 
     /// Why the Netbox at a URL cannot be asked, where it cannot.
-    pub fn fault_at(&self, url: &str) -> Option<GroupError> {
+    pub(crate) fn fault_at(&self, url: &str) -> Option<GroupError> {
         let normal = |url: &str| Url::parse(&format!("{}/", url.trim_end_matches('/'))).ok();
         let is_other = !self.url.is_empty() && (normal(url).is_none() || normal(url) != normal(&self.url));
         let fault = is_other.then(|| GroupError::OtherNetbox(url.to_owned()));

@@ -36,7 +36,7 @@ use crate::allocation::sentence::LISTED;
 pub const TYPE: &str = record::ALLOCATED;
 
 /// Reason of the condition while another controller writes into the Service's status.
-pub const OVERWRITTEN: &str = "StatusOverwritten";
+pub(crate) const OVERWRITTEN: &str = "StatusOverwritten";
 
 /// Content of the condition.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -21,15 +21,15 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 /// How many objects a ring has.
-pub const SEGMENTS: usize = 4;
+pub(crate) const SEGMENTS: usize = 4;
 /// How many entries an object has at most.
-pub const MOST_ENTRIES: usize = 1_000;
+pub(crate) const MOST_ENTRIES: usize = 1_000;
 /// How many bytes the entries of an object have at most.
 pub const MOST_BYTES: usize = 128 * 1024;
 /// How the names of the objects begin: the ring's name and a number follow.
-pub const PREFIX: &str = "purelb-history-";
+pub(crate) const PREFIX: &str = "purelb-history-";
 /// The rings.
-pub const RINGS: [&str; 2] = ["given", "moved"];
+pub(crate) const RINGS: [&str; 2] = ["given", "moved"];
 /// The key of the entries in an object's data.
 pub const ENTRIES: &str = "entries";
 /// The key of the number by which the objects of a ring are in order: the highest is written.

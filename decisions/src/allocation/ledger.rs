@@ -164,7 +164,7 @@ impl Ledger {
     }
 
     /// The group with a pool that contains a host part such as `::1:7`.
-    pub fn group_of_host_part(&self, host: IpAddr) -> Option<&str> {
+    pub(crate) fn group_of_host_part(&self, host: IpAddr) -> Option<&str> {
         let mut books = self.books.iter().filter(|_| is_host_part(host));
         let (name, _) = books.find(|(_, book)| book.group.following.pool_of(host).is_some())?;
         Some(name)
@@ -176,7 +176,7 @@ impl Ledger {
     }
 
     /// Whether `service` may hold an address, and no foreign host has it.
-    pub fn is_available(&self, ip: IpAddr, service: &ServiceKey, claim: &Claim) -> bool {
+    pub(crate) fn is_available(&self, ip: IpAddr, service: &ServiceKey, claim: &Claim) -> bool {
         self.check(ip, service, claim).is_ok() && !self.strangers.all().contains_key(&ip)
     }
 
@@ -308,7 +308,7 @@ impl Ledger {
     }
 
     /// How messages name where a group's addresses come from.
-    pub fn provider_of(&self, group: &str) -> String {
+    pub(crate) fn provider_of(&self, group: &str) -> String {
         let source = self.group(group).map(|group| &group.source);
         source.map_or("its provider", ipam::name).to_owned()
     }
@@ -334,7 +334,7 @@ impl Ledger {
     }
 
     /// Services on a group's addresses of a family, in the addresses' order, each once; at most `limit`.
-    pub fn holders_in(&self, group: &str, family: Family, limit: usize) -> Vec<ServiceKey> {
+    pub(crate) fn holders_in(&self, group: &str, family: Family, limit: usize) -> Vec<ServiceKey> {
         let mut found: Vec<ServiceKey> = Vec::new();
         let pools = self.group(group).map(Group::pools).unwrap_or_default();
         for pool in pools.iter().filter(|pool| pool.range.family() == family) {
@@ -369,7 +369,7 @@ impl Ledger {
     }
 
     /// The address first-fit gives out next from a group in a family.
-    pub fn lowest_free(&self, group: &str, family: Family) -> Option<IpAddr> {
+    pub(crate) fn lowest_free(&self, group: &str, family: Family) -> Option<IpAddr> {
         let book = self.books.get(group)?;
         let mut spaces = book.spaces.iter().filter(|space| space.family() == family);
         if book.group.balance_pools {
@@ -394,12 +394,12 @@ impl Ledger {
 
     /// The address that a claim's sharing key is bound to in a family, where `service` is to go: the first that others hold who
     /// share with it. One that it holds alone binds it to nothing, nor does one whose holders have other keys.
-    pub fn bound_by_others(&self, service: &ServiceKey, claim: &Claim, family: Family) -> Option<IpAddr> {
+    pub(crate) fn bound_by_others(&self, service: &ServiceKey, claim: &Claim, family: Family) -> Option<IpAddr> {
         self.all_bound_by_others(service, claim, family).next()
     }
 
     /// All addresses that a claim's sharing key is bound to in a family: Services with several groups have several.
-    pub fn all_bound_by_others(
+    pub(crate) fn all_bound_by_others(
         &self,
         service: &ServiceKey,
         claim: &Claim,
@@ -415,7 +415,7 @@ impl Ledger {
     }
 
     /// Whether an address has another holder who shares with `service`.
-    pub fn has_mates(&self, ip: IpAddr, service: &ServiceKey, claim: &Claim) -> bool {
+    pub(crate) fn has_mates(&self, ip: IpAddr, service: &ServiceKey, claim: &Claim) -> bool {
         let mut holders = self.holders.get(&ip).into_iter().flat_map(Holders::iter);
         holders.any(|holder| holder.service != *service && claim.is_mate(service, &holder.claim, &holder.service))
     }
@@ -634,7 +634,7 @@ impl Ledger {
     }
 
     /// The hosts outside the cluster that have addresses of a group in a family, at most `limit`.
-    pub fn strangers_in(&self, group: &str, family: Family, limit: usize) -> Vec<(IpAddr, Stranger)> {
+    pub(crate) fn strangers_in(&self, group: &str, family: Family, limit: usize) -> Vec<(IpAddr, Stranger)> {
         let pools = self.group(group).map(Group::pools).unwrap_or_default().iter();
         let pools = pools.filter(|pool| pool.range.family() == family);
         let of_pool = |pool: &Pool| self.strangers.all().range(pool.range.first()..=pool.range.last());

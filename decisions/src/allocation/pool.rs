@@ -123,7 +123,7 @@ impl Space {
     }
 
     /// The lowest free address.
-    pub fn lowest_free(&self) -> Option<IpAddr> {
+    pub(crate) fn lowest_free(&self) -> Option<IpAddr> {
         let candidate = self.gone.gap(number(self.range.first()))?;
         (candidate <= number(self.range.last()))
             .then(|| address(self.family(), candidate))
@@ -163,7 +163,7 @@ impl Space {
     }
 
     /// Gives an address to nobody any more, whether it is in use or not.
-    pub fn leave_out(&mut self, ip: IpAddr) {
+    pub(crate) fn leave_out(&mut self, ip: IpAddr) {
         let n = number(ip);
         if !self.range.contains(ip) || self.left_out.contains(n) {
             return;

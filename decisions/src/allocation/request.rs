@@ -15,7 +15,7 @@ use crate::allocation::claim::{Claim, Endpoints, Port, Ports, Sharing};
 use crate::allocation::refusal::Refusal;
 
 /// The group of Services that name none, in namespaces that no group serves.
-pub const DEFAULT_GROUP: &str = "default";
+pub(crate) const DEFAULT_GROUP: &str = "default";
 
 /// Request of a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -174,7 +174,7 @@ pub fn groups(service: &Service) -> Vec<String> {
 }
 
 /// Whether a Service has more ports than one that shares its address may have.
-pub fn has_too_many_ports(service: &Service) -> bool {
+pub(crate) fn has_too_many_ports(service: &Service) -> bool {
     let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_ref());
     ports.is_some_and(|ports| ports.len() > MOST_PORTS)
 }

@@ -79,7 +79,7 @@ impl fmt::Display for Why {
 
 impl Why {
     /// The same for the author of `service`, who is told no name of a Service of another namespace.
-    pub fn told_to(&self, service: &ServiceKey) -> String {
+    pub(crate) fn told_to(&self, service: &ServiceKey) -> String {
         let is_hidden = |of: &ServiceKey| of.namespace != service.namespace;
         match self {
             Self::ClusterIp(of) if is_hidden(of) => "is the cluster IP of a Service of another namespace".to_owned(),
@@ -91,7 +91,7 @@ impl Why {
     }
 
     /// Whether a Service that has the address gives it up.
-    pub const fn takes_away(&self) -> bool {
+    pub(crate) const fn takes_away(&self) -> bool {
         match self {
             Self::Special(_) | Self::Node(_, Came::First) | Self::ApiServer | Self::ClusterIp(_) => true,
             Self::Unusual(_)
@@ -265,7 +265,7 @@ impl Reserved {
 
     /// Takes note of the addresses on a node's interfaces that its agent did not put there; none: it is gone. One that has gone from all
     /// interfaces counts for [`MOVING`] still.
-    pub fn set_interfaces(&mut self, now: Duration, node: &str, addresses: Vec<IpAddr>) {
+    pub(crate) fn set_interfaces(&mut self, now: Duration, node: &str, addresses: Vec<IpAddr>) {
         let before = self.interfaces.get(node).cloned().unwrap_or_default();
         if !set(&mut self.interfaces, node, addresses) {
             return;
@@ -292,7 +292,7 @@ impl Reserved {
     }
 
     /// Takes note that a Service of another load balancer has an address: if it is on a node's interface, it is there for that.
-    pub fn leave_to_services(&mut self, ip: IpAddr) {
+    pub(crate) fn leave_to_services(&mut self, ip: IpAddr) {
         if self.interfaces.values().any(|all| all.contains(&ip)) {
             self.is_stale |= self.of_balancers.insert(ip);
             self.on_interfaces.remove(&ip);
@@ -300,7 +300,7 @@ impl Reserved {
     }
 
     /// Takes note of the subnets that nodes are in, as far as pools say so.
-    pub fn set_subnets(&mut self, subnets: Vec<IpNet>) {
+    pub(crate) fn set_subnets(&mut self, subnets: Vec<IpNet>) {
         self.is_stale |= self.subnets != subnets;
         self.subnets = subnets;
     }
@@ -410,14 +410,14 @@ impl Reserved {
     }
 
     /// Why `service` may not keep an address, where it may not.
-    pub fn why_not_keep(&self, ip: IpAddr, service: &ServiceKey) -> Option<&Why> {
+    pub(crate) fn why_not_keep(&self, ip: IpAddr, service: &ServiceKey) -> Option<&Why> {
         self.why(ip, service).filter(|why| why.takes_away())
     }
 
     /// What of a range may not be given out, by address, each with why. Of addresses that authors of Services claim in
     /// `spec.externalIPs` those of one namespace count up to [`crate::allocation::strangers::share`] of the range, and as many of those that a
     /// node has on its interfaces: nobody empties a pool by writing its addresses down.
-    pub fn in_range(&self, range: &AddressRange) -> Vec<(AddressRange, &Why)> {
+    pub(crate) fn in_range(&self, range: &AddressRange) -> Vec<(AddressRange, &Why)> {
         let mut claimed: BTreeMap<(bool, &str), u64> = BTreeMap::new();
         let share = crate::allocation::strangers::share(range.size());
         let mut found: Vec<(AddressRange, &Why)> = Vec::new();

@@ -20,7 +20,7 @@ use k8s_openapi::jiff::Timestamp;
 /// How long an address is kept from Services after a host was found to have it, and how long a move counts.
 pub const KEPT: Duration = Duration::from_mins(10);
 /// How often a Service is given another address for hosts' sake within [`KEPT`].
-pub const MOVES: usize = 2;
+pub(crate) const MOVES: usize = 2;
 
 const LEAST_SHARE: u64 = 4;
 
@@ -84,7 +84,7 @@ impl Strangers {
     ///
     /// # Errors
     /// Why it is not heeded.
-    pub fn heed(
+    pub(crate) fn heed(
         &mut self,
         (service, ip, mac, node): (&ServiceKey, IpAddr, Mac, &str),
         pool: Option<&Pool>,

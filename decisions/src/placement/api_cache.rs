@@ -89,7 +89,7 @@ impl Keep<crds::Slim> for KeptService {
 
 /// The API server's side of the picture.
 #[derive(Debug, Default)]
-pub struct Cluster {
+pub struct ApiCache {
     /// Name of this node.
     this: String,
     /// The install namespace.
@@ -142,7 +142,7 @@ where
     before != read(mirror) || changes.iter().any(|change| matches!(change, Change::Ready))
 }
 
-impl Cluster {
+impl ApiCache {
     /// What is known at first, for the agent of this node and of the installation in `namespace`.
     pub fn of(this: &str, namespace: &str) -> Self {
         Self {
@@ -717,7 +717,7 @@ mod tests {
     #[test]
     fn addresses_of_an_earlier_release_are_waited_for_until_the_allocator_has_looked_at_them() {
         let unrecorded = |by: &str, ingress: serde_json::Value, conditions: serde_json::Value| {
-            let mut cluster = Cluster::default();
+            let mut cluster = ApiCache::default();
             let pool = json!({"pool": "10.0.0.0/24", "subnet": "10.0.0.0/24"});
             let group = json!({"metadata": {"namespace": "purelb", "name": "a"}, "spec": {"local": {"v4pool": pool}}});
             cluster.see(Seen::Group(watcher::Event::Apply(
@@ -771,13 +771,13 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn see_node(cluster: &mut Cluster, node: serde_json::Value) {
+    fn see_node(cluster: &mut ApiCache, node: serde_json::Value) {
         cluster.see(Seen::Node(watcher::Event::Apply(serde_json::from_value(node).unwrap())));
     }
 
     #[test]
     fn a_node_is_excluded_by_its_label_or_the_autoscalers_taint_and_not_by_a_cordon() {
-        let mut cluster = Cluster::default();
+        let mut cluster = ApiCache::default();
         for (name, labels, spec, expected) in [
             ("plain", json!({"a": "b"}), json!({}), false),
             ("labelled", json!({node::EXCLUDED: ""}), json!({}), true),
@@ -806,14 +806,14 @@ mod tests {
 
     #[test]
     fn an_lbnodeagent_has_its_nodes_ignore_the_label_but_not_the_taint() {
-        let mut cluster = Cluster::default();
+        let mut cluster = ApiCache::default();
         let taints = json!([{"key": node::TO_BE_DELETED, "effect": "NoSchedule"}]);
         for (name, rack, taints) in [("m1", "1", json!([])), ("m2", "2", json!([])), ("m3", "1", taints)] {
             let labels = json!({node::EXCLUDED: "", "rack": rack});
             let node = json!({"metadata": {"name": name, "labels": labels}, "spec": {"taints": taints}});
             see_node(&mut cluster, node);
         }
-        let excluded = |cluster: &Cluster| ["m1", "m2", "m3"].map(|node| cluster.is_excluded(node));
+        let excluded = |cluster: &ApiCache| ["m1", "m2", "m3"].map(|node| cluster.is_excluded(node));
         assert_eq!(excluded(&cluster), [true; 3]);
         let mut see_agent = |name: &str, spec: serde_json::Value| {
             let agent = json!({"metadata": {"namespace": "purelb", "name": name}, "spec": spec});
@@ -831,7 +831,7 @@ mod tests {
 
     #[test]
     fn labels_are_those_of_this_node_and_go_with_it() {
-        let mut cluster = Cluster::of("w11", "purelb");
+        let mut cluster = ApiCache::of("w11", "purelb");
         let node = |name: &str, label: &str| json!({"metadata": {"name": name, "labels": {"rack": label}}});
         see_node(&mut cluster, node("m", "1"));
         assert!(cluster.labels().is_empty());
@@ -854,8 +854,8 @@ mod tests {
     }
 
     /// A Service `web` that is announced, and these nodes.
-    fn announced_on(nodes: &[&str]) -> Cluster {
-        let mut cluster = Cluster::default();
+    fn announced_on(nodes: &[&str]) -> ApiCache {
+        let mut cluster = ApiCache::default();
         for name in nodes {
             see_node(&mut cluster, json!({"metadata": {"name": name}}));
         }
@@ -864,7 +864,7 @@ mod tests {
         cluster
     }
 
-    fn endpoint_nodes(cluster: &Cluster) -> Vec<&str> {
+    fn endpoint_nodes(cluster: &ApiCache) -> Vec<&str> {
         let announced = cluster.announced().iter().next().unwrap().1;
         announced.endpoint_nodes.iter().map(SmolStr::as_str).collect()
     }
@@ -936,7 +936,7 @@ mod tests {
 
     #[test]
     fn a_slice_that_changes_its_service_leaves_the_one_it_had() {
-        let has_endpoints = |cluster: &Cluster| cluster.announced().iter().next().unwrap().1.has_endpoints;
+        let has_endpoints = |cluster: &ApiCache| cluster.announced().iter().next().unwrap().1.has_endpoints;
         for (name, after) in [
             ("another Service", json!({"kubernetes.io/service-name": "other"})),
             ("none", json!({})),

@@ -132,7 +132,7 @@ pub fn select<'a>(
 }
 
 /// [`select`] for a node that these selectors select.
-pub fn select_by<'a>(
+pub(crate) fn select_by<'a>(
     agents: impl IntoIterator<Item = &'a LBNodeAgent>,
     selects: impl Fn(&Selector) -> bool,
 ) -> (Option<&'a LBNodeAgent>, Vec<(&'a LBNodeAgent, ConfigError)>) {

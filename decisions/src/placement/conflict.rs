@@ -87,7 +87,7 @@ impl Findings {
     }
 
     /// The host that has an address which was announced because an earlier probe found it free.
-    pub fn refuted(&self, link: u32, ip: IpAddr) -> Option<Mac> {
+    pub(crate) fn refuted(&self, link: u32, ip: IpAddr) -> Option<Mac> {
         let known = self.known.get(&(ip, link));
         match known.filter(|known| known.standing == Standing::Refuted)?.finding? {
             Finding::Taken(mac) => Some(mac),

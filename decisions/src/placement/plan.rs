@@ -76,7 +76,7 @@ impl Announced {
     }
 
     /// Whether a node has one of the endpoints that count.
-    pub fn has_endpoint_on(&self, node: &str) -> bool {
+    pub(crate) fn has_endpoint_on(&self, node: &str) -> bool {
         let nodes = &self.endpoint_nodes;
         nodes.binary_search_by(|known| known.as_str().cmp(node)).is_ok()
     }
@@ -172,7 +172,7 @@ impl Candidate {
 
 /// Everything the decision is made on.
 #[derive(Debug)]
-pub struct Picture<'a> {
+pub struct PlanInput<'a> {
     /// Name of this node.
     pub node: &'a str,
     /// Services with addresses of ours.
@@ -197,7 +197,7 @@ pub struct Picture<'a> {
     pub reserved: &'a BTreeMap<IpAddr, User>,
 }
 
-impl Picture<'_> {
+impl PlanInput<'_> {
     /// Whether a node may announce a VIP on an interface of its subnet.
     fn is_near(&self, name: &str, candidate: &Candidate, vip: IpAddr) -> bool {
         !candidate.is_withdrawn && candidate.address_near(vip).is_some() && candidate.is_around(name, self.heard)
@@ -404,12 +404,12 @@ impl Plan {
 }
 
 /// Decides for every VIP of every Service.
-pub fn plan(picture: &Picture<'_>) -> Plan {
+pub fn plan(picture: &PlanInput<'_>) -> Plan {
     decide(picture, picture.services.vips())
 }
 
 /// Decides for these VIPs, of those that Services have.
-pub fn decide(picture: &Picture<'_>, vips: impl IntoIterator<Item = IpAddr>) -> Plan {
+pub fn decide(picture: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) -> Plan {
     let offers = Offers::of(picture.kernel, picture.config);
     let in_use = picture.in_use();
     let (heeds_labels, is_directed) = (picture.all_read_selectors(), picture.all_direct());
@@ -439,7 +439,7 @@ pub fn decide(picture: &Picture<'_>, vips: impl IntoIterator<Item = IpAddr>) -> 
 
 /// The addresses that Services will get next and this node would announce on links of its own: of each range the lowest that are free,
 /// as the allocator takes them.
-pub fn upcoming(picture: &Picture<'_>) -> BTreeSet<Place> {
+pub fn upcoming(picture: &PlanInput<'_>) -> BTreeSet<Place> {
     let offers = Offers::of(picture.kernel, picture.config);
     let in_use = picture.in_use();
     let (heeds_labels, is_directed) = (picture.all_read_selectors(), picture.all_direct());
@@ -474,7 +474,7 @@ pub fn upcoming(picture: &Picture<'_>) -> BTreeSet<Place> {
     upcoming
 }
 
-fn judge(picture: &Picture<'_>, offers: &Offers, of: &Vip<'_>, watches: &mut Watches) -> Verdict {
+fn judge(picture: &PlanInput<'_>, offers: &Offers, of: &Vip<'_>, watches: &mut Watches) -> Verdict {
     let vip = of.ip;
     if of.is_unwanted() {
         return Verdict::Nobody(Reason::NoEndpoint);
@@ -506,7 +506,7 @@ fn judge(picture: &Picture<'_>, offers: &Offers, of: &Vip<'_>, watches: &mut Wat
 }
 
 /// One of the nodes in its subnet announces.
-fn local(picture: &Picture<'_>, offers: &Offers, of: &Vip<'_>, watches: &mut Watches) -> Verdict {
+fn local(picture: &PlanInput<'_>, offers: &Offers, of: &Vip<'_>, watches: &mut Watches) -> Verdict {
     let vip = of.ip;
     let placed = offers.place(picture.config, vip);
     let link = placed.as_ref().map(|placed| placed.address.link);
@@ -573,7 +573,7 @@ fn local(picture: &Picture<'_>, offers: &Offers, of: &Vip<'_>, watches: &mut Wat
 /// The nodes that may announce a VIP, in their order. If the traffic policy is Local and nodes do not forward its packets, those with an
 /// endpoint stand, as long as there is any: elsewhere the traffic would be dropped. Of these the Service's labels come first, then what its
 /// group prefers, then the hash.
-fn candidates<'a>(picture: &'a Picture<'_>, of: &Vip<'_>) -> Box<dyn Iterator<Item = (&'a str, &'a Candidate)> + 'a> {
+fn candidates<'a>(picture: &'a PlanInput<'_>, of: &Vip<'_>) -> Box<dyn Iterator<Item = (&'a str, &'a Candidate)> + 'a> {
     let vip = of.ip;
     // An affinity says nothing where the address is shared.
     let is_alone = of.users.len() == 1;
@@ -637,7 +637,7 @@ pub enum OutOfReach {
 }
 
 /// The Services whose Pods get no packets from this node, though it announces their address by this plan.
-pub fn out_of_reach(picture: &Picture<'_>, plan: &Plan) -> BTreeMap<(IpAddr, crds::ServiceKey), OutOfReach> {
+pub fn out_of_reach(picture: &PlanInput<'_>, plan: &Plan) -> BTreeMap<(IpAddr, crds::ServiceKey), OutOfReach> {
     let mut found = BTreeMap::new();
     for (ip, verdict) in &plan.verdicts {
         if !matches!(verdict, Verdict::Local(_) | Verdict::Routed(_)) {
@@ -665,12 +665,12 @@ pub fn out_of_reach(picture: &Picture<'_>, plan: &Plan) -> BTreeMap<(IpAddr, crd
 }
 
 /// Whether a node has the labels that a Service prefers. None are preferred by none.
-fn is_preferred(picture: &Picture<'_>, node: &str, labels: &[(SmolStr, SmolStr)]) -> bool {
+fn is_preferred(picture: &PlanInput<'_>, node: &str, labels: &[(SmolStr, SmolStr)]) -> bool {
     !labels.is_empty() && picture.groups.has_labels(node, labels)
 }
 
 /// The nodes that the group of a VIP selects; `None` if it treats all alike.
-fn ranking<'a>(picture: &Picture<'a>, of: &Vip<'_>) -> Option<&'a Ranking> {
+fn ranking<'a>(picture: &PlanInput<'a>, of: &Vip<'_>) -> Option<&'a Ranking> {
     let mut pooled = of.users.iter();
     let pooled = pooled.find_map(|service| pool_of(picture.groups, service, of.ip));
     let elsewhere = || {
@@ -693,7 +693,7 @@ pub fn not_selected(ip: IpAddr, service: &Announced) -> String {
 }
 
 /// Announces, unless the address was never announced and somebody might have it.
-fn settle(picture: &Picture<'_>, of: &Vip<'_>, placed: Placed) -> Verdict {
+fn settle(picture: &PlanInput<'_>, of: &Vip<'_>, placed: Placed) -> Verdict {
     let VipAddress { link, ip, .. } = placed.address;
     if let Some(mac) = picture.findings.refuted(link, ip) {
         return Verdict::Taken(placed, mac);
@@ -729,7 +729,7 @@ fn skips_dad(group: &Group, family: Family) -> bool {
     family == Family::V6 && group.skip_ipv6_dad
 }
 
-fn routed(picture: &Picture<'_>, of: &Vip<'_>, prefix_len: u8) -> Verdict {
+fn routed(picture: &PlanInput<'_>, of: &Vip<'_>, prefix_len: u8) -> Verdict {
     let vip = of.ip;
     if picture
         .candidates
@@ -765,7 +765,7 @@ fn routed(picture: &Picture<'_>, of: &Vip<'_>, prefix_len: u8) -> Verdict {
 
 /// Prefix length of a routed VIP that is in no pool: of a group that is gone or has none of its own. The widest that
 /// is safe is the address alone.
-fn prefix_elsewhere(picture: &Picture<'_>, of: &Vip<'_>) -> u8 {
+fn prefix_elsewhere(picture: &PlanInput<'_>, of: &Vip<'_>) -> u8 {
     let family = Family::of(of.ip);
     let names = of.users.iter().flat_map(|service| &service.groups);
     let mut groups = names.filter_map(|name| picture.groups.get(name.as_str()));
@@ -930,8 +930,8 @@ mod tests {
             plan(&self.picture(&services.clone().into_iter().collect()))
         }
 
-        fn picture<'a>(&'a self, services: &'a Services) -> Picture<'a> {
-            Picture {
+        fn picture<'a>(&'a self, services: &'a Services) -> PlanInput<'a> {
+            PlanInput {
                 node: self.node,
                 services,
                 groups: &self.groups,
@@ -1282,7 +1282,7 @@ mod tests {
         };
         let orders = Orders::among(candidates.keys());
         let elect = |node: &str, candidates: &BTreeMap<String, Candidate>| -> BTreeMap<IpAddr, String> {
-            let picture = Picture {
+            let picture = PlanInput {
                 node,
                 groups: &groups,
                 candidates,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::{Family, ServiceKey};
-use decisions::placement::api_cache::Cluster;
+use decisions::placement::api_cache::ApiCache;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan::{self, Verdict};
 use decisions::placement::scope::Scope;
@@ -273,7 +273,7 @@ fn patience(known: &Situation) -> Duration {
 }
 
 /// The ports of a VIP, each with the nodes that serve it. None if its group wants it to be served by the node that receives its packets.
-fn ports<'a>(cluster: &'a Cluster, this: &str, near: &BTreeSet<NodeId>, vip: IpAddr) -> Vec<ServedPort<'a>> {
+fn ports<'a>(cluster: &'a ApiCache, this: &str, near: &BTreeSet<NodeId>, vip: IpAddr) -> Vec<ServedPort<'a>> {
     let this = Some(NodeId::of(this));
     let services = cluster.announced();
     let mut ports = Vec::new();

@@ -14,11 +14,11 @@ use super::agenda::Agenda;
 use super::participation::Introduced;
 use super::situation::{Facts, Situation};
 use crate::liveness::candidates::Presence;
-use crate::liveness::isolation::{Ear, Evidence, Isolation, Stand};
+use crate::liveness::isolation::{Evidence, GossipRx, Isolation, Stand};
 use crate::liveness::link_damping::{Others, Steadiness};
 use crate::liveness::members::Addresses;
 use crate::liveness::standby::{Assignment, Pace, Verdict, Watched, Watches};
-use crate::liveness::unanswered::Closed;
+use crate::liveness::unanswered::UnansweredPeers;
 use crate::liveness::watch_assignment;
 use crate::vips::kernel::Snapshot;
 
@@ -29,10 +29,10 @@ pub(super) struct Liveness {
     presence: Presence,
     steadiness: Steadiness,
     /// Members that answer gossip but not the standby watch.
-    closed: Closed,
+    closed: UnansweredPeers,
     isolation: Isolation,
     /// Whether any gossip arrives.
-    ear: Ear,
+    ear: GossipRx,
     /// The families in which other nodes probe this one.
     asked_in: BTreeSet<Family>,
     /// Whether no other node is heard, though there should be some.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::lbnode::RoutingDaemon;
-use decisions::placement::api_cache::{Cluster, Seen};
+use decisions::placement::api_cache::{ApiCache, Seen};
 
 use super::agenda::Agenda;
 use super::{Effect, Now};
@@ -79,7 +79,7 @@ pub(super) struct Situation {
     pub(super) settings: Settings,
     pub(super) metrics: Metrics,
     pub(super) now: Now,
-    pub(super) cluster: Cluster,
+    pub(super) cluster: ApiCache,
     /// The other Nodes of the cluster.
     pub(super) peers: Peers,
     pub(super) facts: Facts,
@@ -91,7 +91,7 @@ impl Situation {
     pub(super) fn new(settings: Settings, metrics: Metrics) -> Self {
         Self {
             now: Now::START,
-            cluster: Cluster::of(&settings.node, &settings.namespace),
+            cluster: ApiCache::of(&settings.node, &settings.namespace),
             settings,
             metrics,
             peers: Peers::new(),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crds::lbnode::{MOST_TEXT, MOST_VIPS, split_problems};
 use crds::state::{AgentState, Interface, MOST, Member, VERSION, Vip, Watch};
 use decisions::placement::config::NodeConfig;
-use decisions::placement::plan::{self, Picture, Verdict};
+use decisions::placement::plan::{self, PlanInput, Verdict};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
@@ -143,7 +143,7 @@ impl Agent {
         let most = DIGESTS / candidates.len().max(1);
         let verdicts = self.vips.plan().verdicts.iter();
         let here = verdicts.filter(|(_, verdict)| matches!(verdict, Verdict::Local(_)));
-        let picture = Picture {
+        let picture = PlanInput {
             candidates: &candidates,
             ..self.vips.picture(&self.known, basis)
         };

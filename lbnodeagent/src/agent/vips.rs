@@ -10,7 +10,7 @@ use crds::servicegroup::Group;
 use crds::{Family, ServiceKey};
 use decisions::placement::config::NodeConfig;
 use decisions::placement::election::Orders;
-use decisions::placement::plan::{self, Candidate, OutOfReach, Picture, Plan, User, Verdict};
+use decisions::placement::plan::{self, Candidate, OutOfReach, Plan, PlanInput, User, Verdict};
 use decisions::placement::scope::{Place, Scope};
 use smol_str::SmolStr;
 
@@ -185,7 +185,7 @@ impl VipPlanner {
         config: &NodeConfig,
         others: &BTreeMap<String, Candidate>,
     ) {
-        let plan = plan::plan(&Picture {
+        let plan = plan::plan(&PlanInput {
             node: known.node(),
             services: known.cluster.announced(),
             groups: known.cluster.groups(),
@@ -249,8 +249,8 @@ impl VipPlanner {
     // ---- an election ----------------------------------------------------------------------------
 
     /// The input of an election.
-    pub(super) fn picture<'a>(&'a self, known: &'a Situation, basis: &'a Basis) -> Picture<'a> {
-        Picture {
+    pub(super) fn picture<'a>(&'a self, known: &'a Situation, basis: &'a Basis) -> PlanInput<'a> {
+        PlanInput {
             node: known.node(),
             services: known.cluster.announced(),
             groups: known.cluster.groups(),

@@ -31,7 +31,7 @@ pub const TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a node that was dead has to answer until it counts as living without its agent.
 const RETURN: Duration = Duration::from_secs(30);
 /// Living Pods that new connections to a port of a VIP are spread over.
-pub const MOST_LIVING: usize = 64;
+pub(crate) const MOST_LIVING: usize = 64;
 /// Fewest of them, if a Service has many ports.
 const LEAST_LIVING: usize = 4;
 /// Ports of a Service that are bypassed: the first ones.
@@ -171,7 +171,7 @@ impl Nodes {
     }
 
     /// The nodes to probe.
-    pub const fn suspects(&self) -> &Suspects {
+    pub(crate) const fn suspects(&self) -> &Suspects {
         &self.suspects
     }
 

@@ -44,7 +44,7 @@ const RETRY: Duration = Duration::from_secs(20);
 /// Pause after a change that could not be made yet.
 const PUT_OFF: Duration = Duration::from_secs(1);
 /// How long a node without an agent stays a peer: less than its kernel's elements last, since clients get resets from a node without them.
-pub const ABSENCE: Duration = Duration::from_mins(5);
+pub(crate) const ABSENCE: Duration = Duration::from_mins(5);
 /// Peers that packets are forwarded to. On larger segments the others serve only what they receive.
 pub const MOST_PEERS: usize = 128;
 /// Ports of a VIP, and of all VIPs together. Authors of Services decide how many there are.
@@ -120,7 +120,7 @@ pub struct News {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Known {
+struct KnownPeer {
     peer: Peer,
     /// Since when it is no member, or a member without an address on the segment.
     missed: Option<Duration>,
@@ -172,7 +172,7 @@ impl PortTotals {
 /// Decides on the kernel's table.
 #[derive(Debug, Default)]
 pub struct Director {
-    known: BTreeMap<String, Known>,
+    known: BTreeMap<String, KnownPeer>,
     /// Peers that seem dead, though gossip may not have noticed, and since when.
     dead: BTreeMap<String, Duration>,
     this: Node,
@@ -202,7 +202,7 @@ pub struct Director {
 
 impl Director {
     /// Updates this node: its name, whether it takes new connections, and its interfaces by which clients outside reach it.
-    pub fn set_this(&mut self, name: &str, serves: bool, links: BTreeSet<u32>) {
+    pub(crate) fn set_this(&mut self, name: &str, serves: bool, links: BTreeSet<u32>) {
         let this = Node::new(name, serves);
         self.are_nodes_news |= this != self.this || links != self.links;
         (self.this, self.links) = (this, links);
@@ -238,7 +238,7 @@ impl Director {
                 seems_dead: false,
             };
             self.are_nodes_news |= known.is_none_or(|known| known.peer != peer);
-            self.known.insert(name.clone(), Known { peer, missed: None });
+            self.known.insert(name.clone(), KnownPeer { peer, missed: None });
         }
         for (name, known) in &mut self.known {
             known.missed = (!there.contains(name.as_str())).then(|| known.missed.unwrap_or(now));
@@ -253,7 +253,7 @@ impl Director {
 
     /// Updates which peers seem dead. New connections go to others at once. Packets of open ones are still sent there for `patience`, if no
     /// other node tracks them, since the peer may be alive; then clients get a reset.
-    pub fn give_up(&mut self, now: Duration, patience: Duration, is_dead: impl Fn(&str) -> bool) {
+    pub(crate) fn give_up(&mut self, now: Duration, patience: Duration, is_dead: impl Fn(&str) -> bool) {
         self.dead.retain(|name, _| is_dead(name));
         for (name, known) in &mut self.known {
             let seems_dead = is_dead(name);
@@ -267,7 +267,7 @@ impl Director {
     }
 
     /// Removes peers: the kernel sends nothing to them.
-    fn remove(&mut self, is_over: impl Fn(&str, &Known) -> bool) {
+    fn remove(&mut self, is_over: impl Fn(&str, &KnownPeer) -> bool) {
         let count = self.known.len();
         self.known.retain(|name, known| !is_over(name, known));
         if self.known.len() == count {
@@ -374,7 +374,7 @@ impl Director {
     }
 
     /// Notes that a VIP has moved here from a living node.
-    pub fn take_over(&mut self, vip: IpAddr, node: &str) {
+    pub(crate) fn take_over(&mut self, vip: IpAddr, node: &str) {
         let peer = self.known.get(node).map(|known| &known.peer);
         if let Some(number) = peer.filter(|peer| !peer.seems_dead).map(|peer| peer.number)
             && self.vips.contains_key(&vip)
@@ -404,7 +404,7 @@ impl Director {
     }
 
     /// Whether the kernel knows the nodes of every port, so that packets reach a Pod whichever node receives them.
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         // Elections know by themselves which VIPs exceed MOST_PORTS.
         let has_room = self.totals.ports() < MOST_PORTS_OF_ALL && self.totals.without_room == 0;
         self.is_answering && has_room && self.servers.len() <= MOST_SETS && self.known.len() <= MOST_PEERS
@@ -523,7 +523,7 @@ impl Director {
     }
 
     /// Notes that the last change could not be made yet. The next turn after a moment tries again.
-    pub fn not_now(&mut self, now: Duration) {
+    pub(crate) fn not_now(&mut self, now: Duration) {
         self.told = None;
         self.is_answering = false;
         self.put_off_at = Some(now);
@@ -537,7 +537,7 @@ impl Director {
     }
 
     /// How long until the next change may be due. `patience` is that of [`Self::give_up`].
-    pub fn wake_in(&self, now: Duration, patience: Duration) -> Option<Duration> {
+    pub(crate) fn wake_in(&self, now: Duration, patience: Duration) -> Option<Duration> {
         let retry = self.failed_at.map(|at| at + RETRY);
         let told = self.told.as_ref().filter(|_| self.is_answering);
         let refresh = told.map(|told| told.at + REFRESH);

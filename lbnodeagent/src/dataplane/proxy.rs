@@ -122,7 +122,7 @@ impl ProxyRules {
 }
 
 /// Whether kube-proxy's rules are in the kernel; `None` if that cannot be told.
-pub async fn rules_in_kernel() -> Option<bool> {
+pub(crate) async fn rules_in_kernel() -> Option<bool> {
     tokio::task::spawn_blocking(read_rules).await.ok().flatten()
 }
 

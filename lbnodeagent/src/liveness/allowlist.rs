@@ -12,9 +12,9 @@ const SUBNET: u32 = 64;
 
 /// The addresses as they are now. Cheap to clone; all clones are one.
 #[derive(Clone, Debug, Default)]
-pub struct Known(Arc<RwLock<Option<BTreeSet<IpAddr>>>>);
+pub struct PeerAllowlist(Arc<RwLock<Option<BTreeSet<IpAddr>>>>);
 
-impl Known {
+impl PeerAllowlist {
     /// Sets them.
     pub fn set(&self, addresses: BTreeSet<IpAddr>) {
         let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
@@ -32,7 +32,7 @@ impl Known {
     }
 
     /// The same, also for IPv6 addresses in the subnet of a listed one: a node may send from a temporary address (RFC 8981).
-    pub fn has_about(&self, address: IpAddr) -> bool {
+    pub(crate) fn has_about(&self, address: IpAddr) -> bool {
         if self.has(address) {
             return true;
         }
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn everybody_is_let_in_until_the_nodes_are_known_and_nobody_else_afterwards() {
-        let known = Known::default();
+        let known = PeerAllowlist::default();
         assert!(known.has(ip("192.0.2.1")) && known.has_about(ip("192.0.2.1")));
         known.clone().set([ip("192.0.2.9"), ip("2001:db8::9")].into());
         for (address, has, has_about) in [

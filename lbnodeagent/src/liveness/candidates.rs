@@ -24,11 +24,11 @@ const IN_ABEYANCE: Duration = Duration::from_secs(1);
 /// The members of the past.
 #[derive(Debug, Default)]
 pub struct Presence {
-    known: BTreeMap<String, Known>,
+    known: BTreeMap<String, PastMember>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct PastMember {
     meta: Meta,
     /// When it was first missed, if it is no member now.
     missed: Option<Duration>,
@@ -55,7 +55,7 @@ impl Presence {
             if !counts && self.known.contains_key(name) {
                 continue;
             }
-            let known = Known {
+            let known = PastMember {
                 meta: if counts { member.meta.clone() } else { Meta::default() },
                 missed: None,
             };
@@ -95,7 +95,7 @@ impl Presence {
     }
 
     /// When a departed node stops to count as there unheard, or by its kernel alone.
-    pub fn wake_in(&self, now: Duration) -> Option<Duration> {
+    pub(crate) fn wake_in(&self, now: Duration) -> Option<Duration> {
         let missed = self.known.values().filter_map(|known| known.missed);
         let ends = missed.flat_map(|at| [at + IN_ABEYANCE, at + KEPT_BY_KERNEL]);
         let waits = ends.map(|end| end.saturating_sub(now));

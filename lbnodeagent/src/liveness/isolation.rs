@@ -79,7 +79,7 @@ impl Isolation {
 }
 
 /// Whether the API server answers.
-pub async fn ask_api_server(client: &Client) -> bool {
+pub(crate) async fn ask_api_server(client: &Client) -> bool {
     let answer = timeout(ASK_TIMEOUT, client.apiserver_version()).await;
     // An error response comes from an API server too.
     matches!(answer, Ok(Ok(_) | Err(kube::Error::Api(_))))
@@ -88,12 +88,12 @@ pub async fn ask_api_server(client: &Client) -> bool {
 /// Detects that no gossip arrives at all. If the kernel rejects the packets that this node sends, as an output filter does, memberlist
 /// considers that a local fault and no member dead: it keeps members from which nothing arrives.
 #[derive(Debug, Default)]
-pub struct Ear {
+pub struct GossipRx {
     bytes: Option<u64>,
     is_deaf: bool,
 }
 
-impl Ear {
+impl GossipRx {
     /// Takes the number of bytes received so far, every few seconds. Returns whether gossip has stopped or started to arrive.
     pub const fn listen(&mut self, bytes: u64) -> bool {
         let is_deaf = matches!(self.bytes, Some(before) if before == bytes);
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn gossip_that_hears_nothing_is_deaf_until_something_comes() {
-        let mut ear = Ear::default();
+        let mut ear = GossipRx::default();
         let heard = [0, 150, 150, 150, 151, 151].map(|bytes| (ear.listen(bytes), ear.is_deaf()));
         let expected = [
             (false, false),

@@ -55,7 +55,7 @@ impl Steadiness {
     /// while nobody else is heard: that makes none of their VIPs a routed one. Returns when to look again.
     ///
     /// `others`: whether there should be other nodes, and whether any is a member now.
-    pub fn calm(&mut self, now: Duration, snapshot: &mut Snapshot, others: Others) -> Option<Duration> {
+    pub(crate) fn calm(&mut self, now: Duration, snapshot: &mut Snapshot, others: Others) -> Option<Duration> {
         self.since
             .retain(|index, _| snapshot.links.iter().any(|link| link.index == *index));
         self.heard = (others == Others::Heard).then(|| self.heard.unwrap_or(now));

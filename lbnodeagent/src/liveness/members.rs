@@ -37,7 +37,7 @@ use tokio::time::timeout;
 pub use traffic::Traffic;
 use transport::{Routes, SocketError, Sockets};
 
-use crate::liveness::allowlist::Known;
+use crate::liveness::allowlist::PeerAllowlist;
 
 /// Port for gossip, TCP and UDP, as `PureLB` uses it.
 pub const PORT: u16 = 7934;
@@ -85,7 +85,7 @@ pub struct Config {
     /// The first metadata of this node.
     pub meta: Meta,
     /// Addresses that may open a stream: see [`admission`].
-    pub known: Known,
+    pub known: PeerAllowlist,
     /// Counts the streams that were refused.
     pub refused: Counter,
 }
@@ -103,7 +103,7 @@ impl Config {
             keys,
             // No subnets yet: a node takes part in elections only once it knows the Services.
             meta: Meta::default(),
-            known: Known::default(),
+            known: PeerAllowlist::default(),
             refused: Counter::default(),
         }
     }

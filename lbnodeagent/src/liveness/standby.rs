@@ -53,7 +53,7 @@ pub const PORT: u16 = 7935;
 /// Interval of heartbeats, while the watches are few enough for [`ANSWERS_PER_SECOND`].
 pub const INTERVAL: Duration = Duration::from_millis(50);
 /// Interval of probes to a node in doubt.
-pub const DOUBT_INTERVAL: Duration = Duration::from_millis(10);
+pub(crate) const DOUBT_INTERVAL: Duration = Duration::from_millis(10);
 /// A heartbeat may be late by this fraction (one part in so many) of its interval before the node is in doubt.
 const LATE: u32 = 5;
 /// Duration of doubt: five probes must stay unanswered, with the one before.
@@ -64,7 +64,7 @@ const MOST_PATIENCE: Duration = Duration::from_millis(300);
 const SILENT_INTERVAL: Duration = Duration::from_millis(250);
 /// Most answers that a node requests per second and family, over all its watches, except in doubt. With more than twenty watches the
 /// intervals grow and detection becomes slower, but the traffic does not grow.
-pub const ANSWERS_PER_SECOND: u32 = 400;
+pub(crate) const ANSWERS_PER_SECOND: u32 = 400;
 /// Time between the alert and the verdict that a node is silent.
 const CALLED_AHEAD: Duration = Duration::from_millis(25);
 /// Least time for a node to answer after an alert: enough for three probes of either kind.
@@ -582,7 +582,7 @@ impl Standby {
     }
 
     /// Start of each watch, and how long the node may not answer before it is silent.
-    pub fn terms(&self) -> impl Iterator<Item = (Watched, Duration, Duration)> {
+    pub(crate) fn terms(&self) -> impl Iterator<Item = (Watched, Duration, Duration)> {
         let watches = self.watches.iter();
         watches.map(|(watched, watch)| {
             let patience = match watch.pace {
@@ -594,14 +594,8 @@ impl Standby {
     }
 
     /// How many silences ended soon since the last call.
-    pub const fn take_false_alarms(&mut self) -> u64 {
+    pub(crate) const fn take_false_alarms(&mut self) -> u64 {
         std::mem::replace(&mut self.false_alarms, 0)
-    }
-
-    /// How long somebody who is watched steadily has to be silent now to be judged so.
-    pub fn threshold(&self, watched: &Watched) -> Option<Duration> {
-        let (_, watch) = self.watches.get(self.get(watched)?)?;
-        Some(watch.gaps.threshold(self.beat.interval))
     }
 }
 

@@ -18,7 +18,7 @@ const LASTING: Duration = Duration::from_secs(10);
 
 /// Members that do not answer the standby watch.
 #[derive(Debug, Default)]
-pub struct Closed {
+pub struct UnansweredPeers {
     silent: BTreeMap<Watched, SilentNode>,
     unanswered: BTreeMap<Watched, Unanswered>,
 }
@@ -39,7 +39,7 @@ struct Unanswered {
     over: Option<Duration>,
 }
 
-/// Result of [`Closed::look`].
+/// Result of [`UnansweredPeers::look`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Looked {
     /// Nodes whose verdict the watch has to drop, to start again. Each silence is overruled once.
@@ -48,7 +48,7 @@ pub struct Looked {
     pub look_again: Option<Duration>,
 }
 
-impl Closed {
+impl UnansweredPeers {
     /// Checks the verdicts of the watch, and overrules those that gossip disproves. Only nodes that this one watches steadily are
     /// reported: a few nodes watch each one, and not all of them have to report the same.
     pub fn look(
@@ -229,7 +229,7 @@ mod tests {
 
     /// Seconds in which something is told of node a, or no more, when its verdict changes in these seconds; `None`: it is not watched.
     fn told(changes: &[(u64, Option<Verdict>)], living: &Living) -> Vec<(u64, bool)> {
-        let mut closed = Closed::default();
+        let mut closed = UnansweredPeers::default();
         let (mut verdict, mut due, mut before) = (Some(Verdict::Agent), None, false);
         let mut told = Vec::new();
         for now in 0..100 {
@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn a_silence_that_gossip_knows_better_is_overruled_once_and_counts_for_nothing() {
-        let mut closed = Closed::default();
+        let mut closed = UnansweredPeers::default();
         let mut look = |now, verdict| {
             let mut heard = Verdicts::from([(watched("a"), verdict)]);
             let looked = closed.look(s(now), &living(), &mut heard, |_| true);
@@ -340,7 +340,7 @@ mod tests {
         assert_eq!(look(13, silent), (1, Verdict::Unknown));
         let living = Living::new();
         let mut heard = Verdicts::from([(watched("a"), silent)]);
-        let looked = Closed::default().look(s(99), &living, &mut heard, |_| true);
+        let looked = UnansweredPeers::default().look(s(99), &living, &mut heard, |_| true);
         assert_eq!(
             (looked, heard[&watched("a")]),
             (Looked::default(), silent),
@@ -350,7 +350,7 @@ mod tests {
 
     #[test]
     fn it_says_who_does_not_answer_what_that_costs_and_the_way_out() {
-        let mut closed = Closed::default();
+        let mut closed = UnansweredPeers::default();
         for now in [0, 10] {
             closed.look(
                 s(now),

@@ -24,7 +24,7 @@ pub const WATCHERS: usize = 2;
 /// probes to a dead node would go to every port of a switch, and delay the takeover.
 const STEP: Duration = Duration::from_millis(5);
 /// Link number of nodes in no subnet of this node.
-pub const ELSEWHERE: u32 = 0;
+pub(crate) const ELSEWHERE: u32 = 0;
 
 /// Input of [`assign`].
 #[derive(Clone, Copy, Debug)]

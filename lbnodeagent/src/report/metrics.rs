@@ -324,7 +324,7 @@ impl Metrics {
     }
 
     /// An address was another node's according to its Service.
-    pub fn stolen(&self, from: &str, to: &str) {
+    pub(crate) fn stolen(&self, from: &str, to: &str) {
         let labels = Steal {
             from: from.to_owned(),
             to: to.to_owned(),
@@ -333,7 +333,7 @@ impl Metrics {
     }
 
     /// A node is gone, and with it the series that name it. `this` is this node.
-    pub fn node_gone(&self, node: &str, this: &str) {
+    pub(crate) fn node_gone(&self, node: &str, this: &str) {
         self.steals.remove(&Steal {
             from: node.to_owned(),
             to: this.to_owned(),
@@ -347,7 +347,7 @@ impl Metrics {
     }
 
     /// Another node announces an address of a Service than before.
-    pub fn winner_changed(&self, service: &ServiceKey) {
+    pub(crate) fn winner_changed(&self, service: &ServiceKey) {
         let service = service.to_string();
         self.winner_changes.get_or_create(&OfService { service }).inc();
     }
@@ -363,7 +363,7 @@ impl Metrics {
     }
 
     /// The kernel did this to so many segments of connections that are another node's.
-    pub fn flow_segments(&self, kind: &str, count: u64) {
+    pub(crate) fn flow_segments(&self, kind: &str, count: u64) {
         const KINDS: [&str; 6] = ["asked", "answered", "learned", "sent", "given", "limited"];
         if let Some(kind) = KINDS.into_iter().find(|known| *known == kind) {
             self.flow_segments.get_or_create(&OfKind { kind }).inc_by(count);

@@ -96,7 +96,8 @@ pub fn out_of_reach(node: &str, ip: IpAddr, cause: OutOfReach) -> Notice {
 }
 
 /// The reasons of events about invalid LBNodeAgents.
-pub const OF_CONFIGURATION: [Reason; 3] = [Reason::ConfigIgnored, Reason::InvalidNodeSelector, Reason::ConfigError];
+pub(crate) const OF_CONFIGURATION: [Reason; 3] =
+    [Reason::ConfigIgnored, Reason::InvalidNodeSelector, Reason::ConfigError];
 
 /// This node accepts an LBNodeAgent again.
 pub fn configured(node: &str) -> Notice {
@@ -107,7 +108,7 @@ pub fn configured(node: &str) -> Notice {
 }
 
 /// This node cannot use an LBNodeAgent.
-pub fn misconfigured(node: &str, error: &ConfigError) -> Notice {
+pub(crate) fn misconfigured(node: &str, error: &ConfigError) -> Notice {
     match error {
         ConfigError::Ignored(_) => Notice::warning(Reason::ConfigIgnored, format!("{error} on node {node}")),
         ConfigError::Selector(_) => Notice::warning(Reason::InvalidNodeSelector, error.to_string()),

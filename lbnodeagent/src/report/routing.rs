@@ -57,7 +57,7 @@ pub struct Daemon {
 
 /// File in which `lbnodeagent bgp` reports what is wrong with the configuration of the daemon with this socket. Its directory belongs to
 /// root: FRR's own does not.
-pub fn problem_file(socket: &Path) -> PathBuf {
+pub(crate) fn problem_file(socket: &Path) -> PathBuf {
     socket.with_file_name("expected").join("problem")
 }
 
@@ -183,7 +183,7 @@ fn states(sessions: &[Session]) -> BTreeMap<&str, &str> {
 }
 
 /// The states of BGP (RFC 4271 section 8.2.2) as a label's values, and one for all other words.
-pub const STATES: [&str; 7] = [
+pub(crate) const STATES: [&str; 7] = [
     "idle",
     "connect",
     "active",
@@ -206,7 +206,7 @@ pub fn peers(sessions: &[Session]) -> BTreeMap<&'static str, usize> {
 }
 
 /// Number of prefixes that each neighbour is sent; `None` while it has no established session.
-pub fn prefixes_sent(sessions: &[Session]) -> BTreeMap<String, Option<usize>> {
+pub(crate) fn prefixes_sent(sessions: &[Session]) -> BTreeMap<String, Option<usize>> {
     let mut sent: BTreeMap<String, Option<usize>> = BTreeMap::new();
     for session in sessions {
         let known = sent.entry(session.neighbor.clone()).or_default();

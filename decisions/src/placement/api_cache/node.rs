@@ -145,7 +145,7 @@ pub struct Kept {
 
 impl Kept {
     /// Whether it says the same as another version of it, as when a kubelet has only written how it is.
-    pub fn says_what(&self, other: &Self) -> bool {
+    pub(crate) fn says_what(&self, other: &Self) -> bool {
         let excluded = |node: &Self| (node.has_exclude_label, node.is_to_be_deleted);
         let said = |node: &'_ Self| (excluded(node), node.lacks_network, node.uid.clone());
         said(self) == said(other)

@@ -167,7 +167,7 @@ impl Snapshot {
     }
 
     /// Links whose name the predicate accepts, without loopback, which never reaches anybody.
-    pub fn links_matching(&self, accepts: impl Fn(&str) -> bool) -> impl Iterator<Item = &Link> {
+    pub(crate) fn links_matching(&self, accepts: impl Fn(&str) -> bool) -> impl Iterator<Item = &Link> {
         self.links
             .iter()
             .filter(move |link| !link.is_loopback && accepts(&link.name))
@@ -270,7 +270,7 @@ impl Snapshot {
     /// IPv4 addresses of ours, with their link, that push the node's own address in the same subnet aside: of a subnet's
     /// addresses the first one is primary, and the node sends from it. A VIP gets there when the node's own address is
     /// taken off and put on again, as DHCP clients and network managers do.
-    pub fn misplaced(&self) -> BTreeSet<(u32, IpAddr)> {
+    pub(crate) fn misplaced(&self) -> BTreeSet<(u32, IpAddr)> {
         let mut misplaced = BTreeSet::new();
         let is_own = |address: &&Address| !address.is_ours && address.is_secondary && address.ip.is_ipv4();
         for own in self.addresses.iter().filter(is_own) {

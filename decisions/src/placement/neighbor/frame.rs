@@ -18,13 +18,13 @@ const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
 /// Length of an ARP frame for IPv4 over Ethernet in bytes: header 14, ARP 28. The driver pads it to the minimum of 60.
-pub const ARP_FRAME_LEN: usize = 42;
+pub(crate) const ARP_FRAME_LEN: usize = 42;
 /// Length of a neighbour solicitation frame without options in bytes: Ethernet 14, IPv6 40, `ICMPv6` 24.
-pub const NS_FRAME_LEN: usize = 78;
+pub(crate) const NS_FRAME_LEN: usize = 78;
 /// Length of a neighbour solicitation frame with the sender's link-layer address in bytes: the same, and 8.
-pub const NS_FROM_FRAME_LEN: usize = 86;
+pub(crate) const NS_FROM_FRAME_LEN: usize = 86;
 /// Length of a neighbour advertisement frame in bytes: Ethernet 14, IPv6 40, `ICMPv6` 24, option 8.
-pub const NA_FRAME_LEN: usize = 86;
+pub(crate) const NA_FRAME_LEN: usize = 86;
 
 /// A gratuitous ARP request: broadcast, sender and target protocol address the VIP, target hardware address zero.
 ///

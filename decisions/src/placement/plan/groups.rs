@@ -75,7 +75,7 @@ impl Groups {
     }
 
     /// Whether each group selects and prefers the same nodes as before.
-    pub fn ranks_like(&self, other: &Self) -> bool {
+    pub(crate) fn ranks_like(&self, other: &Self) -> bool {
         let places = |groups: &Self| -> Vec<_> {
             let rankings = groups.rankings.iter();
             rankings
@@ -86,7 +86,7 @@ impl Groups {
     }
 
     /// Whether a node has all of these labels.
-    pub fn has_labels(&self, node: &str, labels: &[(impl AsRef<str>, impl AsRef<str>)]) -> bool {
+    pub(crate) fn has_labels(&self, node: &str, labels: &[(impl AsRef<str>, impl AsRef<str>)]) -> bool {
         let known = self.labels.get(node);
         known.is_some_and(|known| {
             let mut labels = labels.iter();
@@ -95,7 +95,7 @@ impl Groups {
     }
 
     /// The nodes that have all of these labels.
-    pub fn nodes_with(&self, labels: &[(impl AsRef<str>, impl AsRef<str>)]) -> impl Iterator<Item = &str> {
+    pub(crate) fn nodes_with(&self, labels: &[(impl AsRef<str>, impl AsRef<str>)]) -> impl Iterator<Item = &str> {
         let nodes = self.labels.keys().map(String::as_str);
         nodes.filter(move |node| self.has_labels(node, labels))
     }

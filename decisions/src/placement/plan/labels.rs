@@ -31,7 +31,7 @@ impl LabelDigests {
     }
 
     /// Whether a selector selects the node.
-    pub fn match_selector(&self, selector: &Selector) -> bool {
+    pub(crate) fn match_selector(&self, selector: &Selector) -> bool {
         let mut expressions = selector.clone().into_iter();
         expressions.all(|expression| match expression {
             Expression::In(name, values) => values.iter().any(|value| self.has(&name, Some(value))),

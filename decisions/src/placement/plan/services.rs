@@ -44,7 +44,7 @@ impl Services {
     }
 
     /// The VIPs from this one on, in order.
-    pub fn vips_from(&self, first: IpAddr) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn vips_from(&self, first: IpAddr) -> impl Iterator<Item = IpAddr> {
         self.by_vip.range(first..).map(|(vip, _)| *vip)
     }
 
@@ -60,7 +60,7 @@ impl Services {
     }
 
     /// Whether it is the cluster address of one of them.
-    pub fn is_cluster_ip(&self, ip: IpAddr) -> bool {
+    pub(crate) fn is_cluster_ip(&self, ip: IpAddr) -> bool {
         self.cluster_ips.contains_key(&ip)
     }
 

@@ -72,7 +72,7 @@ impl SuspectProbes {
 }
 
 /// Whether a host answers; a refused connection is an answer.
-pub async fn answers_at(address: SocketAddr) -> bool {
+pub(crate) async fn answers_at(address: SocketAddr) -> bool {
     for patience in PATIENCE {
         match timeout(patience, TcpStream::connect(address)).await {
             Ok(Ok(_)) => return true,

@@ -19,13 +19,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-use crate::liveness::allowlist::Known;
+use crate::liveness::allowlist::PeerAllowlist;
 
 /// Most bytes of a frame's contents: the state of 800 members with all the metadata there can be, of thousands with what they
 /// usually have.
 pub const MAX_FRAME: usize = 512 * 1024;
 /// Streams that are open at once without an announcement.
-pub const MAX_OPEN: usize = 64;
+pub(crate) const MAX_OPEN: usize = 64;
 /// Limit for those from one address. If Pods' traffic is masqueraded, it has their node's address.
 pub const MAX_OPEN_OF_ONE: usize = 4;
 /// How long an announced stream may take to come.
@@ -76,7 +76,7 @@ pub(super) enum Refused {
 /// Decides which streams come in, and counts those that are. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Admission {
-    known: Known,
+    known: PeerAllowlist,
     open: Arc<Mutex<Open>>,
 }
 
@@ -90,7 +90,7 @@ struct Open {
 }
 
 impl Admission {
-    pub(super) fn new(known: Known) -> Self {
+    pub(super) fn new(known: PeerAllowlist) -> Self {
         Self {
             known,
             open: Arc::default(),
@@ -420,7 +420,7 @@ mod tests {
 
     #[test]
     fn so_many_come_in_of_all_and_of_one_and_strangers_never() {
-        let known = Known::default();
+        let known = PeerAllowlist::default();
         let admission = Admission::new(known.clone());
         let admit = |n| admission.admit(from(n, 1));
         let mut inside = Vec::new();
@@ -446,7 +446,7 @@ mod tests {
 
     #[test]
     fn an_announced_stream_has_a_place_of_its_own_once_and_strangers_have_none() {
-        let known = Known::default();
+        let known = PeerAllowlist::default();
         let admission = Admission::new(known.clone());
         let held: Vec<Pass> = (0..MAX_OPEN_OF_ONE)
             .map(|_| admission.admit(from(1, 1)).unwrap())

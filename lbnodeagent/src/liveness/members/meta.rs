@@ -165,7 +165,7 @@ pub(super) fn needs_old_macs(bytes: &[u8]) -> bool {
 
 impl Meta {
     /// [`Meta::given_back`] is less than this.
-    pub const GIVEN_BACK: u8 = 16;
+    pub(crate) const GIVEN_BACK: u8 = 16;
 
     /// Encodes this for gossip. Subnets that do not fit are left out, the same ones every time. `with_old_macs` repeats Ethernet
     /// addresses in their old form.

@@ -400,7 +400,7 @@ mod tests {
     use memberlist::transport::Connection;
 
     use super::*;
-    use crate::liveness::allowlist::Known;
+    use crate::liveness::allowlist::PeerAllowlist;
     use crate::liveness::members::Meta;
 
     fn member(address: &str, subnets: &[&str]) -> Member {
@@ -448,7 +448,7 @@ mod tests {
     async fn a_stream_from_an_address_of_no_node_is_closed_at_once() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (known, refused) = (Known::default(), Counter::default());
+        let (known, refused) = (PeerAllowlist::default(), Counter::default());
         let (sender, streams) = promised_stream::<Sockets>();
         tokio::spawn(accept(listener, Admission::new(known.clone()), refused.clone(), sender));
         let _caller = TcpSocket::new_v4().unwrap().connect(address).await.unwrap();

@@ -22,7 +22,7 @@ use super::packet::{Kind, PACKET_LEN, Packet, PacketKeys, node_id};
 use super::{
     Assignment, Counters, DOUBT_INTERVAL, Inquiry, Message, PORT, Question, Standby, Verdict, Verdicts, Watched,
 };
-use crate::liveness::allowlist::Known;
+use crate::liveness::allowlist::PeerAllowlist;
 use crate::liveness::members::Keys;
 use crate::liveness::sockets;
 use crate::vips::neighbor::Announcer;
@@ -48,7 +48,7 @@ pub struct Config {
     /// Counters to use.
     pub counters: Counters,
     /// Addresses that get answers.
-    pub known: Known,
+    pub known: PeerAllowlist,
     /// Addresses to listen on. IPv6 ones are left out if the kernel has no IPv6.
     pub bind: Vec<SocketAddr>,
 }
@@ -60,7 +60,7 @@ impl Config {
             node: node.into(),
             keys,
             counters: Counters::default(),
-            known: Known::default(),
+            known: PeerAllowlist::default(),
             bind: vec![
                 (Ipv4Addr::UNSPECIFIED, PORT).into(),
                 (Ipv6Addr::UNSPECIFIED, PORT).into(),
@@ -200,7 +200,7 @@ impl Watcher {
     }
 
     /// Asks how everybody is watched.
-    pub fn terms(&self) -> oneshot::Receiver<Vec<Term>> {
+    pub(crate) fn terms(&self) -> oneshot::Receiver<Vec<Term>> {
         let (answer, answered) = oneshot::channel();
         self.order(Order::Tell(answer));
         answered
@@ -217,14 +217,14 @@ impl Watcher {
     }
 
     /// The families in which other nodes have asked this one in the last seconds.
-    pub fn asked_in(&self) -> BTreeSet<IpFamily> {
+    pub(crate) fn asked_in(&self) -> BTreeSet<IpFamily> {
         let asked = self.asked.times();
         let lately = asked.iter().filter(|(_, at)| at.elapsed() < ASKED_LATELY);
         lately.map(|(family, _)| *family).collect()
     }
 
     /// When somebody who is silent now gave its last sign of life.
-    pub fn last_sign(&self, watched: &Watched) -> Option<Instant> {
+    pub(crate) fn last_sign(&self, watched: &Watched) -> Option<Instant> {
         self.last_signs.borrow().get(watched).copied()
     }
 }
@@ -243,7 +243,7 @@ struct Wire {
     session: u64,
     started: Instant,
     counters: Counters,
-    known: Known,
+    known: PeerAllowlist,
     last_signs: watch::Sender<BTreeMap<Watched, Instant>>,
     taken_over: Arc<Notify>,
     asked: Arc<Asked>,

@@ -153,6 +153,14 @@ impl Pair {
     }
 }
 
+impl Standby {
+    /// How long somebody who is watched steadily has to be silent now to be judged so.
+    fn threshold(&self, watched: &Watched) -> Option<Duration> {
+        let (_, watch) = self.watches.get(self.get(watched)?)?;
+        Some(watch.gaps.threshold(self.beat.interval))
+    }
+}
+
 #[test]
 fn an_owner_answers_twenty_times_a_second_is_asked_once_and_its_kernel_is_left_alone() {
     let mut pair = Pair::new();

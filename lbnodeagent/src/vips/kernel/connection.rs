@@ -95,7 +95,7 @@ pub enum Mark {
 
 impl Mark {
     /// The mark that the running kernel keeps. Both are always recognised.
-    pub fn of_this_kernel() -> Self {
+    pub(crate) fn of_this_kernel() -> Self {
         let release = nix::sys::utsname::uname().ok();
         let release = release.as_ref().and_then(|name| name.release().to_str());
         release.map_or(Self::Protocol, Self::of_release)

@@ -98,7 +98,7 @@ impl Listener {
     ///
     /// # Errors
     /// Without `NET_RAW`.
-    pub fn open_unasked(is_v4: bool) -> io::Result<Self> {
+    pub(crate) fn open_unasked(is_v4: bool) -> io::Result<Self> {
         Self::with_filter(
             is_v4,
             if is_v4 {
