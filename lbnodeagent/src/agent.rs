@@ -86,7 +86,7 @@ pub struct Agent {
     known: Situation,
     agenda: Agenda,
     jobs: Jobs,
-    /// None if everything has to be decided.
+    /// None while this node takes no part in elections.
     basis: Option<Basis>,
     configuration: Configuration,
     participation: Participation,
@@ -118,7 +118,12 @@ impl Agent {
         let Self { known, agenda, .. } = self;
         known.now = now;
         match input {
-            Input::Seen(seen) => known.see(seen, agenda),
+            Input::Seen(seen) => {
+                known.see(seen, agenda);
+                if self.basis.is_none() {
+                    agenda.look_at_all(now.at);
+                }
+            }
             Input::TakenOver => agenda.announce_again(),
             Input::Done(result) => {
                 if self.jobs.done(known, result) {
@@ -155,9 +160,7 @@ impl Agent {
     pub async fn turn(&mut self, host: &mut impl Host, is_about_all: bool) -> Result<(), KernelError> {
         self.known.now = host.now();
         let touched = self.known.cluster.touched();
-        let scope = self
-            .agenda
-            .due(self.known.now.at, touched, is_about_all || self.basis.is_none());
+        let scope = self.agenda.due(self.known.now.at, touched, is_about_all);
         let is_about_all = scope == Scope::All;
         self.basis = match (scope, self.basis.take()) {
             (Scope::Vips(vips), Some(mut basis)) => {
@@ -167,7 +170,9 @@ impl Agent {
                 }
                 Some(basis)
             }
-            (_, basis) => {
+            // This node takes no part in elections: only jobs are due.
+            (Scope::Vips(_), None) => None,
+            (Scope::All, basis) => {
                 let died = self.known.learn(host.facts(), &mut self.agenda);
                 if let Some(basis) = basis.filter(|_| !died.is_empty()) {
                     self.fail_over(host, basis, &died).await;
