@@ -10,8 +10,7 @@ images := $(compile) jq
 cluster := $(compile) curl iproute2 iptables nftables procps
 demo := $(cluster) bird2 frr
 unit := $(images) conntrack curl iproute2 iptables nftables openssl procps
-test := $(unit) bird2 chromium containerd containernetworking-plugins frr gobgpd iputils-ping python3-pip runc tcpdump
-calico := $(test) iputils-arping
+test := $(unit) bird2 chromium containerd containernetworking-plugins frr gobgpd iputils-arping iputils-ping python3-pip runc tcpdump
 failover := $(cluster) keepalived
 vm := $(cluster) busybox-static iputils-arping kmod qemu-system-x86
 # The packages of `make setup`.
@@ -53,7 +52,7 @@ help: ## List the targets
 setup: ## Install the system packages of `make test` that are missing (apt, as root). Other targets install their own
 	@.ci/packages $(PACKAGES)
 
-NEEDS := $(addprefix needs-,compile chart images cluster demo unit test calico failover vm)
+NEEDS := $(addprefix needs-,compile chart images cluster demo unit test failover vm)
 .PHONY: $(NEEDS)
 
 $(NEEDS): needs-%:
@@ -217,7 +216,7 @@ bench-routing: needs-test kubernetes ## Measure outages and broken connections w
 	e2e/labs --ignored --nocapture --test-threads 1 routing::measured
 	cargo test --quiet --locked --workspace --test director -- --ignored --nocapture measured
 
-calico: needs-calico kubernetes ## Test moves and failures with Calico's routing: direct, VXLAN and IP-in-IP (needs an idle machine)
+calico: needs-test kubernetes ## Test moves and failures with Calico's routing: direct, VXLAN and IP-in-IP (needs an idle machine)
 	e2e/labs --ignored --nocapture --test-threads 1 routing::pods::
 
 # The address of the repository's files for links from the book, such as https://github.com/OWNER/REPOSITORY/blob/main.
