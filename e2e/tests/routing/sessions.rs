@@ -543,7 +543,8 @@ fn twelve_pools_of_metallb_are_imported_and_reach_both_switches() -> Result<()> 
                 ("ipv6", format!("fd00:200:{n}::10/128")),
             ] {
                 let (nodes, preference) = (if n == 11 { 1 } else { 2 }, 200 + n);
-                wait_until(&format!("the switches learn {prefix}"), SOON, async || {
+                // FRR needs many seconds for this configuration on a busy machine.
+                wait_until(&format!("the switches learn {prefix}"), 6 * SOON, async || {
                     let shown = left.shell(&format!("show route {prefix} all")).await?;
                     for part in [
                         format!(": (64515,{n})\n"),

@@ -48,7 +48,7 @@ struct BgpFlags {
 
 /// Time between two looks at the node's routes, the passwords and the daemon.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Time that the daemon has to load a configuration.
+/// Time that BIRD has to load a configuration, and FRR to run one command: a dozen groups need hundreds.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -268,15 +268,18 @@ impl Loader {
             Err(why) => return Load::Done(Err(why)),
         };
         let commands = config.commands(running.as_ref().map(|running| &running.config));
-        let sent = timeout(TIMEOUT, async {
+        let sent = async {
             // bgpd refers to the profile of bfdd.
             let mut refused = send(&self.daemon.socket.with_file_name("zebra.vty"), &commands.zebra).await?;
             refused.extend(send(&bfdd, &commands.bfdd).await?);
             refused.extend(send(&self.daemon.socket, &commands.bgpd).await?);
             Ok::<_, String>(refused)
-        });
+        };
         // A daemon that ends has another socket when it is back.
-        let Ok(Ok(refused)) = sent.await else {
+        let sent = sent
+            .await
+            .inspect_err(|error| tracing::warn!(error, "FRR is not configured, will try again"));
+        let Ok(refused) = sent else {
             return Load::Absent;
         };
         let running = Running { sockets, config };
@@ -332,7 +335,8 @@ async fn send(socket: &Path, commands: &[String]) -> Result<Vec<String>, String>
         .into_iter()
         .chain(commands.iter().map(String::as_str))
     {
-        let (answer, is_done) = frr.run(command).await?;
+        let answer = timeout(TIMEOUT, frr.run(command)).await;
+        let (answer, is_done) = answer.map_err(|_| format!("no answer within {TIMEOUT:?}"))??;
         if !is_done {
             let shown = command.split(" password ").next().unwrap_or_default();
             refused.push(format!("{shown:?}: {}", answer.trim()));
