@@ -380,6 +380,20 @@ impl Scene {
     async fn large_messages_arrive(&self) -> Result<()> {
         for is_direct in [false, true] {
             self.stage.serve_directly(is_direct).await?;
+            // A connection that is forwarded breaks when forwarding ends.
+            wait_until("all kernels have the change", SOON, async || {
+                for node in self.lab().nodes() {
+                    let shown = self
+                        .lab()
+                        .exec(&node.ns, "nft list map ip purelb-flows services".split(' '))
+                        .await?;
+                    for vip in [VIP, LOCAL[0]] {
+                        ensure!(shown.contains(&format!("{vip} ")) == is_direct, "{}: {shown}", node.ns);
+                    }
+                }
+                Ok(())
+            })
+            .await?;
             for (client, vip) in [
                 ("outside", VIP),
                 ("outside", VIP6),
