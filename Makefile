@@ -181,6 +181,7 @@ e2e: needs-test kubernetes ## Test on real clusters in network namespaces, as ro
 	rm -rf target/e2e-rights
 	e2e/labs --test-threads $(THREADS)
 	target/debug/e2e-rights
+	KEEP= target/debug/demo | tail -n 20
 
 versions: needs-test kubernetes ## Test the API and the walkthrough on the oldest supported Kubernetes
 	for version in $(VERSIONS); do KUBERNETES=$$version e2e/kubernetes/build >/dev/null; done

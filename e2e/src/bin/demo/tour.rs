@@ -18,7 +18,7 @@ use crate::vips::{
 
 /// How long anything may take to come about.
 const SOON: Duration = Duration::from_secs(20);
-/// How many requests are sent to see how the router spreads them.
+/// How many requests are sent to see how they spread.
 const REQUESTS: usize = 40;
 
 const PICTURE: &str = "\
@@ -78,7 +78,7 @@ pub(crate) async fn run(lab: &Lab, screen: &mut Screen) -> Result<()> {
     screen
         .step(
             "Every VIP answers",
-            "The web servers answer with the address they saw, which is that of the node that let the request in. Local \
+            "The web servers answer with the address they saw, which is that of the node that serves the request. Local \
              VIPs are asked from the LAN, routed ones from behind the router.",
             async |screen| answers(lab, screen).await,
         )
@@ -100,7 +100,7 @@ pub(crate) async fn run(lab: &Lab, screen: &mut Screen) -> Result<()> {
     screen
         .step(
             "Requests spread over the nodes",
-            "Every request below has a source port of its own, and the router picks a next hop by it.",
+            "Every request below has a source port of its own, which selects the node that serves it.",
             async |screen| spread(lab, screen).await,
         )
         .await?;
@@ -300,21 +300,15 @@ async fn answers(lab: &Lab, screen: &mut Screen) -> Result<String> {
     for vip in &VIPS {
         let what = format!("{} answers to curl", vip.address);
         // kube-proxy may still be on its way.
-        let got = wait_until(&what, SOON, async || curl(lab, vip).await).await?;
-        if vip.is_local {
-            let owner = &owner(lab, vip).await?.ns;
-            ensure!(
-                *owner == got.entered_by,
-                "{} let {} in, {owner} owns it",
-                got.entered_by,
-                vip.address
-            );
-        }
+        let got = wait_until(&what, SOON, async || {
+            let got = curl(lab, vip).await?;
+            let (node, pod) = (&got.entered_by, &got.answered_by);
+            ensure!(node == pod, "{node} has served it by a Pod on {pod}");
+            Ok(got)
+        })
+        .await?;
         screen.command(vip.client(), &format!("curl {}", vip.url()));
-        screen.note(&format!(
-            "{:<22} let in by {:<4} answered on {}",
-            got.body, got.entered_by, got.answered_by
-        ));
+        screen.note(&format!("{:<22} served by {}", got.body, got.answered_by));
     }
     screen.say("");
     Ok(format!("{} of {} answer", VIPS.len(), VIPS.len()))
@@ -394,7 +388,7 @@ async fn spread(lab: &Lab, screen: &mut Screen) -> Result<String> {
             .map(|(node, count)| format!("{node:<4} {count:>3} {}", "■".repeat(*count))),
     );
     let nodes: Vec<_> = counts.keys().map(String::as_str).collect();
-    ensure!(nodes == ["w11", "w12"], "the requests came in by {nodes:?}");
+    ensure!(nodes == ["m", "w11", "w12"], "the requests were served by {nodes:?}");
     let counts: Vec<_> = counts
         .iter()
         .map(|(node, count)| format!("{count} by {node}"))
