@@ -88,7 +88,7 @@ pub struct Stats {
     pub ranges: Vec<String>,
 }
 
-/// What is wrong with a provider or with its answer: how a sentence ends that begins with its name.
+/// A fault of a provider or of its answer. Messages put the provider's name before this text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
     /// Nobody is there.

@@ -22,7 +22,7 @@ const PATIENCE: [Duration; 3] = [
 ];
 /// Time between probes.
 const ASKED: Duration = Duration::from_secs(1);
-/// A suspect that has answered for so long has no agent any more, and is probed seldom.
+/// A suspect that still answers after this time runs without an agent, and is probed less often.
 const LONG: Duration = Duration::from_mins(2);
 const SELDOM: Duration = Duration::from_secs(10);
 /// How often the kernel's elements are renewed.
