@@ -10,8 +10,9 @@ use kube::core::Status;
 use serde::de::DeserializeOwned;
 use tower::BoxError;
 
-/// How long a write may take. The API server ends requests of its own accord after a minute.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest time of a request: more than the 34 seconds after which the API server ends a write itself. The server drops a write if its
+/// client hangs up, so with a shorter limit a slow write would never succeed. The kernel closes dead connections sooner.
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Why a write, a listing or a watch failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -80,7 +81,7 @@ pub(crate) async fn refusal(answer: Response<Body>) -> Result<WriteError, BoxErr
 /// [`crate::Common::bare_client_and_server`].
 ///
 /// # Errors
-/// When the API server refuses, or does not answer within 10 seconds.
+/// When the API server refuses, or does not answer within 40 seconds.
 pub async fn send<T: DeserializeOwned>(
     client: &Client,
     request: Result<::http::Request<Vec<u8>>, kube::core::request::Error>,

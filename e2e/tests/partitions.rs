@@ -247,6 +247,56 @@ fn a_service_gets_its_address_soon_after_an_api_server_lost_power() -> Result<()
     })
 }
 
+/// An optional admission webhook that never answers. The API server waits for it during each write of a Service's status.
+const SILENT_WEBHOOK: &str = "
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: silent}
+webhooks:
+- name: silent.example.org
+  clientConfig: {url: 'https://127.0.0.1:9443/'}
+  rules: [{apiGroups: [''], apiVersions: [v1], operations: [UPDATE], resources: [services/status]}]
+  failurePolicy: Ignore
+  sideEffects: None
+  admissionReviewVersions: [v1]
+";
+
+/// The API server drops a write if its client hangs up. So a client that gives up before the server never writes anything.
+#[test]
+fn a_service_gets_its_address_though_each_write_takes_over_ten_seconds() -> Result<()> {
+    let options = Options {
+        is_api_server_its_own: true,
+        ..Options::one_node()
+    };
+    Lab::run(options, async |lab| {
+        let _webhook = lab.in_network("m", || std::net::TcpListener::bind("127.0.0.1:9443"))??;
+        // Validating webhooks run after mutating ones, so their delays add up.
+        for kind in ["Mutating", "Validating"] {
+            let webhook = SILENT_WEBHOOK.replace("Validating", kind);
+            lab.apply(&format!("{webhook}  timeoutSeconds: 6")).await?;
+        }
+        lab.install().await?;
+        lab.apply(
+            "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: default, namespace: purelb}, \
+             spec: {remote: {v4pool: {subnet: 10.200.0.0/24, pool: 10.200.0.1}}}}",
+        )
+        .await?;
+        lab.start_allocator().await?;
+        let began = std::time::Instant::now();
+        lab.apply(
+            "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {type: LoadBalancer, ports: [{port: 80}]}}",
+        )
+        .await?;
+        let assigned = "--for=jsonpath={.status.loadBalancer.ingress[0].ip}=10.200.0.1";
+        lab.kubectl(["wait", "service/web", assigned, "--timeout=60s"]).await?;
+        ensure!(
+            began.elapsed() >= Duration::from_secs(12),
+            "the webhooks delayed nothing"
+        );
+        Ok(())
+    })
+}
+
 /// As when a DHCP server gives a node another address.
 #[test]
 fn metrics_are_served_on_the_address_that_a_node_has_now() -> Result<()> {
