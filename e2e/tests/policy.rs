@@ -242,6 +242,7 @@ fn the_traffic_policy_local_stays_on_all_addresses() -> Result<()> {
         });
         create(lab, "default", "routed", routed).await?;
         has(lab, "default", "routed", &["10.202.0.1", "10.203.0.1"]).await?;
+        says(lab, "default", "plain", ("True", "Assigned", "")).await?;
         stays("both policies stay Local", Duration::from_secs(2), async || {
             for name in ["plain", "routed"] {
                 let service = api(lab, "default").get(name).await?;
