@@ -87,7 +87,7 @@ impl ApiServer {
             empty: BTreeMap::new(),
         };
         let audit_log = server.logs.path.join("audit.log");
-        server.run("etcd", &control_plane::etcd(lab))?;
+        server.run("etcd", &control_plane::etcd(lab).on_one_thread())?;
         server.run("kube-apiserver", &control_plane::api_server(lab, &audit_log))?;
         Ok(server)
     }

@@ -3,10 +3,11 @@
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use kube::api::{DynamicObject, Patch, PatchParams, PostParams, ValidationDirective};
+use kube::api::{DynamicObject, ObjectMeta, Patch, PatchParams, PostParams, ValidationDirective};
 use kube::core::GroupVersionKind;
 use kube::discovery::{ApiCapabilities, ApiResource, Scope, pinned_kind};
 use kube::{Api, Client, ResourceExt};
@@ -16,6 +17,9 @@ use crate::wait::wait_until;
 
 /// Name of the fields' manager for the API server.
 const MANAGER: &str = "lab";
+
+/// Annotation of a definition: the hash of the manifest that was applied.
+const APPLIED: &str = "lab.example.org/manifest";
 
 /// How long a definition that was just applied takes until its kind is served, at most.
 const SERVED: Duration = Duration::from_secs(30);
@@ -47,7 +51,7 @@ pub(crate) async fn apply(client: &Client, manifests: &str) -> Result<String> {
     Ok(named)
 }
 
-async fn write(api: &Api<DynamicObject>, object: DynamicObject) -> Result<String> {
+async fn write(api: &Api<DynamicObject>, mut object: DynamicObject) -> Result<String> {
     let Some(name) = object.metadata.name.clone() else {
         let how = PostParams {
             field_manager: Some(MANAGER.into()),
@@ -55,6 +59,23 @@ async fn write(api: &Api<DynamicObject>, object: DynamicObject) -> Result<String
         };
         return Ok(api.create(&how, &object).await?.name_any());
     };
+    // The API server compiles all rules of a definition for each write, even if nothing changes.
+    if object
+        .types
+        .as_ref()
+        .is_some_and(|types| types.kind == "CustomResourceDefinition")
+    {
+        let mut hasher = DefaultHasher::new();
+        serde_json::to_vec(&object)?.hash(&mut hasher);
+        let hash = hasher.finish().to_string();
+        let stored = api.get_metadata_opt(&name).await?;
+        if stored
+            .is_some_and(|stored| is_unchanged(&stored.metadata) && stored.annotations().get(APPLIED) == Some(&hash))
+        {
+            return Ok(name);
+        }
+        object.annotations_mut().insert(APPLIED.to_owned(), hash);
+    }
     let how = PatchParams {
         field_validation: Some(ValidationDirective::Strict),
         ..PatchParams::apply(MANAGER).force()
@@ -66,9 +87,13 @@ async fn write(api: &Api<DynamicObject>, object: DynamicObject) -> Result<String
 /// Whether an object, as the API server keeps it, is what [`apply`] made: nobody has changed it since.
 pub(crate) fn is_as_applied(object: &[u8]) -> Result<bool> {
     let DynamicObject { metadata, .. } = serde_json::from_slice(object)?;
+    Ok(is_unchanged(&metadata))
+}
+
+fn is_unchanged(metadata: &ObjectMeta) -> bool {
     let mut managers = metadata.managed_fields.iter().flatten();
     let is_ours = managers.all(|entry| entry.subresource.is_some() || entry.manager.as_deref() == Some(MANAGER));
-    Ok(is_ours && metadata.generation == Some(1))
+    is_ours && metadata.generation == Some(1)
 }
 
 /// Resource and capabilities of a kind, once it is served.

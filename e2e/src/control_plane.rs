@@ -265,7 +265,9 @@ pub(crate) fn controller_manager(lab: &Lab) -> Program {
     let controllers = if lab.options().kubelets {
         "*,-node-ipam-controller,-service-lb-controller"
     } else {
-        "*,-node-lifecycle-controller,-taint-eviction-controller,-node-ipam-controller,-service-lb-controller"
+        // The last one only writes warnings into the status of admission policies, and compiles them all for it.
+        "*,-node-lifecycle-controller,-taint-eviction-controller,-node-ipam-controller,-service-lb-controller,\
+         -validatingadmissionpolicy-status-controller"
     };
     Program::new([
         lab.kubernetes("kube-controller-manager"),
@@ -282,6 +284,7 @@ pub(crate) fn controller_manager(lab: &Lab) -> Program {
         "--kube-api-burst=1000".to_owned(),
         "--endpointslice-updates-batch-period=0s".to_owned(),
     ])
+    .on_one_thread()
 }
 
 /// Without kubelets the pod runner places the Pods.
@@ -354,7 +357,7 @@ pub(crate) fn start_proxy(lab: &Lab, node: &Node) -> Result<()> {
     });
     let path = format!("{DIRECTORY}/kube-proxy-{}.json", node.ns);
     std::fs::write(lab.outside(&path), config.to_string())?;
-    let program = Program::new([lab.kubernetes("kube-proxy"), format!("--config={path}")]);
+    let program = Program::new([lab.kubernetes("kube-proxy"), format!("--config={path}")]).on_one_thread();
     lab.start_vital(&node.ns, &proxy_of(node), &program)
 }
 

@@ -41,6 +41,11 @@ impl Program {
         self
     }
 
+    /// Limits a mostly idle Go program to one thread: with more, it spends half of its time waking them up.
+    pub(crate) fn on_one_thread(self) -> Self {
+        self.env("GOMAXPROCS", "1")
+    }
+
     fn command(&self) -> Result<Command> {
         let (program, arguments) = self.argv.split_first().context("no program to run")?;
         let mut command = Command::new(program);

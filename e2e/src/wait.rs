@@ -4,8 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// How long a condition that does not hold yet is left alone before it is looked at again.
+/// Shortest pause between two checks of a condition.
 const PAUSE: Duration = Duration::from_millis(25);
+/// Longest pause.
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// Looks at a condition until it holds and returns what it found; fails with the last reason when `deadline` has passed.
 ///
@@ -28,6 +30,7 @@ where
     let mut last = String::from("it never answered");
     loop {
         let left = deadline.saturating_sub(started.elapsed());
+        let check = Instant::now();
         match tokio::time::timeout(left, condition()).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(reason)) => last = format!("{reason:#}"),
@@ -36,7 +39,13 @@ where
         if started.elapsed() >= deadline {
             bail!("waited {:.1} s in vain until {what}: {last}", deadline.as_secs_f64());
         }
-        tokio::time::sleep(PAUSE).await;
+        // An expensive check, such as a run of kubectl, must leave the processor to the program that it waits for. Pauses stay short at the
+        // start and near the deadline.
+        let waited = started.elapsed();
+        let pause = (check.elapsed() * 3)
+            .min(waited / 4)
+            .min(deadline.saturating_sub(waited) / 8);
+        tokio::time::sleep(pause.clamp(PAUSE, LONGEST_PAUSE)).await;
     }
 }
 
