@@ -144,7 +144,7 @@ spec:
                             matchLabels:
                               additionalProperties:
                                 type: string
-                              description: Labels that a node must have, each with this value.
+                              description: Required labels, each with its value.
                               type: object
                           type: object
                         passwordSecret:
@@ -324,12 +324,12 @@ spec:
                   matchLabels:
                     additionalProperties:
                       type: string
-                    description: Labels that a node must have, each with this value.
+                    description: Required labels, each with its value.
                     type: object
                 type: object
             type: object
           status:
-            description: What has become of it. The allocator writes this.
+            description: Use and problems of the object. The allocator writes this.
             properties:
               interfaces:
                 description: The interfaces on which these nodes announce local addresses.
@@ -338,12 +338,12 @@ spec:
                 type: array
               nodes:
                 default: 0
-                description: How many nodes use it.
+                description: Number of nodes that use it.
                 format: int64
                 minimum: 0.0
                 type: integer
               problem:
-                description: What is wrong with it; absent where nothing is.
+                description: Problem of the object. Absent if there is none.
                 type: string
             type: object
         required:
@@ -359,11 +359,11 @@ spec:
       jsonPath: .status.interfaces
       name: Interfaces
       type: string
-    - description: How many nodes use it
+    - description: Number of nodes that use it
       jsonPath: .status.nodes
       name: Nodes
       type: integer
-    - description: What is wrong with it
+    - description: Problem of the object
       jsonPath: .status.problem
       name: Problem
       type: string
@@ -498,7 +498,7 @@ spec:
                             matchLabels:
                               additionalProperties:
                                 type: string
-                              description: Labels that a node must have, each with this value.
+                              description: Required labels, each with its value.
                               type: object
                           type: object
                         passwordSecret:
@@ -676,12 +676,12 @@ spec:
                   matchLabels:
                     additionalProperties:
                       type: string
-                    description: Labels that a node must have, each with this value.
+                    description: Required labels, each with its value.
                     type: object
                 type: object
             type: object
           status:
-            description: What has become of it. The allocator writes this.
+            description: Use and problems of the object. The allocator writes this.
             properties:
               interfaces:
                 description: The interfaces on which these nodes announce local addresses.
@@ -690,12 +690,12 @@ spec:
                 type: array
               nodes:
                 default: 0
-                description: How many nodes use it.
+                description: Number of nodes that use it.
                 format: int64
                 minimum: 0.0
                 type: integer
               problem:
-                description: What is wrong with it; absent where nothing is.
+                description: Problem of the object. Absent if there is none.
                 type: string
             type: object
         required:

@@ -24,7 +24,7 @@ spec:
       jsonPath: .status.routed
       name: Routed
       type: integer
-    - description: Agents it hears, itself included
+    - description: Agents in the gossip, including this one
       jsonPath: .status.members
       name: Members
       type: integer
@@ -32,7 +32,7 @@ spec:
       jsonPath: .status.routingDaemon.established
       name: BGP
       type: string
-    - description: What is wrong with the node
+    - description: Problems of the node
       jsonPath: .status.problem
       name: Problem
       type: string
@@ -46,23 +46,23 @@ spec:
     name: v2
     schema:
       openAPIV3Schema:
-        description: "What a node's agent says of itself: its interfaces, the addresses it announces, what it found."
+        description: "Report of a node agent: its interfaces, the addresses that it announces, and problems."
         properties:
           spec:
-            description: What a node's agent says of itself. Nobody writes one by hand.
+            description: Report of a node agent. Only the agent writes it.
             type: object
           status:
-            description: What a node's agent says of itself.
+            description: Report of the node's agent.
             properties:
               addresses:
-                description: |-
-                  The addresses on its interfaces besides those that its agent put there: its own, and what keepalived and the like have
-                  put there. No Service is given one.
+                description: >-
+                  Addresses on the node that the agent did not add, such as the node's own and
+                  keepalived's. No Service gets them.
                 items:
                   type: string
                 type: array
               announcing:
-                description: The addresses it announces on its own interfaces.
+                description: Local addresses that the node announces, by interface.
                 items:
                   description: Addresses announced on an interface.
                   properties:
@@ -75,7 +75,7 @@ spec:
                             description: The address.
                             type: string
                           since:
-                            description: Since when this node announces it.
+                            description: Time since which this node announces the address.
                             format: date-time
                             type: string
                         type: object
@@ -86,10 +86,10 @@ spec:
                   type: object
                 type: array
               configuration:
-                description: The LBNodeAgent in use; absent where none applies.
+                description: LBNodeAgent in use. Absent if none applies.
                 type: string
               conflicts:
-                description: The addresses it would announce if another host did not have them.
+                description: Addresses that the node does not announce because another host has them.
                 items:
                   description: An address that a host outside the cluster has.
                   properties:
@@ -105,7 +105,7 @@ spec:
                   type: object
                 type: array
               deadNodes:
-                description: "The nodes that it believes dead: it hears neither their agents nor their kernels."
+                description: "Nodes that this agent considers dead: neither their agents nor their kernels answer."
                 items:
                   type: string
                 type: array
@@ -117,12 +117,12 @@ spec:
                   type: string
                 type: array
               interfaces:
-                description: The interfaces whose subnets it can announce.
+                description: Interfaces on which the node can announce addresses.
                 items:
                   description: An interface whose subnets the node can announce.
                   properties:
                     name:
-                      description: Its name.
+                      description: Name of the interface.
                       type: string
                     subnets:
                       description: The node's own addresses on it, with the length of their prefix.
@@ -132,11 +132,11 @@ spec:
                   type: object
                 type: array
               local:
-                description: How many addresses it announces on its own interfaces.
+                description: Number of local addresses that the node announces.
                 minimum: 0.0
                 type: integer
               members:
-                description: How many agents it hears over the gossip, itself included.
+                description: Number of agents in the gossip, including this one.
                 minimum: 0.0
                 type: integer
               moves:
@@ -145,7 +145,7 @@ spec:
                   description: A move of an address to this node.
                   properties:
                     cause:
-                      description: Why it moved, such as silent, departed or handed-over.
+                      description: Cause, such as silent, departed or handed-over.
                       type: string
                     from:
                       description: The node that had it before.
@@ -154,28 +154,28 @@ spec:
                       description: The address.
                       type: string
                     milliseconds:
-                      description: "How long nobody answered for it, as far as this node knows: milliseconds."
+                      description: Outage in milliseconds, as far as this node knows.
                       minimum: 0.0
                       type: integer
                     time:
-                      description: When.
+                      description: Time of the move.
                       format: date-time
                       type: string
                   type: object
                 type: array
               problem:
-                description: What is wrong with the node, what that means for its addresses, and the way out.
+                description: Problems of the node, each with its effect and a correction.
                 type: string
               renewed:
-                description: When the agent last wrote this. It does so at least once a minute.
+                description: Time of the last report. The agent reports at least once a minute.
                 format: date-time
                 type: string
               routed:
-                description: How many addresses it holds on its dummy interface.
+                description: Number of routed addresses on the dummy interface.
                 minimum: 0.0
                 type: integer
               routingDaemon:
-                description: The node's routing daemon, where the agent can ask one.
+                description: Routing daemon of the node, if the agent can query it.
                 properties:
                   configurationProblem:
                     description: >-
@@ -183,13 +183,13 @@ spec:
                       configuration.
                     type: string
                   established:
-                    description: "How many of its BGP sessions are established, of how many: `1/2`."
+                    description: Established and all BGP sessions, such as `1/2`.
                     type: string
                   name:
                     description: BIRD or FRR.
                     type: string
                   problem:
-                    description: Why it cannot be asked, where it cannot.
+                    description: Reason why the agent cannot query the daemon. Absent if it can.
                     type: string
                   sessions:
                     description: Its BGP sessions.
@@ -207,46 +207,46 @@ spec:
                           minimum: 0.0
                           type: integer
                         since:
-                          description: Since when it is established.
+                          description: Time since which the session is established.
                           format: date-time
                           type: string
                         state:
-                          description: What the daemon calls its state, such as Established.
+                          description: State in the daemon's words, such as Established.
                           type: string
                       type: object
                     type: array
                 type: object
               unadvertised:
-                description: Routed addresses that its routing daemon advertises no route to.
+                description: Routed addresses that the routing daemon does not advertise.
                 items:
-                  description: An address that is not announced, or not heard of by routers.
+                  description: An address that is not announced, or not advertised to routers.
                   properties:
                     ip:
                       description: The address.
                       type: string
                     message:
-                      description: Why, and the way out, for people.
+                      description: Reason and correction.
                       type: string
                     reason:
-                      description: "Why, in a word for programs: for an address that is not announced one of a [`Silence`]."
+                      description: Reason as one word, for programs.
                       type: string
                   type: object
                 type: array
               unannounced:
-                description: |-
-                  The addresses that it would announce and cannot, and those that nobody announces as far as this node knows, which is
-                  the one to say so.
+                description: >-
+                  Addresses that this node cannot announce. If no node can announce an address,
+                  one node lists it.
                 items:
-                  description: An address that is not announced, or not heard of by routers.
+                  description: An address that is not announced, or not advertised to routers.
                   properties:
                     ip:
                       description: The address.
                       type: string
                     message:
-                      description: Why, and the way out, for people.
+                      description: Reason and correction.
                       type: string
                     reason:
-                      description: "Why, in a word for programs: for an address that is not announced one of a [`Silence`]."
+                      description: Reason as one word, for programs.
                       type: string
                   type: object
                 type: array

@@ -864,14 +864,14 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: Why, in a sentence.
+                      description: Reason as a sentence.
                       type: string
                     observedGeneration:
-                      description: The `metadata.generation` that this is said of.
+                      description: The `metadata.generation` that the condition refers to.
                       format: int64
                       type: integer
                     reason:
-                      description: Why, in one word.
+                      description: Reason as one word.
                       type: string
                     status:
                       description: "Whether it holds: `True`, `False` or `Unknown`."
@@ -1841,14 +1841,14 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: Why, in a sentence.
+                      description: Reason as a sentence.
                       type: string
                     observedGeneration:
-                      description: The `metadata.generation` that this is said of.
+                      description: The `metadata.generation` that the condition refers to.
                       format: int64
                       type: integer
                     reason:
-                      description: Why, in one word.
+                      description: Reason as one word.
                       type: string
                     status:
                       description: "Whether it holds: `True`, `False` or `Unknown`."

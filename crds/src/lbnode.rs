@@ -28,7 +28,7 @@ const ALSO: &str = ". Also: ";
 /// How often an agent writes its `LBNode` though nothing has changed, so that one that is silent is noticed: seconds.
 pub const RENEW_SECONDS: u64 = 60;
 
-/// What a node's agent says of itself. Nobody writes one by hand.
+/// Report of a node agent. Only the agent writes it.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[kube(
@@ -42,7 +42,7 @@ pub const RENEW_SECONDS: u64 = 60;
     namespaced,
     status = "LBNodeStatus",
     derive = "PartialEq",
-    doc = "What a node's agent says of itself: its interfaces, the addresses it announces, what it found.",
+    doc = "Report of a node agent: its interfaces, the addresses that it announces, and problems.",
     printcolumn(
         name = "Local",
         type_ = "integer",
@@ -59,7 +59,7 @@ pub const RENEW_SECONDS: u64 = 60;
         name = "Members",
         type_ = "integer",
         json_path = ".status.members",
-        description = "Agents it hears, itself included"
+        description = "Agents in the gossip, including this one"
     ),
     printcolumn(
         name = "BGP",
@@ -71,7 +71,7 @@ pub const RENEW_SECONDS: u64 = 60;
         name = "Problem",
         type_ = "string",
         json_path = ".status.problem",
-        description = "What is wrong with the node"
+        description = "Problems of the node"
     ),
     printcolumn(name = "Version", type_ = "string", json_path = ".status.version"),
     printcolumn(
@@ -83,58 +83,56 @@ pub const RENEW_SECONDS: u64 = 60;
 )]
 pub struct LBNodeSpec {}
 
-/// What a node's agent says of itself.
+/// Report of the node's agent.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LBNodeStatus {
     /// Version of the agent.
     pub version: String,
-    /// When the agent last wrote this. It does so at least once a minute.
+    /// Time of the last report. The agent reports at least once a minute.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub renewed: Option<Time>,
-    /// How many agents it hears over the gossip, itself included.
+    /// Number of agents in the gossip, including this one.
     pub members: u32,
-    /// The nodes that it believes dead: it hears neither their agents nor their kernels.
+    /// Nodes that this agent considers dead: neither their agents nor their kernels answer.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dead_nodes: Vec<String>,
-    /// The LBNodeAgent in use; absent where none applies.
+    /// LBNodeAgent in use. Absent if none applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub configuration: Option<String>,
-    /// What is wrong with the node, what that means for its addresses, and the way out.
+    /// Problems of the node, each with its effect and a correction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// The node carries no addresses: it is stopping, or excluded by a label or taint.
     #[serde(skip_serializing_if = "is_false")]
     pub withdrawn: bool,
-    /// The interfaces whose subnets it can announce.
+    /// Interfaces on which the node can announce addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub interfaces: Vec<Interface>,
     /// IPv6 prefixes of these interfaces that the router has deprecated. Pools do not follow them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deprecated_prefixes: Vec<String>,
-    /// The addresses on its interfaces besides those that its agent put there: its own, and what keepalived and the like have
-    /// put there. No Service is given one.
+    /// Addresses on the node that the agent did not add, such as the node's own and keepalived's. No Service gets them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// How many addresses it announces on its own interfaces.
+    /// Number of local addresses that the node announces.
     pub local: u32,
-    /// How many addresses it holds on its dummy interface.
+    /// Number of routed addresses on the dummy interface.
     pub routed: u32,
-    /// The addresses it announces on its own interfaces.
+    /// Local addresses that the node announces, by interface.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub announcing: Vec<Announcing>,
-    /// The addresses it would announce if another host did not have them.
+    /// Addresses that the node does not announce because another host has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<Found>,
-    /// The addresses that it would announce and cannot, and those that nobody announces as far as this node knows, which is
-    /// the one to say so.
+    /// Addresses that this node cannot announce. If no node can announce an address, one node lists it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unannounced: Vec<Unannounced>,
-    /// Routed addresses that its routing daemon advertises no route to.
+    /// Routed addresses that the routing daemon does not advertise.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unadvertised: Vec<Unannounced>,
-    /// The node's routing daemon, where the agent can ask one.
+    /// Routing daemon of the node, if the agent can query it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub routing_daemon: Option<RoutingDaemon>,
     /// The last moves to this node, the latest first.
@@ -158,7 +156,7 @@ pub fn split_problems(problem: &str) -> impl Iterator<Item = &str> {
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Interface {
-    /// Its name.
+    /// Name of the interface.
     pub name: String,
     /// The node's own addresses on it, with the length of their prefix.
     pub subnets: Vec<String>,
@@ -180,7 +178,7 @@ pub struct Announcing {
 pub struct Held {
     /// The address.
     pub ip: String,
-    /// Since when this node announces it.
+    /// Time since which this node announces the address.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub since: Option<Time>,
@@ -198,15 +196,15 @@ pub struct Found {
     pub interface: String,
 }
 
-/// An address that is not announced, or not heard of by routers.
+/// An address that is not announced, or not advertised to routers.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Unannounced {
     /// The address.
     pub ip: String,
-    /// Why, in a word for programs: for an address that is not announced one of a [`Silence`].
+    /// Reason as one word, for programs.
     pub reason: String,
-    /// Why, and the way out, for people.
+    /// Reason and correction.
     pub message: String,
 }
 
@@ -266,13 +264,13 @@ impl Silence {
 pub struct RoutingDaemon {
     /// BIRD or FRR.
     pub name: String,
-    /// Why it cannot be asked, where it cannot.
+    /// Reason why the agent cannot query the daemon. Absent if it can.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// Problem of `spec.bgp` of the LBNodeAgent. The daemon keeps its last valid configuration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub configuration_problem: Option<String>,
-    /// How many of its BGP sessions are established, of how many: `1/2`.
+    /// Established and all BGP sessions, such as `1/2`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub established: String,
     /// Its BGP sessions.
@@ -289,9 +287,9 @@ pub const ESTABLISHED: &str = "Established";
 pub struct Session {
     /// The neighbour's address or name.
     pub neighbor: String,
-    /// What the daemon calls its state, such as Established.
+    /// State in the daemon's words, such as Established.
     pub state: String,
-    /// Since when it is established.
+    /// Time since which the session is established.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub since: Option<Time>,
@@ -307,7 +305,7 @@ pub struct Session {
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Move {
-    /// When.
+    /// Time of the move.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub time: Option<Time>,
@@ -316,9 +314,9 @@ pub struct Move {
     /// The node that had it before.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// Why it moved, such as silent, departed or handed-over.
+    /// Cause, such as silent, departed or handed-over.
     pub cause: String,
-    /// How long nobody answered for it, as far as this node knows: milliseconds.
+    /// Outage in milliseconds, as far as this node knows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub milliseconds: Option<u32>,
 }

@@ -39,13 +39,13 @@ use crate::bgp::BgpConfig;
         name = "Nodes",
         type_ = "integer",
         json_path = ".status.nodes",
-        description = "How many nodes use it"
+        description = "Number of nodes that use it"
     ),
     printcolumn(
         name = "Problem",
         type_ = "string",
         json_path = ".status.problem",
-        description = "What is wrong with it"
+        description = "Problem of the object"
     ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
@@ -162,27 +162,27 @@ pub struct AddressOptions {
     pub no_prefix_route: Option<bool>,
 }
 
-/// What has become of it. The allocator writes this.
+/// Use and problems of the object. The allocator writes this.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LBNodeAgentStatus {
-    /// How many nodes use it.
+    /// Number of nodes that use it.
     #[serde(default)]
     #[schemars(range(min = 0))]
     pub nodes: i64,
     /// The interfaces on which these nodes announce local addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interfaces: Option<Vec<String>>,
-    /// What is wrong with it; absent where nothing is.
+    /// Problem of the object. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
 impl LBNodeAgentSpec {
-    /// What selects its nodes; `None` where it applies to all that no other selects.
+    /// Selector of its nodes; `None` if it applies to all that no other object selects.
     ///
     /// # Errors
-    /// What is wrong with its selector.
+    /// Fails if the selector is invalid.
     pub fn selector(&self) -> Result<Option<Selector>, ParseExpressionError> {
         let selector = self.node_selector.clone().unwrap_or_default();
         let is_empty = selector.match_labels.as_ref().is_none_or(BTreeMap::is_empty)
@@ -230,7 +230,7 @@ impl GarpConfig {
     }
 }
 
-/// What [`duration`] reads, for the API server: nothing, 0, or numbers with units.
+/// Pattern of [`duration`] for the API server: nothing, 0, or numbers with units.
 const DURATION: &str = "^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$";
 
 /// Reads a duration as Go writes it: decimal numbers with the units ns, us, ms, s, m, h, added up, or 0.

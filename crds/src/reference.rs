@@ -14,7 +14,8 @@ pub(crate) const PAGE: &str = "../docs/reference.md";
 const ANNOTATIONS: &str = include_str!("annotations.rs");
 
 /// Object types that several fields have, recognised by their properties. The page has one table for each.
-const SHARED: [(&str, &[&str]); 6] = [
+const SHARED: [(&str, &[&str]); 7] = [
+    ("Selector", &["matchExpressions", "matchLabels"]),
     ("Pool", &["aggregation", "pool", "subnet"]),
     (
         "AddressOptions",

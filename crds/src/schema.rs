@@ -18,15 +18,15 @@ pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
             "properties": {
                 "type": {"description": "Name of the condition.", "type": "string"},
                 "status": {"description": "Whether it holds: `True`, `False` or `Unknown`.", "type": "string"},
-                "reason": {"description": "Why, in one word.", "type": "string"},
-                "message": {"description": "Why, in a sentence.", "type": "string"},
+                "reason": {"description": "Reason as one word.", "type": "string"},
+                "message": {"description": "Reason as a sentence.", "type": "string"},
                 "lastTransitionTime": {
                     "description": "When `status` changed last.",
                     "type": "string",
                     "format": "date-time",
                 },
                 "observedGeneration": {
-                    "description": "The `metadata.generation` that this is said of.",
+                    "description": "The `metadata.generation` that the condition refers to.",
                     "type": "integer",
                     "format": "int64",
                 },
@@ -42,7 +42,7 @@ pub(crate) fn label_selector(_: &mut SchemaGenerator) -> Schema {
         "type": "object",
         "properties": {
             "matchLabels": {
-                "description": "Labels that a node must have, each with this value.",
+                "description": "Required labels, each with its value.",
                 "type": "object",
                 "additionalProperties": {"type": "string"},
             },

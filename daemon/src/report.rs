@@ -135,7 +135,7 @@ async fn write_all(client: Client, queue: Arc<Queue>) {
                     queue.dropped.inc();
                     tracing::warn!(event = ?event.metadata.name, %error, "event not written");
                 }
-                Err(error) => tracing::error!(%error, "an event got lost"),
+                Err(error) => tracing::error!(%error, "the task that wrote an event panicked"),
             },
         }
     }

@@ -65,7 +65,7 @@ impl Reviewer {
             return Answer::Yes;
         }
         let answer = self.review(token).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the API server was asked who may read metrics and did not say");
+            tracing::warn!(%error, "token review failed: the metrics request gets a 503");
             Answer::Later
         });
         if answer == Answer::Yes {

@@ -1,4 +1,4 @@
-//! One `kubectl apply`. The numbers (T2 …) are those of `docs/walkthrough.md`.
+//! One `kubectl apply`. The numbers (T2 …) are those of `walkthrough.rs`.
 
 use std::collections::BTreeSet;
 

@@ -479,7 +479,7 @@ async fn objects(lab: &Lab) -> Result<()> {
             ),
             ("PLB402", "Service default/foreign-key", "is MetalLB's"),
             ("PLB410", "Service default/typo", "unknown pool \"defualt\""),
-            ("PLB404", "Service default/almost", "is no class of ours"),
+            ("PLB404", "Service default/almost", "is not served"),
             (
                 "PLB302",
                 "ServiceGroup purelb/overlapping",

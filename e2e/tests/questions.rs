@@ -189,7 +189,7 @@ metadata: {name: almost}
 spec: {type: LoadBalancer, loadBalancerClass: purelb.io/purelbv3, ports: [{port: 80}]}
 ";
     lab.apply(almost).await?;
-    told("almost", "\"purelb.io/purelbv3\" is no class of ours", 1).await
+    told("almost", "\"purelb.io/purelbv3\" is not served", 1).await
 }
 
 async fn annotate(lab: &Lab, service: &str, annotation: &str) -> Result<String> {

@@ -1,7 +1,7 @@
 //! With the real dummy driver, bonds and VLANs, and kube-proxy in IPVS mode: a node of the lab is a virtual machine with a kernel
 //! that has all of them.
 //!
-//! The numbers (T8 …) are those of `docs/walkthrough.md`. `make vm` runs it; it needs QEMU, and a minute on a quiet machine.
+//! The numbers (T8 …) are those of `walkthrough.rs`. `make vm` runs it; it needs QEMU, and a minute on a quiet machine.
 
 mod bond;
 

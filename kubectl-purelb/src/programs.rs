@@ -83,9 +83,7 @@ fn read<T: DeserializeOwned>(said: &[u8]) -> Result<T, String> {
 /// What one says, or why it does not.
 async fn state(client: &Client, pod: &Pod) -> Result<Vec<u8>, String> {
     if env(pod, "PURELB_METRICS_AUTH") == Some("true") {
-        return Err(
-            "it answers only to whoever shows a token, and the API server hands none on (Prometheus.auth)".to_owned(),
-        );
+        return Err("it requires a token, and the API server does not pass one on (Prometheus.auth)".to_owned());
     }
     let port = env(pod, "PURELB_PORT").unwrap_or(PORT);
     let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());

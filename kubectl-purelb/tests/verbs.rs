@@ -534,7 +534,7 @@ fn objects_that_are_wrong_are_named_with_the_way_out() {
             "almost our class",
             vec![service("s", ", loadBalancerClass: purelb", "")],
             vec!["PLB404"],
-            "is no class of ours",
+            "is not served",
         ),
         (
             "an address of no group",
@@ -1263,7 +1263,8 @@ fn json_and_yaml_say_what_they_are() {
 fn every_code_has_an_explanation_and_a_place_in_the_docs() {
     let page = include_str!("../../docs/codes.md");
     for code in CODES {
-        assert!(page.contains(&format!("\n### {}\n", code.name)), "{}", code.name);
+        let row = format!("\n| <a id=\"{}\">", code.name.to_lowercase());
+        assert!(page.contains(&row), "{}", code.name);
         let shown = text(&check::explained(&code.name.to_lowercase()).unwrap());
         let anchor = format!("docs/codes.md#{}", code.name.to_lowercase());
         for part in [code.name, code.title, "\nCheck: ", "\nFix:   ", &anchor] {

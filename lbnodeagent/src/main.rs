@@ -110,7 +110,7 @@ async fn run() -> anyhow::Result<()> {
     let stop = async {
         match daemon::asked_to_stop().await {
             Ok(signal) => tracing::info!(signal, "stopping"),
-            Err(error) => tracing::error!(%error, "signals cannot be waited for"),
+            Err(error) => tracing::error!(%error, "cannot install signal handlers"),
         }
     };
     runtime::run(client, settings, keys, metrics, asked, Box::pin(stop)).await

@@ -90,7 +90,7 @@ impl Client {
     async fn swap(&self, query: &Query, mut unwanted: Vec<IpAddr>) -> Result<Vec<String>, Problem> {
         for _ in 0..SWAPS {
             for ip in unwanted {
-                tracing::debug!(pool = query.pool, service = %query.service, %ip, "another is asked for");
+                tracing::debug!(pool = query.pool, service = %query.service, %ip, "requesting another address");
                 let back = Return::One(ip.to_string());
                 self.release(&query.pool, &query.service, &back).await?;
                 let keep = Query {

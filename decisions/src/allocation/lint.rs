@@ -61,7 +61,7 @@ pub fn class(service: &Service, classes: &Classes) -> Option<Notice> {
     let is_almost_ours = is_like_ours && !is_right;
     is_almost_ours.then(|| {
         let message = format!(
-            "spec.loadBalancerClass {:?} is no class of ours, so this Service gets no address: {} are. A class cannot be changed: delete \
+            "spec.loadBalancerClass {:?} is not served, so this Service gets no address. Served classes: {}. A class cannot be changed: delete \
              the Service and create it again",
             cut(class),
             list(classes.names(), " and ")

@@ -482,7 +482,7 @@ impl Nodes {
         found.map(|(range, net)| {
             format!(
                 "its range {range} has addresses of {net}, a subnet that nodes have an interface in: these are announced there by one \
-                 node, as those of a local group, and no router hears of them. Make the group local, or give it a range outside of the \
+                 node, as those of a local group, and no router learns them. Make the group local, or give it a range outside of the \
                  nodes' subnets"
             )
         })

@@ -239,8 +239,8 @@ pub fn unreleasable(group: &str, is_rejected: bool, finalizer: &str) -> Notice {
         )
     } else {
         format!(
-            "ServiceGroup \"{group}\" is gone, or its addresses come from elsewhere now, so the provider cannot be told that \
-             this Service needs its address no more: free it there by hand"
+            "ServiceGroup \"{group}\" is gone, or its addresses come from elsewhere now, so the allocator cannot return \
+             this Service's address to the provider: free it there by hand"
         )
     };
     Notice::warning(Reason::ReleaseFailed, message)
@@ -506,8 +506,8 @@ mod tests {
                 unreleasable("g", false, "purelb.io/ipam.g"),
                 Kind::Warning,
                 "ReleaseFailed",
-                "ServiceGroup \"g\" is gone, or its addresses come from elsewhere now, so the provider cannot be told that this \
-                 Service needs its address no more: free it there by hand",
+                "ServiceGroup \"g\" is gone, or its addresses come from elsewhere now, so the allocator cannot return this \
+                 Service's address to the provider: free it there by hand",
             ),
             (
                 not_released(&full, true),

@@ -322,7 +322,7 @@ pub fn page() -> String {
         if let Some(first) = title.get_mut(..1) {
             first.make_ascii_uppercase();
         }
-        let _ = writeln!(page, "\n## {title}");
+        let _ = writeln!(page, "\n## {title}\n\n| Problem | Check and fix |\n|---|---|");
         for code in CODES.iter().filter(|code| area(code.name) == of) {
             let sign = code.severity.sign();
             let Code {
@@ -337,9 +337,11 @@ pub fn page() -> String {
             if let Some(first) = title.get_mut(..1) {
                 first.make_ascii_uppercase();
             }
+            let anchor = name.to_lowercase();
+            let [cause, see, fix] = [cause, see, fix].map(|text| text.replace('|', "\\|"));
             let _ = writeln!(
                 page,
-                "\n### {name}\n\n{sign} **{title}.** {cause}\n\n- **Check:** {see}\n- **Fix:** {fix}"
+                "| <a id=\"{anchor}\"></a>{sign} **{name}: {title}.** {cause} | {see}<br>**Fix:** {fix} |"
             );
         }
     }

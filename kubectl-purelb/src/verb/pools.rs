@@ -17,7 +17,7 @@ use crate::view::View;
 pub struct Options {
     /// Only this group
     pub group: Option<String>,
-    /// The same, as PureLB's plugin has it
+    /// Only this group (the flag of PureLB's plugin)
     #[arg(long = "service-group", value_name = "GROUP", hide = true, conflicts_with = "group")]
     pub group_option: Option<String>,
     /// Draw a map of all addresses

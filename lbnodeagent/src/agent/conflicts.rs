@@ -125,7 +125,7 @@ impl Conflicts {
         agenda: &mut Agenda,
     ) {
         let taken = answer.unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot ask whether addresses are taken: announcing them without");
+            tracing::error!(%error, "cannot check addresses for conflicts: announcing them unchecked");
             BTreeMap::new()
         });
         self.findings.answered(known.now.at, asked, &taken);

@@ -121,7 +121,7 @@ pub struct Metrics {
     pub additions: Counter,
     /// See [`Metrics::additions`].
     pub withdrawals: Counter,
-    /// Lifetimes that began anew, and those that could not.
+    /// Renewed lifetimes of addresses, and those that could not.
     pub renewals: Counter,
     /// See [`Metrics::renewals`].
     pub renewal_errors: Counter,
@@ -231,7 +231,11 @@ impl Metrics {
             "How often everything was looked at (all), or the addresses that a change touches (some)",
             self.looks.clone(),
         );
-        agent.register("address_renewals", "Lifetimes that began anew", self.renewals.clone());
+        agent.register(
+            "address_renewals",
+            "Renewed lifetimes of addresses",
+            self.renewals.clone(),
+        );
         agent.register(
             "address_renewal_errors",
             "Lifetimes that could not be renewed",
@@ -279,7 +283,7 @@ impl Metrics {
         );
         agent.register(
             "kernel_corrections",
-            "Addresses the kernel did not hold as it should, though nothing was decided anew: restored, leftover",
+            "Addresses that were missing in the kernel (restored) or unwanted there (leftover)",
             self.corrections.clone(),
         );
         agent.register(

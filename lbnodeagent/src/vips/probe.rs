@@ -102,7 +102,7 @@ async fn rounds(announcer: &Announcer, waits: &[Duration], targets: &[Target], t
                     IpAddr::V6(ip) => dad_solicitation(target.mac, ip, to).to_vec(),
                 };
                 if let Err(error) = announcer.send(target.link, &frame).await {
-                    tracing::debug!(vip = %target.ip, link = target.link, %error, "not asked about");
+                    tracing::debug!(vip = %target.ip, link = target.link, %error, "conflict check not sent");
                 }
             }
             if burst.len() == BURST {

@@ -54,7 +54,7 @@ impl Kernel {
         let mut applied = Vec::with_capacity(changes.len());
         applied.extend(self.apply_additions(changes).await);
         if let Err(error) = self.spare_secondaries(changes).await {
-            tracing::warn!(%error, "cannot tell which addresses would go with ours");
+            tracing::warn!(%error, "cannot list the addresses that the kernel would remove together with a VIP");
         }
         if let Err(error) = self.leave_to_ipvs(changes).await {
             tracing::warn!(%error, "open connections may pause until kube-proxy looks at all addresses");
@@ -110,7 +110,7 @@ impl Kernel {
                         }
                     }
                 }
-                Err(error) => tracing::warn!(%error, "cannot tell whose the existing addresses are"),
+                Err(error) => tracing::warn!(%error, "cannot check whether this agent added the existing addresses"),
             }
         }
         results

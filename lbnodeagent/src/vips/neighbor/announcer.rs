@@ -90,7 +90,7 @@ impl Announcer {
                 tokio::time::sleep(wait).await;
             }
             if !is_owner() {
-                tracing::debug!(vip = %target.ip, link = target.link, sent, "no longer ours, announcements end");
+                tracing::debug!(vip = %target.ip, link = target.link, sent, "VIP has left this node: announcements end");
                 break;
             }
             match self.announce(&target).await {
