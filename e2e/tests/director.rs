@@ -290,6 +290,62 @@ fn one_node_serves_the_addresses_of_a_group_that_wants_it_so() -> Result<()> {
     })
 }
 
+/// A Pod on a node, and its Service on the shared address.
+fn sharing(name: &str, node: &str, port: u16) -> String {
+    format!(
+        "
+apiVersion: v1
+kind: Pod
+metadata: {{name: {name}, labels: {{app: {name}}}}}
+spec: {{nodeName: {node}, containers: [{{name: web, image: web, ports: [{{containerPort: 80}}]}}]}}
+---
+apiVersion: v1
+kind: Service
+metadata: {{name: {name}, annotations: {{purelb.io/addresses: 10.31.188.100, purelb.io/allow-shared-ip: key}}}}
+spec: {{type: LoadBalancer, externalTrafficPolicy: Local, selector: {{app: {name}}}, ports: [{{port: {port}, targetPort: 80}}]}}
+"
+    )
+}
+
+#[test]
+fn pods_of_different_nodes_share_an_address_or_an_event_reports_that_they_cannot() -> Result<()> {
+    Lab::run(Options::default(), async |lab| {
+        start(&lab, "Local").await?;
+        let services = [(lab.node("w11")?, 81), (lab.node("w12")?, 82)];
+        for (node, port) in services {
+            lab.apply(&sharing(&node.ns, &node.name, port)).await?;
+        }
+        wait_until("both Pods answer", SOON, async || {
+            for (node, port) in services {
+                lab.get("client", &format!("http://10.31.188.100:{port}/")).await?;
+                let metrics = lab.get("client", &format!("http://{}:7472/metrics", node.ipv4)).await?;
+                ensure!(
+                    metrics.body.contains("\npurelb_lbnodeagent_forwarding 1\n"),
+                    "{} does not forward",
+                    node.ns
+                );
+            }
+            Ok(())
+        })
+        .await?;
+        let events = async || {
+            lab.kubectl(["get", "events", "--field-selector=reason=PodsOutOfReach"])
+                .await
+        };
+        let early = events().await?;
+        ensure!(early.is_empty(), "{early}");
+        let off = r#"{"spec": {"directServerReturn": false}}"#;
+        lab.kubectl(["patch", "sg/segment", "-n", "purelb", "--type=merge", "-p", off])
+            .await?;
+        wait_until("an event names the cause", SOON, async || {
+            let events = events().await?;
+            ensure!(events.contains("have no node in common"), "{events}");
+            Ok(())
+        })
+        .await
+    })
+}
+
 /// The client is in 10.31.0.0/16.
 fn forbidden_clients_stay_out(proxy: ProxyMode) -> Result<()> {
     let options = Options {
