@@ -249,7 +249,10 @@ fn thousands_of_ports_stop_no_program_when_a_node_dies() -> Result<()> {
         let nodes = (lab.node("w11")?.name.as_str(), lab.node("w12")?.name.as_str());
         let (services, slices): (Vec<_>, Vec<_>) = (0..WITH_PORTS).map(|n| with_ports(n, nodes)).unzip();
         create::<EndpointSlice>(lab.client(), "default", slices.into_iter()).await?;
-        create::<Service>(lab.client(), "default", services.into_iter()).await?;
+        // One at a time: a busy API server does not finish several within its own time limit.
+        for service in services {
+            create::<Service>(lab.client(), "default", [service].into_iter()).await?;
+        }
         for number in 0..WITH_PORTS {
             address(lab, &format!("ports-{number}")).await?;
         }
