@@ -134,7 +134,7 @@ spec:
   {{- else }}
   {{- $rules := $.Files.Get (printf "files/%s-rules.yaml" $component) }}
   {{- with $.Values.Prometheus.docsURL }}
-  {{- $runbook := printf "runbook_url: '%s/monitoring.html#alerts'" (trimSuffix "/" .) }}
+  {{- $runbook := printf "runbook_url: '%s/troubleshooting.html#alerts'" (trimSuffix "/" .) }}
   {{- $rules = regexReplaceAll "(?m)^( +)annotations:$" $rules (printf "${1}annotations:\n${1}  %s" $runbook) }}
   {{- end }}
   {{- $rules | nindent 2 }}
