@@ -1,6 +1,6 @@
 //! The allocator as a value: what has happened goes in, what is to be done comes out.
 //!
-//! It owns the whole picture (Services, groups, ledger), so that decisions are serial and cheap; writes run beside it, many at
+//! The controller owns all state (Services, groups, ledger), so that decisions are serial and cheap; writes run beside it, many at
 //! once. A PATCH of `services/status` carries address and ownership together and is guarded by the resourceVersion the decision was
 //! made on, so nothing half-written exists to repair: after a crash the Services themselves say who holds what.
 //!
@@ -669,7 +669,7 @@ impl Controller {
             Reading::Invalid(..) | Reading::Wants(_) if self.states.get(key).is_foreign => Outcome::StandAside,
             Reading::Invalid(_, refusal) => Outcome::Refuse(refusal, held.to_vec()),
             Reading::Wants(request) => {
-                // Who has a better right to an address of this Service, or nobody may have it. It gets another in the same PATCH, so
+                // A contested address is reserved, or belongs to another Service. This Service gets a new one in the same PATCH, so
                 // that it is never without one.
                 let left: Vec<IpAddr> = held.iter().copied().filter(|ip| !contested.contains_key(ip)).collect();
                 let grant = decide(&self.ledger, &request, &left);

@@ -1,4 +1,4 @@
-//! What is missing counts as missing only after a while: agents and routing daemons that start say bit by bit what there is.
+//! Debounces missing things: agents and routing daemons report their state bit by bit when they start.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! A Service reduced, while it is read, to what the two programs need of it.
 //!
-//! Whoever may create Services decides how many there are and what is in them: what nobody here looks at must cost
+//! Authors decide the number and the size of Services. Unused fields must cost
 //! no memory, neither for the moment that a page of a listing is read nor for as long as the Service is there.
 
 use std::borrow::Cow;
@@ -38,7 +38,7 @@ const LONGEST_LABEL: usize = 512;
 #[serde(from = "Wire")]
 pub struct Slim(pub Service);
 
-/// What is read of the answer: managed fields alone would be ten times as much as all of this.
+/// Needed fields of the answer: managed fields alone would be ten times as much as all of this.
 #[derive(Deserialize)]
 struct Wire {
     #[serde(default)]

@@ -6,9 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Comments that begin with one of [`PRONOUNS`], in all crates.
-const VAGUE_COMMENTS: usize = 388;
+const VAGUE_COMMENTS: usize = 254;
 /// Names of types that the programs define more than once.
-const AMBIGUOUS_TYPES: usize = 104;
+const AMBIGUOUS_TYPES: usize = 95;
 
 /// Words that hide the subject of a comment. Begin with the name of the thing, or with a verb.
 const PRONOUNS: [&str; 7] = ["What", "Who", "Whoever", "Whom", "Whose", "Those", "It"];

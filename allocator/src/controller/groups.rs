@@ -26,7 +26,7 @@ pub(super) const STATUS_DELAY: Duration = Duration::from_millis(250);
 pub(super) enum News {
     /// None.
     None,
-    /// Those of other namespaces alone, which give out nothing: anybody may have as many as they like, and no Service is decided about
+    /// Groups of other namespaces, which assign nothing: anybody may have as many as they like, and no Service is decided about
     /// for their sake that has what it asks for.
     OutOfScope,
     /// Groups of the install namespace.

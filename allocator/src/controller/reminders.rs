@@ -1,4 +1,4 @@
-//! What lasts longer than an event: the API server forgets events after an hour, and `kubectl describe` shows nothing else of why a
+//! Repeated events: the API server forgets events after an hour, and `kubectl describe` shows nothing else of why a
 //! Service waits.
 //!
 //! So it is told again. When follows from the time that the condition has, so that neither a restart nor another allocator makes a gap.

@@ -1,4 +1,4 @@
-//! What the allocator shows of itself to whoever asks: put together from what it has anyway, and not before somebody does.
+//! State of the allocator for `/state`, built on request.
 
 use crds::Family;
 use crds::event::cut;

@@ -1,4 +1,4 @@
-//! What is kept of a Service: with ten thousand of them, the room that a struct with all fields of the API takes is most of
+//! Stored fields of a Service: with ten thousand of them, the room that a struct with all fields of the API takes is most of
 //! the memory.
 
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
-/// What names an object and says how old it is: of kinds that few write, nothing else of the metadata is read.
+/// Name and age of an object: of kinds that few write, nothing else of the metadata is read.
 pub(super) fn bare(metadata: &ObjectMeta) -> ObjectMeta {
     ObjectMeta {
         name: metadata.name.clone(),

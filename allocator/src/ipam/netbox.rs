@@ -420,7 +420,7 @@ pub fn read<T: DeserializeOwned>(at: &str, status: StatusCode, body: &[u8]) -> R
     }
 }
 
-/// What Netbox says is wrong: `{"detail": "Invalid token"}`, or of the first field that is, `{"tenant": ["Select a valid choice."]}`.
+/// Error message of Netbox: `{"detail": "Invalid token"}`, or of the first field that is, `{"tenant": ["Select a valid choice."]}`.
 fn detail(said: &Map<String, Value>) -> Option<String> {
     if let Some(text) = said.get("detail").and_then(Value::as_str) {
         return Some(cut(text));

@@ -19,7 +19,7 @@ const AT_ONCE: usize = 8;
 /// The reason in the condition of a Pod that was marked.
 const REASON: &str = "NodeDead";
 
-/// What is read of a Pod: all of it would take longer, to read and to compile.
+/// Needed fields of a Pod: all fields would take longer, to read and to compile.
 #[derive(Clone, Debug, Deserialize)]
 struct Read {
     metadata: ObjectMeta,

@@ -1,4 +1,4 @@
-//! What becomes of each LBNodeAgent: which nodes use it, with which interfaces, and what is wrong with it.
+//! Status of each LBNodeAgent: its nodes, their interfaces, and its problems.
 //!
 //! The nodes choose for themselves (`lbnodeagent`'s `config`) and say in their LBNodes what they chose. What no node can say, since
 //! none reads it, is said here: that one lies in another namespace, or selects no node.

@@ -202,7 +202,7 @@ pub(crate) struct Holder {
     pub(crate) is_old: bool,
 }
 
-/// Who holds an address, sorted, each with what it brings. Nearly always it is one, and room is taken for as many
+/// Services of an address, sorted, each with its claim. Nearly always it is one, and room is taken for as many
 /// as there are.
 #[derive(Debug, Default)]
 pub(crate) struct Holders(Vec<Holder>);

@@ -1,6 +1,6 @@
-//! Who had which address when: what outlives events, which the API server keeps for an hour, and the allocator itself.
+//! History of the addresses. Events last an hour; the history outlives them and the allocator.
 //!
-//! It lies in `ConfigMap`s of the install namespace that the allocator alone writes, two rings of [`SEGMENTS`] objects each: one of
+//! The history is in `ConfigMap`s of the install namespace that the allocator alone writes, two rings of [`SEGMENTS`] objects each: one of
 //! addresses given and taken, one of their moves between nodes, so that what nodes say pushes out nothing but what nodes said. An
 //! object holds up to [`MOST_ENTRIES`] entries and [`MOST_BYTES`] bytes, one entry of JSON on a line. A write rewrites one object, and
 //! carries all that has come in some seconds.
@@ -313,7 +313,7 @@ pub type Place = (usize, usize);
 pub struct Write {
     /// Its ring and its place there.
     pub place: Place,
-    /// What is to be in it; the version is that which it is written over, none where it is not there.
+    /// New contents, with the version that they replace, or none for a new object.
     pub saved: Saved,
 }
 
@@ -686,7 +686,7 @@ mod tests {
         assert!(lines.last().unwrap().starts_with("19999 "), "{lines:?}");
         let sorted = history.entries().map(|entry| entry.time).collect::<Vec<_>>();
         assert!(sorted.is_sorted());
-        // What it does not remember any more was given long ago, and is not given again.
+        // Assignments that have left the history are not recorded again.
         let all = (0..20_000).map(|number| (web(number), number, i64::from(number)));
         let mut next = server.next(all, 30_000);
         assert_eq!(shown(&next), lines);

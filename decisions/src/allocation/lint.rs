@@ -1,4 +1,4 @@
-//! What a Service asks for in a wrong word: keys that nobody reads, values that mean nothing, a class that is almost ours.
+//! Mistakes in a Service: unknown annotations, invalid values and misspelt classes.
 //!
 //! None of it is an error, since a Service may carry annotations of anybody, and each has an effect that its author does not
 //! expect: an address from another group than the one meant. So the author is told, once, in one event.
@@ -445,7 +445,7 @@ mod tests {
             let service = serde_json::from_value(json!({"spec": {"loadBalancerClass": asked}})).unwrap();
             let told = class(&service, &classes).map(|notice| notice.message);
             assert_eq!(told.is_some(), is_told, "{asked}");
-            let names = "purelb.io/purelb and example.org/internal and lb are";
+            let names = "Served classes: purelb.io/purelb and example.org/internal and lb.";
             assert!(told.is_none_or(|told| told.contains(names)), "{asked}");
         }
     }

@@ -1,4 +1,4 @@
-//! What the nodes' agents say of addresses, gathered: who announces one, who has it instead, why nobody does.
+//! Reports of all agents by address: the announcing node, a foreign host, or the reason why no node announces it.
 //!
 //! Each node says it in its LBNode; the allocator alone writes it into Services, as two conditions and the annotations that
 //! people and PureLB's tools read. Of an address the latest word counts: a node that is dead still says what it said last, and
@@ -221,7 +221,7 @@ fn is_interface(name: &str) -> bool {
         && name.chars().all(|letter| letter.is_ascii_graphic() && letter != ';')
 }
 
-/// What an agent finds wrong with the LBNodeAgent it uses. What else is wrong with its node is no matter of that.
+/// Extracts the problem of the LBNodeAgent from all problems of a node.
 fn of_configuration(problem: &str) -> Option<&str> {
     split_problems(problem).find(|problem| problem.contains("LBNodeAgent"))
 }
@@ -644,7 +644,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// What an LBNode with this status says, in a subnet that has `MINE`.
+    /// Report of an LBNode with this status, in a subnet that has `MINE`.
     fn report(more: &Value) -> Report {
         let mut status = json!({"interfaces": [{"name": "eth0", "subnets": ["10.0.0.250/24"]}]});
         status
@@ -673,7 +673,7 @@ mod tests {
         report(&json!({"routed": 1, "unadvertised": no_route}))
     }
 
-    /// What nodes say who said this one after another.
+    /// State after these reports, in their order.
     fn heard(said: Vec<(&str, Report)>) -> Nodes {
         let mut nodes = Nodes::default();
         nodes.know(|_| true);
@@ -683,7 +683,7 @@ mod tests {
         nodes
     }
 
-    /// What the condition says of an address of a Service whose conditions are these.
+    /// Text of the condition for an address of a Service whose conditions are these.
     fn says(nodes: &Nodes, ip_: &str, announce: Announce, conditions: &[Condition]) -> (String, String) {
         let service: Service = serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap();
         let granted = Granted {

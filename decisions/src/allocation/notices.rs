@@ -229,7 +229,7 @@ pub fn leaving() -> Notice {
     Notice::normal(Reason::AddressReleased, "Service is being deleted")
 }
 
-/// What it has of a group cannot be given back: the group was rejected, and may yet become good, or it is gone. `finalizer` is
+/// Addresses cannot be returned to their provider: the group was rejected, and may yet become good, or it is gone. `finalizer` is
 /// what keeps a deleted Service until then.
 pub fn unreleasable(group: &str, is_rejected: bool, finalizer: &str) -> Notice {
     let message = if is_rejected {
@@ -321,7 +321,7 @@ mod tests {
         }
     }
 
-    /// What a Service that asks for IPv4 is told when it had these addresses and has those.
+    /// Events of an IPv4 Service that had the addresses `before` and gets `grant`.
     fn told(before: &[&str], grant: &Grant) -> Vec<(Kind, &'static str, String)> {
         let notices = granted(&service(before), &request("web", "g", &[Family::V4]), grant);
         let parts = notices

@@ -19,7 +19,7 @@ use crate::allocation::usage::Usage;
 pub struct Account {
     /// The addresses it reserves, in the order it gave them.
     pub addresses: Vec<IpAddr>,
-    /// Those that it was asked to take back and has not confirmed. It may have given one of them to somebody else by now, so that the Service
+    /// Addresses whose release the provider has not confirmed. It may have given one of them to somebody else by now, so that the Service
     /// takes none of them, and they are given back again.
     pub leaving: Vec<IpAddr>,
     /// Why it gives no more; while this stands it is not asked again.

@@ -1,4 +1,4 @@
-//! What a Service is sent by PATCH, as plain values. Each changes only what is not so already, and is guarded
+//! Patches of a Service, as plain values. Each changes only what is not so already, and is guarded
 //! by the resourceVersion it was decided on.
 
 use std::collections::BTreeMap;

@@ -39,7 +39,7 @@ pub enum Standing {
 }
 
 impl Standing {
-    /// What the addresses of a Service are to us; `may_adopt` where it is one that we serve. Without a record they are adopted
+    /// Ownership of a Service's addresses; `may_adopt` if its class is served. Without a record they are adopted
     /// where
     ///
     /// - the annotation `allocated-by` says `PureLB`, or the condition `purelb.io/Allocated` is `True`, or of all conditions only

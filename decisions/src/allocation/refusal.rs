@@ -510,7 +510,7 @@ mod tests {
     /// Request, address and holders.
     type Case<'a> = (Request, &'a str, Vec<(&'a ServiceKey, Claim)>);
 
-    /// What a refusal says of other Services, or `None` where it can say nothing of them. Without a wildcard: who adds a
+    /// Text of a refusal about other Services, or `None` if it names none. The match has no wildcard: each new
     /// variant has to say here whether it can.
     const fn of_others(refusal: &Refusal) -> Option<&'static str> {
         match refusal {

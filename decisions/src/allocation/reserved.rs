@@ -414,7 +414,7 @@ impl Reserved {
         self.why(ip, service).filter(|why| why.takes_away())
     }
 
-    /// What of a range may not be given out, by address, each with why. Of addresses that authors of Services claim in
+    /// Reserved parts of a range, by address, each with its reason. Of addresses that authors of Services claim in
     /// `spec.externalIPs` those of one namespace count up to [`crate::allocation::strangers::share`] of the range, and as many of those that a
     /// node has on its interfaces: nobody empties a pool by writing its addresses down.
     pub(crate) fn in_range(&self, range: &AddressRange) -> Vec<(AddressRange, &Why)> {

@@ -32,7 +32,7 @@ pub struct Others {
 }
 
 impl Others {
-    /// Those that the author of `service` is told of. Of many it is the first [`LISTED`].
+    /// Services that the author of `service` may see: at most the first [`LISTED`].
     pub fn seen_by<'a>(service: &ServiceKey, all: impl IntoIterator<Item = &'a ServiceKey>) -> Self {
         let mut all = all.into_iter();
         let first: Vec<&ServiceKey> = all.by_ref().take(LISTED).collect();

@@ -1,7 +1,7 @@
 //! Troubles of whole nodes, which no event of a Service tells: an agent that hears no other one, or is not heard of any more, a routing
 //! daemon that does not answer, a BGP session of several that is down. Each is told once it has lasted, and again when that is over.
 //!
-//! What an agent cannot know of itself is known from all LBNodes together: one that hears nobody may be all there is, unless others
+//! Some problems show only in all LBNodes together: an agent without peers may be the only one, unless others
 //! go on writing theirs.
 
 use std::collections::BTreeMap;
@@ -236,7 +236,7 @@ impl Troubles {
         due.filter(|due| *due > now).min()
     }
 
-    /// What is so of each node, but for what is well and was before.
+    /// Findings for each node, except those that were and are healthy.
     fn findings(&self, now: Duration) -> Vec<(String, Kind, Finding)> {
         let mut found = Vec::new();
         for (name, node) in &self.nodes {

@@ -1,4 +1,4 @@
-//! What the API server says, kept in the form the planner reads.
+//! Objects of the API server, kept in the form the planner reads.
 //!
 //! Objects are read once, when they change. Owns no connection: watch events come in, values are looked at.
 
@@ -48,7 +48,7 @@ pub const SLICES: &str = "!service.kubernetes.io/headless";
 /// How many addresses of a Node no Service may have. The allocator heeds as many.
 const LISTED: usize = 8;
 
-/// What is kept of a Service beside what it asks of the nodes: there are many, and each node's agent keeps all.
+/// Stored fields of a Service besides its request: there are many, and each node's agent keeps all.
 #[derive(Clone, Debug)]
 struct KeptService {
     version: u64,
@@ -107,9 +107,9 @@ pub struct ApiCache {
     names: BTreeMap<slice::NodeId, SmolStr>,
     /// Slices with usable endpoints, by Service and name.
     endpoints: BTreeMap<ServiceKey, BTreeMap<SmolStr, Arc<slice::Kept>>>,
-    /// What ended since it was last asked for.
+    /// Changes that [`Self::ended`] returns next.
     ended: Ended,
-    /// What has to be decided anew since it was last asked for.
+    /// Scope that [`Self::touched`] returns next.
     touched: Scope,
     /// Services with addresses of ours, ports and endpoints of which may have changed since it was last asked for.
     moved: BTreeSet<ServiceKey>,
@@ -143,7 +143,7 @@ where
 }
 
 impl ApiCache {
-    /// What is known at first, for the agent of this node and of the installation in `namespace`.
+    /// Creates an empty cache for the agent of this node and of the installation in `namespace`.
     pub fn of(this: &str, namespace: &str) -> Self {
         Self {
             this: this.to_owned(),
@@ -255,7 +255,7 @@ impl ApiCache {
         &self.labels
     }
 
-    /// What is known of a Node.
+    /// Stored fields of a Node.
     pub fn node(&self, name: &str) -> Option<&node::Kept> {
         self.nodes.get(&(SmolStr::default(), name.into())).map(AsRef::as_ref)
     }
@@ -304,12 +304,12 @@ impl ApiCache {
         })
     }
 
-    /// What ended since this was last asked.
+    /// Returns and clears the things that ended since the last call.
     pub fn ended(&mut self) -> Ended {
         std::mem::take(&mut self.ended)
     }
 
-    /// What has to be decided anew since this was last asked.
+    /// Returns and clears the scope that needs a new decision.
     pub fn touched(&mut self) -> Scope {
         std::mem::take(&mut self.touched)
     }
@@ -559,7 +559,7 @@ fn announced(service: &Service, namespace: &str) -> Option<Announced> {
         return None;
     }
     let granted = Granted::read(service)?;
-    // What another controller has written over ours is for it to announce; a status that somebody emptied is filled again.
+    // Another controller that overwrote the status announces its addresses itself. The allocator refills an emptied status.
     let shown = ingress(service);
     let mut vips: Vec<IpAddr> = granted.addresses.iter().map(|(ip, _)| *ip).collect();
     vips.retain(|ip| shown.is_empty() || shown.contains(ip));

@@ -21,7 +21,7 @@ const INTERVAL_MS: u64 = 500;
 /// Which interfaces hold local VIPs.
 #[derive(Clone, Debug)]
 pub enum Choice {
-    /// Those with a default route or an address of the Node, for each family.
+    /// Interfaces with a default route or an address of the Node, for each family.
     Default,
     /// All whose names match, unanchored.
     Matching(Regex),

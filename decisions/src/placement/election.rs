@@ -1,4 +1,4 @@
-//! Who announces a VIP: a pure function of the candidates and the address.
+//! Election of a VIP's owner: a pure function of the candidates and the address.
 //!
 //! Every agent computes it alone and all come to the same answer, without coordination and without the
 //! API server. Only the address counts, so Services that share one agree.

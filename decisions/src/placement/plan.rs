@@ -1,4 +1,4 @@
-//! What this node's kernel must hold: a plain function of Services, members, interfaces and configuration.
+//! Addresses that this node's kernel must hold: a plain function of Services, members, interfaces and configuration.
 //!
 //! Local or routed is decided for the whole cluster: if any candidate has the VIP's subnet on a usable
 //! interface, one of them announces it; if none has, every eligible node binds it to the dummy interface.
@@ -52,13 +52,13 @@ pub struct Announced {
     pub preferred_labels: Box<[(SmolStr, SmolStr)]>,
     /// `purelb.io/announce-without-endpoints: false`: it is announced only while it has an endpoint.
     pub needs_endpoints: bool,
-    /// It has an endpoint that is ready, or serving while it terminates.
+    /// The Service has an endpoint that is ready, or serving while it terminates.
     pub has_endpoints: bool,
     /// Nodes with an endpoint that is ready; where there is none, with one that serves while it terminates. In order, each once.
     pub endpoint_nodes: Box<[SmolStr]>,
     /// Its own addresses in the cluster.
     pub cluster_ips: Box<[IpAddr]>,
-    /// Who announces which of its addresses, as its status says. In the order of the addresses, each once.
+    /// Announcing node of each address, from the status. In the order of the addresses, each once.
     pub announcers: Box<[(IpAddr, SmolStr)]>,
     /// Its ports.
     pub ports: Box<[slice::Port]>,
@@ -69,7 +69,7 @@ pub struct Announced {
 }
 
 impl Announced {
-    /// Who announces an address, as far as the Service says.
+    /// Node that announces an address, according to the Service's status.
     pub fn announcer(&self, vip: IpAddr) -> Option<&str> {
         let at = self.announcers.binary_search_by_key(&vip, |(ip, _)| *ip).ok()?;
         self.announcers.get(at).map(|(_, node)| node.as_str())
@@ -82,24 +82,24 @@ impl Announced {
     }
 }
 
-/// What a node says of itself: the subnets it can announce, and whether it wants to.
+/// Metadata of a node: the subnets it can announce, and whether it wants to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Candidate {
     /// Its addresses on its usable interfaces, with the length of their prefix: the subnets it can announce.
     pub addresses: BTreeSet<IpNet>,
     /// The Ethernet addresses at which these are reached, where it says so.
     pub macs: BTreeMap<IpAddr, Mac>,
-    /// It is about to stop, or was told to carry no VIPs.
+    /// The node is about to stop, or is excluded.
     pub is_withdrawn: bool,
     /// Its agent is of a release that does not read which nodes ServiceGroups and Services select.
     pub ignores_selectors: bool,
     /// This node and that one do not forward all packets to nodes with Pods.
     pub is_apart: bool,
-    /// What gossip makes of it.
+    /// State in the gossip.
     pub standing: Standing,
 }
 
-/// What gossip makes of a node.
+/// State of a node in the gossip.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Standing {
     /// A living member.
@@ -157,7 +157,7 @@ impl Candidate {
         }
     }
 
-    /// What its kernel is asked about at its `address` on a link of this node: whether it holds `ip`. None where there is no
+    /// Probe of its kernel at its `address` on a link of this node: whether it holds `ip`. None where there is no
     /// ARP, or where it does not say how it is reached.
     pub fn inquiry(&self, kernel: &Snapshot, link: u32, address: IpAddr, ip: IpAddr) -> Option<Inquiry> {
         let mac = *self.macs.get(&address)?;
@@ -183,15 +183,15 @@ pub struct PlanInput<'a> {
     pub candidates: &'a BTreeMap<String, Candidate>,
     /// The orders of all these at least, for any VIP.
     pub orders: &'a Orders,
-    /// What the standby watch hears of them.
+    /// Results of the standby watch.
     pub heard: &'a Verdicts,
     /// The families in which this node is cut off: it holds no local VIPs of them.
     pub let_go: &'a BTreeSet<Family>,
-    /// What the kernel holds.
+    /// Snapshot of the kernel.
     pub kernel: &'a Snapshot,
     /// How this node announces.
     pub config: &'a NodeConfig,
-    /// What is known of addresses that were never announced.
+    /// Results of conflict checks for addresses that were never announced.
     pub findings: &'a Findings,
     /// Addresses that nobody may announce, as the API server told and gossip tells.
     pub reserved: &'a BTreeMap<IpAddr, User>,
@@ -260,7 +260,7 @@ impl PlanInput<'_> {
 /// How many addresses of a range are asked about before a Service has them.
 const AHEAD: usize = 8;
 
-/// Who announces a VIP, and where.
+/// Owner and interface of a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// This node, on an interface of the VIP's subnet.
@@ -295,9 +295,9 @@ pub enum Reason {
     NoDummy,
     /// This node is cut off from everybody.
     Isolated,
-    /// It is local, and this node's interface there is down.
+    /// The VIP is local, and this node's interface there is down.
     LinkDown,
-    /// It is in use in the cluster.
+    /// The address is in use in the cluster.
     InUse(User),
 }
 
@@ -318,7 +318,7 @@ impl Reason {
     }
 }
 
-/// What uses an address that nobody may announce, whoever gave it to a Service.
+/// Present user of an address that no node may announce, even if a Service has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum User {
     /// A node: one of the addresses in its status, or one that its agent tells.
@@ -334,7 +334,7 @@ pub enum User {
 /// An address on an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placed {
-    /// What the kernel shall hold.
+    /// Address for the kernel.
     pub address: VipAddress,
     /// Name of the interface.
     pub interface: SmolStr,
@@ -345,7 +345,7 @@ pub struct Placed {
 pub struct Plan {
     /// By address. Services that share one share its verdict.
     pub verdicts: BTreeMap<IpAddr, Verdict>,
-    /// Whom this node has to watch, since it would be next.
+    /// Nodes that this one monitors as their standby.
     pub watches: Watches,
 }
 
@@ -363,7 +363,7 @@ impl Plan {
         }
     }
 
-    /// What the kernel shall hold.
+    /// Addresses that the kernel must hold.
     pub fn addresses(&self) -> BTreeSet<VipAddress> {
         self.placed().map(|placed| placed.address).collect()
     }
@@ -513,7 +513,7 @@ fn local(picture: &PlanInput<'_>, offers: &Offers, of: &Vip<'_>, watches: &mut W
     let announcer = of.announcer();
     let is_cut_off = picture.let_go.contains(&Family::of(vip));
     let (mut owner, mut is_here, mut is_anybody_selected) = (None, false, false);
-    // Those before this node, and how many of them are well.
+    // Nodes that rank before this one, and the number of healthy ones.
     let (mut seniors, mut firm) = (Vec::new(), 0);
     for (name, candidate) in candidates(picture, of) {
         is_anybody_selected = true;
@@ -561,7 +561,7 @@ fn local(picture: &PlanInput<'_>, offers: &Offers, of: &Vip<'_>, watches: &mut W
     match owner {
         Some(owner) if owner == picture.node => match placed {
             Some(placed) => settle(picture, of, placed),
-            // What we told the others a moment ago is not so any more: they will hear of it.
+            // Metadata of this node is outdated: the members get the new one soon.
             None => Verdict::Nobody(Reason::NoSubnet),
         },
         Some(owner) => Verdict::Other(owner.to_owned()),

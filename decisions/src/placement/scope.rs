@@ -6,7 +6,7 @@ use std::net::IpAddr;
 /// An address and the index of the link it is on, or to be on.
 pub type Place = (u32, IpAddr);
 
-/// What a look is at: something in the world has changed, and what depends on it is decided anew.
+/// Part of the VIPs that a change concerns, and that a turn decides again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// These VIPs, which may be none.

@@ -77,7 +77,7 @@ pub(super) struct Decided {
     pub(super) scope: Scope,
     /// The decisions about the VIPs in `scope`.
     pub(super) plan: Plan,
-    /// Those of them that this node takes over.
+    /// VIPs that this node takes over.
     pub(super) takeovers: BTreeMap<IpAddr, Takeover>,
     /// Services whose Pods get no packets from this node.
     pub(super) out_of_reach: BTreeMap<(IpAddr, ServiceKey), OutOfReach>,

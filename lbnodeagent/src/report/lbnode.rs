@@ -1,4 +1,4 @@
-//! What this node's agent says in its LBNode: a plain function of what it knows, and the task that writes it.
+//! Status of this node's LBNode: a pure function of the agent's state, and the request that writes it.
 //!
 //! The allocator reads it, and people do; no address waits for it.
 
@@ -27,7 +27,7 @@ use crate::report::routing::{Cause, Daemon};
 use crate::vips::kernel::{IPVS_INTERFACE, Snapshot};
 use crate::vips::neighbor::frame;
 
-/// What an LBNode says and the kernel does not: since when, and what moved.
+/// Facts of an LBNode that the kernel does not have: times and moves.
 #[derive(Debug, Default)]
 pub struct Memory {
     since: BTreeMap<IpAddr, Timestamp>,
@@ -66,7 +66,7 @@ impl Memory {
     }
 }
 
-/// What an agent knows when it has decided and acted.
+/// State of an agent at the end of a turn.
 #[derive(Debug)]
 pub struct State<'a> {
     /// Name of this node.
@@ -77,41 +77,41 @@ pub struct State<'a> {
     pub dead: Vec<&'a str>,
     /// The LBNodeAgent in use.
     pub configuration: Option<&'a str>,
-    /// What is wrong with it.
+    /// Problem of the configuration.
     pub problem: Option<String>,
     /// The node carries no addresses.
     pub is_withdrawn: bool,
     /// The problem of its kube-proxy, which is probed on this port.
     pub proxy: Option<(Ailment, u16)>,
-    /// It can pass connections on to Pods. If not, it announces nothing.
+    /// The node can pass connections on to Pods. If not, it announces nothing.
     pub serves: bool,
     /// Why it cannot, once that lasts.
     pub unmet: Option<(Problem, String)>,
-    /// Who does not answer the standby watch, though gossip hears them.
+    /// Members that answer gossip but not the standby watch.
     pub closed: Option<String>,
     /// The kernel answers ARP on each interface for the addresses of all others (`arp_ignore` is 0).
     pub answers_for_all: bool,
     /// How it announces; `None` where no LBNodeAgent applies.
     pub config: Option<&'a NodeConfig>,
-    /// What the kernel holds.
+    /// Snapshot of the kernel.
     pub kernel: &'a Snapshot,
-    /// What was decided.
+    /// Decisions of the turn.
     pub plan: &'a Plan,
     /// The Services that it was decided on.
     pub services: &'a Services,
-    /// What the kernel refused.
+    /// Addresses that the kernel refused, with the error.
     pub failed: &'a BTreeMap<IpAddr, String>,
     /// Routed addresses that no route is advertised to.
     pub unadvertised: &'a BTreeMap<IpAddr, Cause>,
     /// The routing daemon that is asked.
     pub daemon: Option<&'a Daemon>,
-    /// What it says of its sessions.
+    /// Sessions of the routing daemon.
     pub routing: Option<&'a RoutingDaemon>,
-    /// What is remembered.
+    /// Times and moves.
     pub memory: &'a Memory,
 }
 
-/// What the LBNode is to say, `problems` among it; the time of its writing is left open.
+/// Builds the status of the LBNode, with `problems` and without the time of the write.
 pub fn status(state: &State<'_>, problems: BTreeMap<Problem, Option<String>>) -> LBNodeStatus {
     let mut announcing: BTreeMap<&str, Vec<Held>> = BTreeMap::new();
     let (mut local, mut routed, mut listed) = (0, 0, 0);
@@ -400,7 +400,7 @@ mod tests {
         }
     }
 
-    /// What is said by node "a" of the members a and b, of verdicts on addresses of one Service each.
+    /// Status of node "a" of the members a and b, of verdicts on addresses of one Service each.
     fn said(config: Option<&NodeConfig>, verdicts: &[(&str, Verdict)], failed: &[(&str, &str)]) -> LBNodeStatus {
         said_on(&kernel(), true, config, verdicts, failed)
     }

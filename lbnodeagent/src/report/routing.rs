@@ -49,7 +49,7 @@ impl fmt::Display for Kind {
 /// The routing daemon of this node, written `bird=SOCKET` or `frr=SOCKET`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Daemon {
-    /// What it is.
+    /// BIRD or FRR.
     pub kind: Kind,
     /// Path of its socket.
     pub socket: PathBuf,
@@ -61,7 +61,7 @@ pub(crate) fn problem_file(socket: &Path) -> PathBuf {
     socket.with_file_name("expected").join("problem")
 }
 
-/// What is wrong with how a daemon is written.
+/// Error in the setting that names a daemon.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} names no routing daemon: write bird=PATH with the path of BIRD's control socket, or frr=PATH with that of bgpd.vty"
@@ -93,7 +93,7 @@ impl FromStr for Daemon {
 pub struct Session {
     /// The other end: an address, or an interface's name.
     pub neighbor: String,
-    /// What it is to carry.
+    /// Address family of the session.
     pub family: Family,
     /// The prefixes it sends, or in the daemon's words how far it is from being established.
     pub sends: Result<BTreeSet<IpNet>, String>,
@@ -125,7 +125,7 @@ fn details(sessions: &[Session], neighbor: &str, before: Option<&crds::lbnode::S
     }
 }
 
-/// What is said of a daemon and its sessions. `before` is what was said last: a session that is still down keeps the words of
+/// Status of a daemon and its sessions. `before` is the last status: a session that is still down keeps the words of
 /// then, since they change all the time.
 pub fn shown(kind: Kind, state: &Result<Vec<Session>, String>, before: Option<&RoutingDaemon>) -> RoutingDaemon {
     let name = kind.to_string();
@@ -311,11 +311,11 @@ fn covers(prefixes: &BTreeSet<IpNet>, ip: IpAddr) -> bool {
     around.any(|net| prefixes.contains(&net.trunc()))
 }
 
-/// What of the findings has been so for [`PATIENCE`].
+/// Findings that have lasted for [`PATIENCE`].
 #[derive(Debug, Default)]
 pub struct Settled {
     causes: BTreeMap<IpAddr, Cause>,
-    /// What was found otherwise since when.
+    /// Changed findings, each with the time of the change.
     turning: BTreeMap<IpAddr, (Option<&'static str>, Duration)>,
 }
 

@@ -113,7 +113,7 @@ fn named<'a>(kernel: &'a Snapshot, config: &NodeConfig, family: Family) -> Vec<&
     links
 }
 
-/// Those of them that may hold local VIPs: up and with a carrier, never the dummy.
+/// Selected interfaces that may hold local VIPs: up and with a carrier, never the dummy.
 pub(super) fn interfaces<'a>(kernel: &'a Snapshot, config: &NodeConfig, family: Family) -> Vec<&'a Link> {
     let mut links = named(kernel, config, family);
     let mut seen = BTreeSet::new();

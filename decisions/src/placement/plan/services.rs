@@ -11,7 +11,7 @@ use super::Announced;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Services {
     by_key: BTreeMap<ServiceKey, Announced>,
-    /// Who has a VIP, in order.
+    /// Services of each VIP, sorted.
     by_vip: BTreeMap<IpAddr, Vec<ServiceKey>>,
     /// How many Services have a cluster address.
     cluster_ips: BTreeMap<IpAddr, usize>,

@@ -29,7 +29,7 @@ impl Vip<'_> {
         self.announcer().is_some()
     }
 
-    /// Who announces it, as far as its Services say.
+    /// Node that announces the VIP, according to its Services.
     pub(super) fn announcer(&self) -> Option<&str> {
         self.users.iter().find_map(|service| service.announcer(self.ip))
     }

@@ -48,7 +48,7 @@ pub fn forget(dead: &BTreeSet<Target>, gone: &BTreeSet<Target>) -> io::Result<us
                 Some(attribute(kind | flag, find(&entry, &[*kind])?))
             });
             let named: Vec<Vec<u8>> = named.collect();
-            // It may have ended meanwhile.
+            // The connection may have ended meanwhile.
             forgotten += usize::from(request(DELETE_CONNECTION, protocol(family), &named).is_ok());
         }
     }

@@ -228,16 +228,16 @@ fn a_node_that_seems_dead_is_tried_last_for_a_while() {
     director.meet(NOW, "this", &own(), &living([beside()]));
     director.give_up(NOW + SECOND, PATIENCE, |name| name == "beside");
     assert_eq!(tell(&mut director, NOW + SECOND), None);
-    // It was a false alarm.
+    // The alarm was false.
     director.give_up(NOW + SECOND, PATIENCE, |_| false);
     assert_eq!(seems_dead(tell(&mut director, NOW + SECOND)), Some(vec![false]));
-    // It is dead.
+    // The peer is dead.
     director.give_up(NOW + SECOND, PATIENCE, |name| name == "beside");
     director.give_up(NOW + SECOND + PATIENCE, PATIENCE, |name| name == "beside");
     assert_eq!(seems_dead(tell(&mut director, NOW + SECOND + PATIENCE)), Some(vec![]));
     director.meet(NOW + 2 * PATIENCE, "this", &own(), &living([beside()]));
     assert_eq!(tell(&mut director, NOW + 2 * PATIENCE), None);
-    // It is back.
+    // The peer is back.
     director.give_up(NOW + 2 * PATIENCE, PATIENCE, |_| false);
     director.meet(NOW + 2 * PATIENCE, "this", &own(), &living([beside()]));
     assert_eq!(seems_dead(tell(&mut director, NOW + 2 * PATIENCE)), Some(vec![false]));
@@ -367,7 +367,7 @@ fn endpoints(ports: &[slice::Port], places: &[slice::Place], resting: &[&str]) -
 /// The nodes of a port with ready Pods, with their number, and those with others.
 type WithTheirPods = Option<(Vec<(&'static str, u32)>, Vec<&'static str>)>;
 
-/// Who serves a Service with these slices, by port, and how many own Pods of node `a` do.
+/// Nodes that serve a Service with these slices, by port, and how many own Pods of node `a` do.
 fn served(service: &Announced, slices: &[Usable], near: &[&str]) -> Vec<(u16, WithTheirPods, usize)> {
     let slices: Vec<&Usable> = slices.iter().collect();
     let near = near.iter().map(|name| slice::NodeId::of(name)).collect();
@@ -554,7 +554,7 @@ fn the_kernel_is_told_once_and_again_before_it_forgets_and_what_it_refuses_later
     assert_eq!(director.news(NOW + 2 * SECOND), None);
     assert_eq!(director.wake_in(NOW + 2 * SECOND, PATIENCE), RETRY.checked_sub(SECOND));
     assert_eq!(director.news(NOW + SECOND + RETRY).unwrap().families_before, None);
-    // What it cannot do now it is told a moment later, all of it.
+    // A postponed change is repeated a moment later, in full.
     director.not_now(NOW + REFRESH);
     assert_eq!(director.news(NOW + REFRESH), None);
     assert!(director.news(NOW + REFRESH + PUT_OFF).unwrap().is_all);

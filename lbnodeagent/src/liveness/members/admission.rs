@@ -374,7 +374,7 @@ mod tests {
         }
     }
 
-    /// What memberlist's decoder makes of a stream, by way of the guard.
+    /// Decodes a stream with memberlist's decoder, through the guard.
     async fn decode(bytes: &[u8]) -> Result<Vec<u8>> {
         let mut decoder = ProtoDecoder::new();
         let keys: Vec<SecretKey> = vec![SecretKey::try_from(&[7_u8; 16][..]).unwrap()];

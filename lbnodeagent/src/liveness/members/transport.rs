@@ -32,7 +32,7 @@ use crate::liveness::sockets::{bind, is_without_ipv6};
 
 /// Packets that wait to be read. Each may have 64 KiB, whoever sent it, so all of them have 8 MiB; the kernel keeps more.
 const PACKETS_WAITING: usize = 128;
-/// What the kernel keeps for a socket until it is read, if it allows that much.
+/// Size of a socket's receive buffer, if the kernel allows that much.
 const RECEIVE_BUFFER: usize = 2 << 20;
 /// Payload of the largest packet that memberlist sends: an Ethernet frame without the headers of IPv6 and UDP.
 const MAX_PACKET: usize = 1500 - 40 - 8;
@@ -421,7 +421,7 @@ mod tests {
         let first = port("192.0.2.1");
         assert_eq!(routes.to(first), [[first]], "one that is no member yet");
         let living: Living = [
-            // It had the address 192.0.2.1, which the second one has now.
+            // The node had the address 192.0.2.1, which the second one has now.
             (
                 "a".into(),
                 member("192.0.2.7:7934", &["192.0.2.7/24", "2001:db8::7/64"]),

@@ -1,4 +1,4 @@
-//! What BIRD's control socket says (BIRD 2.0 user's guide, "Remote control"; the replies' codes are in its `doc/reply_codes`).
+//! Replies of BIRD's control socket (BIRD 2.0 user's guide, "Remote control"; the replies' codes are in its `doc/reply_codes`).
 //!
 //! A line begins with a code of four digits and `-`, or a space in place of all that where the code is the last one's. The
 //! reply's last line has a space behind its code; codes from 8000 on tell of errors.
@@ -17,7 +17,7 @@ pub(super) const RESTRICT: &str = "restrict";
 /// All protocols with their channels.
 pub(super) const PROTOCOLS: &str = "show protocols all";
 
-/// What is sent over a session.
+/// Command that lists the routes sent over a session.
 pub(super) fn exported(protocol: &str) -> String {
     format!("show route export '{protocol}'")
 }

@@ -1,4 +1,4 @@
-//! What FRR's bgpd says at its socket for vtysh, in JSON.
+//! Replies of FRR's bgpd at its socket for vtysh, in JSON.
 //!
 //! A command ends with a zero byte, an answer with three of them and the command's result. Who does not ask for more may only
 //! look: a connection starts in the view node, where nothing can be changed.
@@ -13,7 +13,7 @@ use serde_json::Value;
 /// All neighbours.
 pub(super) const NEIGHBORS: &str = "show bgp neighbors json";
 
-/// What is sent to a neighbour.
+/// Command that lists the routes sent to a neighbour.
 pub(super) fn advertised(family: Family, neighbor: &str) -> String {
     let family = match family {
         Family::V4 => "ipv4",

@@ -130,7 +130,7 @@ async fn ask(daemon: &Daemon) -> Result<Vec<Session>, String> {
     sessions(daemon.kind, socket).await
 }
 
-/// What a daemon says when it is asked for its sessions over this connection.
+/// Queries a daemon for its sessions over this connection.
 ///
 /// # Errors
 /// Why it cannot tell, in words.
@@ -150,7 +150,7 @@ async fn ask_bird<S: AsyncRead + AsyncWrite + Unpin>(mut bird: Bird<S>) -> Resul
         // Prefixes of both families, where it carries both.
         let is_up = protocol.channels.iter().any(|(_, is_up)| *is_up);
         let prefixes = if is_up {
-            // It may have gone down meanwhile.
+            // The session may have gone down meanwhile.
             let reply = bird.ask(&bird::exported(&protocol.name)).await;
             reply.map(|reply| bird::prefixes(&reply))
         } else {

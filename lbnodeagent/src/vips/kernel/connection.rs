@@ -207,7 +207,7 @@ impl Kernel {
         })
     }
 
-    /// Those of these addresses that the kernel has from us, on any link, as far as is known without a listing.
+    /// Returns those of these addresses that this agent added, on any link, as far as is known without a listing.
     pub fn held(&self, ips: impl IntoIterator<Item = IpAddr>) -> Vec<Address> {
         ips.into_iter().flat_map(|ip| self.held.of(ip)).collect()
     }
