@@ -157,7 +157,7 @@ impl<K: Ord + Clone> Writes<K> {
             self.refused.remove(key);
             return false;
         };
-        if !error.is_passing() {
+        if !error.is_outage() {
             // The API server answers.
             self.pace.succeeded();
             let (pace, until) = self.refused.entry(key.clone()).or_default();
@@ -307,13 +307,24 @@ mod tests {
 
     #[test]
     fn an_object_that_is_refused_waits_alone() {
-        let refused = WriteError::Refused {
-            code: 403,
-            message: "no".into(),
-            retry_after: None,
-        };
-        let (attempts, lines) = play(|key| (key == 5).then(|| refused.clone()));
-        assert!((1010..=1040).contains(&attempts) && lines == 1, "{attempts} {lines}");
+        for (code, message) in [
+            (403, "no"),
+            (500, "Internal error occurred: failed calling webhook"),
+            (500, "etcdserver: request is too large"),
+            (504, "Timeout: request did not complete within requested timeout"),
+            (429, "admission webhook \"quota\" denied the request"),
+        ] {
+            let refused = WriteError::Refused {
+                code,
+                message: message.into(),
+                retry_after: None,
+            };
+            let (attempts, lines) = play(|key| (key == 5).then(|| refused.clone()));
+            assert!(
+                (1010..=1040).contains(&attempts) && lines == 1,
+                "{refused}: {attempts} {lines}"
+            );
+        }
     }
 
     #[test]

@@ -19,6 +19,8 @@ use crate::write::{WriteError, send};
 
 /// How many events wait at most, as while the API server is away; the oldest give way. One takes about a kilobyte.
 const MOST_WAITING: usize = 5_000;
+/// Attempts for an event that causes an internal error. They outlast the election of a leader in etcd.
+const ATTEMPTS: usize = 4;
 
 /// Writes events. Cheap to clone.
 #[derive(Clone)]
@@ -120,7 +122,7 @@ async fn write_all(client: Client, queue: Arc<Queue>) {
                 Ok((_, Ok(()))) => _ = pace.succeeded(),
                 // Its first attempt arrived, and the answer did not.
                 Ok((_, Err(error))) if error.code() == Some(409) => _ = pace.succeeded(),
-                Ok((event, Err(error))) if error.is_passing() => {
+                Ok((event, Err(error))) if error.is_outage() => {
                     queue.put_back(event);
                     // Events that failed together count as one failure.
                     if next_at <= Instant::now() {
@@ -141,12 +143,22 @@ async fn write_all(client: Client, queue: Arc<Queue>) {
     }
 }
 
+/// Writes one event. After an internal error it tries again by itself, so that events of other namespaces do not wait behind it.
 async fn write(client: Client, event: Event) -> (Event, Result<(), WriteError>) {
     let path = Event::url_path(&(), event.metadata.namespace.as_deref());
     let body = serde_json::to_vec(&event).unwrap_or_default();
-    let request = Request::new(path).create(&PostParams::default(), body);
-    let result = send::<serde::de::IgnoredAny>(&client, request).await;
-    (event, result.map(|_| ()))
+    let mut pace = Pace::default();
+    let mut attempts = 1;
+    loop {
+        let request = Request::new(&path).create(&PostParams::default(), body.clone());
+        match send::<serde::de::IgnoredAny>(&client, request).await {
+            Err(error) if attempts < ATTEMPTS && !error.is_outage() && matches!(error.code(), Some(500..)) => {
+                attempts += 1;
+                tokio::time::sleep(pace.failed(&error).wait).await;
+            }
+            result => return (event, result.map(drop)),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -242,6 +254,36 @@ mod tests {
         server.is_away.store(false, Ordering::SeqCst);
         all_written(&server, 50).await;
         assert_eq!(dropped.get(), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn events_that_always_fail_are_dropped_and_the_others_are_written() {
+        let server = Arc::new(Server::default());
+        server.is_well.store(true, Ordering::SeqCst);
+        let inner = server.clone();
+        let service = tower::service_fn(move |request: Request<Body>| {
+            std::future::ready(if request.uri().path().contains("/broken/") {
+                inner.refused.fetch_add(1, Ordering::SeqCst);
+                Ok(Response::builder().status(500).body(Body::empty()).unwrap())
+            } else {
+                inner.answer()
+            })
+        });
+        let dropped = Counter::default();
+        let reporter = Reporter::new(Client::new(service, "default"), "test", "node", dropped.clone());
+        let mut broken = object();
+        broken.metadata.namespace = Some("broken".into());
+        for number in 0..CONCURRENCY {
+            reporter.tell(&broken, &Notice::normal(Reason::Parsed, format!("{number}")));
+        }
+        reporter.tell(&object(), &Notice::normal(Reason::Parsed, "sound"));
+        all_written(&server, 1).await;
+        assert!(dropped.get() > 0);
+        let refused = server.refused.load(Ordering::SeqCst);
+        assert!(
+            (CONCURRENCY + 1..=CONCURRENCY * ATTEMPTS).contains(&refused),
+            "{refused}"
+        );
     }
 
     #[test]

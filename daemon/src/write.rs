@@ -41,9 +41,21 @@ impl WriteError {
         }
     }
 
-    /// Whether the same request may succeed later although nobody changes anything: the server is away, overloaded, or fails itself.
-    pub const fn is_passing(&self) -> bool {
-        matches!(self.code(), None | Some(408 | 429 | 500..))
+    /// Whether writes of other objects would fail too: the server is unreachable or overloaded.
+    ///
+    /// 500 and 504 alone do not show that. A broken or slow webhook causes them for its own objects, and so does an object that is too
+    /// large for etcd. A webhook that denies a request can choose any status.
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Away(_) => true,
+            Self::Refused { message, .. } if message.starts_with("admission webhook ") => false,
+            Self::Refused {
+                code: 500 | 504,
+                retry_after,
+                ..
+            } => retry_after.is_some(),
+            Self::Refused { code, .. } => matches!(code, 408 | 429 | 500..),
+        }
     }
 
     /// Time for which the server wants no further request.

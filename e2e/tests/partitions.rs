@@ -297,6 +297,54 @@ fn a_service_gets_its_address_though_each_write_takes_over_ten_seconds() -> Resu
     })
 }
 
+/// The API server answers 500 if it cannot call a required webhook.
+#[test]
+fn a_broken_webhook_of_one_namespace_delays_no_other_service() -> Result<()> {
+    let options = Options {
+        is_api_server_its_own: true,
+        ..Options::one_node()
+    };
+    Lab::run(options, async |lab| {
+        let webhook = SILENT_WEBHOOK.replace("Ignore", "Fail");
+        let selector = "namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: broken}}";
+        lab.apply(&format!("{webhook}  {selector}")).await?;
+        lab.install().await?;
+        lab.kubectl(["create", "namespace", "broken"]).await?;
+        lab.apply(
+            "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: default, namespace: purelb}, \
+             spec: {remote: {v4pool: {subnet: 10.200.0.0/24, pool: 10.200.0.0/24}}}}",
+        )
+        .await?;
+        let service = |namespace: &str, number: u32| {
+            format!(
+                "{{apiVersion: v1, kind: Service, metadata: {{name: web-{number}, namespace: {namespace}}}, \
+                 spec: {{type: LoadBalancer, ports: [{{port: 80}}]}}}}"
+            )
+        };
+        for number in 0..30 {
+            lab.apply(&service("broken", number)).await?;
+        }
+        lab.apply(&service("default", 0)).await?;
+        lab.start_allocator().await?;
+        let assigned = "--for=jsonpath={.status.loadBalancer.ingress[0].ip}";
+        lab.kubectl(["wait", "service/web-0", assigned, "--timeout=40s"])
+            .await?;
+        wait_until("an event names the webhook", SOON, async || {
+            let events = lab
+                .kubectl(["get", "events", "-n", "broken", "--field-selector=reason=NotWritten"])
+                .await?;
+            ensure!(events.contains("silent.example.org"), "{events}");
+            Ok(())
+        })
+        .await?;
+        lab.kubectl(["delete", "validatingwebhookconfiguration", "silent"])
+            .await?;
+        lab.kubectl(["wait", "services", "--all", "-n", "broken", assigned, "--timeout=90s"])
+            .await?;
+        Ok(())
+    })
+}
+
 /// As when a DHCP server gives a node another address.
 #[test]
 fn metrics_are_served_on_the_address_that_a_node_has_now() -> Result<()> {

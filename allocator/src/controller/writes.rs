@@ -59,7 +59,7 @@ impl Controller {
             }
             Err(error) if error.code() == Some(404) => self.settle(key),
             Err(error) => {
-                if !error.is_passing() {
+                if !error.is_outage() {
                     self.tell_once(key, &known, notices::not_written(&error));
                 }
                 self.reconcile(key);
