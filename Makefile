@@ -160,8 +160,8 @@ format: needs-compile
 	cargo fmt --all --check
 
 # The selected targets decide the features of dependencies, so e2e/labs selects the same ones. The tests of labs are one program,
-# e2e/tests/labs.rs.
-UNITS := --lib $(patsubst %,--test %,$(notdir $(basename $(filter-out e2e/%,$(wildcard */tests/*.rs)))))
+# e2e/tests/labs.rs. Two programs contain tests.
+UNITS := --lib --bin crds --bin demo $(patsubst %,--test %,$(notdir $(basename $(filter-out e2e/%,$(wildcard */tests/*.rs)))))
 
 unit: needs-unit ## Run unit and property tests, and test the node agent against the kernel
 	cargo test --quiet --locked --workspace $(UNITS) $(LABS) --bench decisions --no-run
@@ -232,7 +232,7 @@ vm: needs-vm kubernetes ## Test the dummy driver, IPVS, a bond and a VLAN on a v
 	@e2e/vm/build >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 vm::
 
-crds: ## Write crds/*.yaml, docs/reference.md, docs/events.md and docs/codes.md from the Rust sources, and install.yaml
+crds: ## Generate crds/*.yaml, install.yaml and the reference pages of the manual from the Rust sources
 	cargo run --quiet --locked --package crds
 	cargo run --quiet --locked --package kubectl-purelb --example codes
 	charts/render >install.yaml

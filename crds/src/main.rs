@@ -14,6 +14,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     for (path, page) in [
         (reference::PAGE, reference::page()),
+        (reference::STATE, reference::state_schema()),
         ("../docs/events.md", crds::events::page()),
     ] {
         let path = here.join(path);

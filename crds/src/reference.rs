@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use crds::state::{AgentState, AllocatorState};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSONSchemaProps, JSONSchemaPropsOrArray,
 };
@@ -10,33 +11,19 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 /// Path of the page, from this crate's directory.
 pub(crate) const PAGE: &str = "../docs/reference.md";
 
+/// Path of the schema of `GET /state`, from this crate's directory.
+pub(crate) const STATE: &str = "../docs/state.schema.json";
+
 /// Source that names the annotations. Its comments become the page's texts.
 const ANNOTATIONS: &str = include_str!("annotations.rs");
 
 /// Object types that several fields have, recognised by their properties. The page has one table for each.
-const SHARED: [(&str, &[&str]); 7] = [
+const SHARED: [(&str, &[&str]); 3] = [
     ("Selector", &["matchExpressions", "matchLabels"]),
     ("Pool", &["aggregation", "pool", "subnet"]),
     (
         "AddressOptions",
         &["noPrefixRoute", "preferredLifetime", "validLifetime"],
-    ),
-    (
-        "Condition",
-        &[
-            "lastTransitionTime",
-            "message",
-            "observedGeneration",
-            "reason",
-            "status",
-            "type",
-        ],
-    ),
-    ("Problem", &["ip", "message", "reason"]),
-    ("Move", &["cause", "from", "ip", "milliseconds", "time"]),
-    (
-        "RoutingDaemon",
-        &["configurationProblem", "established", "name", "problem", "sessions"],
     ),
 ];
 
@@ -53,7 +40,8 @@ pub(crate) fn page() -> String {
         text: String::from(
             "# Fields and annotations\n\n\
              <!-- Generated from the Rust types by `make crds`: edit those. -->\n\n\
-             `kubectl explain servicegroup.spec` and `kubectl explain lbnodeagent.spec` print the same texts.\n",
+             `kubectl explain servicegroup.spec` prints the same texts. For the fields that the programs write, run `kubectl explain` with\n\
+             `servicegroup.status`, `lbnodeagent.status` or `lbnode.status`. The [definitions](../crds) also contain the validation rules.\n",
         ),
         shared: BTreeMap::new(),
     };
@@ -61,45 +49,23 @@ pub(crate) fn page() -> String {
     for (_, definition) in crds::manifest::definitions() {
         kind(&mut tables, &definition);
     }
-    states(&mut tables);
-    tables.text.push_str("\n## Types\n");
-    let mut written = Vec::new();
-    // Shared types can refer to each other.
     while let Some((name, schema)) = tables.shared.pop_first() {
-        if !written.contains(&name) {
-            written.push(name);
-            table(&mut tables, &format!("### {name}"), "", &schema, &|_| String::new());
-        }
+        let _ = writeln!(tables.text, "\n## {name}");
+        table(&mut tables, "", &schema, &|_| String::new());
     }
     tables.text
 }
 
-/// JSON that the programs return.
-fn states(tables: &mut Tables) {
-    let _ = write!(
-        tables.text,
-        "\n## State of the programs\n\n`GET {}` on the port of the [metrics](monitoring.md#state-of-a-program) returns JSON. Its `version` is {}: new fields can be \
-         added, and a higher version means that a field was removed or changed. Fields without a value are left out.\n",
-        crds::state::PATH,
-        crds::state::VERSION
-    );
-    for (title, schema) in state_schemas() {
-        table(tables, &format!("### {title}"), "", &schema, &|_| String::new());
-    }
-}
-
-fn state_schemas() -> [(&'static str, JSONSchemaProps); 2] {
-    [
-        ("Node agent", schema::<crds::state::AgentState>()),
-        ("Allocator", schema::<crds::state::AllocatorState>()),
-    ]
-}
-
-/// Schema of a type, in the form that definitions use.
-fn schema<T: schemars::JsonSchema>() -> JSONSchemaProps {
-    let settings = schemars::generate::SchemaSettings::openapi3().with(|settings| settings.inline_subschemas = true);
-    let schema = settings.into_generator().into_root_schema_for::<T>();
-    serde_json::from_value(schema.to_value()).unwrap_or_default()
+/// JSON Schema of the state that the programs return.
+pub(crate) fn state_schema() -> String {
+    let mut generator = schemars::SchemaGenerator::default();
+    let schema = schemars::json_schema!({
+        "$schema": generator.settings().meta_schema,
+        "title": format!("GET {}, version {}", crds::state::PATH, crds::state::VERSION),
+        "anyOf": [generator.subschema_for::<AgentState>(), generator.subschema_for::<AllocatorState>()],
+        "$defs": generator.definitions(),
+    });
+    serde_json::to_string_pretty(&schema).unwrap_or_default() + "\n"
 }
 
 fn kind(tables: &mut Tables, definition: &CustomResourceDefinition) {
@@ -118,29 +84,15 @@ fn kind(tables: &mut Tables, definition: &CustomResourceDefinition) {
         .collect();
     // Both versions have the same fields. Only defaults and rules differ.
     let Some((_, latest)) = schemas.last() else { return };
-    let _ = write!(
+    let _ = writeln!(
         tables.text,
-        "\n## {}\n\n{} Short names for kubectl: {}.\n",
+        "\n## {}\n\n{} Short names for kubectl: {}.",
         names.kind,
         latest.description.as_deref().unwrap_or_default(),
         short.collect::<Vec<_>>().join(", ")
     );
-    for part in ["spec", "status"] {
-        let Some(schema) = latest.properties.as_ref().and_then(|properties| properties.get(part)) else {
-            continue;
-        };
-        let title = format!("### {} `{part}`", names.kind);
-        table(tables, &title, part, schema, &|path| default_of(&schemas, path));
-        let rules = rules(schema);
-        if !rules.is_empty() {
-            let _ = write!(
-                tables.text,
-                "\nThe API server rejects invalid objects with these messages:\n\n"
-            );
-            for rule in rules {
-                let _ = writeln!(tables.text, "- {rule}");
-            }
-        }
+    if let Some(spec) = find(latest, "spec") {
+        table(tables, "spec", spec, &|path| default_of(&schemas, path));
     }
 }
 
@@ -168,9 +120,9 @@ fn default_of(schemas: &[(&str, &JSONSchemaProps)], path: &str) -> String {
 }
 
 /// Writes a table, unless the object has no fields.
-fn table(tables: &mut Tables, title: &str, path: &str, schema: &JSONSchemaProps, defaults: &dyn Fn(&str) -> String) {
+fn table(tables: &mut Tables, path: &str, schema: &JSONSchemaProps, defaults: &dyn Fn(&str) -> String) {
     if schema.properties.iter().flatten().next().is_some() {
-        let _ = write!(tables.text, "\n{title}\n\n| Field | Type | Meaning |\n|---|---|---|\n");
+        tables.text.push_str("\n| Field | Type | Meaning |\n|---|---|---|\n");
         fields(tables, path, schema, defaults);
     }
 }
@@ -261,24 +213,6 @@ fn find<'a>(schema: &'a JSONSchemaProps, path: &str) -> Option<&'a JSONSchemaPro
     Some(at)
 }
 
-/// Messages for rejected objects, each once.
-fn rules(schema: &JSONSchemaProps) -> Vec<String> {
-    let own = schema.x_kubernetes_validations.iter().flatten();
-    let mut all: Vec<String> = own.filter_map(|rule| rule.message.clone()).collect();
-    let items = match &schema.items {
-        Some(JSONSchemaPropsOrArray::Schema(items)) => Some(items.as_ref()),
-        _ => None,
-    };
-    for below in schema.properties.iter().flatten().map(|(_, field)| field).chain(items) {
-        for rule in rules(below) {
-            if !all.contains(&rule) {
-                all.push(rule);
-            }
-        }
-    }
-    all
-}
-
 /// Annotations of Services: each constant with its comment.
 fn annotations(page: &mut String) {
     let _ = write!(
@@ -326,6 +260,26 @@ mod tests {
     }
 
     #[test]
+    fn the_schema_of_the_state_is_up_to_date() {
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(STATE);
+        let parse = |text: String| serde_json::from_str::<serde_json::Value>(&text).unwrap();
+        let kept = parse(std::fs::read_to_string(path).unwrap());
+        assert_eq!(
+            kept,
+            parse(state_schema()),
+            "docs/state.schema.json is outdated: run `make crds`"
+        );
+    }
+
+    /// Schema of a type, in the form that definitions use.
+    fn schema<T: schemars::JsonSchema>() -> JSONSchemaProps {
+        let settings =
+            schemars::generate::SchemaSettings::openapi3().with(|settings| settings.inline_subschemas = true);
+        let schema = settings.into_generator().into_root_schema_for::<T>();
+        serde_json::from_value(schema.to_value()).unwrap()
+    }
+
+    #[test]
     fn every_field_is_explained() {
         fn look(path: &str, schema: &JSONSchemaProps, missing: &mut Vec<String>) {
             if schema.description.as_deref().is_none_or(str::is_empty) {
@@ -341,7 +295,10 @@ mod tests {
             }
         }
         let mut missing = Vec::new();
-        for (title, schema) in state_schemas() {
+        for (title, schema) in [
+            ("Node agent", schema::<AgentState>()),
+            ("Allocator", schema::<AllocatorState>()),
+        ] {
             assert!(schema.properties.iter().flatten().count() > 5, "{title}: {schema:?}");
             look(title, &schema, &mut missing);
         }

@@ -1,6 +1,4 @@
-# The chart's values for nodes with one router. Control-plane nodes are left alone: their taint is not tolerated.
-bird:
-  enabled: true
+bird: {enabled: true}
 bgp:
   localAS: 64515
   neighbors:

@@ -1,6 +1,4 @@
-# The chart's values for nodes with two routers, BFD and a password.
-frr:
-  enabled: true
+frr: {enabled: true}
 bgp:
   localAS: 64515
   bfd: {interval: 100, multiplier: 3}

@@ -1,4 +1,3 @@
-# The chart's values for two racks: nodes labelled rack=1 and rack=2 peer with the switch on top of theirs.
 bird:
   enabled: true
   tolerations: [{operator: Exists}]
@@ -7,12 +6,8 @@ bgp:
     - name: rack1
       nodeSelector: {rack: "1"}
       localAS: 64601
-      neighbors:
-        - {address: 10.31.188.254, as: 64601}
-        - {address: "fd00:10:31::188:254", as: 64601}
+      neighbors: [{address: 10.31.188.254, as: 64601}, {address: "fd00:10:31::188:254", as: 64601}]
     - name: rack2
       nodeSelector: {rack: "2"}
       localAS: 64602
-      neighbors:
-        - {address: 10.31.189.254, as: 64602}
-        - {address: "fd00:10:31:1::189:254", as: 64602}
+      neighbors: [{address: 10.31.189.254, as: 64602}, {address: "fd00:10:31:1::189:254", as: 64602}]
