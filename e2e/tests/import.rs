@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::product::CHART;
 use e2e::{Lab, Options, scene, wait_until};
 use k8s_openapi::api::core::v1::Service;
 use kube::Api;
@@ -107,7 +108,7 @@ const KEPT: [(&str, &str, u16); 6] = [
     ("routed", "10.189.0.7", 80),
 ];
 
-/// Those that stay with the other load balancer until they are moved one by one.
+/// Services that stay with the other load balancer until they are moved one by one.
 const LEFT: [(&str, &str); 2] = [("fixed", "10.31.188.72"), ("later", "10.31.188.73")];
 
 fn definition((kind, plural, version): (&str, &str, &str)) -> String {
@@ -123,6 +124,57 @@ fn definition((kind, plural, version): (&str, &str, &str)) -> String {
         },
     });
     format!("{object}\n---\n")
+}
+
+/// Runs the commands of the page Migrate in their order, on a cluster that has only MetalLB's objects.
+#[test]
+fn the_documented_commands_migrate_from_metallb() -> Result<()> {
+    let page = include_str!("../../docs/coming-from.md");
+    let (steps, _) = page.split_once("\n## 3.").context("the page has no third step")?;
+    let steps = steps.replace("charts/purelb", CHART).replace("-f ", "-f /run/lab/");
+    Lab::run(Options::one_node(), async |lab| {
+        lab.kubectl(["create", "namespace", "metallb-system"]).await?;
+        lab.kubectl(["create", "namespace", "web"]).await?;
+        lab.apply(&KINDS.map(definition).concat()).await?;
+        wait_until("MetalLB's kinds are served", SOON, async || lab.apply(OBJECTS).await).await?;
+        lab.apply(SERVICES).await?;
+        for (service, ip, _) in KEPT.into_iter().chain(LEFT.map(|(service, ip)| (service, ip, 80))) {
+            let status = json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}});
+            lab.patch_status("service", "web", service, status).await?;
+        }
+        for command in steps.lines().filter_map(|line| line.strip_prefix("    ")) {
+            match command.split_whitespace().collect::<Vec<_>>().as_slice() {
+                ["helm", arguments @ ..] => {
+                    // The lab has no kubelet for hooks and Pods.
+                    lab.helm(arguments.iter().chain(&["--no-hooks"])).await?;
+                    lab.start_product().await?;
+                }
+                ["kubectl", "purelb", arguments @ .., ">", file] => {
+                    let output = lab.purelb(arguments).await?.success()?;
+                    std::fs::write(lab.outside(&format!("/run/lab/{file}")), output)?;
+                }
+                ["kubectl", arguments @ ..] => drop(lab.kubectl(arguments).await?),
+                _ => anyhow::bail!("unknown command: {command}"),
+            }
+        }
+        let granted = r#"jsonpath={.status.conditions[?(@.type=="purelb.io/Granted")].message}"#;
+        for (name, ip, _) in KEPT {
+            wait_until(&format!("{name} keeps {ip}"), SOON, async || {
+                let record = lab
+                    .kubectl(["get", "service", name, "-n", "web", "-o", granted])
+                    .await?;
+                ensure!(record.starts_with(ip), "{record:?}");
+                Ok(())
+            })
+            .await?;
+        }
+        let interface = "jsonpath={.spec.local.localInterface}";
+        let interface = lab
+            .kubectl(["get", "lbna/default", "-n", "purelb", "-o", interface])
+            .await?;
+        ensure!(interface.contains("eth0"), "{interface:?}");
+        Ok(())
+    })
 }
 
 #[test]
@@ -229,7 +281,7 @@ fn a_cluster_of_metallb_is_imported_and_every_service_keeps_its_address() -> Res
             })
             .await?;
         }
-        // It is as others left it.
+        // The Service of another class is unchanged.
         let fixed = lab
             .kubectl(["get", "service", "fixed", "-n", "web", "-o", "yaml"])
             .await?;
