@@ -147,7 +147,7 @@ impl Candidate {
         // The candidacy drops its end of the channel when it is done.
         let end = self.term.wait_for(|_| false);
         if timeout(Duration::from_secs(2), end).await.is_err() {
-            tracing::warn!("Lease not given back: the API server does not answer");
+            tracing::warn!("Lease not released: the API server does not answer");
         }
     }
 }
@@ -222,7 +222,7 @@ impl Candidacy {
         let was_leading = *self.term.borrow() != Leadership::Anothers;
         self.lost();
         if was_leading && let Err(error) = self.give_back().await {
-            tracing::warn!(%error, lease = LEASE, "Lease not given back");
+            tracing::warn!(%error, lease = LEASE, "Lease not released");
         }
     }
 

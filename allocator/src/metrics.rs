@@ -86,22 +86,22 @@ impl Metrics {
         pool.register("free", "Addresses free, by family", self.free.clone());
         pool.register(
             "allocation_rejected",
-            "Services that did not get what they ask for, by why",
+            "Rejected requests for an address, by reason",
             self.rejected.clone(),
         );
         pool.register(
             "multipool_allocations",
-            "Services that were given an address of several ranges",
+            "Multi-pool Services that got addresses",
             self.multi_pool.clone(),
         );
         pool.register(
             "multipool_partial",
-            "Of these, those for which a range had no free address",
+            "Multi-pool Services for which a range had no free address",
             self.multi_pool_partial.clone(),
         );
         pool.register(
             "balance_pools_allocations",
-            "Services that were given an address of the emptiest range",
+            "Services that got an address of the emptiest range",
             self.balanced.clone(),
         );
         registry.register(
@@ -116,11 +116,7 @@ impl Metrics {
             self.status_writes.clone(),
         );
         self.calls.register(allocator);
-        allocator.register(
-            "leading",
-            "1 while this is the allocator that decides",
-            self.leading.clone(),
-        );
+        allocator.register("leading", "1 while this allocator is active", self.leading.clone());
         allocator.register(
             "services_waiting",
             "Services that wait for an address and have none",

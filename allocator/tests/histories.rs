@@ -50,7 +50,7 @@ enum Step {
     ChangeType {
         who: u8,
     },
-    /// It becomes one of another class, or one of ours again, which the other controller leaves without an address.
+    /// The Service gets another class, or a served class again. The other controller leaves it without an address.
     ChangeClass {
         who: u8,
     },
@@ -92,9 +92,9 @@ enum Step {
 /// How the controller learns of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Heard {
-    /// It is told at once, everything in one turn or one thing in a turn.
+    /// The controller receives the changes at once: all in one turn, or one in each turn.
     AtOnce { is_singly: bool },
-    /// It is told of this and the next in one go.
+    /// The controller receives this change together with the next.
     Later,
     /// The watch is interrupted: it gets a new listing with the next.
     Never,
@@ -274,7 +274,7 @@ impl World {
         Ok(())
     }
 
-    /// What the controller wants done is right at the moment in which it is done.
+    /// Checks that an effect is right when it is carried out.
     fn see(&mut self, effect: &Effect) -> Result<(), TestCaseError> {
         match effect {
             Effect::WriteService {
@@ -321,8 +321,7 @@ impl World {
 
     // ---- the model --------------------------------------------------------------------------------
 
-    /// Who holds what, as the Services say: in their status, or where that was cleared meanwhile in the record of what they were
-    /// granted.
+    /// Holders of each address, by the Services' status, or by their record if the status was cleared.
     fn model(&self) -> BTreeMap<IpAddr, Vec<Holder>> {
         let mut model: BTreeMap<IpAddr, Vec<Holder>> = BTreeMap::new();
         for (key, service) in self.services().iter().filter(|(_, service)| is_load_balancer(service)) {
@@ -423,7 +422,7 @@ impl World {
             });
             let home = home.or(request.groups.first().map(String::as_str)).unwrap();
             let ranges = self.ranges(home, family).unwrap_or_default();
-            // What the Service holds itself it could have kept: it counts as free when it moves.
+            // A Service's own addresses count as free when it moves: it could have kept them.
             let is_free = |ip: &&IpAddr| {
                 model
                     .get(*ip)
@@ -544,7 +543,7 @@ impl World {
         self.check_what_it_says(model.len())
     }
 
-    /// Whoever asks the controller hears who waits and why, and how many addresses are in use.
+    /// Checks the reported state: waiting Services, their reasons, and the number of addresses in use.
     fn check_what_it_says(&self, used: usize) -> Result<(), TestCaseError> {
         let state = self.server.controller.state(Now::START);
         let waiting = self
@@ -617,7 +616,7 @@ impl World {
         let has = |family: &Family| says.iter().any(|ip| Family::of(*ip) == *family);
         let is_served = request.families.iter().all(has);
         prop_assert!(is_served || Self::waits(service), "{key} is forgotten");
-        // Whoever waits waits for what it says.
+        // A waiting Service shows its true reason.
         let contested = ledger.contested(key, &request.claim);
         let current: Vec<IpAddr> = says.into_iter().filter(|ip| !contested.contains_key(ip)).collect();
         let refusal = match decide(ledger, &request, &current) {
@@ -775,7 +774,7 @@ impl World {
             prop_assert_eq!(ingress(before), ingress(after));
         }
         if is_restart && was_at_rest {
-            // What is settled stays as it is.
+            // Settled Services do not change.
             prop_assert_eq!(before, self.settled());
         }
         self.unheard = 0;

@@ -208,7 +208,7 @@ const GROUP: EventSection = EventSection {
         warning(
             Reason::NoNodeSelected,
             EventSource::Allocator,
-            "`nodeSelector` matches no node, so nobody announces the group's addresses.",
+            "`nodeSelector` matches no node, so no node announces the group's addresses.",
         ),
         warning(
             Reason::AddressesOutside,

@@ -1,13 +1,11 @@
-//! The language of the Rust sources. Both numbers below may only become smaller.
+//! The language of the Rust sources.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Comments that begin with one of [`PRONOUNS`], in all crates.
-const VAGUE_COMMENTS: usize = 254;
-/// Names of types that the programs define more than once.
+/// Names of types that the programs define more than once. The number may only become smaller.
 const AMBIGUOUS_TYPES: usize = 95;
 
 /// Words that hide the subject of a comment. Begin with the name of the thing, or with a verb.
@@ -68,7 +66,10 @@ fn comments_name_their_subject() {
             is_inside = comment.is_some() && !text.is_empty();
         }
     }
-    check("VAGUE_COMMENTS", &vague, VAGUE_COMMENTS);
+    assert!(
+        vague.is_empty(),
+        "begin with the name of the thing, or with a verb: {vague:#?}"
+    );
 }
 
 #[test]

@@ -130,7 +130,7 @@ impl ClientMetrics {
         let version = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "Version of the program", version);
         let client = registry.sub_registry_with_prefix("k8s_client");
-        client.register("updates", "Changes of objects taken note of", self.updates.clone());
+        client.register("updates", "Changed objects received", self.updates.clone());
         client.register(
             "update_errors",
             "Requests that the API server refused or did not answer",
@@ -138,7 +138,7 @@ impl ClientMetrics {
         );
         client.register(
             "events_dropped",
-            "Events that the API server refused, or that gave way to newer ones while it was out of reach",
+            "Events dropped because the API server refused them or was unreachable",
             self.events_dropped.clone(),
         );
         client.register(

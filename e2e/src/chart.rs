@@ -20,8 +20,8 @@ use crate::process::Process;
 use crate::product::NAMESPACE;
 use crate::wait::wait_until;
 
-/// What a container sees is mounted over what the machine has, seen by nobody else: `/etc` gets a layer on top of it.
-/// Arguments: pairs of a directory and the place it is mounted at, `--`, and the program.
+/// Mounts a container's files over the machine's, in a private namespace: `/etc` gets an overlay. Arguments: pairs of a directory and its
+/// mount point, `--`, and the program.
 const ENTER: &str = r#"set -e
 mount -t tmpfs tmpfs /mnt
 mkdir /mnt/upper /mnt/work

@@ -421,7 +421,7 @@ fn what_is_given_back_serves_who_waits() -> Result<()> {
         })
         .await?;
 
-        // It is deleted: the next one gets its address.
+        // The next Service gets the address of a deleted one.
         create(lab, "third", &tiny, json!({})).await?;
         services(lab).delete("second", &DeleteParams::default()).await?;
         has(lab, "third", &["10.200.0.1"]).await?;

@@ -33,8 +33,8 @@ fn the_charts_routing_daemons_run_in_their_images_and_agents_may_ask_them() -> R
             // Its container starts again where it has been before.
             restarted(&lab, daemon).await.context(daemon)?;
             upstream.stop().await?;
-            // What the agent says it has from the daemon, through a socket that both may open. While the daemon starts again nobody may
-            // listen there for a while, and the agent says so.
+            // The agent queries the daemon through a shared socket. While the daemon restarts, the agent may report that nothing listens
+            // there.
             wait_until(&format!("the agent asks {name}"), 2 * SOON, async || {
                 let events = lab
                     .kubectl(["get", "events", "-n", "web", "-o", "custom-columns=:message"])
@@ -43,7 +43,7 @@ fn the_charts_routing_daemons_run_in_their_images_and_agents_may_ask_them() -> R
                 ensure!(events.contains(&said), "{events}");
                 let mut unanswered = events.lines().filter(|event| event.contains("does not answer"));
                 ensure!(
-                    unanswered.all(|event| event.contains("nobody listens there")),
+                    unanswered.all(|event| event.contains("no program listens there")),
                     "{events}"
                 );
                 Ok(())

@@ -102,7 +102,7 @@ fn most_agents_together_have_the_pods_of_a_dead_node_marked_not_ready() -> Resul
             let events = lab
                 .kubectl(["get", "events.events.k8s.io", "-n", "purelb", "-o", look])
                 .await?;
-            let said = format!("2 of 3 agents hear nothing of node {dead}, so the Pod of it");
+            let said = format!("2 of 3 agents cannot reach node {dead}, so the Pod of it");
             ensure!(
                 events.contains("PodsMarkedNotReady") && events.contains(&said),
                 "{events}"
@@ -158,7 +158,7 @@ async fn pod_on(lab: &Lab, node: &str) -> Result<String> {
     lab.kubectl(["get", "pods", "-l", "app=web", &on, "-o", path]).await
 }
 
-/// Whoever has the allocator's token can mark Pods not ready, and do nothing else to them.
+/// The allocator's token allows marking Pods as not ready, and no other change to them.
 async fn may_do_nothing_else(lab: &Lab) -> Result<()> {
     lab.apply(READING).await?;
     let kubeconfig = lab.service_account_kubeconfig("purelb", "allocator").await?;
@@ -227,7 +227,7 @@ async fn may_do_nothing_else(lab: &Lab) -> Result<()> {
     lab.ready_pods("default", "app=web", 3).await.map(drop)
 }
 
-/// What a client saw that opened connections while a node was cut off.
+/// Results of a client that opened connections while a node was cut off.
 struct Seen {
     opened: usize,
     failed: usize,

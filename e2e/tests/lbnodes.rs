@@ -120,10 +120,10 @@ fn an_address_that_nobody_announces_is_told_with_the_way_out_and_the_end_of_it_t
         for round in 1..=2 {
             let label = "node.kubernetes.io/exclude-from-external-load-balancers";
             lab.kubectl(["label", "nodes", "--all", &format!("{label}=")]).await?;
-            is("web", &format!("{vip} by nobody: no node carries addresses")).await?;
+            is("web", &format!("{vip} by nobody: no node can announce addresses")).await?;
             is_told(
                 "web",
-                &format!("{vip} is not announced: no node carries addresses"),
+                &format!("{vip} is not announced: no node can announce addresses"),
                 round,
             )
             .await?;

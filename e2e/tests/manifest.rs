@@ -195,7 +195,7 @@ fn listener(line: &str) -> Option<(String, u16)> {
     Some((fields.first()?.to_uppercase(), port))
 }
 
-/// Those of a line of the table: program, port, protocols …
+/// Listeners in a row of the table: program, port, protocols …
 fn listeners_of(line: &str, program: &str) -> Vec<(String, u16)> {
     let cells: Vec<_> = line.split('|').map(str::trim).collect();
     let [_, name, port, protocols, ..] = cells[..] else {

@@ -1,4 +1,4 @@
-//! What a client loses when a VIP moves on purpose: nothing.
+//! Clients lose nothing when a VIP moves on purpose.
 //!
 //! Three clients look on: one sends 1,000 datagrams a second in a single flow, one opens a new TCP connection every few
 //! milliseconds and fetches a page, and one fetches pages over connections that are open all the time.

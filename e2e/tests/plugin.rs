@@ -475,7 +475,7 @@ async fn objects(lab: &Lab) -> Result<()> {
             (
                 "PLB401",
                 "Service default/misspelt",
-                "is purelb.io/service-group meant?",
+                "did you mean purelb.io/service-group?",
             ),
             ("PLB402", "Service default/foreign-key", "is MetalLB's"),
             ("PLB410", "Service default/typo", "unknown pool \"defualt\""),

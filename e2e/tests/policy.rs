@@ -1,4 +1,4 @@
-//! Who may have which address, how many, and what a Service says about it, on a real API server.
+//! Allocation rules and the conditions of Services, on a real API server.
 #![allow(clippy::indexing_slicing, reason = "tests may panic")]
 
 use std::time::Duration;
@@ -323,7 +323,7 @@ fn of_two_services_with_one_address_the_older_keeps_it() -> Result<()> {
             lab,
             "default",
             "younger",
-            "10.31.200.1 is another Service's too, which keeps it",
+            "Another Service also has 10.31.200.1 and keeps it",
         )
         .await
     })
@@ -511,7 +511,7 @@ fn an_address_asked_for_in_the_old_way_is_had_with_remarks() -> Result<()> {
                 "10.99.0.1",
                 (
                     "AddressNotInPool",
-                    "\"10.99.0.1\" does not belong to any group: ask for one of ",
+                    "\"10.99.0.1\" does not belong to any group: request one of ",
                 ),
             ),
             (
@@ -523,7 +523,7 @@ fn an_address_asked_for_in_the_old_way_is_had_with_remarks() -> Result<()> {
             create(lab, "default", name, json!({"spec": {"loadBalancerIP": ip}})).await?;
             says(lab, "default", name, ("False", expected.0, expected.1)).await?;
         }
-        // What cannot be had takes nothing away.
+        // A request that cannot be met removes no address.
         patch(lab, "old", json!({"spec": {"loadBalancerIP": "10.99.0.1"}})).await?;
         says(lab, "default", "old", ("False", "AddressNotInPool", "\"10.99.0.1\"")).await?;
         has(lab, "default", "old", &["10.31.200.20"]).await?;

@@ -167,7 +167,7 @@ async fn wrong_words(lab: &Lab) -> Result<()> {
         })
         .await
     };
-    let misspelt = "nothing reads the annotation purelb.io/service-groups: is purelb.io/service-group meant?";
+    let misspelt = "unknown annotation purelb.io/service-groups: did you mean purelb.io/service-group?";
     annotate(lab, "dns", "purelb.io/service-groups=routed").await?;
     told("dns", misspelt, 1).await?;
     annotate(lab, "dns", "purelb.io/service-groups-").await?;

@@ -8,7 +8,7 @@
 //! | no such group, pool full, an address that cannot be had | its event and condition | 1 s | the same, `allocation` |
 //! | a foreign host has its address | its event and condition `AddressConflict` | 2 s | the same, `conflicts` |
 //! | no allocator decides | alert `PureLBNoLeader`, the Lease's `renewTime` | 2 min | `charts/monitoring`, `crash` |
-//! | no node carries addresses: agents stopped, all nodes excluded | its event `NotAnnounced`, its condition | 8 s | `all_agents_stop`, `whoever_asks_in_vain_is_told_within_seconds` |
+//! | no node can announce addresses: agents stopped, all nodes excluded | its event `NotAnnounced`, its condition | 8 s | `all_agents_stop`, `whoever_asks_in_vain_is_told_within_seconds` |
 //! | a local group whose subnet no node has | its event `NotAnnounced`, its condition | 6 s | the same, `lbnodes` |
 //! | an interface pattern that matches nothing | event `ConfigError`, column `PROBLEM` of LBNode and LBNodeAgent | 1 s | the same, `interfaces` |
 //! | an LBNodeAgent elsewhere, or that selects no node | its event, its column `PROBLEM` | 1 s | `an_lbnodeagent_that_applies_nowhere_says_so` |
@@ -310,7 +310,7 @@ fn an_agent_behind_a_closed_port_is_told() -> Result<()> {
         lab.exec("w12", ["nft", CLOSED]).await?;
         let words = [
             name.as_str(),
-            "hears no other agent on ports 7934 and 7935",
+            "reaches no other agent on ports 7934 and 7935",
             "Open TCP and UDP port 7934",
         ];
         told(&lab, closed, ("LBNode", name), "HearsNobody", &words).await?;
@@ -408,7 +408,7 @@ fn a_standby_says_who_does_not_answer_its_watch() -> Result<()> {
         // No VIP is of IPv6, so nobody is asked over it.
         let who = format!("{} ({})", owner.name, owner.ipv4);
         let words = [
-            "does not answer this node on UDP port 7935, though gossip hears it: ",
+            "does not answer this node on UDP port 7935, though gossip reaches it: ",
             &who,
             "failover from it is as fast as before",
             "Open UDP port 7935 between the nodes",
@@ -444,7 +444,7 @@ fn a_standby_says_who_does_not_answer_its_watch() -> Result<()> {
             owner.mac()
         );
         lab.exec("w12", ["sh", "-ec", &neighbour]).await?;
-        shows(&lab, at, "{.status.problem}", "Gossip alone tells whether").await?;
+        shows(&lab, at, "{.status.problem}", "Only gossip detects whether").await?;
         scene.settled("w11").await?;
         cut(&lab, &scene, "with gossip alone").await?;
 
@@ -648,7 +648,7 @@ fn whoever_asks_in_vain_is_told_within_seconds() -> Result<()> {
         let labelled = Instant::now();
         lab.kubectl(["label", "nodes", "--all", &format!("{excluded}=")])
             .await?;
-        let words = ["no node carries addresses"];
+        let words = ["no node can announce addresses"];
         told(&lab, labelled, ("Service", "web"), "NotAnnounced", &words).await?;
         lab.kubectl(["label", "nodes", "--all", &format!("{excluded}-")])
             .await?;
@@ -672,7 +672,7 @@ fn all_agents_stop() -> Result<()> {
         for node in lab.nodes() {
             scene.agent(&node.ns)?.stop().await?;
         }
-        let words = ["no node carries addresses. Start the Pods of the DaemonSet lbnodeagent"];
+        let words = ["no node can announce addresses. Start the Pods of the DaemonSet lbnodeagent"];
         told(&lab, stopped, ("Service", "web"), "NotAnnounced", &words).await?;
         // Agents that stop in order are no problem of a node.
         stays("nothing is told of the LBNodes", Duration::from_secs(10), async || {

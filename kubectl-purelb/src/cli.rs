@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn the_command_line_is_sound_and_purelbs_verbs_are_known() {
         Cli::command().debug_assert();
-        // Those of its plugin, with their options.
+        // Commands of PureLB's plugin, with their options.
         for line in [
             "status",
             "pools --service-group default --show-services",

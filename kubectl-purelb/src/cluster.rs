@@ -1,4 +1,4 @@
-//! What the API server says of a cluster, as a value.
+//! Snapshot of a cluster's objects.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ use crate::render::some;
 /// Where the programs run where nothing says otherwise.
 pub const NAMESPACE: &str = "purelb";
 
-/// What the API server says, read once.
+/// Objects of the API server, read once.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     /// The API server's time of the reading, so that a clock of ours that is wrong makes nothing old.
@@ -46,7 +46,7 @@ pub struct Cluster {
     pub groups: Vec<ServiceGroup>,
     /// The LBNodeAgents of all namespaces.
     pub agents: Vec<LBNodeAgent>,
-    /// What each node's agent says.
+    /// Reports of the node agents.
     pub lbnodes: Vec<LBNode>,
     /// The Pods of the programs.
     pub pods: Vec<Pod>,
@@ -58,7 +58,7 @@ pub struct Cluster {
     pub lease: Option<Lease>,
     /// The programs' events.
     pub events: Vec<Event>,
-    /// What is remembered of who had which address when.
+    /// Address history.
     pub history: Vec<Entry>,
     /// Other load balancers that were found.
     pub others: Vec<Other>,
@@ -66,9 +66,9 @@ pub struct Cluster {
     pub speaker: Option<String>,
     /// How kube-proxy works, as its configuration says.
     pub proxy: Option<Proxy>,
-    /// What the programs say of themselves, where they were asked.
+    /// State of the programs, if it was requested.
     pub programs: Programs,
-    /// What could not be asked.
+    /// Queries that failed.
     pub unasked: Vec<Unasked>,
 }
 
@@ -102,7 +102,7 @@ impl Default for Cluster {
     }
 }
 
-/// What the programs say of themselves.
+/// State of the programs.
 #[derive(Clone, Debug, Default)]
 pub struct Programs {
     /// The agents, by their nodes.
@@ -119,7 +119,7 @@ impl Programs {
         self.allocators.values().find(|allocator| allocator.leads)
     }
 
-    /// What a node says of an address.
+    /// State of an address on a node.
     pub fn vip(&self, node: &str, ip: IpAddr) -> Option<&Vip> {
         let ip = ip.to_string();
         self.agents.get(node)?.vips.iter().find(|vip| vip.ip == ip)
@@ -137,7 +137,7 @@ impl Programs {
         Some(&self.agents.get(node)?.moves)
     }
 
-    /// What could not be asked, in sentences.
+    /// Failed queries, as sentences.
     pub fn not_asked(&self) -> impl Iterator<Item = String> {
         self.silent.iter().map(|(why, pods)| {
             let who = some(pods, 3, ", ");
@@ -151,9 +151,9 @@ impl Programs {
 pub struct Other {
     /// Its name, such as MetalLB.
     pub name: &'static str,
-    /// What it was recognised by, such as `DaemonSet metallb-system/speaker`.
+    /// Object that identifies it, such as `DaemonSet metallb-system/speaker`.
     pub by: String,
-    /// What keeps it from our Services.
+    /// Advice on keeping it away from Bellwether's Services.
     pub advice: &'static str,
     /// The load-balancer class that it was told to serve.
     pub class: Option<String>,
@@ -171,7 +171,7 @@ pub struct Proxy {
 /// Something that could not be asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unasked {
-    /// What, such as `nodes`.
+    /// Subject of the query, such as `nodes`.
     pub what: String,
     /// Why, in the API server's words.
     pub why: String,
@@ -202,7 +202,7 @@ const KNOWN: [(&str, &str, &str); 10] = [
     ("purelb/purelb@", "PureLB", PURELB),
     ("cloud-provider-kind", "cloud-provider-kind", "Stop it"),
 ];
-/// What helps whatever the other load balancer is.
+/// Advice that applies to any other load balancer.
 const ELSE: &str = "Remove it, or set defaultAnnouncer of the chart to another name than PureLB: then only Services that were created with the \
                     class purelb.io/purelb are handled here";
 const PURELB: &str =

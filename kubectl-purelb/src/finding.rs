@@ -1,4 +1,4 @@
-//! What is wrong with a cluster: findings, each with a code and a sentence that says the way out.
+//! Findings: problems of a cluster, each with a code and a correction.
 
 mod codes;
 mod groups;
@@ -21,7 +21,7 @@ use crds::event::line;
 pub enum Severity {
     /// Something does not work, or soon will not.
     Error,
-    /// It works, but probably not as intended.
+    /// Works, but probably not as intended.
     Warning,
     /// Information, which never counts.
     Note,
@@ -46,7 +46,7 @@ impl Severity {
         }
     }
 
-    /// What follows from it.
+    /// Consequence of this severity.
     pub const fn meaning(self) -> &'static str {
         match self {
             Self::Error => "Something does not work, or soon will not. The exit code is 1.",
@@ -56,7 +56,7 @@ impl Severity {
     }
 }
 
-/// What a finding is about.
+/// Subject of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Area {
@@ -98,14 +98,14 @@ pub struct Code {
     pub cause: &'static str,
     /// How to see it.
     pub see: &'static str,
-    /// What to do.
+    /// Correction.
     pub fix: &'static str,
 }
 
 /// Something that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
-    /// What it is about.
+    /// Subject of a finding.
     pub area: Area,
     /// How bad it is.
     pub severity: Severity,
@@ -113,7 +113,7 @@ pub struct Finding {
     pub code: &'static str,
     /// The object, such as `Service shop/web`.
     pub object: String,
-    /// What is wrong and the way out.
+    /// Problem and correction.
     pub message: String,
 }
 
@@ -152,7 +152,7 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-/// What is to be known before an installation.
+/// Findings that matter before an installation.
 pub fn before_install(view: &View<'_>) -> Vec<Finding> {
     let mut found = installation::of_cluster(view);
     found.extend(nodes::of_proxy(view));

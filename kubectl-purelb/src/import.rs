@@ -1,4 +1,4 @@
-//! What other load balancers were told, in our words: their objects in, ServiceGroups, LBNodeAgents and annotations out.
+//! Converts the objects of other load balancers to ServiceGroups, LBNodeAgents and annotations.
 //!
 //! A plain function of objects, wherever they come from. Each load balancer has a file that reads its objects into a [`Draft`];
 //! what follows from that is the same for all: names, subnets, which group is `default`, and what is written on Services. Whatever
@@ -54,8 +54,8 @@ pub enum Peer {
 
 /// Where a load balancer's administrator writes its objects: the namespaces that its controller runs in.
 ///
-/// Whoever has a namespace of their own may write a pool or a `ConfigMap` of any name there, and even run a controller. `ClusterRoleBinding`s
-/// they cannot write, so these say where the real one is.
+/// Any owner of a namespace can write a pool or a `ConfigMap` of any name there, and even run a controller. Only administrators write
+/// `ClusterRoleBinding`s, so these identify the real controller.
 #[derive(Debug)]
 struct ControllerNamespaces {
     peer: Peer,
@@ -84,7 +84,7 @@ impl ControllerNamespaces {
         Self { peer, namespaces }
     }
 
-    /// Those of `objects` that its administrator wrote. Files may leave the namespace out. The others are named in a remark.
+    /// Selects the objects that an administrator wrote. Files may leave the namespace out. A remark names the others.
     fn own<'a>(&self, objects: impl Iterator<Item = &'a Value>, draft: &mut Draft) -> Vec<&'a Value> {
         let is_own = |object: &&Value| {
             let namespace = text(object, "/metadata/namespace");
@@ -94,8 +94,8 @@ impl ControllerNamespaces {
         for object in others {
             let namespaces: Vec<&str> = self.namespaces.iter().map(String::as_str).collect();
             let message = format!(
-                "ignored: {} runs in namespace {}, and anybody may write such an object into a namespace of their own. If it does run there, \
-                 give import its ClusterRoleBindings as well",
+                "ignored: {} runs in namespace {}, and objects of other namespaces are not trusted. If it does run in this one, add \
+                 its ClusterRoleBindings to the input",
                 self.peer.name(),
                 namespaces.join(" and ")
             );
@@ -134,10 +134,10 @@ impl Peer {
     }
 }
 
-/// What is said besides the objects.
+/// Options of an import.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Those that are read; none: all.
+    /// Load balancers to read. Empty: all.
     pub peers: Vec<Peer>,
     /// The namespace that the programs run in.
     pub namespace: String,
@@ -178,7 +178,7 @@ pub struct Annotated {
     pub namespace: String,
     /// Its name.
     pub name: String,
-    /// What it gets.
+    /// Annotations to add.
     pub annotations: BTreeMap<&'static str, String>,
 }
 
@@ -193,7 +193,7 @@ pub struct Import {
     pub services: Vec<Annotated>,
     /// BGP sessions as values of the chart.
     pub values: Option<Value>,
-    /// What is left to do.
+    /// Steps that the user has to take by hand.
     pub remarks: Vec<Remark>,
 }
 
@@ -280,7 +280,7 @@ struct Announcer {
     selectors: Vec<LabelSelector>,
 }
 
-/// What is gathered before it is put together.
+/// Intermediate result of an import.
 #[derive(Debug, Default)]
 struct Draft {
     pools: Vec<Pool>,
@@ -358,7 +358,7 @@ pub fn import(objects: &[Value], options: &Options) -> Import {
     import
 }
 
-/// What is there besides other load balancers' objects.
+/// Existing objects, apart from those of other load balancers.
 struct Known {
     /// ServiceGroups of ours.
     groups: Vec<ServiceGroup>,
@@ -423,8 +423,8 @@ fn name(draft: &mut Draft, known: &Known) {
         draft.remark(
             origin,
             format!(
-                "only some Services got its addresses without asking, and here the group called {DEFAULT} is for all that name none: it is \
-                 called {group}"
+                "its group is called {group}: only some Services used this pool automatically, but the group {DEFAULT} serves all \
+                 that name no group"
             ),
         );
     }
@@ -452,8 +452,8 @@ fn name(draft: &mut Draft, known: &Known) {
         draft.remark(
             origin,
             format!(
-                "Services that name no group get the one called {DEFAULT}, so that is what {was} is called here; manifests that name it \
-                 have to say {DEFAULT}"
+                "{was} becomes the group {DEFAULT}, which serves Services that name no group. Write {DEFAULT} in manifests that name \
+                 this pool"
             ),
         );
     }
@@ -463,8 +463,8 @@ fn name(draft: &mut Draft, known: &Known) {
         open.retain(|pool| {
             if pool.is_for_all() {
                 let message = format!(
-                    "Services that asked for nothing got its addresses; here they get those of your group {DEFAULT}, and have to name {}. Or \
-                     set order in it",
+                    "Services that named no pool used this one. They will use your group {DEFAULT}, unless they name {} or you set \
+                     order in that group",
                     pool.group
                 );
                 remarks.push((pool.origin.clone(), message));
@@ -580,8 +580,8 @@ fn groups(draft: &mut Draft, known: &Known, options: &Options) -> Vec<ServiceGro
         draft.remark(
             "subnets",
             format!(
-                "the others know no subnets of pools, so these are guesses: {}. A subnet says which address is its broadcast address, and \
-                 no more; say the nodes' own with --subnet, or correct them",
+                "these subnets are guesses, because the pools name none: {}. A subnet only determines the broadcast address. Pass \
+                 the nodes' subnet with --subnet, or correct them",
                 guessed.join(", ")
             ),
         );
@@ -630,9 +630,9 @@ fn agents(draft: &mut Draft, options: &Options) -> Vec<LBNodeAgent> {
             for one in several {
                 draft.remark(
                     &one.origin,
-                    "it says on which nodes and interfaces the addresses of some pools are announced, and others say otherwise. Here an \
-                     LBNodeAgent says it for a node and all addresses: write one for each kind of node, with nodeSelector and \
-                     localInterface. A node announces only what lies in a subnet of these interfaces",
+                    "it selects other nodes or interfaces for some pools than for the rest, but an LBNodeAgent applies to all \
+                     addresses of a node. Write one for each kind of node, with nodeSelector and localInterface. A node announces \
+                     only addresses in the subnets of these interfaces",
                 );
             }
             return Vec::new();
@@ -677,8 +677,8 @@ fn agents(draft: &mut Draft, options: &Options) -> Vec<LBNodeAgent> {
     if !announcer.selectors.is_empty() && !agents.is_empty() {
         draft.remark(
             &announcer.origin,
-            "only the nodes that it selects announce addresses of their own subnet; those that no LBNodeAgent selects announce nothing, \
-             routed addresses neither",
+            "only the nodes that it selects announce addresses. Nodes that no LBNodeAgent selects announce neither local nor routed \
+             addresses",
         );
     }
     agents
@@ -710,7 +710,7 @@ fn judged(groups: &mut Vec<ServiceGroup>, draft: &mut Draft, known: &Known, opti
         // Of two that overlap the second gives out nothing until that is mended; which one is to be changed only its author knows.
         let is_kept = matches!(verdict, Verdict::Overlaps { .. });
         let what = if is_kept {
-            "take the common addresses out of one of them: until then it gives out nothing"
+            "remove the common addresses from one of them: until then it assigns no addresses"
         } else {
             "it is left out"
         };
@@ -768,9 +768,9 @@ fn routed(
         draft.remark(
             origin,
             format!(
-                "its addresses were announced by routes of several lengths, and a ServiceGroup has one: /{v4} for IPv4, /{v6} for IPv6. Nobody \
-                 announces {} any more, and routers that drop longer prefixes, such as those of providers, lose the way: announce it by a \
-                 routing daemon of your own (docs/routing.md), or set aggregation to that length",
+                "it was announced with several prefix lengths, but a ServiceGroup has one: /{v4} for IPv4, /{v6} for IPv6. The nodes \
+                 will not announce {}, so routers that reject longer prefixes lose the route. Set aggregation to that length, or use \
+                 a routing daemon of your own (docs/routing.md)",
                 lost.join(" and ")
             ),
         );
@@ -810,8 +810,8 @@ fn without_buggy(origin: &str, ranges: Vec<Written>, draft: &mut Draft) -> Vec<W
             draft.remark(
                 origin,
                 format!(
-                    "{} has more than {MOST_RANGES} pieces without addresses that end in 0 and 255, so it is taken as a whole. Where such \
-                     addresses do harm, write a smaller range",
+                    "{} is imported whole: leaving out addresses that end in 0 and 255 would need more than {MOST_RANGES} ranges. If \
+                     clients cannot use such addresses, write a smaller range",
                     written.text
                 ),
             );

@@ -24,7 +24,7 @@ const HELD: Duration = Duration::from_millis(500);
 /// How many lines of each container are read, the last ones.
 const LINES: i64 = 5_000;
 
-/// What is asked for.
+/// Options of `logs`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Options {
     /// One of these words is in every line; none: all lines.
@@ -94,7 +94,7 @@ impl Merge {
     pub(crate) fn take(&mut self, now: Duration, from: &str, line: &str) {
         let (time, text) = line.split_once(' ').unwrap_or((line, ""));
         let last = self.last.entry(from.to_owned()).or_default();
-        // What has no time belongs to the line before.
+        // A line without a time belongs to the line before.
         let (time, text) = time.parse().map_or((*last, line), |time: Timestamp| (time, text));
         *last = time;
         self.count += 1;
@@ -127,7 +127,7 @@ impl Merge {
     }
 }
 
-/// What a line is of: the node for an agent, the Pod for others.
+/// Source of a line: the node for an agent, the Pod for others.
 fn source(pod: &Pod, container: &str) -> String {
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
     match component(pod) {

@@ -1,7 +1,7 @@
 //! Carries a [`Plan`] out, one step after the other, and measures how long each address is away.
 //!
-//! What is to be done next follows from the Services alone, so it can end after any step and go on with another call. Between the two
-//! writes of [`Way::Release`] a Service has the annotation [`HALFWAY`], which says what it is to be again.
+//! The next step follows from the Services alone, so a move can stop after any step and continue later. Between the two writes of
+//! [`Way::Release`], the annotation [`HALFWAY`] stores the fields to restore.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -37,8 +37,8 @@ const OF_TYPE: [&str; 5] = [
     "loadBalancerSourceRanges",
     "ports",
 ];
-/// Who is said to announce an address until a node of ours does. With it our agents know that the address was in use before, and do not
-/// ask their segment whose it is, which takes a second.
+/// Placeholder for the announcing node until an agent takes over. Agents then know that the address was in use, and skip the conflict
+/// check, which takes a second.
 const BEFORE: &str = "another-load-balancer";
 
 /// Time between two connections, and the longest that one may take.
@@ -265,7 +265,7 @@ async fn release(client: &Client, key: &ServiceKey, annotations: &Value) -> Resu
         .filter_map(|field| Some(((*field).to_owned(), spec.get(field)?.clone())));
     let kept = Value::Object(of_type.collect());
     let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    // Who comes by a node's port goes on to.
+    // Keep node ports working.
     let type_ = if ports.any(|port| port.node_port.is_some()) {
         "NodePort"
     } else {
@@ -297,7 +297,7 @@ async fn release(client: &Client, key: &ServiceKey, annotations: &Value) -> Resu
 /// Makes a Service a load balancer again, of our class, with what it had.
 async fn take(client: &Client, key: &ServiceKey, mut spec: Value) -> Result<()> {
     let fields = spec.as_object_mut().context("these are no fields of a Service")?;
-    // Whoever may annotate the Service decides what is in it.
+    // Any user who may annotate the Service controls these fields.
     fields.retain(|field, _| OF_TYPE.contains(&field.as_str()));
     fields.insert("type".to_owned(), "LoadBalancer".into());
     fields.insert("loadBalancerClass".to_owned(), LOAD_BALANCER_CLASSES[0].into());

@@ -1,4 +1,4 @@
-//! What `ui` shows, as a value: everything that the verbs say of a cluster, put together for a picture of it.
+//! Data of the page of `ui`: the results of the verbs, combined.
 //!
 //! Nothing is judged here: findings are those of [`check`], addresses those of [`vips`], and so on. What changes with time alone, such as
 //! ages, is left out, so that two pages differ only where something has happened. Its size is bounded whatever the cluster's is.
@@ -30,7 +30,7 @@ pub(crate) const MOST_CELLS: usize = 32 * 1024;
 pub const MOST_TRACKS: usize = 400;
 /// Spans of all these lines together.
 pub const MOST_SPANS: usize = 4_000;
-/// What happened last.
+/// Number of recent events on the page.
 pub const MOST_HAPPENED: usize = 200;
 /// Names in a list, such as the Services that share an address.
 const MOST_NAMES: usize = 8;
@@ -39,7 +39,7 @@ const MOST_ROUTERS: usize = 64;
 /// Bytes of a sentence.
 const MOST_TEXT: usize = 2_000;
 
-/// What is shown.
+/// Content of the page.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Page {
@@ -49,7 +49,7 @@ pub struct Page {
     pub time: Timestamp,
     /// The cluster on one line.
     pub header: Header,
-    /// What is wrong, the worst first.
+    /// Findings, the worst first.
     pub findings: Vec<Found>,
     /// The subnets and who is on them.
     pub segments: Vec<Segment>,
@@ -63,14 +63,14 @@ pub struct Page {
     pub groups: Vec<Group>,
     /// Which node had which address when, the ones that moved last first.
     pub tracks: Vec<Track>,
-    /// What happened, the latest first.
+    /// Events, the latest first.
     pub happened: Vec<Happened>,
     /// From when on that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remembers_since: Option<Timestamp>,
     /// How many there are beside those that are here.
     pub left_out: LeftOut,
-    /// What could not be asked.
+    /// Queries that failed.
     pub not_asked: Vec<String>,
 }
 
@@ -94,7 +94,7 @@ pub struct LeftOut {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Header {
-    /// What the user calls it: the context of the kubeconfig.
+    /// Name of the cluster: the context of the kubeconfig.
     pub cluster: String,
     /// The API server's version.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -114,7 +114,7 @@ pub struct Header {
     pub allocator_alive: bool,
     /// Addresses in use.
     pub addresses: usize,
-    /// Those of them that are announced.
+    /// Number of announced addresses.
     pub announced: usize,
     /// Services that wait for an address.
     pub waiting: usize,
@@ -132,13 +132,13 @@ pub struct Found {
     pub severity: Severity,
     /// Its code.
     pub code: &'static str,
-    /// What the code means.
+    /// Meaning of the code.
     pub title: &'static str,
     /// The object.
     pub object: String,
-    /// What is wrong and the way out.
+    /// Problem and correction.
     pub message: String,
-    /// What to ask `explain` for, where it is about a Service.
+    /// Argument for `explain`, if the finding concerns a Service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub explain: Option<String>,
     /// The node it is about.
@@ -198,7 +198,7 @@ pub struct Group {
     pub waiting: usize,
     /// Which nodes can announce its addresses.
     pub served_by: String,
-    /// What is wrong with it.
+    /// Problem, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// Its ranges as cells.
@@ -277,7 +277,7 @@ pub struct Happened {
     pub milliseconds: Option<u32>,
 }
 
-/// What is shown of a cluster that its user calls `cluster`.
+/// Builds the page for the cluster with the name `cluster`.
 pub fn page(view: &View<'_>, cluster: &str) -> Page {
     let mut left_out = LeftOut::default();
     let status = status::status(view);
@@ -437,7 +437,7 @@ fn nodes(view: &View<'_>, left_out: &mut LeftOut) -> Vec<nodes::Row> {
 
 fn addresses(mut rows: Vec<vips::Row>, segments: &[Segment], left_out: &mut LeftOut) -> Vec<vips::Row> {
     if rows.len() > MOST_VIPS {
-        // Those with a problem first; both parts stay in order.
+        // Rows with a problem come first; both parts stay in order.
         rows.sort_by_key(|row| row.well);
     }
     left_out.vips = bound(&mut rows, MOST_VIPS);
@@ -615,7 +615,7 @@ impl Line {
         self.spans.push(to);
     }
 
-    /// What it comes to with what is known of the address now.
+    /// Completes it with the present state of the address.
     fn end(&mut self, row: Option<&vips::Row>, now: Timestamp) {
         let Some(row) = row else {
             if let Some(span) = self.open() {

@@ -1,4 +1,4 @@
-//! What the programs say of themselves: `GET /state` of each, asked through the API server (`pods/proxy`), and their logs.
+//! Reads the programs' logs, and their state (`GET /state`) through the API server (`pods/proxy`).
 //!
 //! Nothing depends on it: who may not ask, or whose API server does not reach the programs, is told so, and every verb goes on with what
 //! the API has.
@@ -77,10 +77,10 @@ async fn ask_one(client: Client, pod: Pod, deadline: Instant) -> (Pod, Result<Ve
 }
 
 fn read<T: DeserializeOwned>(said: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(said).map_err(|error| format!("its answer does not read: {error}"))
+    serde_json::from_slice(said).map_err(|error| format!("its answer cannot be parsed: {error}"))
 }
 
-/// What one says, or why it does not.
+/// State of one program, or the reason why it cannot be read.
 async fn state(client: &Client, pod: &Pod) -> Result<Vec<u8>, String> {
     if env(pod, "PURELB_METRICS_AUTH") == Some("true") {
         return Err("it requires a token, and the API server does not pass one on (Prometheus.auth)".to_owned());
@@ -107,7 +107,7 @@ fn refusal(status: http::StatusCode, body: &[u8], namespace: &str) -> String {
     let message = of_api_server.as_ref().and_then(|said| said.get("message")?.as_str());
     match (status.as_u16(), message) {
         (403, Some(_)) => format!("you may not get pods/proxy in namespace {namespace}"),
-        (404, None) => "it is of a version that does not say it".to_owned(),
+        (404, None) => "its version does not report its state".to_owned(),
         (_, Some(_)) => "the API server does not reach it".to_owned(),
         _ => format!("it answers {status}"),
     }
@@ -138,7 +138,7 @@ mod tests {
             (
                 StatusCode::NOT_FOUND,
                 b"not found\n",
-                "it is of a version that does not say it",
+                "its version does not report its state",
             ),
             (
                 StatusCode::SERVICE_UNAVAILABLE,

@@ -39,20 +39,20 @@ use crate::{import, programs};
 /// Objects in a page of a listing.
 const PAGE: u32 = 500;
 
-/// What a cluster may take longer than it is given, before whoever asks it is left alone.
+/// Time beyond the timeout after which the query of a cluster is abandoned.
 const LEEWAY: Duration = Duration::from_secs(1);
 
-/// What is read besides what every verb needs.
+/// Optional data that a verb needs.
 #[derive(Clone, Copy, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is read or not")]
 pub struct Wanted {
     /// The programs' events.
     pub events: bool,
-    /// Who had which address when.
+    /// Address history.
     pub history: bool,
     /// Other load balancers, and kube-proxy.
     pub others: bool,
-    /// What the programs say of themselves.
+    /// State of the programs.
     pub programs: bool,
 }
 
@@ -82,7 +82,7 @@ pub async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) -> Result
     Ok((Client::try_from(config)?, namespace))
 }
 
-/// What the user calls a cluster: the context, or where there is none, nothing but that.
+/// Name of a cluster: its context, if it has one.
 pub fn context(kubeconfig: Option<&Path>, context: Option<&str>) -> String {
     let file = kubeconfig.map_or_else(Kubeconfig::read, Kubeconfig::read_from).ok();
     let current = file.and_then(|file| file.current_context);
@@ -394,7 +394,7 @@ async fn events(client: &Client) -> kube::Result<Vec<Event>> {
     Ok(events)
 }
 
-/// What the allocator keeps of who had which address when.
+/// Reads the address history.
 async fn history(client: &Client, namespace: &str) -> kube::Result<Vec<Entry>> {
     let mut reading = tokio::task::JoinSet::new();
     for name in history::names() {
@@ -413,7 +413,7 @@ async fn history(client: &Client, namespace: &str) -> kube::Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// What was read of other load balancers, and of kube-proxy.
+/// Objects of other load balancers, and of kube-proxy.
 struct Others {
     workloads: [kube::Result<Vec<Other>>; 3],
     cilium: Option<Other>,
@@ -544,14 +544,14 @@ impl Others {
     }
 }
 
-/// What is read for `import`.
+/// Input of `import`.
 #[derive(Clone, Debug, Default)]
 pub struct Objects {
     /// Objects of other load balancers, Services, Nodes and objects of ours.
     pub objects: Vec<Value>,
     /// The namespace that the programs run in, or would.
     pub namespace: String,
-    /// What could not be asked.
+    /// Queries that failed.
     pub unasked: Vec<Unasked>,
 }
 
@@ -597,7 +597,7 @@ pub(crate) async fn others_objects(client: &Client) -> Result<Objects> {
     let mut read = Objects::default();
     let kinds = KINDS.map(|(group, versions, kinds, selector)| (group, versions, kinds, selector.to_owned()));
     read.take_in(client, kinds.into()).await?;
-    // What others were told in ConfigMaps counts where their controllers run, whatever these are called.
+    // ConfigMaps of other load balancers count in the namespaces of their controllers, whatever these are called.
     let homes = import::homes(&read.objects).into_iter();
     let of_home = |home| {
         (
@@ -758,7 +758,7 @@ fn contents(path: &Path) -> Result<String> {
     text.with_context(|| format!("reading {}", path.display()))
 }
 
-/// What objects of files are: those that are read, and where they are.
+/// Objects from files, and their locations.
 #[derive(Clone, Debug, Default)]
 pub struct Files {
     /// The Services.
@@ -812,7 +812,7 @@ impl Files {
             "ServiceGroup" if is_ours => {
                 let mut group: ServiceGroup =
                     serde_json::from_value(document).with_context(|| format!("ServiceGroup {name}"))?;
-                // What v1's schema does.
+                // Apply the default of v1's schema.
                 if version.ends_with("/v1") && group.spec.announce.is_none() {
                     group.spec.announce = Some(crds::servicegroup::GroupAnnounce::Auto);
                 }
@@ -901,7 +901,7 @@ mod tests {
             "subjects": [{"kind": "ServiceAccount", "name": "allocator", "namespace": "lb"}],
         });
         assert_eq!(bound(&serde_json::from_value(binding).unwrap()), Some("lb".to_owned()));
-        // Whoever may not read it goes by what anybody may write, and is asked where that leaves a doubt.
+        // Without the right to read it, use objects that any user can write. If these are ambiguous, the user must choose.
         let of = |namespaces: &[&str]| only(namespaces.iter().map(ToString::to_string).collect()).ok();
         assert_eq!(of(&[]).as_deref(), Some("purelb"));
         assert_eq!(of(&["lb"]).as_deref(), Some("lb"));

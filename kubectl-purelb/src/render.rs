@@ -9,7 +9,7 @@ use crds::event::line;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// What a report is shown as.
+/// Output format of a report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
     /// Tables and text
@@ -66,12 +66,12 @@ impl Ink {
     }
 }
 
-/// What a verb comes to.
+/// Result of a verb.
 pub trait Report: Serialize {
     /// Its kind in JSON.
     const KIND: &'static str;
 
-    /// It as text.
+    /// Renders the report as text.
     fn text(&self, ink: Ink) -> String;
 
     /// The names of the objects in it.
@@ -352,7 +352,7 @@ pub(crate) fn bar(used: u64, all: u64) -> String {
     let full = if all == 0 {
         0
     } else {
-        // What is used is shown, however little of much it is.
+        // Show even the smallest use.
         let tenths = u128::from(used).saturating_mul(10).div_ceil(u128::from(all));
         usize::try_from(tenths.min(10)).unwrap_or(10)
     };

@@ -29,7 +29,7 @@ const LOG_BYTES: i64 = 8 * 1024 * 1024;
 const LOG_LINES: i64 = 20_000;
 /// In the place of what is left out.
 const LEFT_OUT: &str = "(left out)";
-/// What begins the names of variables that say nothing secret.
+/// Prefixes of variables that contain no secrets.
 const KNOWN: [&str; 2] = ["PURELB_", "DEFAULT_ANNOUNCER"];
 /// Flags of the programs whose values are no secrets.
 const FLAGS: [&str; 20] = [
@@ -62,7 +62,7 @@ const CONTAINERS: [&str; 4] = ["allocator", "lbnodeagent", "bird", "frr"];
 pub struct File {
     /// Its path.
     pub path: String,
-    /// What is in it.
+    /// Content of the file.
     pub text: String,
 }
 
@@ -75,7 +75,7 @@ impl File {
     }
 }
 
-/// What is known of a cluster, but for the logs.
+/// Files of a report, except for the logs.
 ///
 /// # Errors
 /// When something cannot be written as YAML, which does not happen.

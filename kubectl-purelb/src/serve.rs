@@ -68,7 +68,7 @@ const X_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-reso
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// What was read last.
+/// Latest snapshot of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) reading: Option<Arc<Reading>>,
@@ -93,7 +93,7 @@ pub struct Desk {
     seen: watch::Sender<Seen>,
     asked: watch::Sender<Option<Instant>>,
     demand: Notify,
-    /// What the user calls the cluster.
+    /// Name of the cluster: the context of the kubeconfig.
     name: String,
     /// Where a Service is that is named without its namespace.
     namespace: String,
@@ -166,7 +166,7 @@ impl Desk {
         }
     }
 
-    /// What is there now: what was read a moment ago, or what is read next.
+    /// Returns a recent snapshot, or waits for the next one.
     async fn fresh(&self) -> Seen {
         self.asked.send_replace(Some(Instant::now()));
         let mut seen = self.watch();
@@ -179,18 +179,18 @@ impl Desk {
     }
 }
 
-/// What is asked for.
+/// Target of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Asked {
     /// The page, as HTML.
     Html,
-    /// What it shows, as JSON.
+    /// Data of the page, as JSON.
     Page,
     /// The same again whenever it changes.
     Live,
     /// All about a Service or an address.
     Explain(String),
-    /// What happens without a node.
+    /// Simulates the loss of a node.
     Simulate(String),
 }
 
@@ -224,7 +224,7 @@ impl Refused {
     }
 }
 
-/// Who is answered, and what.
+/// Access rules of the server.
 #[derive(Clone, Debug)]
 pub struct Rules {
     port: u16,
@@ -260,7 +260,7 @@ impl Rules {
         is_loopback && port == self.port.to_string()
     }
 
-    /// What a request asks for, or why it gets no answer.
+    /// Target of a request, or the reason to reject it.
     ///
     /// # Errors
     /// When it gets none.
@@ -345,7 +345,7 @@ pub async fn serve(listener: TcpListener, rules: Rules, desk: Arc<Desk>) -> Infa
     }
 }
 
-/// What one connection needs.
+/// State that a connection needs.
 #[derive(Clone)]
 struct Office {
     rules: Arc<Rules>,

@@ -31,18 +31,18 @@ use crate::view::View;
 /// Lines of what is wrong, of moves, and of groups at most.
 const MOST_LINES: usize = 5;
 
-/// What a key asks for.
+/// Action of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Asked {
     /// All about a Service or an address.
     Explain(String),
-    /// What happens without a node.
+    /// Simulates the loss of a node.
     Drain(String),
     /// The end.
     Quit,
 }
 
-/// What is on the screen.
+/// State of the screen.
 #[derive(Debug, Default)]
 pub struct Top {
     page: Option<Page>,
@@ -64,7 +64,7 @@ struct Answer {
     scroll: u16,
 }
 
-/// What names a row: its address, or the Service that has none.
+/// Name of a row: its address, or the Service that has none.
 fn name(vip: &Vip) -> String {
     vip.address
         .map(|ip| ip.to_string())
@@ -340,7 +340,7 @@ fn groups(page: &Page) -> Vec<Line<'_>> {
         Line::styled(text, if is_well { Style::new() } else { bad() })
     };
     let mut all: Vec<&page::Group> = page.groups.iter().collect();
-    // What needs somebody comes first.
+    // Groups that need attention come first.
     all.sort_by_key(|group| group.waiting == 0 && group.problem.is_none());
     all.into_iter().take(MOST_LINES).map(line).collect()
 }
@@ -417,7 +417,7 @@ pub(crate) async fn run(client: Client, start: Start) -> Result<()> {
     let mut seen = desk.watch();
     let reader = tokio::spawn(ui::read_on(client, start, desk));
     let mut terminal = ratatui::try_init().context("the terminal")?;
-    // It waits in a system call, and ends with the process.
+    // The thread waits in a system call, and ends with the process.
     std::thread::spawn(move || {
         while let Ok(event) = event::read() {
             if keys_in.send(event).is_err() {
@@ -459,7 +459,7 @@ pub(crate) async fn run(client: Client, start: Start) -> Result<()> {
     outcome
 }
 
-/// What a verb says of what is asked: a title and a text.
+/// Runs the verb for an action. Returns a title and a text.
 pub fn said(view: &View<'_>, asked: &Asked, namespace: &str) -> (String, String) {
     let (title, text) = match asked {
         Asked::Explain(what) => (

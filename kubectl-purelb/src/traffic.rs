@@ -36,18 +36,18 @@ enum From {
     Node,
 }
 
-/// What was found out.
+/// Results of the connection test.
 #[derive(Debug, Default)]
 pub struct Traffic {
     /// Addresses that did not answer.
     pub findings: Vec<Finding>,
-    /// What was well.
+    /// Checks that passed.
     pub well: Vec<String>,
-    /// What could not be tried, and why.
+    /// Checks that could not run, with the reasons.
     pub untried: Vec<String>,
 }
 
-/// What is tried, each with its Service: TCP ports of addresses that somebody announces, of Services with an endpoint that let anybody in.
+/// Targets with their Services: TCP ports of announced addresses. The Service must have an endpoint and accept all clients.
 pub fn targets(view: &View<'_>) -> BTreeMap<SocketAddr, ServiceKey> {
     let mut targets = BTreeMap::new();
     for (key, holding) in &view.holdings {
@@ -120,8 +120,8 @@ impl Traffic {
         }
         for (key, silent) in by_service {
             let message = format!(
-                "{who} cannot connect to {}: see whether its Pods listen there, whether kube-proxy works on that node, and whether a \
-                 NetworkPolicy or a firewall is between",
+                "{who} cannot connect to {}. Check that its Pods listen on that port, that kube-proxy works on that node, and that \
+                 no NetworkPolicy or firewall drops the packets",
                 some(silent, 5, ", ")
             );
             self.findings
@@ -153,7 +153,7 @@ async fn try_from(
     let deleted = jobs.delete(&name, &DeleteParams::background()).await;
     if let Err(error) = deleted {
         tell(format!(
-            "Job {namespace}/{name} could not be deleted, and goes by itself in {} s: {error}",
+            "Job {namespace}/{name} could not be deleted, and expires in {} s: {error}",
             PATIENCE + KEPT
         ));
     }
@@ -170,8 +170,7 @@ fn job<'a>(view: &View<'_>, targets: impl Iterator<Item = &'a SocketAddr>, from:
     let of_pods = view.cluster.pods.iter().filter_map(|pod| pod.spec.as_ref());
     let has_it = |spec: &&PodSpec| spec.containers.iter().any(|container| container.name == "allocator");
     let like = of_deployment.into_iter().chain(of_pods).find(has_it);
-    let like =
-        like.context("neither the allocator's Deployment nor one of its Pods may be seen, which say the image")?;
+    let like = like.context("the allocator's image is unknown: neither its Deployment nor its Pods can be read")?;
     let image = like.containers.iter().find(|container| container.name == "allocator");
     let image = image
         .and_then(|container| container.image.as_deref())
@@ -250,7 +249,7 @@ async fn word(pods: &Api<Pod>, job: &str) -> Result<(String, Vec<(SocketAddr, St
     }
 }
 
-/// Those that did not answer, in lines of the allocator's errand `connect`; the first line may be cut off.
+/// Parses the targets that did not answer from the output of the allocator's `connect`. The first line may be cut off.
 fn silent(message: &str) -> Vec<(SocketAddr, String)> {
     let lines = message.lines().filter_map(|line| line.split_once(' '));
     lines

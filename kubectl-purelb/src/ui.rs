@@ -20,14 +20,14 @@ const READING: Duration = Duration::from_secs(30);
 /// How many times as long as a reading takes there is none.
 const REST: u32 = 4;
 
-/// What it is started with.
+/// Options of `ui`.
 #[derive(Clone, Debug)]
 pub(crate) struct Start {
     /// Where the programs run, where it is said.
     pub(crate) install: Option<String>,
     /// The namespace of Services that are named without one.
     pub(crate) namespace: String,
-    /// What the user calls the cluster.
+    /// Name of the cluster: the context of the kubeconfig.
     pub(crate) name: String,
     /// The port.
     pub(crate) port: u16,
@@ -43,7 +43,7 @@ pub(crate) async fn run(client: Client, start: Start, tell: impl FnOnce(&str) ->
     let desk = Arc::new(Desk::new(&start.name, &start.namespace));
     let listener = serve::listen(start.port).await?;
     let port = listener.local_addr().context("the port")?.port();
-    // Whoever may not read gets to know it here, and not from a page.
+    // Report missing rights in the terminal, before a page opens.
     let first = Box::pin(read::read(&client, start.install.as_deref(), WANTED)).await?;
     put(&desk, Ok(first)).await;
     let token = serve::token()?;

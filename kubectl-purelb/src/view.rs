@@ -43,13 +43,13 @@ use crate::cluster::{Cluster, SILENT_SECONDS, component};
 /// A cluster as the programs judge it.
 #[expect(missing_debug_implementations, reason = "it is shown as reports")]
 pub struct View<'a> {
-    /// What it was made from.
+    /// Snapshot that the view was built from.
     pub cluster: &'a Cluster,
     /// The load-balancer classes that the allocator serves.
     pub classes: Classes,
-    /// What became of each ServiceGroup.
+    /// Verdict on each ServiceGroup.
     pub verdicts: BTreeMap<GroupKey, Verdict>,
-    /// Who holds which address, and what is free.
+    /// Used and free addresses.
     pub ledger: Ledger,
     /// Services of ours.
     pub holdings: BTreeMap<ServiceKey, Holding<'a>>,
@@ -58,18 +58,18 @@ pub struct View<'a> {
     picture: api_cache::ApiCache,
 }
 
-/// What a Service has, and what it waits for.
+/// Addresses and pending requests of a Service.
 #[derive(Debug)]
 pub struct Holding<'a> {
     /// The Service.
     pub service: &'a Service,
-    /// What it asks for.
+    /// Request of the Service.
     pub reading: Reading,
-    /// Whose its addresses are.
+    /// Controller that assigned its addresses.
     pub standing: Standing,
     /// Its addresses.
     pub vips: Vec<Vip>,
-    /// What keeps it from having what it asks for.
+    /// Reason why the request is not met.
     pub waiting: Option<Waiting>,
 }
 
@@ -80,11 +80,11 @@ pub struct Vip {
     pub ip: IpAddr,
     /// The ServiceGroup it came from.
     pub group: Option<String>,
-    /// Who announces it.
+    /// Announcing nodes.
     pub voice: Voice,
 }
 
-/// Who announces an address, or why nobody does.
+/// Nodes that announce an address, or the reason why none does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Voice {
     /// One node.
@@ -100,7 +100,7 @@ pub enum Voice {
     },
     /// All that may; routers choose.
     Routed {
-        /// What is wrong on some node.
+        /// Problem on one of the nodes.
         remark: Option<String>,
     },
     /// Nobody.
@@ -123,22 +123,22 @@ pub struct Waiting {
     pub sentence: String,
     /// Since when it says so.
     pub since: Option<Timestamp>,
-    /// It has a part of what it asks for.
+    /// The Service has some of the requested addresses.
     pub is_partial: bool,
     /// The group it is about, where it is about one.
     pub group: Option<String>,
 }
 
-/// What is known of an agent.
+/// State of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// It says something at least once a minute.
+    /// Reports at least once a minute.
     Speaking,
-    /// It has said nothing for so many seconds.
+    /// Has not reported for this many seconds.
     Silent(i64),
-    /// It said that it stops.
+    /// Reported that it stops.
     Stopped,
-    /// It never said anything.
+    /// Has never reported.
     Missing,
 }
 
@@ -147,13 +147,13 @@ pub enum Presence {
 pub struct Agent<'a> {
     /// The Node, where there is one.
     pub node: Option<&'a Node>,
-    /// What its agent says.
+    /// Report of its agent.
     pub said: Option<&'a LBNodeStatus>,
     /// Whether it is heard.
     pub presence: Presence,
     /// The LBNodeAgent that applies.
     pub config: Option<&'a LBNodeAgent>,
-    /// What is wrong with LBNodeAgents as this node sees them.
+    /// Errors of LBNodeAgents on this node.
     pub faults: Vec<(&'a LBNodeAgent, ConfigError)>,
     /// The node is to carry no load balancer's traffic.
     pub is_excluded: bool,
@@ -185,7 +185,7 @@ impl Agent<'_> {
     }
 }
 
-/// Who is to announce an address by the election.
+/// Result of the election for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Elected {
     /// This node.
@@ -350,7 +350,7 @@ impl<'a> View<'a> {
                                 word: "Incomplete".to_owned(),
                                 ..refused(&shortfall, said)
                             }),
-                            // What its provider says is known to the allocator alone.
+                            // Only the allocator knows the provider's answer.
                             Err(Refusal::Awaited { .. }) => said.filter(|said| said.status == "False").map(waiting),
                             Err(refusal) => Some(refused(&refusal, said)),
                         }
@@ -384,7 +384,7 @@ impl<'a> View<'a> {
         all
     }
 
-    /// What the agents know of a Service that has addresses.
+    /// The agents' view of a Service that has addresses.
     pub fn announced(&self, key: &ServiceKey) -> Option<&Announced> {
         self.picture.announced().get(key)
     }
@@ -416,7 +416,7 @@ impl<'a> View<'a> {
         order
     }
 
-    /// Who is to announce each address when these nodes are gone; of all addresses, or of those in `only`.
+    /// Runs the elections without these nodes: for all addresses, or for those in `only`.
     pub fn elect(&self, without: &BTreeSet<&str>, only: Option<&BTreeSet<IpAddr>>) -> BTreeMap<IpAddr, Elected> {
         let is_left = |name: &str| !without.contains(name);
         let carrying = self
@@ -467,8 +467,8 @@ impl<'a> View<'a> {
             };
             plan::decide(&picture, vips).verdicts
         };
-        // Whoever is no candidate has nobody to watch, which is half of the work: it hears which node announces an address. Of what
-        // it would have to route itself, or nobody announces, one of the nodes is asked.
+        // Plan for a node that is no candidate: it watches no other, which halves the work, and still learns each owner. For routed and
+        // unannounced addresses, plan for one of the real nodes.
         let mut verdicts = decide("", vips);
         let unheard = verdicts
             .iter()
@@ -508,7 +508,7 @@ impl<'a> View<'a> {
                 }
             }
         }
-        // Whoever announces an address knows better who is there.
+        // The announcing node has the better list of members.
         let said = self.cluster.programs.agents.values().flat_map(|agent| &agent.vips);
         let said = said.filter_map(|vip| Some((vip.ip.parse().ok()?, vip.standby.clone()?)));
         standbys.extend(said);
@@ -604,7 +604,7 @@ fn voices(announced: &record::Announced) -> BTreeMap<IpAddr, Voice> {
     announced.0.iter().map(|(ip, said)| (*ip, voice(said))).collect()
 }
 
-/// What a Service's condition says of who announces its addresses, for those who may not read LBNodes.
+/// Announcing nodes according to a Service's condition, for users who may not read LBNodes.
 fn spoken(service: &Service) -> BTreeMap<IpAddr, Voice> {
     let Some(said) = record::condition(service, record::ANNOUNCED) else {
         return BTreeMap::new();
@@ -689,7 +689,7 @@ fn fill(ledger: &mut Ledger, cluster: &Cluster, verdicts: &BTreeMap<GroupKey, Ve
     ledger.reserve();
 }
 
-/// What an agent keeps of what the API server says.
+/// Builds the cache that an agent would have.
 fn picture_of(cluster: &Cluster) -> api_cache::ApiCache {
     let mut picture = api_cache::ApiCache::of("", &cluster.namespace);
     let nodes = cluster.nodes.iter().filter_map(|node| {

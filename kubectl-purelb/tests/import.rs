@@ -104,7 +104,7 @@ fn pools_of_metallb_become_groups() {
             "a CIDR, whose last address is given out",
             pool("a", "{addresses: [10.1.0.0/24]}") + &l2(),
             vec!["default local: 10.1.0.0/24 in 10.1.0.0/23"],
-            vec![("IPAddressPool metallb-system/a", "is called here"), ("subnets", "default (10.1.0.0/23)")],
+            vec![("IPAddressPool metallb-system/a", "becomes the group default"), ("subnets", "default (10.1.0.0/23)")],
         ),
         (
             "from first to last, in a subnet of the nodes",
@@ -131,7 +131,7 @@ fn pools_of_metallb_become_groups() {
             "too many pieces without buggy addresses",
             pool("default", "{avoidBuggyIPs: true, addresses: [10.0.0.0/17]}") + &l2(),
             vec!["default local: 10.0.0.0/17 in 10.0.0.0/16"],
-            vec![("metallb-system/default", "more than 64 pieces")],
+            vec![("metallb-system/default", "more than 64 ranges")],
         ),
         (
             "both families",
@@ -150,13 +150,13 @@ fn pools_of_metallb_become_groups() {
                 "default local: 10.0.2.1-10.0.2.9 in 10.0.0.0/16 in place 1",
                 "a local: 10.0.3.1-10.0.3.9 in 10.0.0.0/16 in place 3",
             ],
-            vec![("metallb-system/c", "what c is called here")],
+            vec![("metallb-system/c", "c becomes the group default")],
         ),
         (
             "one that was given to nobody who did not ask is not called default",
             pool("default", "{autoAssign: false, addresses: [10.0.1.1-10.0.1.9]}") + &l2(),
             vec!["default-pool local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16"],
-            vec![("metallb-system/default", "it is called default-pool")],
+            vec![("metallb-system/default", "its group is called default-pool")],
         ),
         (
             "namespaces, of which one has two pools",
@@ -261,7 +261,7 @@ fn pools_of_metallb_become_groups() {
             "a ConfigMap that is no YAML",
             "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: config, namespace: metallb-system}\ndata: {config: 'address-pools: [}'}\n".to_owned(),
             vec![],
-            vec![("ConfigMap metallb-system/config", "is no YAML")],
+            vec![("ConfigMap metallb-system/config", "is not valid YAML")],
         ),
     ] {
         let import = of(&text);
@@ -369,7 +369,7 @@ fn pools_of_cilium_become_groups() {
             vec![
                 ("CiliumLoadBalancerIPPool blue", "neither cidr nor start"),
                 ("blue", "allowFirstLastIPs"),
-                ("Cilium", "goes on giving out"),
+                ("Cilium", "as long as it has pools"),
             ],
         ),
         (
@@ -428,7 +428,7 @@ fn pools_of_cilium_become_groups() {
             "announced by nobody, and by both",
             object("CiliumLoadBalancerIPPool", "a", "{blocks: [{cidr: 10.0.1.0/29}]}"),
             vec!["default local: 10.0.1.0/29 in 10.0.0.0/16"],
-            vec![("IPPool a", "nobody announced")],
+            vec![("IPPool a", "were not announced")],
         ),
     ] {
         let import = of(&text);
@@ -469,7 +469,7 @@ fn interfaces_and_nodes_become_one_lbnodeagent_or_none() {
     assert!(remarked(
         &of(&several),
         "L2Advertisement",
-        "write one for each kind of node"
+        "Write one for each kind of node"
     ));
     let wrong = "apiVersion: cilium.io/v2alpha1\nkind: CiliumL2AnnouncementPolicy\nmetadata: {name: l2}\nspec: {interfaces: ['eth(']}\n";
     assert_eq!(agents(wrong), Vec::<Value>::new());
@@ -502,7 +502,7 @@ fn services_ask_for_what_they_have() {
     };
     for (name, text, expected, remarks) in [
         (
-            "asked for nothing",
+            "named no pool",
             service("s", "{metallb.io/ip-allocated-from-pool: first}", "", &["10.0.1.7"]),
             json!({"purelb.io/addresses": "10.0.1.7", "purelb.io/allocated-by": "PureLB"}),
             vec![],
@@ -535,7 +535,7 @@ fn services_ask_for_what_they_have() {
             "insists on another",
             service("s", "{metallb.io/loadBalancerIPs: 10.0.1.8}", "", &["10.0.1.7"]),
             json!({"purelb.io/addresses": "10.0.1.8", "purelb.io/allocated-by": "PureLB"}),
-            vec![("web/s", "asks for 10.0.1.8 and has 10.0.1.7")],
+            vec![("web/s", "requests 10.0.1.8 but has 10.0.1.7")],
         ),
         (
             "spec.loadBalancerIP, as kube-vip writes it",
@@ -577,21 +577,21 @@ fn services_ask_for_what_they_have() {
             "an address of no pool",
             service("s", "{metallb.io/address-pool: dmz}", "", &["10.9.9.9"]),
             json!({"purelb.io/service-group": "dmz"}),
-            vec![("web/s", "10.9.9.9, which none of these pools has")],
+            vec![("web/s", "10.9.9.9, which is in none of these pools")],
         ),
         ("another's altogether", service("s", "{}", "", &["203.0.113.9"]), json!(null), vec![]),
         (
             "that does not read",
             service("s", "{a: true}", "", &["10.0.1.7"]),
             json!(null),
-            vec![("Service web/s", "does not read: invalid type")],
+            vec![("Service web/s", "cannot be parsed: invalid type")],
         ),
         ("of a cloud", service("s", "{}", "", &[]), json!(null), vec![]),
         (
             "another class",
             service("s", "{}", ", loadBalancerClass: metallb.io/metallb", &["10.0.1.7"]),
             json!(null),
-            vec![("web/s", "kubectl purelb move web/s does it"), ("web/s", "add it to the chart's loadBalancerClasses")],
+            vec![("web/s", "kubectl purelb move web/s replaces the class"), ("web/s", "add it to the chart's loadBalancerClasses")],
         ),
         (
             "another class, which is served here",
@@ -606,7 +606,7 @@ fn services_ask_for_what_they_have() {
             "DHCP, nonsense, unknown words and an unknown pool",
             service("s", "{kube-vip.io/loadbalancerIPs: 0.0.0.0, metallb.io/loadBalancerIPs: x, metallb.io/what: v, metallb.io/address-pool: z, kube-vip.io/serviceInterface: eth1}", "", &[]),
             json!(null),
-            vec![("web/s", "DHCP"), ("web/s", "no list of addresses: x"), ("web/s", "metallb.io/what has no equivalent"), ("web/s", "pool z, which is not there"), ("web/s", "kube-vip.io/serviceInterface is eth1")],
+            vec![("web/s", "DHCP"), ("web/s", "not a list of addresses: x"), ("web/s", "metallb.io/what has no equivalent"), ("web/s", "pool z, which does not exist"), ("web/s", "kube-vip.io/serviceInterface is eth1")],
         ),
         (
             "ours already",
@@ -1011,7 +1011,7 @@ fn manifests_as_people_write_them_keep_their_meaning() {
             vec!["default remote: 198.51.100.0/24 in 198.51.100.0/23 as /32"],
             vec![(
                 "IPAddressPool metallb-system/leased",
-                "announces 198.51.100.0/24 any more",
+                "will not announce 198.51.100.0/24",
             )],
         ),
         (
@@ -1026,7 +1026,7 @@ fn manifests_as_people_write_them_keep_their_meaning() {
             "a pool of a namespace is given out on request",
             ON_REQUEST,
             vec!["bank local: 10.44.0.0/28 in 10.44.0.0/24"],
-            vec![("bank", "only Services of namespace billing")],
+            vec![("bank", "only some Services of namespace billing")],
         ),
         (
             "the old configuration has the name of Helm's release",
@@ -1228,10 +1228,7 @@ fn metallbs_bgp_settings_become_neighbors_and_routes() {
     for (object, part) in [
         ("BGPPeer metallb-system/none", "without a router or its AS number"),
         ("BFDProfile metallb-system/fast", "not carried over: echoMode"),
-        (
-            "IPAddressPool metallb-system/first",
-            "no Community gives a value for unknown",
-        ),
+        ("IPAddressPool metallb-system/first", "no Community defines unknown"),
     ] {
         assert!(remarked(&import, object, part), "{part}: {:#?}", import.remarks);
     }
@@ -1273,7 +1270,7 @@ spec:
     );
     let import = of(&text);
     for (object, part) in [
-        ("BGPConfiguration purelb-system/default", "ends with it"),
+        ("BGPConfiguration purelb-system/default", "the upgrade removes"),
         (
             "BGPConfiguration purelb-system/default",
             "policyDefinitions, bindToDevice: eth1",
@@ -1605,7 +1602,7 @@ spec:
         remarked(
             &alone,
             "BGPConfiguration",
-            "ServiceGroups with remote, and there is none"
+            "remote ServiceGroups, but no such group exists"
         ),
         "{:#?}",
         alone.remarks

@@ -54,7 +54,7 @@ fn one_screen_has_all_of_it() {
     ] {
         assert!(shown.contains(part), "{part:?} is missing:\n{shown}");
     }
-    // What cannot be read is said, and what was read before stays.
+    // A read error is shown, and the last data stays.
     top.fail("the API server does not answer".to_owned());
     let shown = screen(&mut top, 140, 20);
     assert!(
@@ -81,7 +81,7 @@ fn keys_choose_filter_ask_and_quit() {
         press(&mut top, KeyCode::Enter),
         Some(Asked::Explain("10.1.0.39".to_owned()))
     );
-    // What is chosen stays so when another page comes.
+    // The selection survives an update.
     top.show(page(&view, "prod-7"));
     assert_eq!(
         press(&mut top, KeyCode::Enter),
@@ -124,7 +124,7 @@ fn an_answer_is_in_front_until_a_key_closes_it() {
     );
     assert_eq!(press(&mut top, KeyCode::Down), None);
     assert!(!screen(&mut top, 120, 24).contains("and it is announced"));
-    // It closes the answer, and not the program.
+    // The key closes the answer, not the program.
     assert_eq!(press(&mut top, KeyCode::Char('q')), None);
     assert!(!screen(&mut top, 120, 24).contains("explain 10.0.0.1"));
     let (_, text) = said(&view, &Asked::Drain("a".to_owned()), "default");

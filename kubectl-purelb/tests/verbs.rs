@@ -154,7 +154,7 @@ fn services_of_another_load_balancer_move_each_by_its_way() {
         !shown.contains("default/web") && !shown.contains("default/new"),
         "{shown}"
     );
-    // Whoever names it accepts another address.
+    // A user who names the Service accepts another address.
     let named = BTreeSet::from([crds::ServiceKey::new("default", "node")]);
     let plan = moving::plan(&view, &[], &named);
     assert_eq!((plan.steps.len(), plan.left.len()), (1, 0));
@@ -324,7 +324,7 @@ fn a_drain_is_simulated_by_the_election_itself() {
         .retain(|lbnode| lbnode.metadata.name.as_deref() == Some("a"));
     let report = text(&nodes::nodes(&View::of(&alone), None, Some("a")).unwrap());
     assert!(
-        report.contains("no node announces 10.0.0.1: no node carries addresses"),
+        report.contains("no node announces 10.0.0.1: no node can announce addresses"),
         "{report}"
     );
 }
@@ -356,7 +356,7 @@ fn explain_says_that_kube_proxy_of_the_owner_is_dead() {
     }
 }
 
-/// What the programs say of themselves, as YAML.
+/// Adds the programs' state, from YAML.
 fn programs(cluster: &mut Cluster) {
     let agent = |text: &str| -> AgentState { serde_saphyr::from_str(text).unwrap() };
     let owner = agent(
@@ -398,7 +398,7 @@ fn what_only_the_programs_know_is_shown_where_they_were_asked() {
     let view = View::of(&cluster);
     let with = text(&explain::All::from(explain::explain(&view, "web", "default").unwrap()));
     for part in [
-        "standby b, which has watched a for 4m and hears it",
+        "standby b, which has watched a for 4m: its agent answers",
         "c (eth1 has the subnet, and it is down)",
         "01-01 09:00:00 handed-over 10.0.0.1 b → a",
     ] {
@@ -423,7 +423,7 @@ fn what_only_the_programs_know_is_shown_where_they_were_asked() {
         "{shown}"
     );
 
-    // Whoever may not ask is told so, once.
+    // Missing rights are reported once.
     cluster.programs = Programs::default();
     let why = "you may not get pods/proxy in namespace purelb".to_owned();
     let pods = ["a", "b", "c", "d"].map(|pod| format!("lbnodeagent-{pod}"));
@@ -484,8 +484,7 @@ fn explain_says_what_was_asked_given_and_announced() {
     assert_eq!(error, "there is no Service shop/web. Did you mean default/web?");
 }
 
-/// What is wrong with a cluster that differs from a healthy one in these objects: the codes, and a part of the sentence of the
-/// first of them.
+/// Each case adds objects to a healthy cluster. It expects codes, and a part of the first finding's message.
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
 fn objects_that_are_wrong_are_named_with_the_way_out() {
@@ -516,7 +515,7 @@ fn objects_that_are_wrong_are_named_with_the_way_out() {
             "misspelt",
             vec![service("s", "", "purelb.io/service-groups: routed")],
             vec!["PLB401", "PLB420"],
-            "is purelb.io/service-group meant?",
+            "did you mean purelb.io/service-group?",
         ),
         (
             "another's key",
@@ -561,7 +560,7 @@ fn objects_that_are_wrong_are_named_with_the_way_out() {
                 service("s", "", "purelb.io/service-group: g"),
             ],
             vec!["PLB302", "PLB411"],
-            "gives out no",
+            "assigns no",
         ),
         (
             "elsewhere",
@@ -1029,7 +1028,7 @@ fn why_nobody_announces_is_what_the_nodes_say() {
     };
     let shown = text(&pools::pools(&View::of(&cluster), &map));
     assert!(shown.contains("▒········"), "{shown}");
-    // What was said last holds for the allocator until another node speaks.
+    // The allocator uses the last report until another node reports.
     let mut cluster = healthy();
     said(&mut cluster, 0).announcing.clear();
     assert!(sentence(&cluster, "PLB430").contains("no node reports that it announces it, and a did last"));

@@ -205,7 +205,7 @@ fn the_mark_is_the_running_kube_proxys() {
 fn flows_to_dead_pods_are_forgotten_and_no_others() {
     in_namespace(async || {
         veth_pair();
-        // What kube-proxy would do.
+        // Imitate kube-proxy.
         run("nft", "add table ip proxy");
         run(
             "nft",

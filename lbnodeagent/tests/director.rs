@@ -21,7 +21,7 @@ use lbnodeagent::vips::neighbor::Announcer;
 use lbnodeagent::vips::neighbor::frame::Mac;
 
 const MINUTE: Duration = Duration::from_mins(1);
-/// What the kernel does it does within the system call that sends it a frame, or in a moment; waiting for what must not come takes this.
+/// Time to wait for a packet that must not come. The kernel handles a frame within the system call that sends it, or just after.
 const MOMENT: Duration = Duration::from_millis(30);
 const ROUTER: Mac = [2, 0, 0, 0, 0, 0xfe];
 const STRANGER: Mac = [2, 0, 0, 0, 0, 0xee];
@@ -62,7 +62,7 @@ fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// What a kernel has to know.
+/// Desired state of a kernel.
 #[derive(Clone, Default)]
 struct Wanted {
     vips: BTreeMap<IpAddr, Vip>,
@@ -339,7 +339,7 @@ struct Node {
 impl Node {
     fn new() -> Self {
         veth_pair();
-        // What nobody goes on with is not said again.
+        // Turn retransmissions off for abandoned handshakes.
         std::fs::write("/proc/sys/net/ipv4/tcp_synack_retries", "0").unwrap();
         ip("address add 10.200.0.1/32 dev lo");
         ip("address add fd00:200::1/128 dev lo nodad");
@@ -390,7 +390,7 @@ impl Node {
         self.announcer.send(self.far, &packet.frame(self.own)).await.unwrap();
     }
 
-    /// What it has sent since the last look, but for what it says of its neighbours.
+    /// Packets that the node sent since the last call, except for neighbour discovery.
     async fn sent(&self) -> Vec<(Mac, u8, u8)> {
         tokio::time::sleep(MOMENT).await;
         self.sent_by_now()
@@ -729,7 +729,7 @@ fn packets_of_peers_are_served_or_returned() {
             let own = open(2001).await;
             let sent = node.answer(own.by(PEERS[0], QUERY)).await;
             assert!(sent.contains(&(PEERS[0], HERE, ACK)), "{sent:?}");
-            // It is closed: a packet from its port may be of another connection.
+            // The connection is closed: a packet from its port may belong to another one.
             node.send(Packet { kind: RST, ..own }).await;
             node.sent().await;
             assert_eq!(node.answer(own.by(PEERS[0], QUERY)).await, [(PEERS[0], NOT_HERE, ACK)]);
@@ -910,7 +910,7 @@ fn a_flood_of_packets_without_a_connection_is_returned_so_often() {
                 );
             }
         }
-        // It is over in a moment.
+        // Wait until it has ended.
         tokio::time::sleep(Duration::from_secs(1)).await;
         node.sent().await;
         let packet = segment(Family::V4, 1_000).by(PEERS[0], 0);
@@ -918,8 +918,8 @@ fn a_flood_of_packets_without_a_connection_is_returned_so_often() {
     });
 }
 
-/// What a packet of a connection that this node has costs more than without the table: the time in which this process sends it, which
-/// is that in which the kernel receives it. A look at a noisy machine is enough to see that it is little, and no more.
+/// Measures the table's cost for a packet of a local connection. The kernel receives a packet within the call that sends it, so that call
+/// is timed. A noisy machine only shows that the cost is small.
 #[test]
 #[ignore = "a measurement: make bench-routing"]
 fn measured_a_packet_of_a_connection_of_this_node() {

@@ -319,8 +319,7 @@ fn a_member_with_another_key_does_not_join_and_disturbs_nobody() {
         ));
         assert_eq!(stranger_living.borrow().len(), 1);
         assert_eq!(first.borrow_and_update().len(), 1);
-        // It is told apart from one that is not there, and from those that are and do not answer: having no time to, or about to
-        // stop.
+        // This peer is distinguished from an absent one, and from peers that listen but do not answer: overloaded, or about to stop.
         let _starved = TcpListener::bind(address(6)).await.unwrap();
         let stopping = TcpListener::bind(address(7)).await.unwrap();
         tokio::spawn(async move {

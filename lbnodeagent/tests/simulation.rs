@@ -107,7 +107,7 @@ enum Event {
     },
     /// An agent's turn, about everything or about what it has taken note of.
     Turn(usize, bool),
-    /// It tells the neighbours where a VIP is, and these have heard it.
+    /// The neighbours receive a node's announcement of a VIP.
     Greet {
         by: usize,
         vip: IpAddr,
@@ -120,7 +120,7 @@ enum Event {
     /// Time for it to do something though nothing happens, and the end of a pause while it leaves.
     Due(usize),
     GoOn(usize),
-    /// What an agent says is written to the API, and the Service is seen.
+    /// An agent's report is written to the API, and reaches the Service.
     Write(usize),
     See(usize),
     /// The Service is deleted and made anew, with the same addresses, while no watch runs.
@@ -156,7 +156,7 @@ enum Event {
     },
 }
 
-/// What is asked: its agent, or its kernel whether it holds an address.
+/// Target of a query: the agent, or the kernel for one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Asked {
     /// With the question, and whether it was replaced.
@@ -221,11 +221,11 @@ struct Node {
     lacks_dup: bool,
     /// Grows with every start of the agent.
     generation: u64,
-    /// What its agent says about itself.
+    /// Metadata of its agent.
     meta: Meta,
-    /// Whom gossip calls alive here, and what it knows of them.
+    /// Living members according to this node's gossip, with their metadata.
     living: BTreeMap<usize, Meta>,
-    /// What the kernel holds beside the node's own addresses.
+    /// Addresses in the kernel, apart from the node's own.
     vips: BTreeMap<(u32, IpAddr), Address>,
     has_dummy: bool,
 }
@@ -306,15 +306,15 @@ struct World {
     queue: BinaryHeap<Reverse<(Duration, u64, Event)>>,
     count: u64,
     nodes: Vec<Node>,
-    /// What each node says that it announces, and since when.
+    /// Addresses that each node reports as announced, and since when.
     reports: BTreeMap<usize, BTreeMap<IpAddr, Duration>>,
     /// The node whose agent needs a record of the Service's addresses that there is not yet.
     unrecorded: Option<usize>,
     /// How often the Service was made anew.
     remade: u64,
-    /// What agents told users of each Service that they announce: the Service's uid, the node, the words.
+    /// Events about announcements: the Service's uid, the node, the message.
     told: Vec<(String, usize, String)>,
-    /// Who announces what, as the Service says.
+    /// Announcing node of each address, according to the Service.
     announcers: BTreeMap<IpAddr, String>,
     /// The place of the nodes that the Service prefers.
     affinity: Option<&'static str>,
@@ -669,7 +669,7 @@ impl World {
                 self.gossip_changes(node);
                 self.after(100 * MS, Event::Write(node));
                 self.after(100 * MS, Event::See(node));
-                // It calls everybody dead whom it could not reach, and is believed for a while.
+                // The node reports all unreachable peers as dead, and the others accept that for a while.
                 for about in 0..self.nodes.len() {
                     for at in 0..self.nodes.len() {
                         if at != about && at != node && about != node && !self.nodes[node].living.contains_key(&about) {
@@ -858,7 +858,7 @@ impl World {
             return;
         }
         if self.is_paused(at) {
-            // It begins to miss others when it runs again.
+            // A paused node misses others only when it runs again.
             let wait = self.nodes[at].paused_until.saturating_sub(self.now);
             let wait = wait + self.lot.between(500 * MS, 950 * MS);
             self.after(wait, Event::Gossip { at, about, epoch });
@@ -1127,7 +1127,7 @@ impl World {
     fn sleep(&mut self, node: usize) {
         let (now, running) = (self.now, self.nodes[node].running.as_mut().unwrap());
         let due = running.agent.as_ref().unwrap().wake_at().map(|at| running.started + at);
-        // What a turn leaves for the next one is done in that one.
+        // The next turn does the work that a turn leaves.
         let before = if running.turned == now { running.hurries } else { 0 };
         running.hurries = due.filter(|due| *due <= now).map_or(0, |_| before + 1);
         running.turned = now;
@@ -1511,7 +1511,7 @@ impl World {
         assert_eq!(self.misordered, 0, "seed {}", self.seed);
     }
 
-    /// Whoever asks any agent hears who has each VIP, and of its owner who is next.
+    /// Checks that every agent reports the owner of each VIP, and the owner its standby.
     fn check_what_agents_say(&self) {
         let running = self
             .nodes
@@ -1856,8 +1856,8 @@ fn whatever_fails_every_vip_has_one_owner_in_the_end_and_is_not_long_without_one
     };
     let outages = simulate(120, options, |world| {
         world.check_the_end();
-        // Who fails alone is replaced by its standby in a tenth of a second. The longest outages, a second, are of several that
-        // fail or freeze at about the same time: whoever is next in the election waits until gossip has given up those before it.
+        // A single failed node is replaced in a tenth of a second. If several fail or freeze together, the outage takes up to a second: the
+        // next node in the election waits until gossip has given up those before it.
         assert!(
             world.longest_outage < 2 * SECOND,
             "seed {}: nobody for {:?}",
@@ -1952,7 +1952,7 @@ fn a_node_that_boots_gets_its_vips_back_when_kube_proxy_can_pass_connections_on(
     };
     simulate(12, options, |world| {
         world.check_the_end();
-        // What its death costs; kube-proxy takes four seconds and more.
+        // Only the node's failure causes an outage; kube-proxy takes four seconds and more.
         assert!(
             world.longest_outage < 2 * SECOND,
             "seed {}: nobody for {:?}",
@@ -2181,7 +2181,7 @@ impl Segment {
         Self { candidates, living }
     }
 
-    /// Whom a node watches that has heard this of them.
+    /// Nodes that a node watches, given these verdicts.
     fn assign(&self, this: &str, heard: &Verdicts) -> Assignment {
         let own = &self.candidates[this];
         let subnets: Vec<_> = own.addresses.iter().map(|net| (2, *net)).collect();
@@ -2206,7 +2206,7 @@ impl Segment {
         ring
     }
 
-    /// Those looked at, after some seconds in which all is well, and how many questions and answers each has sent in the last one.
+    /// Watchers after some healthy seconds, and the number of queries and answers that each sent in the last one.
     fn nodes(&self) -> (Vec<Watcher>, usize) {
         // Of very many only those near it in the ring, since each of the others would have to look at all of them.
         let names: Vec<&str> = self.ring().into_iter().skip(1).rev().take(NEAR).collect();
@@ -2244,7 +2244,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// What it sends now, and which of its questions those answer that are alive.
+    /// Sends the due packets. Living nodes answer the queries.
     fn poll(&mut self, now: Duration, is_alive: impl Fn(&str) -> bool) -> (Vec<Message>, Vec<u64>) {
         let sent = self.standby.poll(now);
         for message in &sent {

@@ -46,7 +46,7 @@ impl Agents {
     /// Problem of a ServiceGroup that selects no node.
     pub(super) fn unselected(&self, group: &Group) -> Option<String> {
         let selector = group.nodes.selector.as_ref()?;
-        unmatched(selector, &self.labels, "nobody announces its addresses")
+        unmatched(selector, &self.labels, "no node announces its addresses")
     }
 }
 

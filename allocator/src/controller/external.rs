@@ -260,7 +260,7 @@ impl Controller {
             avoid: BTreeSet::new(),
         };
         self.set_busy(key, group, true);
-        tracing::info!(service = %key, group, addresses = ?kept, "asking the provider to confirm what the Service has");
+        tracing::info!(service = %key, group, addresses = ?kept, "confirming the Service's addresses with the provider");
         let query = Box::new(query);
         self.effects.push(Effect::Ask { query, kept });
     }
@@ -417,7 +417,7 @@ impl Controller {
         self.set_busy(key, group, false);
         match result {
             Ok(()) => {
-                tracing::info!(service = %key, group, ?what, "addresses given back to their provider");
+                tracing::info!(service = %key, group, ?what, "addresses returned to their provider");
                 let account = self.ledger.offers_mut().account_mut(key, group);
                 account.leaving.retain(|ip| !what.is_of(*ip));
                 account.is_clear |= *what == Return::All;

@@ -58,7 +58,7 @@ impl Calls {
     pub fn register(&self, registry: &mut Registry) {
         registry.register(
             "sidecar_rpc",
-            "Requests to programs that give out addresses, by how they ended",
+            "Requests to external IPAM providers, by result",
             self.count.clone(),
         );
         registry.register(

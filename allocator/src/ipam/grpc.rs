@@ -107,7 +107,9 @@ impl Client {
                 return Ok(given);
             }
         }
-        Err(Problem::Exhausted("none but those of other hosts".into()))
+        Err(Problem::Exhausted(
+            "hosts outside the cluster use all that it offers".into(),
+        ))
     }
 
     async fn ask(&self, query: &Query) -> Result<Vec<String>, Problem> {

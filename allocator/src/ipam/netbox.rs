@@ -359,7 +359,7 @@ impl Client {
             "Token"
         };
         let mut token = HeaderValue::try_from(format!("{scheme} {}", self.token))
-            .map_err(|_| Problem::Refused("NETBOX_USER_TOKEN has characters that no token has".into()))?;
+            .map_err(|_| Problem::Refused("NETBOX_USER_TOKEN contains invalid characters".into()))?;
         token.set_sensitive(true);
         let mut request = Request::builder();
         if let (Some(headers), Some(version)) = (request.headers_mut(), version) {

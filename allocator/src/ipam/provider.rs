@@ -101,10 +101,10 @@ impl Provider {
         };
         let checked = query.check(&texts);
         if let Err(problem) = &checked {
-            tracing::warn!(pool = query.pool, service = %query.service, provider = self.name, %problem, "the provider gave a wrong answer");
+            tracing::warn!(pool = query.pool, service = %query.service, provider = self.name, %problem, "the provider's answer is invalid");
             for back in back(&texts, kept) {
                 if let Err(problem) = self.send_back(&query.pool, &query.service, &back).await {
-                    tracing::warn!(pool = query.pool, service = %query.service, %problem, "an address could not be given back");
+                    tracing::warn!(pool = query.pool, service = %query.service, %problem, "cannot return an address to its provider");
                 }
             }
         }

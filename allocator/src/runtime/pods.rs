@@ -81,7 +81,7 @@ fn mark_of(pod: &Read) -> Option<(String, String, Value)> {
             "type": "Ready",
             "status": "False",
             "reason": REASON,
-            "message": "Most nodes hear nothing of this Pod's node.",
+            "message": "Most nodes cannot reach the node of this Pod.",
             "lastTransitionTime": Timestamp::now().to_string(),
         }]},
     });

@@ -146,7 +146,7 @@ impl World {
                     }
                     other => self.server.act(other),
                 }
-                // It did this, and does not learn what became of it.
+                // The allocator is killed before it receives the result.
                 if let Some(left) = &mut self.killed_after {
                     if *left == 0 {
                         self.killed_after = None;

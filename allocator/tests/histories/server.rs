@@ -1,7 +1,7 @@
 //! An API server of Services and ServiceGroups in virtual time, with the allocator's controller at it.
 //!
-//! It has versions, refuses what was decided on an older one, and may lose writes or their answers. What the controller wants done is
-//! done by [`Server::act`], and what became of it goes into the next turn, as the acting part of the allocator has it.
+//! The server has versions, refuses writes that are based on an older one, and may lose writes or their answers. [`Server::act`] carries
+//! the controller's effects out. Their results are inputs of the next turn, as in the allocator's runtime.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

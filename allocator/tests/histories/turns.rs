@@ -268,7 +268,7 @@ fn a_provider_is_asked_after_the_finalizer_is_there_and_given_back_before_it_goe
         addresses: vec!["192.0.2.1".parse().unwrap()],
         missing: None,
     };
-    // It fails twice, and is asked again a little later each time.
+    // The provider fails twice. Each retry comes a little later.
     let slow = |asked: usize| if asked < 2 { Err(Problem::Slow) } else { Ok(given()) };
     let done = run_with_provider(&mut server, MINUTE, slow);
     let asked: Vec<usize> = (0..done.len())

@@ -125,8 +125,8 @@ pub fn unmatched(selector: &Selector, nodes: &BTreeMap<String, Labels>, effect: 
     let is_unmatched = !nodes.is_empty() && !nodes.values().any(|labels| selector.matches(labels));
     is_unmatched.then(|| {
         format!(
-            "its nodeSelector matches none of the {} nodes, so {effect}: no node has {selector}. kubectl get nodes --show-labels shows \
-             what they have",
+            "its nodeSelector matches none of the {} nodes, so {effect}: no node has {selector}. List their labels with kubectl get \
+             nodes --show-labels",
             nodes.len()
         )
     })
@@ -211,8 +211,8 @@ mod tests {
                 "purelb",
                 on("n9"),
                 uses(&[]),
-                "its nodeSelector matches none of the 3 nodes, so it applies nowhere: no node has name=n9. kubectl get nodes \
-                 --show-labels shows what they have",
+                "its nodeSelector matches none of the 3 nodes, so it applies nowhere: no node has name=n9. List their labels with \
+                 kubectl get nodes --show-labels",
                 0,
                 Some("NoNodeSelected"),
             ),

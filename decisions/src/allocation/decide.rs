@@ -736,7 +736,7 @@ pub(crate) mod tests {
         asked.pinned = ips(&["192.0.2.1"]);
         assert_eq!(
             run(&mut ledger, &asked).unwrap_err(),
-            "\"192.0.2.1\" does not belong to any group: ask for one of 10.0.0.1-10.0.0.3 (default), 10.1.0.1-10.1.0.1 (v4)"
+            "\"192.0.2.1\" does not belong to any group: request one of 10.0.0.1-10.0.0.3 (default), 10.1.0.1-10.1.0.1 (v4)"
         );
         assert_eq!(ledger.addresses_of(&asked.service), ips(&["10.0.0.3"]));
     }
@@ -946,7 +946,7 @@ pub(crate) mod tests {
         elsewhere.pinned = ips(&["10.0.0.2"]);
         assert_eq!(
             run(&mut ledger, &elsewhere).unwrap_err(),
-            "sharing key \"k\" is bound to 10.0.0.1, cannot use 10.0.0.2: ask for 10.0.0.1, or use another key"
+            "sharing key \"k\" is bound to 10.0.0.1, cannot use 10.0.0.2: request 10.0.0.1, or use another key"
         );
     }
 
@@ -1190,7 +1190,7 @@ pub(crate) mod tests {
         );
         assert_eq!(
             run(&mut ledger, &request("a", "bad", &[Family::V4])).unwrap_err(),
-            "no usable pool: ServiceGroup \"bad\" gives out nothing: Pool overlaps with already defined pool \"v4\""
+            "no usable pool: ServiceGroup \"bad\" assigns no addresses: Pool overlaps with already defined pool \"v4\""
         );
     }
 
@@ -1200,11 +1200,11 @@ pub(crate) mod tests {
         for (pin, sentence) in [
             (
                 "10.9.9.9",
-                "\"10.9.9.9\" does not belong to any group: ask for one of 10.0.0.1-10.0.0.3 (default), 10.1.0.1-10.1.0.1 (v4)",
+                "\"10.9.9.9\" does not belong to any group: request one of 10.0.0.1-10.0.0.3 (default), 10.1.0.1-10.1.0.1 (v4)",
             ),
             (
                 "fd09::",
-                "\"fd09::\" does not belong to any group: ask for one of fd00::1-fd00::3 (default)",
+                "\"fd09::\" does not belong to any group: request one of fd00::1-fd00::3 (default)",
             ),
         ] {
             let mut asked = request("a", "default", &[]);
@@ -1329,7 +1329,7 @@ pub(crate) mod tests {
         asked.groups.clear();
         assert_eq!(
             run(&mut ledger, &asked).unwrap_err(),
-            "\"10.9.0.8\" does not belong to any group: ask for one of 10.0.0.1-10.0.0.3 (default)"
+            "\"10.9.0.8\" does not belong to any group: request one of 10.0.0.1-10.0.0.3 (default)"
         );
     }
 }

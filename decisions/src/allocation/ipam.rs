@@ -112,10 +112,10 @@ pub enum Problem {
         cause: String,
     },
     /// The provider takes too long.
-    #[error("did not answer within {} s; it is asked again", PATIENCE.as_secs())]
+    #[error("did not answer within {} s; the allocator will try again", PATIENCE.as_secs())]
     Slow,
     /// Somebody else has changed an address while it was being changed.
-    #[error("had {0} changed by another client at the same time; it is asked again")]
+    #[error("reports that another client changed {0} at the same time; the allocator will try again")]
     Changed(String),
     /// The provider has no free address.
     #[error("has no address left ({0}); add some there or delete a Service")]
@@ -124,25 +124,25 @@ pub enum Problem {
     #[error("refused ({0}); see its log")]
     Refused(String),
     /// The answer is malformed.
-    #[error("gave an answer that cannot be read ({0}); see whether it is the version it should be")]
+    #[error("gave an answer that cannot be read ({0}); check its version")]
     Unreadable(String),
     /// No address, or more than a Service can have.
-    #[error("answered with {0} addresses where 1 to {most} are allowed", most = MOST_ADDRESSES)]
+    #[error("answered with {0} addresses, but only 1 to {most} are allowed", most = MOST_ADDRESSES)]
     Count(usize),
     /// Something that is no address.
-    #[error("answered with \"{0}\", which is no address")]
+    #[error("answered with \"{0}\", which is not an IP address")]
     NoAddress(String),
     /// The same address more than once.
     #[error("answered with {0} twice")]
     Twice(IpAddr),
     /// An address of a family nobody asked for.
-    #[error("answered with {ip}, an {family} address, which was not asked for", ip = .0, family = Family::of(*.0))]
+    #[error("answered with {ip}, an {family} address, which was not requested", ip = .0, family = Family::of(*.0))]
     WrongFamily(IpAddr),
     /// Another address than the one asked for.
-    #[error("answered with {0}, which is none of the addresses asked for")]
+    #[error("answered with {0}, which is not one of the requested addresses")]
     NotAsked(IpAddr),
     /// An address asked for is missing.
-    #[error("did not give {0}, which was asked for")]
+    #[error("did not assign the requested address {0}")]
     Withheld(IpAddr),
     /// A family asked for is missing.
     #[error("gave no {0} address; change spec.ipFamilyPolicy or spec.ipFamilies, or add some there")]
@@ -296,25 +296,25 @@ mod tests {
                 "none",
                 &four,
                 &[],
-                Err("answered with 0 addresses where 1 to 16 are allowed"),
+                Err("answered with 0 addresses, but only 1 to 16 are allowed"),
             ),
             (
                 "seventeen",
                 &four,
                 &many,
-                Err("answered with 17 addresses where 1 to 16 are allowed"),
+                Err("answered with 17 addresses, but only 1 to 16 are allowed"),
             ),
             (
                 "no address",
                 &four,
                 &["10.0.0.1/24"],
-                Err("answered with \"10.0.0.1/24\", which is no address"),
+                Err("answered with \"10.0.0.1/24\", which is not an IP address"),
             ),
             (
                 "nowhere",
                 &four,
                 &["0.0.0.0"],
-                Err("answered with \"0.0.0.0\", which is no address"),
+                Err("answered with \"0.0.0.0\", which is not an IP address"),
             ),
             (
                 "twice",
@@ -326,7 +326,7 @@ mod tests {
                 "other family",
                 &four,
                 &["fd00::1"],
-                Err("answered with fd00::1, an IPv6 address, which was not asked for"),
+                Err("answered with fd00::1, an IPv6 address, which was not requested"),
             ),
             (
                 "half",
@@ -338,7 +338,7 @@ mod tests {
                 "other address",
                 &this,
                 &["10.0.0.2"],
-                Err("answered with 10.0.0.2, which is none of the addresses asked for"),
+                Err("answered with 10.0.0.2, which is not one of the requested addresses"),
             ),
         ] {
             let got = check(&query(want.clone()), texts).map(|ips| ips.len());

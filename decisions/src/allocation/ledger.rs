@@ -717,7 +717,8 @@ pub(crate) mod tests {
         }
     }
 
-    const NOT_SHARED: &str = "can't change sharing key for \"default/b\", address also in use by default/a (ask for another, or, to share 10.0.0.1, give all of them the same purelb.io/allow-shared-ip and ports of their own)";
+    const NOT_SHARED: &str = "can't change sharing key for \"default/b\", address also in use by default/a (request another address; to share 10.0.0.1, use \
+     the same purelb.io/allow-shared-ip and different ports)";
 
     #[test]
     fn an_address_is_shared_only_with_an_equal_key_and_other_ports() {
@@ -943,7 +944,7 @@ pub(crate) mod tests {
                 .check(ip("10.0.0.253"), &service("b"), &claim("", 80))
                 .unwrap_err()
                 .to_string(),
-            "10.0.0.253 is an address of Node n and cannot be assigned: ask for another address"
+            "10.0.0.253 is an address of Node n and cannot be assigned: request another address"
         );
         let contested = ledger.contested(&service("a"), &claim("", 80));
         assert!(contested.values().all(|conflict| !conflict.is_bearable) && contested.len() == 1);
@@ -973,8 +974,8 @@ pub(crate) mod tests {
         assert!(conflict.is_bearable, "nobody else has it");
         assert_eq!(
             conflict.why.to_string(),
-            "10.0.0.0 is in use by a host outside the cluster, MAC 02:00:00:00:00:01, until 00:10 UTC: take it off that host, or \
-             let the Service have another address"
+            "10.0.0.0 is in use by a host outside the cluster, MAC 02:00:00:00:00:01, until 00:10 UTC: remove it from that host, or \
+             request another address"
         );
         ledger.hold(&a, &[ip("10.0.0.1")], &claim("", 80));
         let usage = |used, free, left_out| Usage { used, free, left_out };

@@ -74,8 +74,8 @@ fn unread_as(key: &str, unread: Unread) -> String {
     let key = cut(key);
     match unread {
         Unread::Foreign { whose, ours } => format!("{key} is {whose}'s and is not read here: use {ours}"),
-        Unread::Misspelt { meant: Some(meant) } => format!("nothing reads the annotation {key}: is {meant} meant?"),
-        Unread::Misspelt { meant: None } => format!("nothing reads the annotation {key}"),
+        Unread::Misspelt { meant: Some(meant) } => format!("unknown annotation {key}: did you mean {meant}?"),
+        Unread::Misspelt { meant: None } => format!("unknown annotation {key}"),
     }
 }
 
@@ -83,7 +83,7 @@ fn unread_as(key: &str, unread: Unread) -> String {
 fn meaningless(key: &str, value: &str, shares: bool) -> Option<String> {
     if WRITTEN_BY_AUTHORS.contains(&key) && keys::is_too_long(value) {
         return Some(format!(
-            "{key} is longer than {} bytes: only as much of it is read",
+            "{key} is longer than {} bytes: the rest is ignored",
             keys::LONGEST
         ));
     }
@@ -97,11 +97,11 @@ fn meaningless(key: &str, value: &str, shares: bool) -> Option<String> {
             let is_known = value == "service-endpoints" || !keys::node_labels(value).is_empty();
             (!is_known).then_some("\"service-endpoints\", or the label of a node such as kubernetes.io/hostname=NODE")
         }
-        keys::SERVICE_GROUP => is_empty_list.then_some("the name of a ServiceGroup, or several with commas between"),
-        keys::ADDRESSES => is_empty_list.then_some("an address, or several with commas between"),
+        keys::SERVICE_GROUP => is_empty_list.then_some("names of ServiceGroups, separated by commas"),
+        keys::ADDRESSES => is_empty_list.then_some("IP addresses, separated by commas"),
         keys::ALLOW_SHARED_IP if !value.is_empty() => return shared_as(key, value),
-        keys::ALLOW_SHARED_IP => Some("a word that all Services which share an address have"),
-        keys::ALLOW_SHARED_IP_NAMESPACES if is_blank => Some("names of namespaces with commas between, or \"*\""),
+        keys::ALLOW_SHARED_IP => Some("a sharing key, the same for all Services that share the address"),
+        keys::ALLOW_SHARED_IP_NAMESPACES if is_blank => Some("names of namespaces, separated by commas, or \"*\""),
         keys::ALLOW_SHARED_IP_NAMESPACES => return named(key, value, shares),
         _ => None,
     }?;
@@ -115,11 +115,11 @@ fn meaningless(key: &str, value: &str, shares: bool) -> Option<String> {
 fn shared_as(key: &str, value: &str) -> Option<String> {
     if is_no(value) {
         Some(format!(
-            "{key} is a word that Services which share an address have, {value:?} as well: take the annotation off"
+            "{key} is a sharing key, so {value:?} does not turn sharing off: remove the annotation"
         ))
     } else if value.trim() != value {
         Some(format!(
-            "{key} is {:?}, and the blanks at its ends count: only Services that have them, too, share with this one",
+            "{key} is {:?}, with spaces at its ends: only Services with the same spaces can share the address",
             cut(value)
         ))
     } else {
@@ -141,7 +141,7 @@ fn named(key: &str, value: &str, shares: bool) -> Option<String> {
     Some(if wrong.is_empty() {
         format!("{key} is {:?}: is a name missing between the commas?", cut(value))
     } else {
-        format!("{key} has {:?}, which can be the name of no namespace", cut(wrong))
+        format!("{key} has {:?}, which is not a valid name for a namespace", cut(wrong))
     })
 }
 
@@ -185,8 +185,8 @@ mod tests {
         ] {
             let told = told(&json!({format!("purelb.io/{key}"): "x"})).unwrap();
             let expected = match meant {
-                Some(meant) => format!("nothing reads the annotation purelb.io/{key}: is purelb.io/{meant} meant?"),
-                None => format!("nothing reads the annotation purelb.io/{key}"),
+                Some(meant) => format!("unknown annotation purelb.io/{key}: did you mean purelb.io/{meant}?"),
+                None => format!("unknown annotation purelb.io/{key}"),
             };
             assert_eq!(told, expected);
         }
@@ -245,7 +245,7 @@ mod tests {
             let all = otherwise.into_iter().chain(misnamed).chain(both);
             for key in all.chain(unseparated.into_iter().filter(|key| key != name)) {
                 let told = told(&json!({key.clone(): "x"}));
-                let expected = format!("nothing reads the annotation {key}: is {known} meant?");
+                let expected = format!("unknown annotation {key}: did you mean {known}?");
                 assert_eq!(told, Some(expected));
             }
         }
@@ -261,7 +261,7 @@ mod tests {
             ("sharing-key", "allow-shared-ip"),
         ] {
             let told = told(&json!({format!("purelb.io/{name}"): "x"})).unwrap();
-            assert!(told.ends_with(&format!("is purelb.io/{meant} meant?")), "{told}");
+            assert!(told.ends_with(&format!("did you mean purelb.io/{meant}?")), "{told}");
         }
     }
 
@@ -332,17 +332,17 @@ mod tests {
             (
                 "service-group",
                 "",
-                "has no effect: it has to be the name of a ServiceGroup",
+                "has no effect: it has to be names of ServiceGroups",
             ),
             (
                 "service-group",
                 "  ",
-                "has no effect: it has to be the name of a ServiceGroup",
+                "has no effect: it has to be names of ServiceGroups",
             ),
-            ("addresses", " ", "has no effect: it has to be an address"),
-            ("allow-shared-ip", "", "has no effect: it has to be a word"),
-            ("allow-shared-ip", "false", "take the annotation off"),
-            ("allow-shared-ip", "web ", "the blanks at its ends count"),
+            ("addresses", " ", "has no effect: it has to be IP addresses"),
+            ("allow-shared-ip", "", "has no effect: it has to be a sharing key"),
+            ("allow-shared-ip", "false", "remove the annotation"),
+            ("allow-shared-ip", "web ", "with spaces at its ends"),
             (
                 "allow-shared-ip-namespaces",
                 "a",

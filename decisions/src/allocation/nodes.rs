@@ -433,7 +433,7 @@ impl Nodes {
         if !has_agent {
             return Some(nobody(
                 "NoAgent",
-                "no node carries addresses. Start the Pods of the DaemonSet lbnodeagent, and look whether nodes are excluded",
+                "no node can announce addresses. Start the Pods of the DaemonSet lbnodeagent, and check whether nodes are excluded",
             ));
         }
         let is_routed = match announce {
@@ -481,9 +481,8 @@ impl Nodes {
         });
         found.map(|(range, net)| {
             format!(
-                "its range {range} has addresses of {net}, a subnet that nodes have an interface in: these are announced there by one \
-                 node, as those of a local group, and no router learns them. Make the group local, or give it a range outside of the \
-                 nodes' subnets"
+                "its range {range} has addresses of {net}, a subnet of the nodes. One node announces each of them there, and no \
+                 router learns them. Make the group local, or use a range outside of the nodes' subnets"
             )
         })
     }
@@ -525,13 +524,13 @@ impl Nodes {
             }
         };
         let or = if group.announce == Announce::Auto {
-            "? Else they"
+            "? If not, they"
         } else {
             ", and"
         };
         Some(format!(
-            "{why}{or} are reached only where a routing daemon advertises them, and no node's agent knows of one. One that it cannot ask, such \
-             as Calico's or GoBGP, is not seen; BIRD and FRR of the chart are (bird.enabled, frr.enabled)"
+            "{why}{or} need a routing daemon, but no agent has found one. Set bird.enabled or frr.enabled in the chart. Ignore this \
+             warning if Calico or GoBGP advertises them: agents cannot query these"
         ))
     }
 
@@ -711,14 +710,14 @@ mod tests {
                 "remote, in a subnet of nodes",
                 "remote: {v4pool: {pool: 10.0.0.0/28, subnet: 10.0.0.0/24}}",
                 vec![announcing(&[]), router()],
-                "its range 10.0.0.0/28 has addresses of 10.0.0.0/24, a subnet that nodes",
+                "its range 10.0.0.0/28 has addresses of 10.0.0.0/24, a subnet of the nodes",
                 "",
             ),
             (
                 "remote, around a subnet of nodes",
                 "remote: {v4pool: {pool: 10.0.0.0/15, subnet: 10.0.0.0/15}}",
                 vec![router()],
-                "its range 10.0.0.0/15 has addresses of 10.0.0.0/24, a subnet that nodes",
+                "its range 10.0.0.0/15 has addresses of 10.0.0.0/24, a subnet of the nodes",
                 "",
             ),
             (
@@ -733,8 +732,7 @@ mod tests {
                 "remote: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}",
                 vec![announcing(&[])],
                 "",
-                "its addresses are routed: they are on kube-lb0 of every node, and are reached only where a routing daemon advertises \
-                 them, and no node's agent knows of one.",
+                "its addresses are routed: they are on kube-lb0 of every node, and need a routing daemon, but no agent has found one.",
             ),
             (
                 "Auto, and the nodes have it",
@@ -749,7 +747,7 @@ mod tests {
                 vec![announcing(&[])],
                 "",
                 "no node has an interface in the subnet of its range 10.1.0.0/28 (nodes have 10.0.0.0/24), so these addresses are routed: \
-                 they are on kube-lb0 of every node. Is the range mistyped? Else they are reached only where a routing daemon",
+                 they are on kube-lb0 of every node. Is the range mistyped? If not, they need a routing daemon",
             ),
             (
                 "Auto, and no node says a subnet",

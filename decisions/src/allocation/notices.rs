@@ -95,7 +95,7 @@ pub fn refused(service: &Service, refusal: &Refusal) -> Notice {
 pub fn incomplete(shortfall: &Refusal) -> Notice {
     Notice::warning(
         Reason::AllocationIncomplete,
-        format!("Only a part of what was asked for: {shortfall}"),
+        format!("Only some of the requested addresses are assigned: {shortfall}"),
     )
 }
 
@@ -114,12 +114,12 @@ pub fn conflict(ip: IpAddr, why: &Refusal, instead: &[IpAddr]) -> Notice {
             stranger.mac,
             stranger.node,
             if instead.is_empty() {
-                ". Take it off that host, or ask for another with purelb.io/addresses"
+                ". Remove it from that host, or request another address with purelb.io/addresses"
             } else {
                 ""
             },
         ),
-        why => format!("{ip} is another Service's too, which keeps it: {why}; {way_out}"),
+        why => format!("Another Service also has {ip} and keeps it: {why}; {way_out}"),
     };
     Notice::warning(Reason::AddressConflict, message)
 }
@@ -152,22 +152,22 @@ pub fn outside(what: String) -> Notice {
 /// Hosts outside the cluster have addresses that Services keep.
 pub fn hosts(which: &str) -> String {
     format!(
-        "hosts outside the cluster have more addresses of this group than Services are moved away from: {which}. These Services \
-         keep their addresses and are not announced there: take the addresses off the hosts, or out of the ranges"
+        "hosts outside the cluster use too many addresses of this group: {which}. These Services keep their addresses, which are not \
+         announced. Remove the addresses from the hosts, or from the ranges"
     )
 }
 
 /// A host outside the cluster has an address of a pool, and the Service that has it stays where it is.
 pub fn unheeded(ip: IpAddr, mac: Mac, node: &str, excess: Excess) -> Notice {
     let spent = match excess {
-        Excess::Moves => "its Service was moved away from such hosts twice in ten minutes",
-        Excess::Host => "this host keeps as many addresses from Services as one may",
-        Excess::Subnet => "hosts outside the cluster keep as many addresses of its subnet from Services as they may",
+        Excess::Moves => "the Service has already moved twice in ten minutes",
+        Excess::Host => "this host has reached its limit of blocked addresses",
+        Excess::Subnet => "the hosts of this subnet have reached their limit of blocked addresses",
     };
     let message = format!(
-        "The host {mac} has {ip}, as node {node} found, but {spent}: the Service keeps the address and is not announced there. \
-         Take the address off that host, or out of the pool; where a router answers for all (proxy ARP), set detectConflicts: \
-         false in the LBNodeAgent"
+        "The host {mac} has {ip}, as node {node} found, but {spent}. The Service keeps the address, which is not announced. Remove \
+         it from that host, or from the pool. If a router answers for all addresses (proxy ARP), set detectConflicts: false in the \
+         LBNodeAgent"
     );
     Notice::warning(Reason::AddressConflict, message)
 }
@@ -180,8 +180,8 @@ pub fn overwritten(service: &Service, others: &[String], ours: &[IpAddr]) -> Not
 /// Another controller changed how its addresses are served.
 pub fn unserved(addresses: &[IpAddr]) -> Notice {
     let message = format!(
-        "Another controller changed the ipMode of {} in the status, so that kube-proxy does not serve the address: set back to VIP. Only \
-         one controller may handle a Service: switch the other one off, or for this Service",
+        "Another controller changed the ipMode of {} in the status, so kube-proxy did not serve the address. The allocator set it \
+         back to VIP. Only one controller may handle a Service: turn the other one off for this Service",
         list(addresses, " and ")
     );
     Notice::warning(Reason::StatusOverwritten, message)
@@ -210,8 +210,8 @@ pub fn foreign(service: &Service, others: &[String]) -> Notice {
 pub fn pods_marked(node: &str, by: usize, of: usize, pods: usize) -> Notice {
     let pods = if pods == 1 { "the Pod" } else { "the Pods" };
     let message = format!(
-        "{by} of {of} agents hear nothing of node {node}, so {pods} of it that were ready are marked not ready (condition Ready, reason \
-         NodeDead), and Services send them nothing. When the node is back its kubelet marks them ready again by itself"
+        "{by} of {of} agents cannot reach node {node}. The allocator marked {pods} on it as not ready (condition Ready, reason \
+         NodeDead), so Services send them no traffic. If the node returns, its kubelet marks them as ready again"
     );
     Notice::warning(Reason::PodsMarkedNotReady, message)
 }
@@ -234,8 +234,8 @@ pub fn leaving() -> Notice {
 pub fn unreleasable(group: &str, is_rejected: bool, finalizer: &str) -> Notice {
     let message = if is_rejected {
         format!(
-            "Addresses of ServiceGroup \"{group}\" cannot be given back, for it was rejected: correct it, or take the \
-             finalizer {finalizer} off this Service and free them at the provider by hand"
+            "Addresses of ServiceGroup \"{group}\" cannot be returned, because the group is invalid. Correct it, or remove the \
+             finalizer {finalizer} from this Service and release them at the provider by hand"
         )
     } else {
         format!(
@@ -262,7 +262,7 @@ pub fn not_released(refusal: &Refusal, is_deleted: bool) -> Notice {
     } else {
         ""
     };
-    let message = format!("Failed to give addresses back, will try again{stays}: {refusal}");
+    let message = format!("Failed to return addresses to the provider, will try again{stays}: {refusal}");
     Notice::warning(Reason::ReleaseFailed, message)
 }
 
@@ -480,13 +480,13 @@ mod tests {
                 incomplete(&full),
                 Kind::Warning,
                 "AllocationIncomplete",
-                "Only a part of what was asked for: no free address in 10.0.0.0/24 of pool \"g\"; add a range ",
+                "Only some of the requested addresses are assigned: no free address in 10.0.0.0/24 of pool \"g\"; add a range ",
             ),
             (
                 conflict(ip("10.0.0.1"), &taken, &[ip("10.0.0.2")]),
                 Kind::Warning,
                 "AddressConflict",
-                "10.0.0.1 is another Service's too, which keeps it: port TCP/80 on \"10.0.0.1\" is already in use by default/other",
+                "Another Service also has 10.0.0.1 and keeps it: port TCP/80 on \"10.0.0.1\" is already in use by default/other",
             ),
             (
                 released("ClusterIP"),
@@ -499,8 +499,8 @@ mod tests {
                 unreleasable("g", true, "purelb.io/ipam.g"),
                 Kind::Warning,
                 "ReleaseFailed",
-                "Addresses of ServiceGroup \"g\" cannot be given back, for it was rejected: correct it, or take the finalizer \
-                 purelb.io/ipam.g off this Service and free them at the provider by hand",
+                "Addresses of ServiceGroup \"g\" cannot be returned, because the group is invalid. Correct it, or remove the \
+                 finalizer purelb.io/ipam.g from this Service and release them at the provider by hand",
             ),
             (
                 unreleasable("g", false, "purelb.io/ipam.g"),
@@ -513,13 +513,13 @@ mod tests {
                 not_released(&full, true),
                 Kind::Warning,
                 "ReleaseFailed",
-                "Failed to give addresses back, will try again; until then this Service stays: no free address in ",
+                "Failed to return addresses to the provider, will try again; until then this Service stays: no free address in ",
             ),
             (
                 not_released(&full, false),
                 Kind::Warning,
                 "ReleaseFailed",
-                "Failed to give addresses back, will try again: no free address in ",
+                "Failed to return addresses to the provider, will try again: no free address in ",
             ),
         ] {
             assert_eq!((notice.kind, notice.reason.name()), (kind, reason), "{message}");

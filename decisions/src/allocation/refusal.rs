@@ -24,7 +24,7 @@ pub enum Refusal {
         known: Vec<String>,
     },
     /// The group asked for is there, but was rejected.
-    #[error("no usable pool: ServiceGroup \"{group}\" gives out nothing: {why}")]
+    #[error("no usable pool: ServiceGroup \"{group}\" assigns no addresses: {why}")]
     Rejected {
         /// The group.
         group: String,
@@ -32,7 +32,7 @@ pub enum Refusal {
         why: String,
     },
     /// The group's addresses come from a provider, which has been asked or is about to be.
-    #[error("pool \"{group}\" is being asked for an address")]
+    #[error("waiting for an address from the provider of pool \"{group}\"")]
     Awaited {
         /// The group.
         group: String,
@@ -111,16 +111,14 @@ pub enum Refusal {
         pools: Vec<String>,
     },
     /// The address asked for with the annotation is no address.
-    #[error(
-        "invalid user-specified address: \"{0}\" in purelb.io/addresses: write one address, or several with commas between"
-    )]
+    #[error("invalid user-specified address: \"{0}\" in purelb.io/addresses: write IP addresses, separated by commas")]
     InvalidAddress(String),
     /// The address asked for with `spec.loadBalancerIP` is no address.
     #[error("invalid spec.loadBalancerIP \"{0}\": write one IPv4 or IPv6 address")]
     InvalidLoadBalancerIp(String),
     /// The address asked for is of a family the Service does not have.
     #[error(
-        "\"{ip}\" is an {} address, but spec.ipFamilies has no {0}: ask for another address, or add the family",
+        "\"{ip}\" is an {} address, but spec.ipFamilies has no {0}: request another address, or add the family",
         Family::of(*ip)
     )]
     FamilyNotAsked {
@@ -129,7 +127,8 @@ pub enum Refusal {
     },
     /// Others hold the address without sharing it.
     #[error(
-        "can't change sharing key for \"{service}\", address also in use by {} (ask for another, or, to share {ip}, give all of them the same purelb.io/allow-shared-ip and ports of their own)",
+        "can't change sharing key for \"{service}\", address also in use by {} (request another address; to share {ip}, use the same \
+         purelb.io/allow-shared-ip and different ports)",
         holders.joined(",")
     )]
     SharingKey {
@@ -141,7 +140,7 @@ pub enum Refusal {
         holders: Others,
     },
     /// A host outside the cluster has the address.
-    #[error("{ip} is in use by {stranger}: take it off that host, or let the Service have another address")]
+    #[error("{ip} is in use by {stranger}: remove it from that host, or request another address")]
     Stranger {
         /// The address.
         ip: IpAddr,
@@ -149,7 +148,7 @@ pub enum Refusal {
         stranger: Stranger,
     },
     /// Nobody may be given the address.
-    #[error("{ip} {why} and cannot be assigned: ask for another address")]
+    #[error("{ip} {why} and cannot be assigned: request another address")]
     Reserved {
         /// The address.
         ip: IpAddr,
@@ -168,7 +167,8 @@ pub enum Refusal {
     },
     /// The address is shared, and one of the two takes traffic on the nodes of its own endpoints only.
     #[error(
-        "{ip} cannot be shared with {holder}: externalTrafficPolicy Local is for Services that share an address only where all have it and select the same Pods; use Cluster, or another key in purelb.io/allow-shared-ip"
+        "{ip} cannot be shared with {holder}: if one Service has externalTrafficPolicy Local, all must have it and select the same \
+         Pods. Use Cluster, or another key in purelb.io/allow-shared-ip"
     )]
     OtherEndpoints {
         /// The address.
@@ -189,7 +189,7 @@ pub enum Refusal {
         holder: Others,
     },
     /// A sharing key already has another address.
-    #[error("sharing key \"{key}\" is bound to {bound}, cannot use {asked}: ask for {bound}, or use another key")]
+    #[error("sharing key \"{key}\" is bound to {bound}, cannot use {asked}: request {bound}, or use another key")]
     BoundElsewhere {
         /// The key.
         key: String,
@@ -480,7 +480,7 @@ fn ranges(pools: &[String], family: Family) -> String {
     }
     let more = if pools.len() > LISTED { ", …" } else { "" };
     let pools: Vec<&str> = pools.iter().take(LISTED).map(String::as_str).collect();
-    format!(": ask for one of {}{more}", pools.join(", "))
+    format!(": request one of {}{more}", pools.join(", "))
 }
 
 #[cfg(test)]

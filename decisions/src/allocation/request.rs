@@ -383,15 +383,15 @@ mod tests {
         for (addresses, sentence) in [
             (
                 "10.0.0",
-                "invalid user-specified address: \"10.0.0\" in purelb.io/addresses: write one address, or several with commas between",
+                "invalid user-specified address: \"10.0.0\" in purelb.io/addresses: write IP addresses, separated by commas",
             ),
             (
                 "10.0.0.1,10.0.0.x",
-                "invalid user-specified address: \"10.0.0.x\" in purelb.io/addresses: write one address, or several with commas between",
+                "invalid user-specified address: \"10.0.0.x\" in purelb.io/addresses: write IP addresses, separated by commas",
             ),
             (
                 "fd00::1",
-                "\"fd00::1\" is an IPv6 address, but spec.ipFamilies has no IPv6: ask for another address, or add the family",
+                "\"fd00::1\" is an IPv6 address, but spec.ipFamilies has no IPv6: request another address, or add the family",
             ),
         ] {
             let reading = read(&service(&json!({"purelb.io/addresses": addresses}), &json!({})), true);

@@ -281,9 +281,9 @@ impl Troubles {
             return Finding::Unknown;
         }
         Finding::Trouble(format!(
-            "The agent of node {name} hears no other agent on ports 7934 and 7935, though those of other nodes run: each side elects \
-             for itself, so that an address may be on two nodes. Open TCP and UDP port 7934 and UDP port 7935 between {name} and the \
-             other nodes: a firewall, a network policy for hosts, or the gossip key of only one side"
+            "The agent of node {name} reaches no other agent on ports 7934 and 7935, though they are running. An address may be on \
+             two nodes. Open TCP and UDP port 7934 and UDP port 7935 between {name} and the other nodes, in firewalls and network \
+             policies for hosts. Check that all agents have the same gossip key"
         ))
     }
 }
@@ -351,10 +351,10 @@ fn sessions(name: &str, node: &Node) -> Finding {
     let effect = if down.len() == all {
         "no router sends anything to this node"
     } else {
-        "the routers at the other sessions go on sending to this node, and one more failure cuts it off"
+        "the other routers still send traffic to this node"
     };
     Finding::Trouble(format!(
-        "{} of {all} BGP sessions of {kind} on node {name} {} down: {}: {effect}. Look at that router, and at the way to it",
+        "{} of {all} BGP sessions of {kind} on node {name} {} down: {}: {effect}. Check that router and the link to it",
         down.len(),
         if down.len() == 1 { "is" } else { "are" },
         sentence::list(&down, ", ")
@@ -371,7 +371,7 @@ fn over_in_words(kind: Kind, node: &str, health: &Health) -> String {
         Kind::Alone => {
             let others = health.members.saturating_sub(1);
             let agents = if others == 1 { "agent" } else { "agents" };
-            format!("The agent of node {node} hears {others} other {agents} again")
+            format!("The agent of node {node} reaches {others} other {agents} again")
         }
         Kind::Silent => format!("The agent of node {node} writes its LBNode again"),
         Kind::Problem => format!("All problems of node {node} are resolved"),
@@ -595,11 +595,11 @@ mod tests {
         let [(_, half)] = troubles.look(s(10)).try_into().unwrap();
         assert_eq!(
             half.message,
-            "1 of 2 BGP sessions of BIRD on node a is down: 10.0.0.1 (Active): the routers at the other sessions go on sending to this \
-             node, and one more failure cuts it off. Look at that router, and at the way to it"
+            "1 of 2 BGP sessions of BIRD on node a is down: 10.0.0.1 (Active): the other routers still send traffic to this node. \
+             Check that router and the link to it"
         );
         let mut away = routes(&[]);
-        away.daemon.as_mut().unwrap().problem = Some("nobody listens there".into());
+        away.daemon.as_mut().unwrap().problem = Some("no program listens there".into());
         troubles.hear(s(20), "a", away, false);
         troubles.look(s(20));
         let [(_, silent)] = troubles.look(s(30)).try_into().unwrap();
@@ -607,7 +607,8 @@ mod tests {
             (silent.reason.name(), silent.message.as_str()),
             (
                 "RoutingDaemonSilent",
-                "BIRD on node a does not answer, so it is unknown whether routers learn the node's addresses: nobody listens there"
+                "BIRD on node a does not answer, so it is unknown whether routers learn the node's addresses: no program listens \
+                 there"
             )
         );
     }

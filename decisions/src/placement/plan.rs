@@ -309,7 +309,7 @@ impl Reason {
             Self::NotSelected => "no node that its ServiceGroup selects can announce it",
             Self::NoEndpoint => "no node that could announce it has an endpoint",
             Self::EndpointElsewhere => "other nodes route it",
-            Self::Withdrawn => "no node carries addresses",
+            Self::Withdrawn => "no node can announce addresses",
             Self::NoDummy => "there is no interface for routed addresses",
             Self::Isolated => "the node is cut off",
             Self::LinkDown => "the interface in its subnet is down",
@@ -984,7 +984,7 @@ mod tests {
             (&|kernel| kernel.links[1].has_carrier = false, "it has no carrier"),
             (
                 &|kernel| kernel.addresses.truncate(2),
-                "it has no address of the node's own with a subnet",
+                "the node has no address with a subnet on it",
             ),
             (
                 &|kernel| {

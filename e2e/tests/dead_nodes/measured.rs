@@ -1,4 +1,4 @@
-//! What is measured and written in the docs: `make bench-service` prints it.
+//! Measurements for the docs: `make bench-service` prints them.
 //!
 //! A client opens 100 connections a second to a VIP with a Pod on each of three nodes, of which one that does not announce it is cut off
 //! for 12 s, without the bypass and with it. Thirty connections are open all the time, a request over each of them every second.
@@ -57,7 +57,7 @@ async fn round(lab: &Lab) -> Result<(Seen, Broken)> {
     });
     broken.cut.0 = broken.cut.1 - answered.await?;
     settled(lab).await?;
-    // What came back is heard of by all.
+    // Wait until all agents know that the node is back.
     sleep(Duration::from_secs(1)).await;
     Ok((seen, broken))
 }

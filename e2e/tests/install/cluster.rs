@@ -1,4 +1,4 @@
-//! What the tests share: a cluster with kubelets, and the workload in `e2e/install/`.
+//! Shared fixtures: a cluster with kubelets, and the workload in `e2e/install/`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub(crate) fn with_kubelets() -> Options {
     }
 }
 
-/// What `e2e/install/` has.
+/// A manifest of `e2e/install/`.
 pub(crate) fn manifest(file: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("install").join(file);
     path.to_string_lossy().into_owned()

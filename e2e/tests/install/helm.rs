@@ -204,7 +204,7 @@ async fn uninstall(lab: &Lab) -> Result<()> {
     let kinds = "deploy,ds,sa,role,rolebinding,pdb,job,lbnodeagent";
     let left = lab.kubectl(["get", kinds, "-n", NAMESPACE, "-o", "name"]).await?;
     ensure!(left.trim() == "serviceaccount/default", "{left}");
-    // What users wrote stays, and with it the addresses of their Services.
+    // The users' objects stay, and so do the addresses of their Services.
     let groups = lab
         .kubectl(["get", "servicegroups", "-n", NAMESPACE, "-o", "name"])
         .await?;

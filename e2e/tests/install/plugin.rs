@@ -6,19 +6,19 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Lab, ROOT, wait_until};
 use serde_json::Value;
 
-/// What a verb says.
+/// Output of a verb.
 async fn says(lab: &Lab, arguments: &[&str]) -> Result<String> {
     lab.purelb(arguments.iter().copied()).await?.success()
 }
 
-/// What only the programs know is shown. `vip` is an address of the Service `local`.
+/// Checks that verbs show the programs' state. `vip` is an address of the Service `local`.
 pub(crate) async fn asks_the_programs(lab: &Lab, vip: &str) -> Result<()> {
     known_to_the_programs_alone(lab, vip).await?;
     report(lab).await?;
     the_sample_roles_suffice(lab, vip).await.context("role.yaml")
 }
 
-/// Whoever has the roles of `role.yaml`, and no others, may ask all that verbs ask; without the second, all but the programs.
+/// The roles of `role.yaml` suffice for all queries. Without the second role, only the programs' state is missing.
 async fn the_sample_roles_suffice(lab: &Lab, vip: &str) -> Result<()> {
     const READER: &str = "/run/lab/reader.kubeconfig";
     let act_as = format!(r#"sed 's/"user":{{/"user":{{"as":"reader",/' "$0" >{READER}"#);
@@ -63,7 +63,7 @@ async fn the_sample_roles_suffice(lab: &Lab, vip: &str) -> Result<()> {
 async fn known_to_the_programs_alone(lab: &Lab, vip: &str) -> Result<()> {
     let explained = says(lab, &["explain", vip]).await?;
     ensure!(
-        explained.contains(", which has watched ") && explained.contains(" and hears it"),
+        explained.contains(", which has watched ") && explained.contains(": its agent answers"),
         "{explained}"
     );
     let nodes: Value = serde_json::from_str(&says(lab, &["nodes", "-o", "json"]).await?)?;

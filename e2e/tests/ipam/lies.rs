@@ -22,13 +22,13 @@ const LIES: [(&str, &[&str], &str, &str); 9] = [
         "none",
         &[],
         "ProviderMistaken",
-        "answered with 0 addresses where 1 to 16 are allowed",
+        "answered with 0 addresses, but only 1 to 16 are allowed",
     ),
     (
         "garbage",
         &["10.220.0.300"],
         "ProviderMistaken",
-        "answered with \"10.220.0.300\", which is no address",
+        "answered with \"10.220.0.300\", which is not an IP address",
     ),
     (
         "twice",
@@ -83,7 +83,7 @@ const LIES: [(&str, &[&str], &str, &str); 9] = [
         "pinned",
         &["10.220.0.8"],
         "ProviderMistaken",
-        "which is none of the addresses asked for",
+        "which is not one of the requested addresses",
     ),
 ];
 

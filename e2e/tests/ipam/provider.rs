@@ -216,7 +216,7 @@ fn a_provider_that_is_down_or_slow_holds_up_its_own_services_only() -> Result<()
         sides
             .event(
                 "fourth",
-                "Failed to give addresses back, will try again; until then this Service stays",
+                "Failed to return addresses to the provider, will try again; until then this Service stays",
             )
             .await?;
         allocator.kill().await?;

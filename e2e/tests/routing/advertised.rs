@@ -56,8 +56,7 @@ fn a_node_says_which_addresses_its_daemon_advertises_to_nobody() -> Result<()> {
         }
         println!("NotAdvertised after {:.1} s", stopped.elapsed().as_secs_f64());
 
-        // It is back. Meanwhile the daemons take no notice of one address any more: what is advertised again is said, and so
-        // is the other cause.
+        // Sessions are back, but the daemons now filter one address. Events report both the recovery and the new cause.
         let filtered = config.clone().edited(
             "protocol direct { ipv4;",
             "protocol direct { ipv4 { import where net != 10.200.0.1/32; };",

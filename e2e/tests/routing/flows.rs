@@ -31,7 +31,7 @@ pub(crate) const HASH: &str = "for family in ipv4 ipv6; do
     echo 0x37 >/proc/sys/net/$family/fib_multipath_hash_fields
 done";
 
-/// What has become of some connections.
+/// Outcome of some connections.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Outcome {
     pub(crate) alive: usize,
@@ -99,7 +99,7 @@ impl Flows {
         })
     }
 
-    /// Those whose Pod is this one, and the others.
+    /// Splits the connections into those of this Pod and the others.
     fn split(self, pod: &str) -> (Self, Self) {
         let (streams, other_streams) = self.streams.into_iter().partition(|flow| flow.pod == pod);
         let (datagrams, other_datagrams) = self.datagrams.into_iter().partition(|flow| flow.pod == pod);
@@ -208,7 +208,7 @@ impl Clients {
         })
     }
 
-    /// Those with a Pod, and the others.
+    /// Splits them into those of this Pod and the others.
     fn split(self, pod: &str) -> (Self, Self) {
         let split = |(family, flows): (_, Flows)| {
             let (of, others) = flows.split(pod);
@@ -243,7 +243,7 @@ impl Clients {
     }
 }
 
-/// Who announces addresses, and to whom.
+/// Nodes that announce addresses, and their neighbours.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Network {
     /// BIRD on the nodes, one router.
@@ -568,7 +568,7 @@ fn when_a_node_dies_its_clients_are_told_and_the_others_go_on() -> Result<()> {
         ensure!(told == streams, "{told} of {streams} clients were told");
         drop((lost, living));
 
-        // Those that nobody ever had to send on to it: they come in by others only now.
+        // These connections were never forwarded before: they arrive at other nodes only now.
         lab.uncut("w12").await?;
         scene.start_speaker("w12").await?;
         scene.stage.next_hops_are(&NODES).await?;

@@ -68,7 +68,7 @@ codes! {
         "`kubectl purelb explain SERVICE`"
         "Create a ServiceGroup that contains the address before you install, or give the Service a new address.";
     PLB201 Error "agents do not receive gossip from each other"
-        "An agent that hears no other agent announces all addresses that it can, also those that another node announces. The check reports an \
+        "An agent that reaches no other agent announces all addresses that it can, also those that another node announces. The check reports an \
          agent that has just died, too, until its LBNode is out of date."
         "The column MEMBERS of `kubectl purelb nodes`"
         "Open TCP and UDP port 7934 between all nodes. All agents need the same key, which is in the Secret `purelb-memberlist`. The \
@@ -137,7 +137,7 @@ codes! {
         "`kubectl purelb nodes` lists the subnets of all nodes."
         "Correct the `subnet` of the range. Or let `localInterface` of the LBNodeAgent match the interface that has the subnet. Or make the group \
          `remote`.";
-    PLB302 Error "a ServiceGroup gives out no addresses"
+    PLB302 Error "a ServiceGroup assigns no addresses"
         "It cannot be parsed, or an older group has some of its addresses. Services keep the addresses that they have."
         "`kubectl describe servicegroup -n purelb NAME`"
         "Correct the field that the message names, or remove the common addresses from one of the groups.";
@@ -196,7 +196,7 @@ codes! {
         "`kubectl purelb pools`"
         "The message lists the groups that exist. Correct the annotation `purelb.io/service-group`, or create the group.";
     PLB411 Error "the ServiceGroup is invalid"
-        "The Service waits for a group that gives out no addresses."
+        "The Service waits for a group that assigns no addresses."
         "`kubectl purelb check` reports the group with PLB302."
         "Correct the group.";
     PLB412 Error "the ServiceGroup is full"

@@ -43,7 +43,7 @@ pub(super) fn findings(view: &View<'_>) -> Vec<Finding> {
                 found.push(Finding::new(
                     &PLB302,
                     object,
-                    format!("it gives out no addresses: {fault}"),
+                    format!("it assigns no addresses: {fault}"),
                 ));
             }
         }
@@ -70,7 +70,7 @@ pub(crate) fn is_near(view: &View<'_>, pool: &Pool) -> bool {
     nets.any(|(_, net)| net.contains(&pool.range.first()) && net.contains(&pool.range.last()))
 }
 
-/// What the nodes have instead, for a sentence.
+/// Subnets of the nodes, as part of a sentence.
 pub(crate) fn nodes_have(view: &View<'_>, family: Family) -> String {
     let all = view.subnets();
     let of_family = all.iter().filter(|(net, _)| Family::of(net.addr()) == family);
@@ -205,7 +205,7 @@ fn of_fullness(view: &View<'_>, name: &str, group: &Group, object: &str) -> Vec<
     found
 }
 
-/// What only the allocator knows of a group.
+/// Findings from a group's status, which only the allocator can detect.
 fn of_status(view: &View<'_>, namespace: &str, name: &str, object: &str) -> Vec<Finding> {
     let is_it = |group: &&crds::ServiceGroup| {
         group.metadata.namespace.as_deref() == Some(namespace) && group.metadata.name.as_deref() == Some(name)
@@ -226,7 +226,7 @@ fn of_status(view: &View<'_>, namespace: &str, name: &str, object: &str) -> Vec<
         found.push(Finding::new(
             &PLB302,
             object,
-            format!("it gives out no addresses: {problem}"),
+            format!("it assigns no addresses: {problem}"),
         ));
     }
     let no_prefix = view

@@ -32,7 +32,7 @@ pub(super) fn findings(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-/// What does not depend on whether the programs are there.
+/// Findings that apply with and without an installation.
 pub(super) fn of_cluster(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(version) = &view.cluster.version

@@ -148,7 +148,7 @@ fn of_configuration(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-/// What agents say is wrong with their nodes.
+/// Problems that agents report about their nodes.
 fn of_problems(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     for (name, agent) in view

@@ -98,7 +98,7 @@ pub(crate) fn of(view: &View<'_>, key: &ServiceKey, holding: &Holding<'_>) -> Ve
     found
 }
 
-/// What kind of wrong word the annotations of a Service have: of several the worst.
+/// Classifies the worst mistake in the annotations of a Service.
 fn wording(service: &Service) -> &'static Code {
     let keys = || service.metadata.annotations.iter().flat_map(|all| all.keys());
     let is_there = |key: &str| keys().any(|known| known == key);

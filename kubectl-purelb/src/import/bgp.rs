@@ -213,14 +213,13 @@ pub(super) fn config(sessions: &[PeerSettings], remarks: &mut Vec<Remark>) -> Op
         return None;
     }
     if asn.is_none() {
-        let message = "nothing says the AS number of the nodes: write it into spec.bgp.as";
+        let message = "the AS number of the nodes is missing: write it into spec.bgp.as";
         remarks.push(Remark::new("LBNodeAgent bgp", message));
     }
     let with_bfd = || sessions.iter().filter(|session| session.has_bfd);
     let timers: BTreeSet<_> = with_bfd().map(|session| session.bfd).collect();
     if timers.len() > 1 {
-        let message =
-            "the sessions have several timers of BFD, and an LBNodeAgent has one: those of the first session are used";
+        let message = "the sessions have different BFD timers, but an LBNodeAgent has one set: those of the first session are used";
         remarks.push(Remark::new("LBNodeAgent bgp", message));
     }
     let timers = with_bfd()
@@ -272,7 +271,7 @@ pub(super) fn values(sessions: &[PeerSettings], remarks: &mut Vec<Remark>) -> Op
     let mut bgp = Map::new();
     bgp.insert("localAS".to_owned(), number.into());
     if all.is_empty() {
-        remark("nothing says the AS number of the nodes: write it into bgp.localAS");
+        remark("the AS number of the nodes is missing: write it into bgp.localAS");
     }
     bgp.insert("neighbors".to_owned(), neighbors(&everywhere).into());
     let kinds: BTreeSet<&BTreeMap<String, String>> = sessions.iter().map(|session| &session.nodes).collect();
@@ -290,13 +289,13 @@ pub(super) fn values(sessions: &[PeerSettings], remarks: &mut Vec<Remark>) -> Op
         nodes.push(Value::from(kind));
         if own.len() > 1 {
             remark(
-                "some nodes have sessions with several AS numbers of their own, and the chart gives a node one: the lowest is used",
+                "some nodes use several local AS numbers, but the chart allows one for each node: the lowest is used",
             );
         }
     }
     if nodes.is_empty() {
         if all.len() > 1 {
-            remark("the nodes have several AS numbers, and the chart gives them one: the lowest is used");
+            remark("the nodes have several AS numbers, but the chart allows one: the lowest is used");
         }
     } else {
         bgp.insert("nodes".to_owned(), nodes.into());

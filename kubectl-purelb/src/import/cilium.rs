@@ -110,8 +110,8 @@ pub(super) fn read(objects: &[Value], draft: &mut Draft) {
     }
     draft.remark(
         "Cilium",
-        "it goes on giving out addresses while there are pools: delete its CiliumLoadBalancerIPPools once the ServiceGroups are there, or \
-         set defaultLBServiceIPAM: none",
+        "Cilium assigns addresses as long as it has pools. Delete its CiliumLoadBalancerIPPools after you create the ServiceGroups, \
+         or set defaultLBServiceIPAM: none",
     );
 }
 
@@ -217,7 +217,7 @@ fn learning<'a>(
         if !adverts.is_empty() && instance.get("peers").is_some() {
             draft.remark(
                 origin,
-                "no CiliumBGPPeerConfig says which advertisements it learns: import assumes that it learns all of them",
+                "no CiliumBGPPeerConfig selects advertisements for it: import assumes that it learns all of them",
             );
         }
         let adverts = adverts.iter().map(|(_, advert)| advert.clone()).collect();
@@ -396,14 +396,14 @@ fn pool(object: &Value, has_l2: bool, neighbors: &[LearningPeer<'_>], draft: &mu
     if is_routed && has_l2 {
         draft.remark(
             &origin,
-            "addresses are announced by L2 policies and by BGP, and a ServiceGroup is one or the other: this one is local. Addresses of \
-             another subnet than the nodes' belong into a remote group",
+            "addresses are announced by L2 policies and by BGP, but a ServiceGroup is either local or remote: this one is local. Put \
+             addresses outside the nodes' subnets into a remote group",
         );
     } else if !is_routed && !has_l2 {
         draft.remark(
             &origin,
-            "no CiliumL2AnnouncementPolicy and no BGP advertisement is there for its Services, so nobody announced its addresses; here they \
-             will be, by one node each",
+            "no CiliumL2AnnouncementPolicy and no BGP advertisement selects its Services, so its addresses were not announced. \
+             Bellwether announces each of them from one node",
         );
     }
     let (mut way, mut attributes) = (Way::Local, None);
@@ -421,8 +421,7 @@ fn pool(object: &Value, has_l2: bool, neighbors: &[LearningPeer<'_>], draft: &mu
     if text(object, "/spec/allowFirstLastIPs") == Some("No") {
         draft.remark(
             &origin,
-            "the first and the last address of each CIDR were kept back (allowFirstLastIPs: No): write the ranges from the second to the \
-             last but one",
+            "Cilium reserved the first and the last address of each CIDR (allowFirstLastIPs: No): write the ranges without them",
         );
     }
     let is_disabled = is_true(object, "/spec/disabled") == Some(true);
@@ -471,16 +470,17 @@ fn audience(
     let Some(labels) = labels else {
         draft.remark(
             origin,
-            "it is for Services that no serviceSelector of a ServiceGroup can select: they have to name their group. Those that have an \
-             address of it get the annotation",
+            "its selector cannot be converted to a serviceSelector, so Services must name their group. Services that already have \
+             one of its addresses get the annotation",
         );
         return (BTreeSet::new(), None, false);
     };
     if !namespaces.is_empty() || labels.is_some() {
         draft.remark(
             origin,
-            "only the Services that it selects (serviceSelector) got its addresses; here others may name it, too. With namespaces, \
-             enforceNamespaces: true keeps those of other namespaces out, and those of its namespaces from other groups",
+            "only the Services that it selects (serviceSelector) got its addresses, but any Service can name a ServiceGroup. Set \
+             namespaces and enforceNamespaces: true to close the group to other namespaces. Its namespaces then cannot use other \
+             groups",
         );
     }
     (namespaces, labels, true)
@@ -501,7 +501,7 @@ fn announced(policy: &Value, draft: &mut Draft) {
     if !selects_all(policy.pointer("/spec/serviceSelector")) {
         draft.remark(
             called(policy),
-            "it is for some Services alone (serviceSelector); here every address of a local group is announced",
+            "it selects only some Services (serviceSelector), but Bellwether announces every address of a local group",
         );
     }
     let known = [
@@ -518,7 +518,8 @@ fn announced(policy: &Value, draft: &mut Draft) {
     if is_true(policy, "/spec/externalIPs") == Some(true) {
         draft.remark(
             called(policy),
-            "it announces spec.externalIPs as well, and here nobody does: give these Services type LoadBalancer and purelb.io/addresses",
+            "it also announces spec.externalIPs, which Bellwether does not: set type LoadBalancer and purelb.io/addresses in these \
+             Services",
         );
     }
     draft.announcers.push(Announcer {

@@ -159,7 +159,9 @@ fn sessions(env: &BTreeMap<&str, &str>) -> Vec<(String, PeerSettings)> {
         multihop: multihop.filter(|value| *value == "true").map(|_| FAR),
         others: password
             .filter(|password| !password.is_empty())
-            .map(|_| "the password: write it into a Secret, and that into passwordSecret of the neighbor".to_owned())
+            .map(|_| {
+                "the password: store it in a Secret, and name the Secret in passwordSecret of the neighbor".to_owned()
+            })
             .into_iter()
             .collect(),
         ..PeerSettings::default()
@@ -240,8 +242,8 @@ fn addresses(origin: &str, value: &str, is_trimmed: bool, draft: &mut Draft) -> 
     if parts().any(|part| is_dhcp(&part)) {
         draft.remark(
             origin,
-            "0.0.0.0 asks for an address from DHCP, and groups here have ranges: write one that your DHCP server leaves alone, or a \
-             provider (docs/ipam.md)",
+            "0.0.0.0 requests an address from DHCP, which Bellwether does not support. Write a range that your DHCP server does not \
+             assign, or use an external IPAM (docs/ipam.md)",
         );
     }
     let found = ranges(origin, parts().filter(|part| !is_dhcp(part)), draft);
@@ -255,11 +257,12 @@ fn addresses(origin: &str, value: &str, is_trimmed: bool, draft: &mut Draft) -> 
 /// A key that is no pool.
 fn other(config: &Value, key: &str, draft: &mut Draft) {
     let message = if key.starts_with("interface-") {
-        "it names an interface for a namespace: here localInterface of an LBNodeAgent names one for a node and all addresses"
+        "it names an interface for a namespace, but localInterface of an LBNodeAgent applies to all addresses of a node"
     } else if key.starts_with("allow-share-") {
-        "Services share an address here if they have the same annotation purelb.io/allow-shared-ip; those that share one now get it"
+        "Services need the same annotation purelb.io/allow-shared-ip to share an address. Services that already share one get the \
+         annotation"
     } else if key.starts_with("search-order") {
-        "here the lowest free address is given out first; balancePools takes the range with the fewest addresses in use"
+        "Bellwether assigns the lowest free address first. With balancePools, it uses the range with the fewest addresses in use"
     } else {
         "it has no equivalent"
     };

@@ -92,8 +92,8 @@ fn resource(object: &Value, is_legacy: bool, l2: &[&Value], bgp: &[&Value], name
         if has_l2 && !routes.is_empty() {
             draft.remark(
                 &origin,
-                "it is advertised by L2 and by BGP, and a ServiceGroup is one or the other: this one is local. Addresses of another subnet \
-                 than the nodes' belong into a remote group",
+                "it is advertised by L2 and by BGP, but a ServiceGroup is either local or remote: this one is local. Put addresses \
+                 outside the nodes' subnets into a remote group",
             );
         } else if !has_l2 && routes.is_empty() {
             draft.remark(
@@ -161,7 +161,7 @@ fn route_attributes(
             if let Some(value) = community(value) {
                 communities.push(value);
             } else {
-                let message = format!("no Community gives a value for {text}, which is left out");
+                let message = format!("no Community defines {text}, so it is left out");
                 draft.remark(origin, message);
             }
         }
@@ -218,8 +218,8 @@ fn allocation(origin: &str, allocation: Option<&Value>, is_open: bool, draft: &m
     if by_namespace {
         draft.remark(
             origin,
-            "it is for namespaces by their labels (serviceAllocation.namespaceSelectors): write their names into spec.namespaces of its \
-             group",
+            "it selects namespaces by their labels (serviceAllocation.namespaceSelectors): write their names into spec.namespaces of \
+             its group",
         );
     }
     let selectors = selectors(allocation, "/serviceSelectors");
@@ -232,8 +232,8 @@ fn allocation(origin: &str, allocation: Option<&Value>, is_open: bool, draft: &m
     if by_service && selector.is_none() {
         draft.remark(
             origin,
-            "it is for Services by their labels (serviceAllocation.serviceSelectors), and here they have to name their group: those that \
-             have an address of it get the annotation. A ServiceGroup can have one serviceSelector",
+            "it selects Services by their labels (serviceAllocation.serviceSelectors), but a ServiceGroup has only one \
+             serviceSelector. Services must name their group. Services that already have one of its addresses get the annotation",
         );
     }
     let known = ["namespaces", "namespaceSelectors", "priority", "serviceSelectors"];
@@ -243,8 +243,8 @@ fn allocation(origin: &str, allocation: Option<&Value>, is_open: bool, draft: &m
         // Here a namespace's group is what all its Services get that name none.
         let listed: Vec<&str> = namespaces.iter().map(String::as_str).collect();
         let message = format!(
-            "only Services of namespace {} got its addresses, and not all of them. Its group is bound to no namespace, or every Service there \
-             would get one: Services have to name it. namespaces with enforceNamespaces: true keeps other namespaces out",
+            "only some Services of namespace {} got its addresses. Its group lists no namespace, because all Services there would \
+             use it: Services must name the group. To exclude other namespaces, set namespaces and enforceNamespaces: true",
             listed.join(" and ")
         );
         draft.remark(origin, message);
@@ -256,8 +256,8 @@ fn allocation(origin: &str, allocation: Option<&Value>, is_open: bool, draft: &m
     if !namespaces.is_empty() {
         draft.remark(
             origin,
-            "only the namespaces that it lists got its addresses; here others may name it, too. enforceNamespaces: true keeps them \
-             out, and keeps those of its namespaces from other groups",
+            "only the namespaces that it lists got its addresses, but any Service can name a ServiceGroup. Set enforceNamespaces: \
+             true to close the group to other namespaces. Its namespaces then cannot use other groups",
         );
     }
     Audience {
@@ -313,8 +313,8 @@ fn layer2(advertisement: &Value, draft: &mut Draft) {
     if names.is_empty() {
         draft.remark(
             called(advertisement),
-            "it names no interfaces, and MetalLB answers on all of them; here a node answers on the interface of its default route, unless \
-             localInterface of an LBNodeAgent says otherwise",
+            "it names no interfaces, so MetalLB answers on all of them. Bellwether uses those with a default route or the Node's \
+             address: set localInterface of an LBNodeAgent for others",
         );
     }
     let known = [
@@ -372,8 +372,8 @@ fn lost_nodes(advertisements: &[&Value], draft: &mut Draft) {
         if list(advertisement, "/spec/nodeSelectors").any(|selector| !selects_all(Some(selector))) {
             draft.remark(
                 called(advertisement),
-                "only some nodes advertised its routes; here all do that have a routing daemon, unless spec.nodeSelector of the group says \
-                 otherwise",
+                "only some nodes advertised its routes. All nodes with a routing daemon will advertise them, unless you set \
+                 spec.nodeSelector of the group",
             );
         }
     }
@@ -496,7 +496,7 @@ fn config_map(object: &Value, text_: &str, draft: &mut Draft) {
         Err(error) => {
             let error = error.to_string();
             let line = error.lines().next().unwrap_or_default();
-            draft.remark(origin, format!("its config is no YAML: {line}"));
+            draft.remark(origin, format!("its config is not valid YAML: {line}"));
             return;
         }
     };

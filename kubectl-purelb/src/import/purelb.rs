@@ -35,8 +35,8 @@ fn configuration(object: &Value, draft: &mut Draft) {
     let origin = called(object);
     draft.remark(
         &origin,
-        "the BGP speaker that reads it runs in PureLB's DaemonSet and ends with it: without another one all routers forget the routed \
-         addresses. Install with the chart's values that are given here, or have a routing daemon of your own run before",
+        "the upgrade removes PureLB's BGP speaker, so routers lose the routed addresses. Install with the chart values from this \
+         import, or start a routing daemon of your own first",
     );
     let imports_dummy = is_true(object, "/spec/netlinkImport/enabled") == Some(true)
         && texts(object, "/spec/netlinkImport/interfaceList").any(|name| name == DUMMY);
@@ -228,7 +228,8 @@ fn policies(object: &Value, groups: &[ServiceGroup], draft: &mut Draft) {
     if remote.is_empty() {
         draft.remark(
             &origin,
-            "its policies become spec.routes of the ServiceGroups with remote, and there is none. Groups of purelb.io/v1 need remote for that",
+            "its policies become spec.routes of remote ServiceGroups, but no such group exists. Change groups of purelb.io/v1 to \
+             remote first",
         );
     }
     let is_on = |neighbor: &&Value| is_true(neighbor, "/config/adminDown") != Some(true);
@@ -294,8 +295,7 @@ impl<'a> Learner<'a> {
         if own.is_some() {
             draft.remark(
                 &origin,
-                "GoBGP uses applyPolicy of a neighbor for route servers only. spec.routes follows it all the same: check what the routers are to \
-                 learn",
+                "GoBGP uses applyPolicy of a neighbor for route servers only. import converts it anyway: check spec.routes",
             );
         }
         let mut attributes = RouteAttributes::default();
@@ -310,8 +310,8 @@ impl<'a> Learner<'a> {
                     Share::None => continue,
                     Share::Some => {
                         let message = format!(
-                            "it is for a part of the routes of ServiceGroup {group}, and spec.routes is for all of them. It is left out for this \
-                             group: divide the group"
+                            "it applies to a part of the routes of ServiceGroup {group}, but spec.routes applies to all of them. It \
+                             is left out for this group: split the group"
                         );
                         draft.remark(name, message);
                         continue;

@@ -15,8 +15,8 @@ pub(super) fn read(objects: &[Value], draft: &mut Draft) {
     draft.remark(
         "K3s' servicelb",
         format!(
-            "it serves {count} Services ({} and others of that kind) at the nodes' own addresses, which no group may have: choose a range of \
-             the nodes' subnet that DHCP leaves alone, write it into a ServiceGroup called default, and start K3s with --disable=servicelb. \
+            "it serves {count} Services (such as {}) on the nodes' own addresses, which a ServiceGroup cannot assign. Create the \
+             ServiceGroup default with a range of the nodes' subnet that DHCP does not use. Then start K3s with --disable=servicelb. \
              These Services get new addresses",
             called(set)
         ),

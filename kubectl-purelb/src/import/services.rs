@@ -21,10 +21,10 @@ const PREFIXES: [&str; 5] = [
     "lbipam.cilium.io/",
     "io.cilium/lb-ipam-",
 ];
-/// Those that others write for themselves, and nobody has to translate.
+/// Annotations that other load balancers write for themselves. They need no conversion.
 const WRITTEN_BY_OTHERS: [&str; 4] = ["ip-allocated-from-pool", "vipHost", "requestedIP", "announced"];
 
-/// What is written on the Services of these load balancers.
+/// Computes the annotations for the Services of these load balancers.
 pub(super) fn annotate(
     objects: &[Value],
     peers: &[Peer],
@@ -39,7 +39,7 @@ pub(super) fn annotate(
             Ok(_) => {}
             Err(error) => draft.remark(
                 super::called(object),
-                format!("it is left out, since it does not read: {error}"),
+                format!("it is left out, because it cannot be parsed: {error}"),
             ),
         }
     }
@@ -93,8 +93,8 @@ fn one(
             draft.remark(
                 object,
                 format!(
-                    "its loadBalancerClass {class} is another's, and cannot be changed as long as it is a load balancer: kubectl purelb move {key} \
-                     does it, and keeps its address. To keep the class, add it to the chart's loadBalancerClasses"
+                    "its loadBalancerClass {class} belongs to another load balancer and cannot be edited. kubectl purelb move {key} \
+                     replaces the class and keeps the address. To keep the class, add it to the chart's loadBalancerClasses"
                 ),
             );
         }
@@ -116,8 +116,8 @@ fn one(
         draft.remark(
             &object,
             format!(
-                "it has {}, which none of these pools has, so it is left alone until that entry is gone from its status. Add a range that has \
-                 it, and import again",
+                "it has {}, which is in none of these pools, so Bellwether ignores the Service. Add a range with this address, and \
+                 import again",
                 lost.join(" and ")
             ),
         );
@@ -145,13 +145,13 @@ fn one(
     {
         draft.remark(
             &object,
-            "spec.loadBalancerIP 0.0.0.0 asks for an address from DHCP, which there is none of here: take it out",
+            "spec.loadBalancerIP 0.0.0.0 requests an address from DHCP, which Bellwether does not support: remove the field",
         );
     }
     wanted.retain(|key, value| {
         there.get(*key) != Some(value) && (*key == annotations::ALLOCATED_BY || !there.contains_key(*key))
     });
-    // What is written reads as the allocator reads it.
+    // Check the result with the allocator's parser.
     let mut after = service.clone();
     let all = wanted.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
     let ours = there
@@ -165,7 +165,7 @@ fn one(
     wanted
 }
 
-/// What its annotations ask for, in ours.
+/// Converts the requests in a Service's annotations.
 fn asked(
     object: &str,
     there: &BTreeMap<String, String>,
@@ -193,13 +193,14 @@ fn asked(
                     draft.remark(
                         object,
                         format!(
-                            "{key} asks for an address from DHCP, and groups here have ranges: it gets one of its group"
+                            "{key} requests an address from DHCP, which Bellwether does not support: the Service gets an address of \
+                             its group"
                         ),
                     );
                 } else if ips.iter().all(|ip| ip.parse::<IpAddr>().is_ok()) {
                     wanted.insert(*ours, ips.join(","));
                 } else {
-                    draft.remark(object, format!("{key} is no list of addresses: {value}"));
+                    draft.remark(object, format!("{key} is not a list of addresses: {value}"));
                 }
             }
             annotations::SERVICE_GROUP => {
@@ -207,7 +208,7 @@ fn asked(
                 if let Some(pool) = pool {
                     wanted.insert(*ours, pool.group.clone());
                 } else {
-                    draft.remark(object, format!("{key} names the pool {value}, which is not there"));
+                    draft.remark(object, format!("{key} names the pool {value}, which does not exist"));
                 }
             }
             ours if ours.starts_with(OURS) => _ = wanted.insert(ours, value.clone()),
@@ -230,7 +231,7 @@ fn pin(
     match wanted.get(annotations::ADDRESSES) {
         Some(other) if *other != ips => draft.remark(
             object,
-            format!("it asks for {other} and has {ips}: it is moved to what it asks for, once that is free"),
+            format!("it requests {other} but has {ips}: it moves to the requested address as soon as that is free"),
         ),
         _ if !options.is_loose => _ = wanted.insert(annotations::ADDRESSES, ips),
         _ => {}

@@ -11,7 +11,7 @@ use crate::view::{Presence, View};
 /// How many findings of one code are shown as text.
 const SHOWN: usize = 10;
 
-/// What is wrong with a cluster.
+/// Result of `check`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Check {
@@ -53,13 +53,13 @@ impl Check {
         self
     }
 
-    /// What is wrong.
+    /// Problems that were found.
     pub fn findings(&self) -> &[Finding] {
         &self.findings
     }
 }
 
-/// What could not be asked, in sentences.
+/// Failed queries, as sentences.
 pub fn not_asked(cluster: &Cluster) -> Vec<String> {
     let unasked = cluster.unasked.iter();
     let unasked = unasked.map(|unasked| format!("{}: {}", unasked.what, unasked.why));
@@ -93,7 +93,7 @@ pub fn before_install(view: &View<'_>) -> Check {
     Check::new(findings, well, view.cluster)
 }
 
-/// What is wrong with a cluster as it would be, that is not wrong with it as it is.
+/// Problems that the files would add to a cluster.
 pub fn of_files(before: &View<'_>, after: &View<'_>) -> Check {
     let known = finding::findings(before);
     let mut findings = finding::findings(after);
@@ -101,7 +101,7 @@ pub fn of_files(before: &View<'_>, after: &View<'_>) -> Check {
     Check::new(findings, Vec::new(), after.cluster)
 }
 
-/// What was looked at and is well.
+/// Checks that passed.
 fn well(view: &View<'_>, findings: &[Finding]) -> Vec<(Area, String)> {
     let cluster = view.cluster;
     let has_not = |codes: &[&str]| {

@@ -58,7 +58,7 @@ impl Clusters {
     }
 }
 
-/// What is worst, as far as it fits.
+/// The worst problem, shortened to fit.
 fn state(status: &Status, ink: Ink) -> (String, Option<Colour>) {
     let (found, colour) = match (status.errors, status.warnings) {
         (0, 0) => return ("all is well".to_owned(), Some(Colour::Green)),

@@ -13,7 +13,7 @@ use crate::logs::names;
 use crate::render::{Colour, Ink, Report, Table};
 use crate::view::View;
 
-/// What happened.
+/// Result of `events`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Events {
@@ -32,14 +32,14 @@ pub struct Line {
     pub(super) kind: String,
     /// The event's reason, or the cause of a move.
     pub(super) reason: String,
-    /// What it happened to, such as `Service default/web`.
+    /// Object of the event, such as `Service default/web`.
     pub(super) object: String,
     /// The address that moved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) address: Option<IpAddr>,
     /// In words.
     pub(super) message: String,
-    /// Who says so.
+    /// Reporter of the event.
     pub(super) by: String,
     /// How often it was said.
     pub(super) count: i32,
@@ -52,7 +52,7 @@ impl Line {
             .map_or_else(|| "–".to_owned(), |time| time.strftime("%m-%d %H:%M:%S").to_string())
     }
 
-    /// What happened.
+    /// Description of the event.
     pub(super) fn what(&self) -> String {
         let times = if self.count > 1 {
             format!(" ({} times)", self.count)
@@ -77,7 +77,7 @@ pub fn is_ours(event: &Event) -> bool {
     [ALLOCATOR, LBNODEAGENT].contains(&by)
 }
 
-/// Whoever may create events says what is in them, and in whose name.
+/// Any user who may create events controls their text and their reporter.
 fn one_line(text: Option<&str>) -> String {
     crds::event::line(text.unwrap_or_default()).into_owned()
 }
@@ -141,7 +141,7 @@ pub(super) fn moves(view: &View<'_>) -> Vec<Line> {
     lines
 }
 
-/// What the allocator took from Services: events are deleted with theirs.
+/// Addresses that the allocator released. The events of these Services may be deleted already.
 fn taken(view: &View<'_>) -> impl Iterator<Item = Line> {
     let leader = view.cluster.programs.leader().into_iter();
     let taken = leader.flat_map(|leader| leader.changes.iter().map(|change| (change, &leader.instance)));
@@ -166,7 +166,7 @@ fn all(view: &View<'_>) -> Vec<Line> {
     lines
 }
 
-/// What happened to a Service and its addresses, the earliest first.
+/// Events of a Service and its addresses, the earliest first.
 pub(super) fn of_service(view: &View<'_>, key: &ServiceKey) -> Vec<Line> {
     let object = format!("Service {key}");
     let ips: Vec<IpAddr> = view.ledger.addresses_of(key).to_vec();
@@ -175,7 +175,7 @@ pub(super) fn of_service(view: &View<'_>, key: &ServiceKey) -> Vec<Line> {
     lines
 }
 
-/// What happened, the earliest first: all of it, or to a Service or an address alone; in the last `seconds`.
+/// Events of the last `seconds`, the earliest first: all, or those of one Service or address.
 ///
 /// # Errors
 /// When there is no such Service.

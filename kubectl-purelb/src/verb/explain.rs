@@ -19,7 +19,7 @@ use crate::render::{Colour, Ink, Report, add_line, age, command, count, some};
 use crate::verb::events;
 use crate::view::{Elected, Holding, View, Vip, Voice};
 
-/// What is explained.
+/// Result of `explain`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Explained {
@@ -49,11 +49,11 @@ struct Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum State {
-    /// It is as it should be.
+    /// Works as requested.
     Well,
-    /// It is not there yet, or not all of it.
+    /// Pending or incomplete.
     Waits,
-    /// It is wrong.
+    /// Does not work.
     Wrong,
 }
 
@@ -188,7 +188,7 @@ fn steps(view: &View<'_>, key: &ServiceKey, holding: &Holding<'_>) -> Vec<Step> 
     all.map(step).into()
 }
 
-/// What is wrong with a Service, and with the groups it is about.
+/// Findings about a Service and its groups.
 fn of_interest(view: &View<'_>, key: &ServiceKey, holding: &Holding<'_>) -> Vec<Finding> {
     let mut found = finding::of_service(view, key, holding);
     let groups: BTreeSet<String> = groups(view, holding).into_iter().collect();
@@ -426,7 +426,7 @@ fn election(facts: &mut Facts, view: &View<'_>, ip: IpAddr) {
         return;
     };
     let standby = view.elect(&BTreeSet::from([owner.as_str()]), Some(&only)).remove(&ip);
-    // Whoever announces it knows better who is there.
+    // The announcing node has the better list of members.
     let said = view
         .cluster
         .programs
@@ -466,13 +466,13 @@ fn watched(view: &View<'_>, by: &str, owner: &str, ip: IpAddr) -> String {
     };
     let since = watch.since.as_ref();
     let since = since.map_or_else(String::new, |since| format!(" for {}", age(view.since(since.0))));
-    let hears = match watch.verdict.as_str() {
-        "agent" => "hears it",
-        "kernel" => "hears its kernel alone",
-        "silent" => "does not hear it any more",
-        _ => "has not heard it yet",
+    let result = match watch.verdict.as_str() {
+        "agent" => "its agent answers",
+        "kernel" => "only its kernel answers",
+        "silent" => "it no longer answers",
+        _ => "it has not answered yet",
     };
-    format!(", which has watched {owner}{since} and {hears}")
+    format!(", which has watched {owner}{since}: {result}")
 }
 
 /// Why a node does not have the subnet of an address: by the interface that has it and is not used, where there is one.

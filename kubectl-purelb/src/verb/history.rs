@@ -11,13 +11,13 @@ use serde::Serialize;
 use crate::render::{Ink, Report, Table, add_line};
 use crate::view::View;
 
-/// Who had which address when.
+/// Address history.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct History {
     /// Times in which a Service had an address, the earliest first.
     pub(crate) holders: Vec<Holder>,
-    /// What happened, the earliest first.
+    /// Entries, the earliest first.
     pub(crate) entries: Vec<Line>,
     /// Of what comes before it not all is remembered.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,7 +51,7 @@ pub(crate) struct Line {
     pub(crate) services: Vec<String>,
 }
 
-/// What is remembered: all of it, or of an address or a Service alone; of the last `seconds`.
+/// History of the last `seconds`: all of it, or that of one address or Service.
 pub fn history(view: &View<'_>, word: Option<&str>, namespace: &str, seconds: Option<i64>) -> History {
     let entries = entries(view);
     let holders = holders(view, &entries);
@@ -98,7 +98,7 @@ pub fn history(view: &View<'_>, word: Option<&str>, namespace: &str, seconds: Op
     }
 }
 
-/// What the allocator keeps, with the moves that it has not written yet, in the order of time.
+/// Stored entries, and moves that the allocator has not written yet, in order of time.
 fn entries(view: &View<'_>) -> Vec<Entry> {
     let mut entries = view.cluster.history.clone();
     let id_of_move = |entry: &Entry| match &entry.what {
@@ -158,7 +158,7 @@ fn holders(view: &View<'_>, entries: &[Entry]) -> Vec<Holder> {
             What::Moved { .. } => {}
         }
     }
-    // Those that have had theirs for longer than is remembered, and those whose entry is still to be written.
+    // Add assignments that are older than the history, or not written yet.
     for (key, holding) in &view.holdings {
         let name = key.to_string();
         for vip in &holding.vips {

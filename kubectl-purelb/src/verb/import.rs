@@ -19,7 +19,7 @@ pub struct Imported {
     remarks: Vec<Remark>,
 }
 
-/// What a translation comes to.
+/// Builds the report of an import.
 pub fn imported(import: &Import) -> Imported {
     let groups = import
         .groups
@@ -52,7 +52,7 @@ fn annotated(service: &Annotated) -> Value {
 }
 
 impl Imported {
-    /// What is left to do by hand.
+    /// Steps that the user has to take by hand.
     pub fn remarks(&self) -> &[Remark] {
         &self.remarks
     }
@@ -100,7 +100,7 @@ fn id(item: &Value) -> String {
     )
 }
 
-/// What would change.
+/// Changes that an import would make.
 #[derive(Debug, Serialize)]
 pub struct Difference {
     objects: Vec<Changed>,
@@ -112,7 +112,7 @@ pub struct Difference {
 #[serde(rename_all = "camelCase")]
 struct Changed {
     object: String,
-    /// It is not there yet.
+    /// The object does not exist yet.
     is_new: bool,
     fields: Vec<Field>,
 }
@@ -178,7 +178,7 @@ fn walk(path: &str, is: &Value, was: Option<&Value>, fields: &mut Vec<Field>) {
 }
 
 impl Difference {
-    /// What is left to do by hand.
+    /// Steps that the user has to take by hand.
     pub fn remarks(&self) -> &[Remark] {
         &self.remarks
     }

@@ -39,12 +39,12 @@ pub struct Step {
     pub ports: BTreeSet<(IpAddr, u16)>,
 }
 
-/// What is to be done.
+/// Plan of a move.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// One after the other.
     pub steps: Vec<Step>,
-    /// What stays where it is, and why.
+    /// Services that do not move, with the reasons.
     pub left: Vec<Remark>,
 }
 
@@ -80,7 +80,7 @@ pub fn plan(view: &View<'_>, objects: &[Value], wanted: &BTreeSet<ServiceKey>) -
     plan
 }
 
-/// What `import` would write on each Service, whatever class it has.
+/// Annotations that `import` would write on each Service, whatever its class.
 fn translated(view: &View<'_>, objects: &[Value]) -> BTreeMap<ServiceKey, BTreeMap<&'static str, String>> {
     let without_class = |object: &Value| {
         let mut object = object.clone();
@@ -206,7 +206,7 @@ pub(crate) fn listed<T: ToString>(items: impl IntoIterator<Item = T>) -> String 
 }
 
 impl Plan {
-    /// What is going to happen, for whoever has to agree to it.
+    /// Describes the plan, for confirmation.
     pub fn text(&self) -> String {
         let mut text = String::new();
         for step in &self.steps {
@@ -241,9 +241,9 @@ impl Plan {
 pub enum Gap {
     /// So many milliseconds passed between two TCP connections from here that were made, with some between that were not.
     ByConnections(u64),
-    /// It does not answer from here: so many passed from the change of the Service until a node said that it announces it.
+    /// The address is unreachable from here. This is the time from the change of the Service until a node reported the address.
     ByStatus(u64),
-    /// It does not answer from here, and both load balancers announced it.
+    /// The address is unreachable from here, and both load balancers announced it.
     Overlapping,
 }
 
@@ -255,14 +255,14 @@ pub struct Moved {
     pub services: Vec<String>,
     /// The addresses that they have now.
     pub addresses: Vec<IpAddr>,
-    /// Who announces them, as the Services say.
+    /// Announcing nodes, according to the Services.
     pub announced: String,
     /// How long they were away.
     pub gap: Gap,
 }
 
 impl Moved {
-    /// It on a line.
+    /// Renders the move on one line.
     pub fn line(&self) -> String {
         let gap = match self.gap {
             Gap::ByConnections(0) => "it was always reachable".to_owned(),
@@ -276,7 +276,7 @@ impl Moved {
     }
 }
 
-/// What was moved.
+/// Result of `move`.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Moves {

@@ -29,7 +29,7 @@ pub struct Nodes {
 pub struct Row {
     pub(crate) name: String,
     pub(crate) ready: bool,
-    /// What its agent does: speaking, silent, stopped or missing.
+    /// State of its agent: speaking, silent, stopped or missing.
     pub(crate) agent: String,
     pub(crate) version: String,
     pub(crate) members: u32,
@@ -57,7 +57,7 @@ pub struct Row {
     pub(crate) well: bool,
 }
 
-/// What happens when a node goes.
+/// Effects of the loss of a node.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Drain {
@@ -184,7 +184,7 @@ pub fn find<'v>(view: &'v View<'_>, word: &str) -> Result<&'v str> {
     }
 }
 
-/// What happens when a node goes.
+/// Simulates the loss of a node.
 ///
 /// # Errors
 /// When there is no such node.
@@ -310,7 +310,7 @@ impl Report for Nodes {
     }
 }
 
-/// What happens when a node goes, in lines.
+/// Renders the effects of the loss of a node.
 pub(crate) fn said(drain: &Drain, ink: Ink) -> String {
     let mut text = String::new();
     let mut by_node: BTreeMap<&str, Vec<String>> = BTreeMap::new();

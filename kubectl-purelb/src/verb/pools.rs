@@ -221,7 +221,7 @@ fn served_by(view: &View<'_>, group: &Group) -> String {
     }
 }
 
-/// What of an address is to be had.
+/// Sign for the availability of an address.
 fn sign(view: &View<'_>, group: &str, ip: IpAddr) -> char {
     if view.ledger.strangers().all().contains_key(&ip) {
         '▒'
@@ -345,7 +345,7 @@ impl Pools {
         })
     }
 
-    /// What is shown below the table.
+    /// Text below the table.
     fn details(&self, ink: Ink) -> String {
         let mut text = String::new();
         for group in &self.groups {

@@ -234,7 +234,7 @@ impl Status {
             && self.addresses.undecided == 0
     }
 
-    /// What is wrong, on one line.
+    /// Problems, on one line.
     pub fn trouble(&self) -> String {
         let on_its_way = || {
             format!(

@@ -133,7 +133,7 @@ impl Configuration {
         if link.is_new && link.kind == DummyKind::VethPair {
             tracing::warn!(
                 interface = name,
-                "this kernel has no dummy links: a veth pair without ARP stands in"
+                "this kernel has no dummy links: using a veth pair without ARP"
             );
         } else if link.is_new {
             tracing::info!(interface = name, "dummy interface created");

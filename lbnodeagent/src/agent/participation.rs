@@ -53,7 +53,7 @@ impl Lack {
                  there. Check its Pod and its log: kubectl get pods -n kube-system -o wide --field-selector spec.nodeName={node}"
             ),
             Self::Network => format!(
-                "Pods of this node have no network, as its condition NetworkUnavailable says: the node announces nothing until they have one. \
+                "Pods of this node have no network (condition NetworkUnavailable): the node announces nothing until they have one. \
                  Check the Pod of the CNI plugin: kubectl get pods -A -o wide --field-selector spec.nodeName={node}"
             ),
         }

@@ -120,10 +120,7 @@ impl Agent {
                 (Verdict::Routed(placed), None) => vip.interface = Some(placed.interface.to_string()),
                 (Verdict::Other(owner), _) => vip.owner = Some(owner.clone()),
                 (Verdict::Unclear(placed), _) => {
-                    vip.why_not = Some(format!(
-                        "the neighbours on {} are being asked whether one has it",
-                        placed.interface
-                    ));
+                    vip.why_not = Some(format!("checking whether another host on {} has it", placed.interface));
                 }
                 (Verdict::Taken(placed, mac), _) => {
                     let mac = frame::shown(*mac);

@@ -368,7 +368,7 @@ fn identity(socket: &Path) -> io::Result<(u64, i64)> {
 fn read_password(directory: &Path, secret: &SecretKey) -> Result<String, String> {
     let is_plain = |name: &str| !name.is_empty() && !name.starts_with('.') && !name.contains('/');
     if !is_plain(&secret.name) || !is_plain(&secret.key) {
-        return Err("cannot be read: that is no name of a Secret and a key".to_owned());
+        return Err("cannot be read: the name of the Secret or of the key is invalid".to_owned());
     }
     let mounted = directory.join(&secret.name);
     let bytes = std::fs::read(mounted.join(&secret.key)).map_err(|error| match error.kind() {

@@ -168,15 +168,15 @@ impl UnansweredPeers {
         let moves = "after up to a second instead of a tenth";
         let cost = if told().all(|(_, known)| known.has_kernel) {
             format!(
-                "Kernels answer ARP or neighbour discovery in their place, so failover from {them} is as fast as before. Where other \
-                 nodes die {subject} may take over {moves}"
+                "Kernels still answer ARP or neighbour discovery, so failover from {them} is as fast as before. If other nodes fail, \
+                 {subject} may take over {moves}"
             )
         } else {
-            format!("Gossip alone tells whether {subject} {live}, so {their} addresses move {moves}")
+            format!("Only gossip detects whether {subject} {live}, so {their} addresses move {moves}")
         };
         Some(format!(
-            "the {does} not {CLOSED_PORT}, though gossip hears {them}: {who}. {cost}. Open UDP port {PORT} between the nodes: a firewall or a \
-             network policy for hosts drops it"
+            "the {does} not {CLOSED_PORT}, though gossip reaches {them}: {who}. {cost}. Open UDP port {PORT} between the nodes: a \
+             firewall or a network policy for hosts drops it"
         ))
     }
 }
@@ -361,8 +361,8 @@ mod tests {
         }
         assert_eq!(
             closed.problem().unwrap(),
-            "the agent does not answer this node on UDP port 7935, though gossip hears it: a (10.0.0.1). Kernels answer ARP or neighbour \
-             discovery in their place, so failover from it is as fast as before. Where other nodes die it may take over after up to a \
+            "the agent does not answer this node on UDP port 7935, though gossip reaches it: a (10.0.0.1). Kernels still answer ARP \
+             or neighbour discovery, so failover from it is as fast as before. If other nodes fail, it may take over after up to a \
              second instead of a tenth. Open UDP port 7935 between the nodes: a firewall or a network policy for hosts drops it"
         );
         let both = [(watched("a"), Verdict::Node), (watched("b"), Verdict::Unheard)];
@@ -372,8 +372,8 @@ mod tests {
         let problem = closed.problem().unwrap();
         assert!(
             problem.starts_with(
-                "the agents do not answer this node on UDP port 7935, though gossip hears them: a (10.0.0.1), b (10.0.0.2). Gossip \
-                 alone tells whether they live, so their addresses move after up to a second"
+                "the agents do not answer this node on UDP port 7935, though gossip reaches them: a (10.0.0.1), b (10.0.0.2). Only \
+                 gossip detects whether they live, so their addresses move after up to a second"
             ) && problem.contains(&format!("on UDP port {PORT}")),
             "{problem}"
         );

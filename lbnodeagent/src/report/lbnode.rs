@@ -251,8 +251,8 @@ fn silence(state: &State<'_>, ip: IpAddr, reason: Reason) -> Option<(Silence, St
         Reason::NoEndpoint if service.needs_endpoints && !service.has_endpoints => (
             Silence::NoEndpoint,
             format!(
-                "Service {key} has no endpoint, and its annotation purelb.io/announce-without-endpoints is \"false\". Start \
-                 a Pod that is ready, or take the annotation off"
+                "Service {key} has no endpoint, and its annotation purelb.io/announce-without-endpoints is \"false\". Start a Pod \
+                 that is ready, or remove the annotation"
             ),
         ),
         Reason::NoEndpoint => (
@@ -264,7 +264,7 @@ fn silence(state: &State<'_>, ip: IpAddr, reason: Reason) -> Option<(Silence, St
         ),
         Reason::NoDummy => (
             Silence::NoInterface,
-            format!("node {node} could not make its interface for routed addresses"),
+            format!("node {node} could not create its interface for routed addresses"),
         ),
         Reason::LinkDown => (
             Silence::LinkDown,

@@ -185,7 +185,7 @@ impl Metrics {
         let election = registry.sub_registry_with_prefix("election");
         election.register(
             "lease_healthy",
-            "1 while this node is a member, or has nobody to be a member with",
+            "1 while this node is a member, or the only node",
             self.is_member.clone(),
         );
         election.register("member_count", "Members, this node included", self.members.clone());
@@ -228,7 +228,7 @@ impl Metrics {
         agent.register("address_withdrawals", "Addresses taken off", self.withdrawals.clone());
         agent.register(
             "looks",
-            "How often everything was looked at (all), or the addresses that a change touches (some)",
+            "Evaluations of all addresses (all), or of those that a change concerns (some)",
             self.looks.clone(),
         );
         agent.register(
@@ -258,17 +258,17 @@ impl Metrics {
         );
         agent.register(
             "selector_state",
-            "1 for which LBNodeAgent applies here",
+            "1 for the state of this node's LBNodeAgent",
             self.selector.clone(),
         );
         agent.register(
             "configuration_problem",
-            "1 while something is wrong with the LBNodeAgent that is to apply here",
+            "1 while this node has no valid LBNodeAgent",
             self.configuration_problem.clone(),
         );
         agent.register(
             "problem",
-            "1 for each kind of what is wrong with this node",
+            "1 for each present problem of this node",
             self.problems.clone(),
         );
         agent.register(
@@ -278,7 +278,7 @@ impl Metrics {
         );
         agent.register(
             "takeover_seconds",
-            "From the owner's last sign of life, or from the decision, until the address was here",
+            "Time from the owner's last answer, or from the decision, until this node had the address",
             self.takeovers.seconds.clone(),
         );
         agent.register(
@@ -288,7 +288,7 @@ impl Metrics {
         );
         agent.register(
             "flow_segments",
-            "Segments of connections that other nodes have, by what the kernel did: asked, answered, learned, sent, given, limited",
+            "Packets of connections that other nodes serve, by action of the kernel: asked, answered, learned, sent, given, limited",
             self.flow_segments.clone(),
         );
         agent.register(

@@ -28,7 +28,11 @@ impl Sent {
     /// Registers the counters.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("garp_sent", "Gratuitous ARP frames sent", self.garps.clone());
-        registry.register("garp_errors", "Those that could not be sent", self.garp_errors.clone());
+        registry.register(
+            "garp_errors",
+            "Gratuitous ARP packets that could not be sent",
+            self.garp_errors.clone(),
+        );
         registry.register(
             "na_sent",
             "Unsolicited neighbour advertisements sent",
@@ -36,7 +40,7 @@ impl Sent {
         );
         registry.register(
             "na_errors",
-            "Those that could not be sent",
+            "Neighbour advertisements that could not be sent",
             self.advertisement_errors.clone(),
         );
     }

@@ -169,9 +169,9 @@ pub fn left_out<'a>(kernel: &'a Snapshot, config: &NodeConfig) -> Vec<(&'a Link,
             _ if !link.is_up => "it is down".to_owned(),
             _ if !link.has_carrier => "it has no carrier".to_owned(),
             _ if kernel.withheld.iter().any(|(index, _)| *index == link.index) => {
-                "its cable has just been put in, or goes out and in".to_owned()
+                "its link has just come up, or is flapping".to_owned()
             }
-            _ => "it has no address of the node's own with a subnet".to_owned(),
+            _ => "the node has no address with a subnet on it".to_owned(),
         }
     };
     let links = kernel

@@ -43,10 +43,10 @@ const NONCE_AND_TAG: usize = 12 + 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadHead {
     /// Not encrypted, or not as agents do it.
-    #[error("a stream that is no agent's")]
+    #[error("the stream is not from an agent")]
     Foreign,
     /// Longer than [`MAX_FRAME`].
-    #[error("a stream that announces {0} bytes, more than the {MAX_FRAME} there may be")]
+    #[error("the stream announces {0} bytes, but the limit is {MAX_FRAME}")]
     Long(usize),
 }
 

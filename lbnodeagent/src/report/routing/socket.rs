@@ -76,7 +76,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frr<S> {
         // Two more zeros and the result: 0 is success, 1 a warning.
         let mut rest = [0; 3];
         limited.read_exact(&mut rest).await.map_err(in_words)?;
-        let answer = String::from_utf8(answer).map_err(|_| "its answer is no text".to_owned())?;
+        let answer = String::from_utf8(answer).map_err(|_| "its answer is not text".to_owned())?;
         Ok((answer, matches!(rest, [_, _, 0 | 1])))
     }
 }
@@ -86,7 +86,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frr<S> {
 pub(crate) fn in_words(error: io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => "there is no such socket".to_owned(),
-        io::ErrorKind::ConnectionRefused => "nobody listens there".to_owned(),
+        io::ErrorKind::ConnectionRefused => "no program listens there".to_owned(),
         io::ErrorKind::PermissionDenied => {
             "the agent may not open it: the socket must belong to a group of the agent's".to_owned()
         }

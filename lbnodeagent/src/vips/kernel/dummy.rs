@@ -131,7 +131,7 @@ impl Kernel {
             other => tolerate_existing(other)?,
         }
         let created = self.find_link(name).await?;
-        created.ok_or_else(|| KernelError::Unexpected(format!("{name} was created and is not there")))
+        created.ok_or_else(|| KernelError::Unexpected(format!("{name} disappeared after it was created")))
     }
 
     /// The other end of the pair must be up for ours to have a carrier, and has nobody to talk to.
