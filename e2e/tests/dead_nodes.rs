@@ -102,7 +102,7 @@ fn most_agents_together_have_the_pods_of_a_dead_node_marked_not_ready() -> Resul
             let events = lab
                 .kubectl(["get", "events.events.k8s.io", "-n", "purelb", "-o", look])
                 .await?;
-            let said = format!("2 of 3 agents cannot reach node {dead}, so the Pod of it");
+            let said = format!("2 of 3 agents cannot reach node {dead}. The allocator marked the Pod on it");
             ensure!(
                 events.contains("PodsMarkedNotReady") && events.contains(&said),
                 "{events}"
