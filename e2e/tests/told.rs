@@ -320,7 +320,7 @@ fn an_agent_behind_a_closed_port_is_told() -> Result<()> {
         ensure!(described.contains("HearsNobody"), "{described}");
         lab.exec("w12", ["nft", "delete table inet closed"]).await?;
         let opened = Instant::now();
-        told(&lab, opened, ("LBNode", name), "HearsOthers", &["hears ", " again"]).await?;
+        told(&lab, opened, ("LBNode", name), "HearsOthers", &["reaches ", " again"]).await?;
         for ns in ["m", "w11"] {
             let all = events(&lab, "LBNode", &lab.node(ns)?.name, "HearsNobody").await?;
             ensure!(all.is_empty(), "{ns} heard the other one: {all:#?}");
