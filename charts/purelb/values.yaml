@@ -244,9 +244,9 @@ gobgp: {}
 bgp:
   # AS number of the nodes.
   localAS: 0
-  # Routers that every node peers with:
-  #   - address: 192.168.1.1
-  #     as: 64512
+  # Routers that every node peers with. Each can have all fields of a neighbor in an LBNodeAgent (docs/reference.md), for example:
+  #   - address: 192.168.1.1 # or gateway
+  #     as: 64512            # or external
   #     port: 179            # the default
   #     bfd: true            # the router needs BFD for this session, too
   #     multihop: 2          # number of hops, for a router of another AS that is not in the node's subnet
@@ -261,7 +261,7 @@ bgp:
   nodes: []
   # Secrets with passwords for the neighbors in your LBNodeAgents. The Secret "bgp", and those of the neighbors above, need no entry.
   passwordSecrets: []
-  # Communities of all announced routes, such as "64512:100" or, for a large community, "64512:1:100".
+  # Communities of all announced routes, such as "64512:100", "64512:1:100" for a large community, or no-export.
   communities: []
   # Seconds without a message after which a session ends.
   holdTime: 9

@@ -32,27 +32,27 @@ bgp.nodes lists them. Without it there is one group with all nodes.
 {{- end }}
 {{- range $kind := include "purelb.bgp.kinds" . | fromYamlArray }}
 {{- $where := empty $kind.name | ternary "bgp" (printf "bgp.nodes, %s" $kind.name) }}
-{{- if not $kind.localAS }}
-{{- fail (printf "%s: localAS is missing: set it to the AS number of the nodes" $where) }}
-{{- end }}
 {{- if not $kind.neighbors }}
 {{- fail (printf "%s: neighbors is empty: list the routers that the nodes announce addresses to" $where) }}
 {{- end }}
 {{- range $kind.neighbors }}
-{{- if not (and .address .as) }}
-{{- fail (printf "%s: the neighbor %s needs an address and an as" $where (toJson .)) }}
+{{- if not (or .localAS $kind.localAS) }}
+{{- fail (printf "%s: localAS is missing: set it to the AS number of the nodes" $where) }}
 {{- end }}
-{{- if not (regexMatch (include "purelb.bgp.address" $) .address) }}
-{{- fail (printf "%s: the neighbor %s is not an IP address" $where .address) }}
+{{- if or (not .as) (eq (empty .address) (empty .interface)) }}
+{{- fail (printf "%s: the neighbor %s needs an as, and either an address or an interface" $where (toJson .)) }}
+{{- end }}
+{{- if and .address (ne .address "gateway") (not (regexMatch (include "purelb.bgp.address" $) .address)) }}
+{{- fail (printf "%s: the neighbor %s is not an IP address or gateway" $where .address) }}
 {{- end }}
 {{- if and .passwordSecret (not (and .passwordSecret.name .passwordSecret.key)) }}
-{{- fail (printf "%s: passwordSecret of the neighbor %s needs the name of a Secret and a key in it" $where .address) }}
+{{- fail (printf "%s: passwordSecret of the neighbor %s needs the name of a Secret and a key in it" $where (.address | default .interface)) }}
 {{- end }}
 {{- end }}
 {{- end }}
 {{- range $bgp.communities }}
-{{- if not (regexMatch "^[0-9]+(:[0-9]+){1,2}$" (toString .)) }}
-{{- fail (printf "bgp.communities: %v is not a community: write \"64512:100\", or \"64512:1:100\" for a large one" .) }}
+{{- if not (regexMatch "^([0-9]+(:[0-9]+){1,2}|no-export|no-advertise|no-export-subconfed|no-peer|graceful-shutdown|blackhole)$" (toString .)) }}
+{{- fail (printf "bgp.communities: %v is not a community: write \"64512:100\", \"64512:1:100\" for a large one, or a name such as no-export" .) }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -70,14 +70,27 @@ bgp.nodes lists them. Without it there is one group with all nodes.
 {{- $neighbors := list }}
 {{- range $kind := include "purelb.bgp.kinds" . | fromYamlArray }}
 {{- range $kind.neighbors }}
-{{- $neighbor := dict "address" .address "as" (int64 .as) }}
-{{- if ne (int64 $kind.localAS) (int64 $bgp.localAS) }}{{ $_ := set $neighbor "localAS" (int64 $kind.localAS) }}{{ end }}
-{{- with $kind.nodeSelector }}{{ $_ := set $neighbor "nodeSelector" (dict "matchLabels" .) }}{{ end }}
-{{- with .port }}{{ $_ := set $neighbor "port" (int64 .) }}{{ end }}
-{{- with .multihop }}{{ $_ := set $neighbor "multihop" (int64 .) }}{{ end }}
-{{- with .bfd }}{{ $_ := set $neighbor "bfd" . }}{{ end }}
-{{- with .passwordSecret }}{{ $_ := set $neighbor "passwordSecret" . }}{{ end }}
-{{- $neighbors = append $neighbors $neighbor }}
+{{- $neighbor := dict }}
+{{- range $field, $value := . }}
+{{- if and (has $field (list "as" "localAS" "port" "multihop" "holdTime")) (or (kindIs "float64" $value) (regexMatch "^[0-9]+$" (toString $value))) }}
+{{- $value = int64 $value }}
+{{- end }}
+{{- /* Empty values mean the default, except a hold time of 0. */}}
+{{- if or $value (and (eq $field "holdTime") (kindIs "int64" $value)) }}{{ $_ := set $neighbor $field $value }}{{ end }}
+{{- end }}
+{{- if and (not $neighbor.localAS) (ne (int64 $kind.localAS) (int64 $bgp.localAS)) }}{{ $_ := set $neighbor "localAS" (int64 $kind.localAS) }}{{ end }}
+{{- /* A node must match both selectors. If they contradict each other, the neighbor is not for this group. */}}
+{{- $isForGroup := true }}
+{{- with $kind.nodeSelector }}
+{{- $selector := $neighbor.nodeSelector | default dict }}
+{{- $labels := $selector.matchLabels | default dict }}
+{{- range $label, $value := . }}
+{{- if and (hasKey $labels $label) (ne (get $labels $label) $value) }}{{ $isForGroup = false }}{{ end }}
+{{- $_ := set $labels $label $value }}
+{{- end }}
+{{- $_ := set $neighbor "nodeSelector" (set $selector "matchLabels" $labels) }}
+{{- end }}
+{{- if $isForGroup }}{{ $neighbors = append $neighbors $neighbor }}{{ end }}
 {{- end }}
 {{- end }}
 {{- with $bgp.localAS }}
