@@ -367,6 +367,15 @@ impl Lab {
         self.output(ROOT, self.kubectl_program(arguments)).await?.success()
     }
 
+    /// Runs a shell script that calls kubectl as the administrator. The first command that fails ends it.
+    pub async fn kubectl_script(&self, script: &str) -> Result<String> {
+        let script = format!("PATH=$(dirname '{}'):$PATH\n{script}", self.kubernetes("kubectl"));
+        let program = Program::new(["sh", "-ec", &script])
+            .env("KUBECONFIG", self.admin_kubeconfig())
+            .env("KUBECACHEDIR", "/run/lab/kubectl");
+        self.output(ROOT, program).await?.success()
+    }
+
     /// Writes into the status of an object what else only a program would: a merge patch, as the administrator.
     pub async fn patch_status(&self, kind: &str, namespace: &str, name: &str, status: serde_json::Value) -> Result<()> {
         let patch = serde_json::json!({"status": status}).to_string();

@@ -137,11 +137,22 @@ fn the_documented_commands_migrate_from_metallb() -> Result<()> {
         lab.kubectl(["create", "namespace", "web"]).await?;
         lab.apply(&KINDS.map(definition).concat()).await?;
         wait_until("MetalLB's kinds are served", SOON, async || lab.apply(OBJECTS).await).await?;
-        lab.apply(SERVICES).await?;
+        // A server-side apply takes over the fields of a client-side one, and removes those that its file lacks.
+        std::fs::write(lab.outside("/run/lab/services.yaml"), SERVICES)?;
+        lab.kubectl(["apply", "-f", "/run/lab/services.yaml"]).await?;
+        let edit = r#"[{"op": "replace", "path": "/spec/ports/0/port", "value": 443}]"#;
+        lab.kubectl(["patch", "service/any", "-n", "web", "--type=json", "-p", edit])
+            .await?;
         for (service, ip, _) in KEPT.into_iter().chain(LEFT.map(|(service, ip)| (service, ip, 80))) {
             let status = json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}});
             lab.patch_status("service", "web", service, status).await?;
         }
+        let specs = async || {
+            let path = "jsonpath={.items[*].spec}";
+            lab.kubectl(["get", "services", "-n", "web", "-o", path]).await
+        };
+        let before = specs().await?;
+
         for command in steps.lines().filter_map(|line| line.strip_prefix("    ")) {
             match command.split_whitespace().collect::<Vec<_>>().as_slice() {
                 ["helm", arguments @ ..] => {
@@ -154,6 +165,7 @@ fn the_documented_commands_migrate_from_metallb() -> Result<()> {
                     std::fs::write(lab.outside(&format!("/run/lab/{file}")), output)?;
                 }
                 ["kubectl", arguments @ ..] => drop(lab.kubectl(arguments).await?),
+                ["sh", file] => drop(lab.kubectl_script(&format!("sh -e /run/lab/{file}")).await?),
                 _ => anyhow::bail!("unknown command: {command}"),
             }
         }
@@ -173,6 +185,30 @@ fn the_documented_commands_migrate_from_metallb() -> Result<()> {
             .kubectl(["get", "lbna/default", "-n", "purelb", "-o", interface])
             .await?;
         ensure!(interface.contains("eth0"), "{interface:?}");
+
+        // No output of import or pin harms a Service, however it is applied. Some of it is rejected.
+        lab.kubectl_script(&lab.purelb(["pin", "-A"]).await?.success()?).await?;
+        for verb in [
+            &["import"][..],
+            &["import", "-f", "/run/lab/services.yaml"],
+            &["pin", "-A"],
+        ] {
+            for format in ["table", "yaml"] {
+                let output = lab.purelb(verb.iter().chain(&["-o", format])).await?;
+                std::fs::write(lab.outside("/run/lab/output.yaml"), output.stdout)?;
+                let apply = [
+                    "apply",
+                    "--server-side",
+                    "--validate=false",
+                    "-f",
+                    "/run/lab/output.yaml",
+                ];
+                let applied = lab.kubectl(apply).await.unwrap_or_else(|error| format!("{error:#}"));
+                ensure!(!applied.contains("service/any serverside"), "{verb:?}: {applied}");
+            }
+        }
+        let after = specs().await?;
+        ensure!(after == before, "Services were changed:\n{before}\n{after}");
         Ok(())
     })
 }
@@ -223,20 +259,16 @@ fn a_cluster_of_metallb_is_imported_and_every_service_keeps_its_address() -> Res
         let diff = [&import[..], &["--dry-run=diff"]].concat();
         let before = lab.purelb(&diff).await?.success()?;
         ensure!(before.contains("+ ServiceGroup/purelb/default"), "{before}");
-        let imported = imported.success()?;
-        let at_once = imported
-            .split("---\n")
-            .filter(|object| !object.contains("name: later\n"));
-        std::fs::write(
-            lab.outside("/run/lab/imported.yaml"),
-            at_once.collect::<Vec<_>>().join("---\n"),
-        )?;
+        std::fs::write(lab.outside("/run/lab/imported.yaml"), imported.success()?)?;
         wait_until("our kinds are served", SOON, async || {
             let apply = ["apply", "--server-side", "--field-manager", "purelb-import"];
             lab.kubectl(apply.into_iter().chain(["-f", "/run/lab/imported.yaml"]))
                 .await
         })
         .await?;
+        let commands = lab.purelb(["import", "--commands"]).await?.success()?;
+        let at_once = commands.lines().filter(|line| !line.contains("service/later "));
+        lab.kubectl_script(&at_once.collect::<Vec<_>>().join("\n")).await?;
         let after = lab
             .purelb(diff.iter().chain(&["--without-services"]))
             .await?

@@ -186,7 +186,7 @@ pub enum Show {
         #[arg(long, value_parser = duration)]
         since: Option<Duration>,
     },
-    /// Print the Services' addresses as annotations in YAML, to keep them in Git or to restore a cluster
+    /// Print commands that write the Services' addresses into annotations, for a backup or to restore a cluster
     Pin {
         /// Include all namespaces
         #[arg(short = 'A', long)]
@@ -210,6 +210,7 @@ pub enum Show {
 
 /// Options of `import`.
 #[derive(Args, Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "flags of the command line")]
 pub struct ImportArgs {
     /// Only these load balancers
     #[arg(value_enum)]
@@ -223,9 +224,12 @@ pub struct ImportArgs {
     /// Do not write the Services' current addresses into annotations
     #[arg(long)]
     pub no_pin: bool,
-    /// Print no Services: `kubectl purelb move` moves them one by one
+    /// Leave the Services out of the comments: `kubectl purelb move` moves them one by one
     #[arg(long)]
     pub without_services: bool,
+    /// Print only the commands that annotate the Services, as a shell script
+    #[arg(long, conflicts_with_all = ["dry_run", "values", "without_services"])]
+    pub commands: bool,
     /// Show the difference from the cluster
     #[arg(long, value_enum, require_equals = true)]
     pub dry_run: Option<DryRun>,

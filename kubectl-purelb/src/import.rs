@@ -172,10 +172,11 @@ impl fmt::Display for Remark {
 }
 
 /// Annotations of a Service.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Annotated {
-    /// Its namespace.
-    pub namespace: String,
+    /// Its namespace, unless its file leaves that out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
     /// Its name.
     pub name: String,
     /// Annotations to add.

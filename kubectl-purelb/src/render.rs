@@ -1,6 +1,7 @@
 //! How reports are shown: tables for people, JSON and YAML for programs.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::io::Write as _;
 
@@ -70,6 +71,8 @@ impl Ink {
 pub trait Report: Serialize {
     /// Its kind in JSON.
     const KIND: &'static str;
+    /// Version of its JSON. It is raised when a field is removed or changes its meaning.
+    const VERSION: u32 = 1;
 
     /// Renders the report as text.
     fn text(&self, ink: Ink) -> String;
@@ -85,7 +88,6 @@ pub trait Report: Serialize {
 struct Envelope<'a, R> {
     /// Its kind.
     kind: &'static str,
-    /// Of what is in it. It is raised when a field changes its meaning or goes.
     version: u32,
     #[serde(flatten)]
     report: &'a R,
@@ -98,7 +100,7 @@ struct Envelope<'a, R> {
 pub fn render<R: Report>(report: &R, format: Format, ink: Ink) -> anyhow::Result<String> {
     let envelope = Envelope {
         kind: R::KIND,
-        version: 1,
+        version: R::VERSION,
         report,
     };
     Ok(match format {
@@ -194,6 +196,18 @@ pub fn command(words: &[&str]) -> String {
         }
     };
     words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+}
+
+/// The command that writes annotations of a Service, and nothing else of it.
+///
+/// No verb prints a Service with only some fields: `kubectl apply` removes the other fields from the Service, also with `--server-side`.
+pub fn annotate_command(namespace: Option<&str>, name: &str, annotations: &BTreeMap<&'static str, String>) -> String {
+    let mut words = vec![format!("service/{name}")];
+    words.extend(namespace.map(|namespace| format!("--namespace={namespace}")));
+    words.extend(annotations.iter().map(|(key, value)| format!("{key}={value}")));
+
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    format!("kubectl annotate --overwrite {}", command(&words))
 }
 
 /// Writes a text that [`render`] made to the standard output. A reader that has seen enough closes the pipe: that is no error.

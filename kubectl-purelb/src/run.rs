@@ -335,6 +335,8 @@ async fn import(common: &Common, options: &cli::ImportArgs) -> Result<Outcome> {
     }
     let text = if options.dry_run.is_some() {
         shown(common, &verb::import::difference(&imported, &there.objects))?
+    } else if options.commands {
+        imported.commands()
     } else if options.values {
         let values = imported.values();
         values.context("there is no BGP session that the chart has values for")?
@@ -344,6 +346,9 @@ async fn import(common: &Common, options: &cli::ImportArgs) -> Result<Outcome> {
     print(&text)?;
     for remark in imported.remarks() {
         tell(remark);
+    }
+    if let Some(hint) = imported.services_hint().filter(|_| !options.commands) {
+        tell(hint);
     }
     Ok(Outcome::Well)
 }

@@ -143,10 +143,10 @@ mod tests {
 
     #[test]
     fn the_url_with_its_token_is_in_a_file_for_this_user_alone() {
-        let url = "http://127.0.0.1:8479/?token=abc";
+        let url = "http://127.0.0.1:8479/?token=secret";
         let redirect = Redirect::new(&std::env::temp_dir(), url).unwrap();
         let path = redirect.path().to_owned();
-        assert!(!path.to_string_lossy().contains("abc"), "{path:?}");
+        assert!(!path.to_string_lossy().contains("secret"), "{path:?}");
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(
             std::fs::read_to_string(&path)

@@ -711,7 +711,18 @@ fn what_is_printed_is_read_again_and_what_is_there_already_is_no_difference() {
     files.parse(&yaml).unwrap();
     assert_eq!(
         (files.groups.len(), files.agents.len(), files.services.len()),
-        (1, 1, 1)
+        (1, 1, 0)
+    );
+    for format in [Format::Yaml, Format::Json] {
+        let list = objects(&render(&result, format, Ink::default()).unwrap()).remove(0);
+        let items = list["items"].as_array().unwrap();
+        assert!(items.iter().all(|item| item["apiVersion"] == "purelb.io/v2"), "{list}");
+        assert_eq!(list["services"][0]["annotations"]["purelb.io/addresses"], "10.0.1.7");
+    }
+    assert_eq!(
+        result.commands(),
+        "kubectl annotate --overwrite service/s --namespace=web purelb.io/addresses=10.0.1.7 purelb.io/allocated-by=PureLB \
+         'purelb.io/allow-shared-ip=it'\\''s: one'\n"
     );
     assert_eq!(
         result.names(),
@@ -737,9 +748,11 @@ fn what_is_printed_is_read_again_and_what_is_there_already_is_no_difference() {
     );
     let mut after = objects(&yaml);
     after.extend(there);
+    let annotations = of(&text).services.remove(0).annotations;
+    after.last_mut().unwrap()["metadata"]["annotations"] = json!(annotations);
     // Imported again it is the same.
     let result = imported(&import(&after, &options()));
-    let shown = render(&difference(&result, &after[..3]), Format::Table, Ink::default()).unwrap();
+    let shown = render(&difference(&result, &after), Format::Table, Ink::default()).unwrap();
     assert_eq!(shown, "no difference\n");
 }
 
@@ -805,10 +818,13 @@ fn what_the_author_of_an_object_writes_adds_no_object_to_the_yaml() {
                     let read: Vec<Value> =
                         serde_saphyr::from_multiple(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
                     let kinds = read.iter().map(|object| object["kind"].as_str().unwrap_or_default());
-                    let known = ["ServiceGroup", "LBNodeAgent", "Service", ""];
+                    let known = ["ServiceGroup", "LBNodeAgent", ""];
                     assert!(kinds.into_iter().all(|kind| known.contains(&kind)), "{object}: {text}");
                 }
             }
+            let commands = result.commands();
+            assert!(is_tame(&commands), "{commands:?}");
+            assert_eq!(commands.lines().count(), import.services.len(), "{commands:?}");
             let difference = render(&difference(&result, &[]), Format::Table, Ink::default()).unwrap();
             assert!(is_tame(&difference), "{difference:?}");
             for remark in &import.remarks {
@@ -1589,11 +1605,7 @@ spec:
             assert!(remarked(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
         }
         for group in &import.groups {
-            let rest = crds::ServiceGroupSpec {
-                routes: None,
-                ..group.spec.clone()
-            };
-            assert_eq!(rest, crds::ServiceGroupSpec::default(), "only routes are written");
+            assert!(group.spec.parse().is_ok(), "the group is printed whole: {group:?}");
         }
     }
     let alone = of(&configuration("", "{name: a, actions: {routeAction: reject}}"));

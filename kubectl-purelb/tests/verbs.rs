@@ -1172,15 +1172,15 @@ history since 2026-01-01 08:00:00, UTC
 }
 
 #[test]
-fn pins_are_yaml_that_the_api_server_takes() {
+fn pins_are_commands_and_no_objects_to_apply() {
     let cluster = healthy();
     let view = View::of(&cluster);
     let shown = text(&pin::pin(&view, None));
-    let mut files = Files::default();
-    files.parse(&shown).unwrap();
-    assert_eq!(files.services.len(), 1);
-    let annotations = files.services[0].metadata.annotations.clone().unwrap();
-    assert_eq!(annotations["purelb.io/addresses"], "10.0.0.1");
+    assert_eq!(
+        shown.lines().skip(1).collect::<Vec<_>>(),
+        ["kubectl annotate --overwrite service/web --namespace=default purelb.io/addresses=10.0.0.1"]
+    );
+    assert!(json!(pin::pin(&view, None))["items"][0].get("kind").is_none());
     assert!(pin::pin(&view, Some("shop")).names().is_empty());
 }
 

@@ -80,11 +80,12 @@ async fn import(lab: &Lab) -> Result<()> {
     let path = "/run/lab/others.yaml";
     std::fs::write(lab.outside(path), format!("{METALLB}{services}"))?;
     let imported = lab.purelb(["import", "-f", path]).await?.success()?;
+    let commands = lab.purelb(["import", "--commands", "-f", path]).await?.success()?;
     let path = "/run/lab/imported.yaml";
     std::fs::write(lab.outside(path), imported)?;
     let apply = ["apply", "--server-side", "--field-manager", "purelb-import", "-f", path];
     wait_until("what import prints is applied", SOON, async || lab.kubectl(apply).await).await?;
-    Ok(())
+    lab.kubectl_script(&commands).await.map(drop)
 }
 
 #[test]

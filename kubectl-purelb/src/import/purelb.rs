@@ -256,15 +256,25 @@ fn policies(object: &Value, groups: &[ServiceGroup], draft: &mut Draft) {
             }
         }
         if let Some(routes) = route_entries(&origin, &learned, draft) {
-            let spec = ServiceGroupSpec {
-                routes: Some(routes),
-                ..ServiceGroupSpec::default()
-            };
-            let mut changed = ServiceGroup::new(name_of_group(group), spec);
-            changed.metadata.namespace.clone_from(&group.metadata.namespace);
-            draft.changed.push(changed);
+            draft.changed.push(with_routes(group, routes));
         }
     }
+}
+
+/// The whole group with other routes. `kubectl apply` would remove the fields that a part of it lacks.
+fn with_routes(group: &ServiceGroup, routes: Vec<RouteAttributes>) -> ServiceGroup {
+    let spec = ServiceGroupSpec {
+        routes: Some(routes),
+        ..group.spec.clone()
+    };
+    let mut annotations = group.metadata.annotations.clone().unwrap_or_default();
+    annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
+
+    let mut changed = ServiceGroup::new(name_of_group(group), spec);
+    changed.metadata.namespace.clone_from(&group.metadata.namespace);
+    changed.metadata.labels.clone_from(&group.metadata.labels);
+    changed.metadata.annotations = Some(annotations).filter(|annotations| !annotations.is_empty());
+    changed
 }
 
 fn name_of_group(group: &ServiceGroup) -> &str {

@@ -53,7 +53,7 @@ pub(super) fn annotate(
         if !annotations.is_empty() {
             let metadata = &service.metadata;
             found.push(Annotated {
-                namespace: metadata.namespace.clone().unwrap_or_else(|| "default".to_owned()),
+                namespace: metadata.namespace.clone(),
                 name: metadata.name.clone().unwrap_or_default(),
                 annotations,
             });

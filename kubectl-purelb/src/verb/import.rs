@@ -7,12 +7,15 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::import::{Annotated, Import, Remark};
-use crate::render::{Colour, Ink, Report, add_line, comment, document, to_yaml};
+use crate::render::{Colour, Ink, Report, add_line, annotate_command, comment, count, document, to_yaml};
 
 /// Objects in YAML, with remarks.
 #[derive(Debug, Serialize)]
 pub struct Imported {
+    /// Whole objects, for `kubectl apply`. Services are never among them: see [`annotate_command`].
     items: Vec<Value>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    services: Vec<Annotated>,
     #[serde(skip_serializing_if = "Option::is_none")]
     values: Option<Value>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -21,34 +24,14 @@ pub struct Imported {
 
 /// Builds the report of an import.
 pub fn imported(import: &Import) -> Imported {
-    let groups = import
-        .groups
-        .iter()
-        .map(|group| ours("ServiceGroup", &group.metadata, &json!(group.spec)));
-    let agents = import
-        .agents
-        .iter()
-        .map(|agent| ours("LBNodeAgent", &agent.metadata, &json!(agent.spec)));
-    let services = import.services.iter().map(annotated);
+    let groups = import.groups.iter().map(|group| json!(group));
+    let agents = import.agents.iter().map(|agent| json!(agent));
     Imported {
-        items: groups.chain(agents).chain(services).collect(),
+        items: groups.chain(agents).collect(),
+        services: import.services.clone(),
         values: import.values.clone(),
         remarks: import.remarks.clone(),
     }
-}
-
-fn ours(kind: &str, metadata: &k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta, spec: &Value) -> Value {
-    json!({
-        "apiVersion": "purelb.io/v2", "kind": kind,
-        "metadata": {"name": metadata.name, "namespace": metadata.namespace}, "spec": spec,
-    })
-}
-
-fn annotated(service: &Annotated) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "Service",
-        "metadata": {"name": service.name, "namespace": service.namespace, "annotations": service.annotations},
-    })
 }
 
 impl Imported {
@@ -62,31 +45,63 @@ impl Imported {
         to_yaml(self.values.as_ref()?).ok()
     }
 
+    /// A shell script that annotates the Services.
+    pub fn commands(&self) -> String {
+        let mut text = String::new();
+        for service in &self.services {
+            let command = annotate_command(service.namespace.as_deref(), &service.name, &service.annotations);
+            add_line!(text, "{command}");
+        }
+        text
+    }
+
+    /// How to take the Services over; `None` if there is none.
+    pub fn services_hint(&self) -> Option<String> {
+        (!self.services.is_empty()).then(|| {
+            format!(
+                "Applying the objects takes no Service over. For {}, run kubectl purelb move, or the output of import --commands",
+                count(self.services.len(), "Service")
+            )
+        })
+    }
+
     /// Whether nothing was found.
     pub fn is_empty(&self) -> bool {
-        self.items.is_empty() && self.remarks.is_empty()
+        self.items.is_empty() && self.services.is_empty() && self.remarks.is_empty()
+    }
+
+    /// The objects, and the changed parts of the Services.
+    fn changes(&self) -> impl Iterator<Item = Value> {
+        let services = self.services.iter();
+        let services = services.map(|service| json!({"kind": "Service", "metadata": service}));
+        self.items.iter().cloned().chain(services)
     }
 }
 
 impl Report for Imported {
     const KIND: &'static str = "List";
+    const VERSION: u32 = 2;
 
     fn text(&self, _: Ink) -> String {
-        let mut text = String::from(
-            "# Apply with: kubectl apply --server-side --field-manager purelb-import -f FILE\n# Without --server-side kubectl would remove \
-             fields of the Services that are not in this file.\n",
-        );
+        let mut text =
+            String::from("# Apply with: kubectl apply --server-side --field-manager purelb-import -f FILE\n");
         text.extend(self.remarks.iter().map(comment));
+
         if let Some(values) = self.values() {
             text.push_str("# Values of the chart, which --values prints alone:\n");
             text.extend(values.lines().map(|line| comment(&format!("  {line}"))));
         }
+        if let Some(hint) = self.services_hint() {
+            text.push_str(&comment(&format!("{hint}:")));
+            text.extend(self.commands().lines().map(|line| comment(&format!("  {line}"))));
+        }
+
         text.extend(self.items.iter().filter_map(|item| document(item).ok()));
         text
     }
 
     fn names(&self) -> Vec<String> {
-        self.items.iter().map(|item| id(item).to_lowercase()).collect()
+        self.changes().map(|item| id(&item).to_lowercase()).collect()
     }
 }
 
@@ -128,8 +143,8 @@ struct Field {
 /// Compares with what is there.
 pub fn difference(imported: &Imported, there: &[Value]) -> Difference {
     let known: BTreeMap<String, &Value> = there.iter().map(|object| (id(object), object)).collect();
-    let changed = imported.items.iter().filter_map(|item| {
-        let object = id(item);
+    let changed = imported.changes().filter_map(|item| {
+        let object = id(&item);
         let was = known.get(&object).copied();
         let mut fields = Vec::new();
         for part in ["metadata", "spec"] {

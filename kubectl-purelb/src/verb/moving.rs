@@ -97,8 +97,8 @@ fn translated(view: &View<'_>, objects: &[Value]) -> BTreeMap<ServiceKey, BTreeM
         is_loose: false,
     };
     let services = import::import(&objects, &options).services.into_iter();
-    let entry = |of: import::Annotated| (ServiceKey::new(&of.namespace, &of.name), of.annotations);
-    services.map(entry).collect()
+    let entry = |of: import::Annotated| Some((ServiceKey::new(&of.namespace?, &of.name), of.annotations));
+    services.filter_map(entry).collect()
 }
 
 fn class(service: &Service) -> Option<&str> {

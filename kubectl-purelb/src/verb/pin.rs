@@ -8,9 +8,8 @@ use crds::prefix::host_part;
 use decisions::allocation::record::Standing;
 use decisions::allocation::request::Reading;
 use serde::Serialize;
-use serde_json::json;
 
-use crate::render::{Ink, Report, document};
+use crate::render::{Ink, Report, add_line, annotate_command};
 use crate::view::{Holding, View};
 
 /// Services with the annotation that names their addresses.
@@ -19,11 +18,9 @@ pub struct Pins {
     items: Vec<Item>,
 }
 
+/// A Service without `apiVersion` and `kind`, so that `kubectl apply` rejects it.
 #[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
 struct Item {
-    api_version: &'static str,
-    kind: &'static str,
     metadata: Metadata,
 }
 
@@ -63,8 +60,6 @@ pub fn pin(view: &View<'_>, namespace: Option<&str>) -> Pins {
             continue;
         }
         items.push(Item {
-            api_version: "v1",
-            kind: "Service",
             metadata: Metadata {
                 name: key.name.to_string(),
                 namespace: key.namespace.to_string(),
@@ -76,13 +71,15 @@ pub fn pin(view: &View<'_>, namespace: Option<&str>) -> Pins {
 }
 
 impl Report for Pins {
-    const KIND: &'static str = "List";
+    const KIND: &'static str = "Pins";
+    const VERSION: u32 = 2;
 
     fn text(&self, _: Ink) -> String {
-        let mut text = String::from(
-            "# Addresses of Services. To keep them: kubectl apply --server-side --field-manager purelb-pins -f FILE\n",
-        );
-        text.extend(self.items.iter().filter_map(|item| document(&json!(item)).ok()));
+        let mut text = String::from("# Addresses of Services. To keep them, run these commands: sh FILE\n");
+        for Item { metadata } in &self.items {
+            let command = annotate_command(Some(&metadata.namespace), &metadata.name, &metadata.annotations);
+            add_line!(text, "{command}");
+        }
         text
     }
 
