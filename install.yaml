@@ -216,12 +216,14 @@ spec:
                             description: |-
                               Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: as validLifetime.
                               IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
                               Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
                               are over. Absent or 0: never. Other values below 60 count as 60.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
@@ -237,12 +239,14 @@ spec:
                             description: |-
                               Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: as validLifetime.
                               IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
                               Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
                               are over. Absent or 0: never. Other values below 60 count as 60.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
@@ -570,12 +574,14 @@ spec:
                             description: |-
                               Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: as validLifetime.
                               IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
                               Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
                               are over. Absent or 0: never. Other values below 60 count as 60.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
@@ -591,12 +597,14 @@ spec:
                             description: |-
                               Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: as validLifetime.
                               IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
                               Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
                               are over. Absent or 0: never. Other values below 60 count as 60.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
@@ -855,10 +863,12 @@ spec:
                 type: array
               local:
                 description: Number of local addresses that the node announces.
+                maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
               members:
                 description: Number of agents in the gossip, including this one.
+                maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
               moves:
@@ -877,6 +887,7 @@ spec:
                       type: string
                     milliseconds:
                       description: Outage in milliseconds, as far as this node knows.
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     time:
@@ -894,6 +905,7 @@ spec:
                 type: string
               routed:
                 description: Number of routed addresses on the dummy interface.
+                maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
               routingDaemon:
@@ -926,6 +938,7 @@ spec:
                           type: string
                         prefixes:
                           description: Number of prefixes that the daemon sends to this neighbour.
+                          maximum: 4294967295.0
                           minimum: 0.0
                           type: integer
                         since:
@@ -1711,10 +1724,12 @@ spec:
                       type: array
                     localPreference:
                       description: Local preference, for neighbors in the nodes' own AS.
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     med:
                       description: "Multi-exit discriminator: of several routes from one AS, routers prefer the lowest."
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     neighbors:
@@ -2680,10 +2695,12 @@ spec:
                       type: array
                     localPreference:
                       description: Local preference, for neighbors in the nodes' own AS.
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     med:
                       description: "Multi-exit discriminator: of several routes from one AS, routers prefer the lowest."
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     neighbors:

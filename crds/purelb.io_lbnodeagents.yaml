@@ -203,12 +203,14 @@ spec:
                             description: |-
                               Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: as validLifetime.
                               IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
                               Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
                               are over. Absent or 0: never. Other values below 60 count as 60.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
@@ -224,12 +226,14 @@ spec:
                             description: |-
                               Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: as validLifetime.
                               IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
                               Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
                               are over. Absent or 0: never. Other values below 60 count as 60.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
@@ -557,12 +561,14 @@ spec:
                             description: |-
                               Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: as validLifetime.
                               IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
                               Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
                               are over. Absent or 0: never. Other values below 60 count as 60.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
@@ -578,12 +584,14 @@ spec:
                             description: |-
                               Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: as validLifetime.
                               IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
                               Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
                               are over. Absent or 0: never. Other values below 60 count as 60.
+                            maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object

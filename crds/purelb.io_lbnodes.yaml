@@ -133,10 +133,12 @@ spec:
                 type: array
               local:
                 description: Number of local addresses that the node announces.
+                maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
               members:
                 description: Number of agents in the gossip, including this one.
+                maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
               moves:
@@ -155,6 +157,7 @@ spec:
                       type: string
                     milliseconds:
                       description: Outage in milliseconds, as far as this node knows.
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     time:
@@ -172,6 +175,7 @@ spec:
                 type: string
               routed:
                 description: Number of routed addresses on the dummy interface.
+                maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
               routingDaemon:
@@ -204,6 +208,7 @@ spec:
                           type: string
                         prefixes:
                           description: Number of prefixes that the daemon sends to this neighbour.
+                          maximum: 4294967295.0
                           minimum: 0.0
                           type: integer
                         since:

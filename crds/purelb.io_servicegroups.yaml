@@ -721,10 +721,12 @@ spec:
                       type: array
                     localPreference:
                       description: Local preference, for neighbors in the nodes' own AS.
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     med:
                       description: "Multi-exit discriminator: of several routes from one AS, routers prefer the lowest."
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     neighbors:
@@ -1690,10 +1692,12 @@ spec:
                       type: array
                     localPreference:
                       description: Local preference, for neighbors in the nodes' own AS.
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     med:
                       description: "Multi-exit discriminator: of several routes from one AS, routers prefer the lowest."
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     neighbors:

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crds::LBNodeAgent;
+use crds::{LBNodeAgent, Parsed};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
 use kube::api::{Api, ListParams, ObjectMeta, PostParams};
@@ -61,10 +61,10 @@ fn random_key() -> anyhow::Result<String> {
 /// # Errors
 /// What the API server answered.
 pub async fn default_agent(client: &Client, namespace: &str) -> anyhow::Result<()> {
-    let api: Api<LBNodeAgent> = Api::namespaced(client.clone(), namespace);
+    let api: Api<Parsed<LBNodeAgent>> = Api::namespaced(client.clone(), namespace);
     let all = api.list(&ListParams::default()).await?;
     let is_for_bgp = |agent: &LBNodeAgent| agent.spec.bgp.is_some() && agent.spec.local.is_none();
-    if !all.items.iter().all(is_for_bgp) {
+    if !all.items.iter().all(|agent| is_for_bgp(&agent.object)) {
         return Ok(());
     }
     // As v1, so that it reads as users of v1 know it: localint and extlbint with their defaults.

@@ -54,6 +54,7 @@ use decisions::allocation::reserved::OfService;
 use decisions::allocation::{lint, notices};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
+use kube::Resource;
 use kube::runtime::watcher;
 
 use crate::controller::external::{Act, External};
@@ -299,6 +300,12 @@ impl Controller {
     /// Whether the whole picture is there: before that, no address is given out.
     const fn is_ready(&self) -> bool {
         self.services.is_ready() && self.groups.is_ready() && self.others.is_ready()
+    }
+
+    /// The unreadable field in the spec of an object. Objects of other namespaces are ignored as a whole.
+    fn spec_fault<K: Resource<DynamicType = ()>>(&self, mirror: &Mirror<K>, key: &crds::mirror::Key) -> Option<String> {
+        let fault = mirror.spec_fault(key).filter(|_| key.0 == self.settings.namespace);
+        fault.map(ToOwned::to_owned)
     }
 
     fn take(&mut self, input: Input) {

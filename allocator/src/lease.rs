@@ -16,7 +16,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use crds::LEASE;
+use crds::{LEASE, Parsed};
 use daemon::Ready;
 use futures::StreamExt;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -186,7 +186,7 @@ impl LeaseState {
 }
 
 struct Candidacy {
-    api: Api<Lease>,
+    api: Api<Parsed<Lease>>,
     identity: String,
     times: Times,
     term: watch::Sender<Leadership>,
@@ -229,7 +229,7 @@ impl Candidacy {
     /// Reads the Lease. Then renews it, takes it, or waits until there is a reason to read it again.
     async fn round(&self, seen: &mut Option<LeaseState>) -> anyhow::Result<()> {
         let Some(lease) = self.limited(self.api.get_opt(LEASE)).await? else {
-            let lease = Lease {
+            let object = Lease {
                 metadata: ObjectMeta {
                     name: Some(LEASE.to_owned()),
                     ..ObjectMeta::default()
@@ -237,14 +237,16 @@ impl Candidacy {
                 spec: Some(self.claim(&LeaseSpec::default())),
             };
             let parameters = PostParams::default();
-            return self.hold(self.api.create(&parameters, &lease)).await;
+            return self
+                .hold(self.api.create(&parameters, &Parsed { object, fault: None }))
+                .await;
         };
         let seen = seen.get_or_insert_with(|| LeaseState {
             version: None,
             spec: LeaseSpec::default(),
             since: Instant::now(),
         });
-        seen.update(lease);
+        seen.update(lease.object);
         let is_free = seen.holder().is_none() || seen.end(self.times) <= Instant::now();
         if is_free || seen.holder() == Some(&self.identity) {
             let patch = json!({"metadata": {"resourceVersion": seen.version}, "spec": self.claim(&seen.spec)});
@@ -279,7 +281,7 @@ impl Candidacy {
 
     /// Writes the Lease as its holder, and waits until it has to be renewed. The term counts from before the request: then all other
     /// candidates see the change later.
-    async fn hold(&self, write: impl Future<Output = kube::Result<Lease>>) -> anyhow::Result<()> {
+    async fn hold(&self, write: impl Future<Output = kube::Result<Parsed<Lease>>>) -> anyhow::Result<()> {
         let began = Instant::now();
         self.limited(write).await?;
         let left = self.times.duration.saturating_sub(self.times.margin());
@@ -296,7 +298,7 @@ impl Candidacy {
         let mut events = std::pin::pin!(events);
         while let Ok(event) = timeout_at(seen.end(self.times), events.next()).await {
             match event.context("the watch of the Lease ended")?? {
-                WatchEvent::Added(lease) | WatchEvent::Modified(lease) => seen.update(lease),
+                WatchEvent::Added(lease) | WatchEvent::Modified(lease) => seen.update(lease.object),
                 WatchEvent::Bookmark(_) => {}
                 WatchEvent::Deleted(_) => break,
                 WatchEvent::Error(status) => anyhow::bail!("{status}"),
@@ -315,7 +317,7 @@ impl Candidacy {
             "holderIdentity": none(), "leaseDurationSeconds": none(), "renewTime": none(), "acquireTime": none(),
         });
         loop {
-            let lease = self.limited(self.api.get(LEASE)).await?;
+            let lease = self.limited(self.api.get(LEASE)).await?.object;
             if lease.spec.and_then(|spec| spec.holder_identity).as_ref() != Some(&self.identity) {
                 return Ok(());
             }

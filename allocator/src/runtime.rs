@@ -14,7 +14,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use crds::event::ALLOCATOR;
 use crds::servicegroup::Source;
-use crds::{LBNodeAgent, ServiceGroup, ServiceKey};
+use crds::{LBNodeAgent, Parsed, ServiceGroup, ServiceKey, Slim};
 use daemon::{Questions, Ready, Reporter, WriteError};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{GetParams, Patch, PatchParams};
@@ -43,8 +43,8 @@ pub async fn run(
     (ready, questions): (&Ready, &mut Questions),
 ) -> anyhow::Result<()> {
     let (sender, mut inputs) = mpsc::unbounded_channel();
-    watches::start(&client, &settings, &sender);
     let mut world = World::new(client, &settings, metrics, ready, sender);
+    watches::start(&world.client, &settings, &world.reporter, &world.sender);
     let mut controller = Controller::new(settings, metrics.clone());
     let began = Instant::now();
     loop {
@@ -201,12 +201,12 @@ async fn write_service(client: &Client, key: &ServiceKey, part: Part, patch: Val
         Part::Status => requests.patch_subresource("status", &key.name, &params, &Patch::Merge(patch)),
         Part::Finalizers => requests.patch_subresource("status", &key.name, &params, &Patch::Strategic(patch)),
     };
-    match daemon::send(client, patched).await {
-        Ok(service) => Ok(Written::Done(Box::new(service))),
+    match daemon::send::<Parsed<Slim>>(client, patched).await {
+        Ok(service) => Ok(Written::Done(Box::new(service.object))),
         // The controller decides again with the current object.
         Err(error) if error.code() == Some(409) => {
-            let fresh = daemon::send(client, requests.get(&key.name, &GetParams::default())).await;
-            fresh.map(|fresh| Written::Outrun(Box::new(fresh)))
+            let fresh = daemon::send::<Parsed<Slim>>(client, requests.get(&key.name, &GetParams::default())).await;
+            fresh.map(|fresh| Written::Outrun(Box::new(fresh.object)))
         }
         Err(error) => Err(error),
     }

@@ -108,6 +108,7 @@ reasons! {
     BGPSessionsUp
     RoutingDaemonSilent
     RoutingDaemonAnswers
+    FieldUnreadable
 }
 
 impl fmt::Display for Reason {

@@ -66,7 +66,7 @@ const fn warning(reason: Reason, reporter: EventSource, meaning: &'static str) -
 }
 
 /// All events.
-pub const ALL: &[EventSection] = &[SERVICE, GROUP, AGENT, NODE];
+pub const ALL: &[EventSection] = &[SERVICE, GROUP, AGENT, NODE, ANY_KIND];
 
 const SERVICE: EventSection = EventSection {
     title: "Service",
@@ -317,6 +317,16 @@ const NODE: EventSection = EventSection {
             "It answers again.",
         ),
     ],
+};
+
+const ANY_KIND: EventSection = EventSection {
+    title: "Any kind",
+    introduction: "",
+    events: &[warning(
+        Reason::FieldUnreadable,
+        EventSource::Both,
+        "The object has a value that the programs [cannot read](troubleshooting.md#a-field-cannot-be-read). The message names the field.",
+    )],
 };
 
 /// The page.

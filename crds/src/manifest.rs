@@ -234,7 +234,10 @@ fn subnet_rules(pool: &mut JSONSchemaProps, is_local: bool) {
 fn plain(schema: &mut JSONSchemaProps) {
     schema.x_kubernetes_validations.take_if(|rules| rules.is_empty());
     schema.nullable = None;
-    schema.format.take_if(|format| format.starts_with("uint"));
+    if schema.format.take_if(|format| format.starts_with("uint")).as_deref() == Some("uint32") {
+        // schemars states the maximum of narrower types only.
+        schema.maximum.get_or_insert(u32::MAX.into());
+    }
     for property in schema.properties.iter_mut().flat_map(|p| p.values_mut()) {
         plain(property);
     }

@@ -9,6 +9,8 @@ use kube::runtime::watcher;
 use kube::{Resource, ResourceExt};
 use smol_str::SmolStr;
 
+use crate::parsed;
+
 /// Namespace and name of an object; the namespace is empty for kinds without.
 pub type Key = (SmolStr, SmolStr);
 
@@ -44,7 +46,15 @@ pub enum Change<Kept> {
     Ready,
 }
 
-/// All objects of a kind, as the watch reported them.
+/// A fault in the spec of an object.
+#[derive(Debug)]
+struct SpecFault {
+    message: String,
+    /// Whether the mirror has an earlier version without a fault.
+    has_readable: bool,
+}
+
+/// All objects of a kind, as the watch reported them. An object whose spec becomes unreadable stays as it was.
 #[derive(Debug)]
 pub struct Mirror<K, Kept = Arc<K>> {
     objects: BTreeMap<Key, Kept>,
@@ -52,6 +62,7 @@ pub struct Mirror<K, Kept = Arc<K>> {
     listed: Option<BTreeSet<Key>>,
     /// Objects that this process wrote and that the watch has not reported since: it may still report older versions of these.
     written: BTreeSet<Key>,
+    faults: BTreeMap<Key, SpecFault>,
     is_ready: bool,
     kind: PhantomData<fn(K)>,
 }
@@ -62,6 +73,7 @@ impl<K, Kept> Default for Mirror<K, Kept> {
             objects: BTreeMap::new(),
             listed: None,
             written: BTreeSet::new(),
+            faults: BTreeMap::new(),
             is_ready: false,
             kind: PhantomData,
         }
@@ -82,6 +94,11 @@ impl<K: Resource<DynamicType = ()>, Kept: Keep<K>> Mirror<K, Kept> {
     /// All objects, by key.
     pub const fn objects(&self) -> &BTreeMap<Key, Kept> {
         &self.objects
+    }
+
+    /// The fault in the spec of an object's latest version.
+    pub fn spec_fault(&self, key: &Key) -> Option<&str> {
+        Some(&self.faults.get(key)?.message)
     }
 
     /// Applies a watch event and returns what it changed.
@@ -130,8 +147,23 @@ impl<K: Resource<DynamicType = ()>, Kept: Keep<K>> Mirror<K, Kept> {
             }
         }
         self.written.remove(&key);
-        changes.push(self.store(key, object));
+        changes.push(match self.note_fault(&key, &object) {
+            Some(readable) => Change::Set(key, readable),
+            None => self.store(key, object),
+        });
         changes
+    }
+
+    /// Records whether the spec of an object has a fault. If so, returns the last version without one.
+    fn note_fault(&mut self, key: &Key, object: &K) -> Option<Kept> {
+        let before = self.faults.remove(key);
+        let message = parsed::spec_fault(object.meta())?.to_owned();
+
+        let is_readable = before.is_none_or(|fault| fault.has_readable);
+        let readable = self.objects.get(key).filter(|_| is_readable).cloned();
+        let has_readable = readable.is_some();
+        self.faults.insert(key.clone(), SpecFault { message, has_readable });
+        readable
     }
 
     /// Stores an object that this process wrote, unless the watch has reported a newer version already.
@@ -156,6 +188,7 @@ impl<K: Resource<DynamicType = ()>, Kept: Keep<K>> Mirror<K, Kept> {
 
     fn remove(&mut self, key: Key) -> Option<Change<Kept>> {
         self.written.remove(&key);
+        self.faults.remove(&key);
         self.objects.remove(&key).map(|object| Change::Gone(key, object))
     }
 }
@@ -247,6 +280,36 @@ mod tests {
         mirror.apply(Apply(object("a", 7)));
         mirror.apply(Init);
         assert_eq!(told(mirror.apply(InitApply(object("a", 6)))), ["set a"]);
+    }
+
+    #[test]
+    fn unreadable_spec_keeps_the_last_readable_version() {
+        let group = |order: u64, is_disabled: bool| {
+            let object =
+                serde_json::json!({"metadata": {"name": "a"}, "spec": {"order": order, "disabled": is_disabled}});
+            let parsed: parsed::Parsed<crate::ServiceGroup> = serde_json::from_value(object).unwrap();
+            parsed.into_marked()
+        };
+        let key = key_of(&group(0, false));
+        let mut mirror = Mirror::<crate::ServiceGroup>::default();
+        let mut list = |group| {
+            for event in [Init, InitApply(group), InitDone] {
+                mirror.apply(event);
+            }
+            let spec = &mirror.get(&key).unwrap().spec;
+            (spec.order, spec.disabled.unwrap(), mirror.spec_fault(&key).is_some())
+        };
+
+        assert_eq!(
+            list(group(1 << 32, false)),
+            (None, false, true),
+            "there is no earlier version"
+        );
+        assert_eq!(list(group(1 << 32, true)), (None, true, true));
+        assert_eq!(list(group(5, false)), (Some(5), false, false));
+        assert_eq!(list(group(1 << 32, true)), (Some(5), false, true));
+        assert_eq!(list(group(1 << 33, true)), (Some(5), false, true));
+        assert_eq!(list(group(6, true)), (Some(6), true, false));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod alarms;
 mod asked;
 mod client;
+mod faults;
 mod http;
 mod now;
 mod pace;
@@ -32,7 +33,7 @@ pub use http::{ClientMetrics, Listen, Ready, serve};
 pub use now::Now;
 pub use pace::{CONCURRENCY, LONGEST, LONGEST_AWAY, Pace, Pause, SHORTEST, Turn, Writes};
 pub use report::Reporter;
-pub use watch::{Selection, watch};
+pub use watch::{Selection, watch, watch_and_report};
 pub use write::{WriteError, send};
 
 /// Flags of both programs.

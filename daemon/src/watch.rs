@@ -1,14 +1,21 @@
 //! Watches of the API server.
 
-use futures::{Stream, StreamExt};
+use std::fmt::Debug;
+
+use crds::event::{Notice, Reason};
+use crds::parsed::{ParseFault, Parsed};
+use futures::{Stream, StreamExt, TryStreamExt};
+use kube::Resource;
 use kube::api::Api;
-use kube::runtime::{WatchStreamExt, watcher};
-use kube::{Resource, ResourceExt};
+use kube::runtime::watcher;
+use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
+use crate::faults::FaultLog;
 use crate::pace::{LONGEST, Pace};
 use crate::pages::FEWEST;
+use crate::report::Reporter;
 use crate::write::WriteError;
 
 /// One listing at a time: the pages of several would be in memory together.
@@ -42,20 +49,52 @@ impl Selection {
 }
 
 /// Watches a kind and sends its events, wrapped, until the receiver is dropped. It recovers by itself, with a [`Pace`]. Managed fields are
-/// dropped. An object that leaves the selection counts as deleted.
+/// dropped. An object that leaves the selection counts as deleted. Unreadable fields are left out and logged: see [`Parsed`].
 pub fn watch<K, Input>(
-    api: Api<K>,
+    api: Api<Parsed<K>>,
     selection: Selection,
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
 ) where
-    K: Resource + Clone + serde::de::DeserializeOwned + std::fmt::Debug + Send + 'static,
+    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
     Input: Send + 'static,
 {
-    let api_path = api.resource_url().to_owned();
-    let events = watcher(api, selection.config()).modify(|object| object.managed_fields_mut().clear());
+    start(api, selection, inputs, wrap, |_, _| {});
+}
+
+/// The same as [`watch`]. An object with an unreadable field also gets an event.
+pub fn watch_and_report<K, Input>(
+    api: Api<Parsed<K>>,
+    selection: Selection,
+    reporter: &Reporter,
+    inputs: &mpsc::UnboundedSender<Input>,
+    wrap: fn(watcher::Event<K>) -> Input,
+) where
+    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
+    Input: Send + 'static,
+{
+    let reporter = reporter.clone();
+    start(api, selection, inputs, wrap, move |object, fault| {
+        reporter.tell(object, &Notice::warning(Reason::FieldUnreadable, fault.to_string()));
+    });
+}
+
+fn start<K, Input>(
+    api: Api<Parsed<K>>,
+    selection: Selection,
+    inputs: &mpsc::UnboundedSender<Input>,
+    wrap: fn(watcher::Event<K>) -> Input,
+    report: impl Fn(&K, &ParseFault) + Send + 'static,
+) where
+    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
+    Input: Send + 'static,
+{
     // The plural name of the kind, such as `services`.
-    let resource = api_path.rsplit('/').next().unwrap_or_default().to_owned();
+    let resource = api.resource_url().rsplit('/').next().unwrap_or_default().to_owned();
+
+    let mut faults = FaultLog::new(resource.clone());
+    let events = watcher(api, selection.config()).map_ok(move |event| faults.check(event, &report));
+
     let inputs = inputs.clone();
     tokio::spawn(async move {
         tokio::select! {

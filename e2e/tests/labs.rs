@@ -40,6 +40,7 @@ mod subnets;
 mod takeover;
 mod told;
 mod ui;
+mod unreadable;
 mod upgrade;
 mod vm;
 mod walkthrough;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crds::lbnode::Move;
+use crds::parsed::ParseFault;
 use crds::state::{AgentState, AllocatorState, Vip, Watch};
 use crds::{LBNode, LBNodeAgent, ServiceGroup};
 use decisions::allocation::history::Entry;
@@ -70,6 +71,8 @@ pub struct Cluster {
     pub programs: Programs,
     /// Queries that failed.
     pub unasked: Vec<Unasked>,
+    /// Objects with an unreadable field, such as `Service shop/web`.
+    pub unreadable: Vec<(String, ParseFault)>,
 }
 
 impl Default for Cluster {
@@ -98,6 +101,7 @@ impl Default for Cluster {
             proxy: None,
             programs: Programs::default(),
             unasked: Vec::new(),
+            unreadable: Vec::new(),
         }
     }
 }

@@ -117,13 +117,11 @@ fn longest_gap(answers: &[(Instant, bool)]) -> Option<Duration> {
 /// # Errors
 /// What the API server answered.
 pub(crate) async fn finish(client: &Client) -> Result<Vec<ServiceKey>> {
-    let services: Api<Service> = Api::all(client.clone());
-    let all = services
-        .list(&ListParams::default())
+    let all = crate::read::list::<Service>(Api::all(client.clone()), &ListParams::default())
         .await
         .context("Services cannot be read")?;
     let mut finished = Vec::new();
-    for service in all.items.iter().filter(|service| !is_load_balancer(service)) {
+    for service in all.iter().filter(|service| !is_load_balancer(service)) {
         let Some(kept) = annotation(service, HALFWAY) else {
             continue;
         };

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use crds::event::line;
-use crds::{LBNode, LBNodeAgent, ServiceGroup, Slim};
+use crds::parsed::ParseFault;
+use crds::{LBNode, LBNodeAgent, Parsed, ServiceGroup, Slim};
 use decisions::allocation::history::{self, Entry};
 use decisions::allocation::in_use::{of_network, of_slice};
 use decisions::placement::api_cache::SLICES;
@@ -22,9 +23,7 @@ use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::fmt::rfc2822;
-use kube::api::{
-    Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, ObjectList, PartialObjectMeta, Patch, PatchParams,
-};
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, PartialObjectMeta, Patch, PatchParams};
 use kube::client::Body;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config, Resource, ResourceExt};
@@ -173,12 +172,12 @@ pub async fn read(client: &Client, install: Option<&str>, wanted: Wanted) -> Res
     let (objects, workloads, events, others, networks, kubernetes, version, binding) = tokio::join!(
         async {
             tokio::join!(
-                list::<Slim>(Api::all(client.clone()), &all),
-                list::<ServiceGroup>(Api::all(client.clone()), &all),
-                list::<LBNodeAgent>(Api::all(client.clone()), &all),
-                list::<LBNode>(Api::all(client.clone()), &all),
-                list::<Node>(Api::all(client.clone()), &all),
-                list::<slice::WireSlice>(Api::all(client.clone()), &slices),
+                list_parsed::<Slim>(Api::all(client.clone()), &all),
+                list_parsed::<ServiceGroup>(Api::all(client.clone()), &all),
+                list_parsed::<LBNodeAgent>(Api::all(client.clone()), &all),
+                list_parsed::<LBNode>(Api::all(client.clone()), &all),
+                list_parsed::<Node>(Api::all(client.clone()), &all),
+                list_parsed::<slice::WireSlice>(Api::all(client.clone()), &slices),
             )
         },
         async {
@@ -196,6 +195,10 @@ pub async fn read(client: &Client, install: Option<&str>, wanted: Wanted) -> Res
         bindings.get_opt(BINDING),
     );
     let (services, groups, agents, lbnodes, nodes, slices) = objects;
+    let unreadable = &mut cluster.unreadable;
+    let (services, groups) = (readable(services, unreadable), readable(groups, unreadable));
+    let (agents, lbnodes) = (readable(agents, unreadable), readable(lbnodes, unreadable));
+    let (nodes, slices) = (readable(nodes, unreadable), readable(slices, unreadable));
     cluster.version = version.ok().map(|version| version.git_version);
     let services = services.context("Services cannot be read")?;
     cluster.services = services.into_iter().map(|Slim(service)| service).collect();
@@ -237,9 +240,9 @@ pub async fn read(client: &Client, install: Option<&str>, wanted: Wanted) -> Res
         .into_iter()
         .filter(|pod| pod.namespace().as_deref() == Some(&namespace))
         .collect();
-    let lease: Api<Lease> = Api::namespaced(client.clone(), &cluster.namespace);
+    let lease: Api<Parsed<Lease>> = Api::namespaced(client.clone(), &cluster.namespace);
     match lease.get_opt(crds::LEASE).await {
-        Ok(lease) => cluster.lease = lease,
+        Ok(lease) => cluster.lease = lease.map(|lease| lease.object),
         Err(error) => cluster.unasked.push(unasked("leases", &error)),
     }
     if wanted.history {
@@ -340,8 +343,30 @@ fn only(namespaces: BTreeSet<String>) -> Result<String> {
     }
 }
 
-/// All objects of a kind that fit.
-async fn list<K>(api: Api<K>, params: &ListParams) -> kube::Result<Vec<K>>
+/// All objects of a kind that fit, without their unreadable fields.
+pub(crate) async fn list<K>(api: Api<Parsed<K>>, params: &ListParams) -> kube::Result<Vec<K>>
+where
+    K: Clone + DeserializeOwned + Debug,
+{
+    let all = list_parsed(api, params).await?;
+    Ok(all.into_iter().map(|parsed| parsed.object).collect())
+}
+
+/// The readable parts of a listing. Adds the objects with other parts to `unreadable`.
+fn readable<K: Resource<DynamicType = ()>>(
+    listed: kube::Result<Vec<Parsed<K>>>,
+    unreadable: &mut Vec<(String, ParseFault)>,
+) -> kube::Result<Vec<K>> {
+    let objects = listed?.into_iter().map(|Parsed { object, fault }| {
+        let title = || format!("{} {}", K::kind(&()), key(&object).trim_start_matches('/'));
+        unreadable.extend(fault.map(|fault| (title(), fault)));
+        object
+    });
+    Ok(objects.collect())
+}
+
+/// All objects of a kind that fit, each parsed by itself.
+async fn list_parsed<K>(api: Api<Parsed<K>>, params: &ListParams) -> kube::Result<Vec<Parsed<K>>>
 where
     K: Clone + DeserializeOwned + Debug,
 {
@@ -425,20 +450,17 @@ struct Others {
 
 async fn others(client: &Client) -> Others {
     let all = ListParams::default();
-    let deployments: Api<Deployment> = Api::all(client.clone());
-    let sets: Api<DaemonSet> = Api::all(client.clone());
-    let pods: Api<Pod> = Api::namespaced(client.clone(), "kube-system");
     let configs: Api<ConfigMap> = Api::namespaced(client.clone(), "kube-system");
     let allocators = ListParams::default().fields("metadata.name=allocator");
     let agents = ListParams::default().fields("metadata.name=lbnodeagent");
     let (deployments, sets, pods, config, cilium, allocators, agents, has_bgp_configuration) = tokio::join!(
-        deployments.list_metadata(&all),
-        sets.list_metadata(&all),
-        pods.list_metadata(&all),
+        list::<PartialObjectMeta<Deployment>>(Api::all(client.clone()), &all),
+        list::<PartialObjectMeta<DaemonSet>>(Api::all(client.clone()), &all),
+        list::<PartialObjectMeta<Pod>>(Api::namespaced(client.clone(), "kube-system"), &all),
         configs.get_opt("kube-proxy"),
         cilium(client),
-        list::<Deployment>(deployments.clone(), &allocators),
-        list::<DaemonSet>(sets.clone(), &agents),
+        list::<Deployment>(Api::all(client.clone()), &allocators),
+        list::<DaemonSet>(Api::all(client.clone()), &agents),
         has_bgp_configuration(client),
     );
     let allocators = allocators.unwrap_or_default().into_iter().map(|deployment| {
@@ -474,12 +496,12 @@ async fn class(client: &Client, workload: &str) -> Option<String> {
     let (namespace, name) = key.split_once('/')?;
     let template = match kind {
         "Deployment" => {
-            let api: Api<Deployment> = Api::namespaced(client.clone(), namespace);
-            api.get(name).await.ok()?.spec?.template
+            let api: Api<Parsed<Deployment>> = Api::namespaced(client.clone(), namespace);
+            api.get(name).await.ok()?.object.spec?.template
         }
         "DaemonSet" => {
-            let api: Api<DaemonSet> = Api::namespaced(client.clone(), namespace);
-            api.get(name).await.ok()?.spec?.template
+            let api: Api<Parsed<DaemonSet>> = Api::namespaced(client.clone(), namespace);
+            api.get(name).await.ok()?.object.spec?.template
         }
         _ => return None,
     };
@@ -681,8 +703,8 @@ fn whole(object: DynamicObject, api_version: &str, kind: &str) -> Value {
 }
 
 /// The load balancers among workloads of a kind.
-fn named<K: Clone>(kind: &str, listed: kube::Result<ObjectList<PartialObjectMeta<K>>>) -> kube::Result<Vec<Other>> {
-    let found = listed?.items.into_iter().filter_map(|object| {
+fn named<K: Clone>(kind: &str, listed: kube::Result<Vec<PartialObjectMeta<K>>>) -> kube::Result<Vec<Other>> {
+    let found = listed?.into_iter().filter_map(|object| {
         let labels = object.metadata.labels.unwrap_or_default();
         let labels = ["app", "app.kubernetes.io/name"]
             .into_iter()

@@ -72,7 +72,6 @@ async fn live(
     let (members, living) = start_gossip(&settings, &keys, &known, &metrics).await?;
     let watcher = start_watching(&settings, keys, &known, &metrics)?;
     let (sender, mut inputs) = mpsc::unbounded_channel();
-    watch_all(&client, &settings.namespace, &sender);
 
     let mut host = Linux {
         started: Instant::now(),
@@ -97,6 +96,7 @@ async fn live(
         held: watch::Sender::default(),
         writing: None,
     };
+    watch_all(&host.client, &settings.namespace, &host.reporter, &host.inputs);
     host.start_hearing();
     let mut joining = std::pin::pin!(members.keep_joined(host.peers.subscribe()));
     let gossip = metrics.gossip.clone();
@@ -208,7 +208,8 @@ fn start_watching(
     })
 }
 
-fn watch_all(client: &Client, namespace: &str, inputs: &mpsc::UnboundedSender<Input>) {
+/// Starts all watches. The allocator reports unreadable fields of the kinds that it reads too.
+fn watch_all(client: &Client, namespace: &str, reporter: &Reporter, inputs: &mpsc::UnboundedSender<Input>) {
     let all = Selection::default();
     daemon::watch(Api::all(client.clone()), Selection::LOAD_BALANCERS, inputs, |e| {
         Input::Seen(Seen::Service(e))
@@ -218,7 +219,7 @@ fn watch_all(client: &Client, namespace: &str, inputs: &mpsc::UnboundedSender<In
         labels: Some(api_cache::SLICES),
         ..all
     };
-    daemon::watch(Api::all(client.clone()), slices, inputs, |e| {
+    daemon::watch_and_report(Api::all(client.clone()), slices, reporter, inputs, |e| {
         Input::Seen(Seen::Slice(e))
     });
     daemon::watch(Api::namespaced(client.clone(), namespace), all, inputs, |e| {

@@ -54,7 +54,7 @@ impl Controller {
     pub(super) fn agent_event(&mut self, event: watcher::Event<LBNodeAgent>) {
         let install = &self.settings.namespace;
         let event = event.modify(|agent| {
-            agent.metadata = bare(&agent.metadata);
+            agent.metadata = bare(&mut agent.metadata);
             // An LBNodeAgent in another namespace gets an event, whatever it contains.
             if agent.metadata.namespace.as_ref() != Some(install) {
                 agent.spec = LBNodeAgentSpec::default();
@@ -145,7 +145,8 @@ impl Controller {
         let mut again: Option<Duration> = None;
         for (key, object) in self.agents.objects.objects() {
             let known = self.agents.statuses.get(key).or(object.status.as_ref());
-            let (current, told) = judge(object, &self.settings.namespace, &self.agents.labels, &self.agents.uses);
+            let (mut current, told) = judge(object, &self.settings.namespace, &self.agents.labels, &self.agents.uses);
+            current.problem = self.spec_fault(&self.agents.objects, key).or(current.problem);
             if known == Some(&current) {
                 continue;
             }

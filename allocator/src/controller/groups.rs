@@ -69,7 +69,7 @@ impl Controller {
     pub(super) fn group_event(&mut self, event: watcher::Event<ServiceGroup>) {
         let install = &self.settings.namespace;
         let event = event.modify(|group| {
-            group.metadata = bare(&group.metadata);
+            group.metadata = bare(&mut group.metadata);
             if group.metadata.namespace.as_ref() != Some(install) {
                 reduce(group);
             }
@@ -220,7 +220,8 @@ impl Controller {
                 near: near.as_deref(),
                 unrouted: unrouted.as_deref(),
             };
-            let current = status::status(verdict, (&key.0, &key.1), &self.ledger, remarks, known, self.now.clock);
+            let mut current = status::status(verdict, (&key.0, &key.1), &self.ledger, remarks, known, self.now.clock);
+            current.problem = self.spec_fault(&self.groups, key).or(current.problem);
             if known == Some(&current) {
                 continue;
             }
@@ -340,7 +341,7 @@ mod tests {
             "status": {"allocatedIPv4": 0, "allocatedIPv6": 0, "problem": long, "addresses": [long]},
         });
         let mut group: ServiceGroup = serde_json::from_value(object).unwrap();
-        group.metadata = bare(&group.metadata);
+        group.metadata = bare(&mut group.metadata);
         reduce(&mut group);
         let length = serde_json::to_vec(&group).unwrap().len();
         assert!(length < 1_500, "{length}");

@@ -12,8 +12,10 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 /// Name and age of an object: of kinds that few write, nothing else of the metadata is read.
-pub(super) fn bare(metadata: &ObjectMeta) -> ObjectMeta {
+pub(super) fn bare(metadata: &mut ObjectMeta) -> ObjectMeta {
+    crds::parsed::clear_annotations(metadata);
     ObjectMeta {
+        annotations: metadata.annotations.take(),
         name: metadata.name.clone(),
         namespace: metadata.namespace.clone(),
         uid: metadata.uid.clone(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crds::Parsed;
 use crds::event::ALLOCATOR;
 use daemon::WriteError;
 use decisions::allocation::history::{ENTRIES, NUMBER, Saved, Write, name, names};
@@ -16,8 +17,8 @@ pub(super) async fn read(client: &Client, namespace: &str) -> Result<Vec<Saved>,
     let requests = Request::new(ConfigMap::url_path(&(), Some(namespace)));
     let mut all = Vec::new();
     for name in names() {
-        let saved = match daemon::send::<ConfigMap>(client, requests.get(&name, &GetParams::default())).await {
-            Ok(object) => saved(object),
+        let saved = match daemon::send::<Parsed<ConfigMap>>(client, requests.get(&name, &GetParams::default())).await {
+            Ok(parsed) => saved(parsed.object),
             Err(error) if error.code() == Some(404) => Saved::default(),
             Err(error) => return Err(error),
         };
@@ -64,6 +65,6 @@ pub(super) async fn write(client: &Client, namespace: &str, write: Write) -> Res
         });
         requests.create(&params, object.to_string().into_bytes())
     };
-    let written: ConfigMap = daemon::send(client, request).await?;
-    Ok(written.metadata.resource_version)
+    let written: Parsed<ConfigMap> = daemon::send(client, request).await?;
+    Ok(written.object.metadata.resource_version)
 }

@@ -1,5 +1,6 @@
 //! Marks Pods of dead nodes not ready.
 
+use crds::Parsed;
 use crds::event::ALLOCATOR;
 use daemon::WriteError;
 use futures::{TryStreamExt, stream};
@@ -10,6 +11,7 @@ use kube::api::{ListParams, ObjectList, Patch, PatchParams};
 use kube::core::Request;
 use kube::{Client, Resource};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 /// Pods are read so many at once, since each may be large.
@@ -39,9 +41,9 @@ pub(super) async fn mark(client: &Client, node: &str) -> Result<usize, WriteErro
         .fields(&format!("spec.nodeName={node}"))
         .limit(PAGE);
     loop {
-        let list: ObjectList<Read> = daemon::send(client, all.list(&page)).await?;
+        let list: ObjectList<Parsed<Read>> = daemon::send(client, all.list(&page)).await?;
         page.continue_token = list.metadata.continue_.filter(|token| !token.is_empty());
-        let ready: Vec<_> = list.items.iter().filter_map(mark_of).collect();
+        let ready: Vec<_> = list.items.iter().filter_map(|pod| mark_of(&pod.object)).collect();
         marked += ready.len();
         stream::iter(ready.into_iter().map(Ok))
             .try_for_each_concurrent(AT_ONCE, async |(namespace, name, patch)| {
@@ -61,7 +63,7 @@ async fn write(client: &Client, namespace: &str, name: &str, patch: Value) -> Re
     };
     let requests = Request::new(Pod::url_path(&(), Some(namespace)));
     let patched = requests.patch_subresource("status", name, &params, &Patch::Strategic(patch));
-    match daemon::send::<Value>(client, patched).await {
+    match daemon::send::<IgnoredAny>(client, patched).await {
         // Gone, or another of the same name.
         Err(error) if matches!(error.code(), Some(404 | 409)) => Ok(()),
         result => result.map(drop),

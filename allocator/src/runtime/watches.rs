@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use crds::LBNode;
-use daemon::Selection;
+use crds::Parsed;
+use daemon::{Reporter, Selection, watch_and_report};
 use decisions::allocation::in_use::{of_network, of_node, of_slice};
 use decisions::allocation::nodes::Report;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind};
@@ -18,32 +18,33 @@ use crate::controller::{Input, Settings, named};
 /// How long after a failed question about kinds it is asked again.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Starts all of them.
-pub(super) fn start(client: &Client, settings: &Settings, sender: &mpsc::UnboundedSender<Input>) {
-    daemon::watch(Api::all(client.clone()), Selection::default(), sender, Input::Service);
-    daemon::watch(Api::all(client.clone()), Selection::default(), sender, Input::Group);
-    daemon::watch(Api::all(client.clone()), Selection::default(), sender, |event| {
+/// Starts all of them. Objects with unreadable fields get events from `reporter`.
+pub(super) fn start(client: &Client, settings: &Settings, reporter: &Reporter, sender: &mpsc::UnboundedSender<Input>) {
+    let all = Selection::default();
+    watch_and_report(Api::all(client.clone()), all, reporter, sender, Input::Service);
+    watch_and_report(Api::all(client.clone()), all, reporter, sender, Input::Group);
+    watch_and_report(Api::all(client.clone()), all, reporter, sender, |event| {
         Input::Node(named(event, |node| (of_node(node), node.labels().clone())))
     });
+
     // The API server writes and keeps this one itself; others of the namespace are their authors'.
     let kubernetes = Selection {
         fields: Some("metadata.name=kubernetes"),
-        ..Selection::default()
+        ..all
     };
-    daemon::watch(
-        Api::namespaced(client.clone(), "default"),
-        kubernetes,
-        sender,
-        |event| Input::ApiServer(named(event, of_slice)),
-    );
+    let slices = Api::namespaced(client.clone(), "default");
+    watch_and_report(slices, kubernetes, reporter, sender, |event| {
+        Input::ApiServer(named(event, of_slice))
+    });
     tokio::spawn(watch_networks(client.clone(), sender.clone()));
+
     if settings.has_agents {
-        let lbnodes: Api<LBNode> = Api::namespaced(client.clone(), &settings.namespace);
-        daemon::watch(lbnodes, Selection::default(), sender, |event| {
+        let lbnodes = Api::namespaced(client.clone(), &settings.namespace);
+        watch_and_report(lbnodes, all, reporter, sender, |event| {
             Input::LBNode(named(event, Report::of))
         });
         // Also those of other namespaces: whoever writes one there is told.
-        daemon::watch(Api::all(client.clone()), Selection::default(), sender, Input::Agent);
+        watch_and_report(Api::all(client.clone()), all, reporter, sender, Input::Agent);
     }
 }
 
@@ -67,7 +68,7 @@ async fn watch_networks(client: Client, sender: mpsc::UnboundedSender<Input>) {
         if kinds.iter().any(|kind| kind.name == "servicecidrs") {
             let kind = GroupVersionKind::gvk("networking.k8s.io", version, "ServiceCIDR");
             let resource = ApiResource::from_gvk_with_plural(&kind, "servicecidrs");
-            let api: Api<DynamicObject> = Api::all_with(client, &resource);
+            let api: Api<Parsed<DynamicObject>> = Api::all_with(client, &resource);
             daemon::watch(api, Selection::default(), &sender, |event| {
                 Input::ServiceNetwork(named(event, of_network))
             });

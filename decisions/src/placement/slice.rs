@@ -73,7 +73,8 @@ struct Wire {
 #[derive(Deserialize)]
 struct WirePort {
     name: Option<String>,
-    port: Option<u16>,
+    /// The API server does not check the range.
+    port: Option<i32>,
     protocol: Option<String>,
 }
 
@@ -104,7 +105,7 @@ impl From<Wire> for WireSlice {
                 Some(Port {
                     name: port.name.unwrap_or_default().into(),
                     protocol: protocol(port.protocol.as_deref())?,
-                    port: port.port?,
+                    port: u16::try_from(port.port?).ok().filter(|port| *port > 0)?,
                 })
             })
             .collect();
@@ -374,7 +375,7 @@ mod tests {
                     {"addresses": ["example.org"]},
                 ],
                 "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}, {"name": "any"},
-                    {"port": 1, "protocol": "ICMP"}],
+                    {"port": 1, "protocol": "ICMP"}, {"port": 70_000}, {"port": 0}, {"port": -1}],
             }))
         };
         let kept = slice(json!({"kubernetes.io/service-name": "web"}));

@@ -67,6 +67,11 @@ codes! {
          such an address from the nodes."
         "`kubectl purelb explain SERVICE`"
         "Create a ServiceGroup that contains the address before you install, or give the Service a new address.";
+    PLB110 Warning "a field of an object cannot be read"
+        "The API server has stored a value that the programs cannot represent, such as a number above 4294967295. They use the rest of the \
+         object. Other objects are not affected."
+        "`kubectl get events -A --field-selector reason=FieldUnreadable`"
+        "Correct or remove the field that the message names.";
     PLB201 Error "agents do not receive gossip from each other"
         "An agent that reaches no other agent announces all addresses that it can, also those that another node announces. The check reports an \
          agent that has just died, too, until its LBNode is out of date."

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
-use super::{Finding, PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108};
+use super::{Finding, PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108, PLB110};
 use crate::cluster::{Cluster, Other};
 use crate::render::age;
 use crate::view::{Agent, Presence, View};
@@ -23,6 +23,8 @@ pub(super) fn findings(view: &View<'_>) -> Vec<Finding> {
         found.push(Finding::new(&PLB101, "purelb.io", message));
         return found;
     }
+    let unreadable = cluster.unreadable.iter();
+    found.extend(unreadable.map(|(object, fault)| Finding::new(&PLB110, object, fault.to_string())));
     found.extend(of_lease(cluster));
     found.extend(cluster.pods.iter().filter_map(of_pod));
     if cluster.asked("lbnodes") {

@@ -1,0 +1,323 @@
+//! Parses each object of a listing or a watch by itself, so that one object cannot fail the others.
+//!
+//! The API server stores values that our types cannot hold: numbers from before a schema had its maximum, times of the
+//! last day of the year 9999, or a condition without a time. Such a field is left out and reported. The rest of the
+//! object is used, so a Service keeps its address and a group its pools, also in a program that has just started.
+
+mod copy;
+
+use std::borrow::Cow;
+use std::fmt;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::{Resource, ResourceExt};
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_path_to_error::Segment;
+
+use self::copy::{Step, copy_without};
+use crate::event::cut;
+
+/// Bytes that are parsed at most to leave out single fields of one object. Then whole parts, such as `status`, follow.
+const REPAIR_BUDGET: usize = 4 << 20;
+/// Most single fields that are left out of one object.
+const MAX_REPAIRS: usize = 256;
+/// Most whole parts that are left out of one object.
+const MAX_PARTS: usize = 4;
+/// Longest field and longest cause in a [`ParseFault`], in bytes. Both can repeat text of the object's author.
+const MAX_TEXT: usize = 200;
+/// Key of the annotation that [`Parsed::into_marked`] adds. The API server rejects keys with a space, so no stored
+/// object has it.
+const SPEC_FAULT: &str = "spec fault";
+
+/// An object without its managed fields, and without the fields that `K` cannot hold.
+#[derive(Clone, Debug, Serialize)]
+#[serde(transparent)]
+pub struct Parsed<K> {
+    /// The readable part.
+    pub object: K,
+    /// The first field that was left out. A field of the spec takes precedence.
+    #[serde(skip)]
+    pub fault: Option<ParseFault>,
+}
+
+/// A field that cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct ParseFault {
+    /// Path of the field, such as `spec.routes[0].med`.
+    field: String,
+    /// The parser's message.
+    cause: String,
+    is_in_spec: bool,
+}
+
+impl fmt::Display for ParseFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let effect = if self.is_in_spec {
+            "running programs keep the last readable version, and programs that start ignore the field"
+        } else {
+            "the programs ignore it"
+        };
+        write!(
+            f,
+            "{} cannot be read ({}). Correct the field. Until then, {effect}",
+            self.field, self.cause
+        )
+    }
+}
+
+impl<K: Resource> Parsed<K> {
+    /// The object, marked for [`spec_fault`] if its spec has a fault.
+    pub fn into_marked(mut self) -> K {
+        if let Some(fault) = self.fault.filter(|fault| fault.is_in_spec) {
+            let annotations = self.object.annotations_mut();
+            annotations.insert(SPEC_FAULT.to_owned(), fault.to_string());
+        }
+        self.object
+    }
+}
+
+/// The fault in the spec of an object from [`Parsed::into_marked`].
+pub fn spec_fault(metadata: &ObjectMeta) -> Option<&str> {
+    Some(metadata.annotations.as_ref()?.get(SPEC_FAULT)?.as_str())
+}
+
+/// Removes all annotations except the mark for [`spec_fault`].
+pub fn clear_annotations(metadata: &mut ObjectMeta) {
+    let mark = metadata
+        .annotations
+        .take()
+        .and_then(|mut all| all.remove_entry(SPEC_FAULT));
+    metadata.annotations = mark.map(|mark| [mark].into());
+}
+
+impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
+    // `DeserializeGuard` of kube builds a tree of each object, twice. That needs a hundred times the size of its text.
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let managed_fields = ["metadata", "managedFields"].map(|key| Step::Key(key.to_owned()));
+        let mut repair = Repair::new(copy_without(deserializer, &managed_fields)?);
+        loop {
+            match serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_slice(&repair.json)) {
+                Ok(object) => {
+                    let fault = repair.fault;
+                    return Ok(Self { object, fault });
+                }
+                Err(error) => repair.leave_out(error).map_err(D::Error::custom)?,
+            }
+        }
+    }
+}
+
+/// The text of an object, from which unreadable fields are removed one after the other.
+struct Repair {
+    json: Vec<u8>,
+    fault: Option<ParseFault>,
+    /// Number of single fields, and of whole parts, that may still be left out.
+    fields_left: usize,
+    parts_left: usize,
+    /// Whether only the name of the object is left.
+    is_bare: bool,
+}
+
+impl Repair {
+    fn new(json: Vec<u8>) -> Self {
+        Self {
+            fields_left: (REPAIR_BUDGET / json.len().max(1)).clamp(1, MAX_REPAIRS),
+            parts_left: MAX_PARTS,
+            json,
+            fault: None,
+            is_bare: false,
+        }
+    }
+
+    /// Removes the field of an error. Fails if nothing is left to remove.
+    fn leave_out(&mut self, error: serde_path_to_error::Error<serde_json::Error>) -> serde_json::Result<()> {
+        if self.is_bare {
+            return Err(error.into_inner());
+        }
+
+        let steps = error.path().iter().map_while(|segment| match segment {
+            Segment::Map { key } => Some(Step::Key(key.clone())),
+            Segment::Seq { index } => Some(Step::Index(*index)),
+            Segment::Enum { .. } | Segment::Unknown => None,
+        });
+        let mut path: Vec<Step> = steps.collect();
+        if self.fields_left > 0 {
+            self.fields_left -= 1;
+        } else if self.parts_left > 0 {
+            self.parts_left -= 1;
+            path.truncate(1);
+        } else {
+            path.clear();
+        }
+
+        // An object needs its name, and ours need a spec.
+        self.is_bare = match path.as_slice() {
+            [] => true,
+            [part] => part.is_key("metadata") || part.is_key("spec"),
+            _ => false,
+        };
+        let is_in_spec = self.is_bare || path.first().is_some_and(|part| part.is_key("spec"));
+        if self.fault.as_ref().is_none_or(|first| is_in_spec && !first.is_in_spec) {
+            let cause = error.inner().to_string();
+            let cause = cause
+                .rsplit_once(" at line ")
+                .map_or(cause.as_str(), |(cause, _)| cause);
+            let is_root = error.path().iter().next().is_none();
+            let field = if is_root {
+                "the object".to_owned()
+            } else {
+                error.path().to_string()
+            };
+            self.fault = Some(ParseFault {
+                field: cut(&field, MAX_TEXT),
+                cause: cut(cause, MAX_TEXT),
+                is_in_spec,
+            });
+        }
+
+        self.json = if self.is_bare {
+            serde_json::to_vec(&serde_json::from_slice::<BareObject>(&self.json)?)?
+        } else {
+            copy_without(&mut serde_json::Deserializer::from_slice(&self.json), &path)?
+        };
+        Ok(())
+    }
+}
+
+/// An object with its name and an empty spec.
+#[derive(Deserialize, Serialize)]
+struct BareObject {
+    metadata: BareMetadata,
+    #[serde(skip_deserializing)]
+    spec: serde_json::Map<String, serde_json::Value>,
+}
+
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct BareMetadata {
+    name: Option<String>,
+    namespace: Option<String>,
+    uid: Option<String>,
+    resource_version: Option<String>,
+}
+
+impl<K: Resource> Resource for Parsed<K> {
+    type DynamicType = K::DynamicType;
+    type Scope = K::Scope;
+
+    fn kind(dynamic: &K::DynamicType) -> Cow<'_, str> {
+        K::kind(dynamic)
+    }
+
+    fn group(dynamic: &K::DynamicType) -> Cow<'_, str> {
+        K::group(dynamic)
+    }
+
+    fn version(dynamic: &K::DynamicType) -> Cow<'_, str> {
+        K::version(dynamic)
+    }
+
+    fn api_version(dynamic: &K::DynamicType) -> Cow<'_, str> {
+        K::api_version(dynamic)
+    }
+
+    fn plural(dynamic: &K::DynamicType) -> Cow<'_, str> {
+        K::plural(dynamic)
+    }
+
+    fn metadata_api() -> bool {
+        K::metadata_api()
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        self.object.meta()
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        self.object.meta_mut()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::{LBNodeAgent, ServiceGroup, Slim};
+
+    /// A time that the API server stores and `Timestamp` cannot hold.
+    const LAST_SECOND: &str = "9999-12-31T23:59:59Z";
+
+    fn parse<K: DeserializeOwned>(object: &Value) -> Parsed<K> {
+        serde_json::from_str(&object.to_string()).unwrap()
+    }
+
+    #[test]
+    fn unreadable_number_is_left_out_and_named() {
+        let routes = json!([{"neighbors": ["backup"], "med": 1_u64 << 32, "localPreference": 1_u64 << 40}, {"med": 7}]);
+        let group: Parsed<ServiceGroup> = parse(&json!({"metadata": {"name": "a"}, "spec": {"routes": routes}}));
+
+        let kept = serde_json::to_value(&group.object.spec).unwrap();
+        assert_eq!(kept, json!({"routes": [{"neighbors": ["backup"]}, {"med": 7}]}));
+        let marked = group.into_marked();
+        let fault = spec_fault(&marked.metadata).unwrap();
+        assert!(
+            fault.starts_with("spec.routes[0].") && fault.contains("expected u32)"),
+            "{fault}"
+        );
+    }
+
+    #[test]
+    fn unreadable_condition_leaves_address_and_other_conditions() {
+        let condition = |type_: &str, time: Value| json!({"type": type_, "status": "True", "reason": "R", "message": "", "lastTransitionTime": time});
+        let conditions = [
+            condition("late", json!(LAST_SECOND)),
+            condition("ours", json!("2026-01-01T00:00:00Z")),
+            condition("timeless", Value::Null),
+        ];
+        let service: Parsed<Slim> = parse(&json!({
+            "metadata": {"name": "web"}, "spec": {"type": "LoadBalancer"},
+            "status": {"conditions": conditions, "loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}},
+        }));
+
+        assert_eq!(
+            service.fault.as_ref().unwrap().field,
+            "status.conditions[0].lastTransitionTime"
+        );
+        let Slim(service) = service.into_marked();
+        assert_eq!(spec_fault(&service.metadata), None);
+        assert_eq!(crate::service::ingress(&service).len(), 1);
+        assert!(crate::record::condition(&service, "ours").is_some());
+    }
+
+    #[test]
+    fn managed_fields_are_never_parsed() {
+        let deep = format!("{}{{}}{}", r#"{"f:a":"#.repeat(1_000), "}".repeat(1_000));
+        let text = format!(
+            r#"{{"metadata": {{"name": "a", "managedFields": [{{"time": "{LAST_SECOND}", "fieldsV1": {deep}}}]}}, "spec": {{"order": 1}}}}"#
+        );
+        let group: Parsed<ServiceGroup> = serde_json::from_str(&text).unwrap();
+        assert_eq!((group.fault, group.object.spec.order), (None, Some(1)));
+    }
+
+    #[test]
+    fn too_many_faults_cost_only_their_part() {
+        let status = json!({"interfaces": vec![1; 10 * MAX_REPAIRS]});
+        let object = json!({"metadata": {"name": "a"}, "spec": {"ignoreExcludeLabel": true}, "status": status});
+        let agent = parse::<LBNodeAgent>(&object).into_marked();
+        assert_eq!((agent.spec.ignore_exclude_label, agent.status), (Some(true), None));
+    }
+
+    #[test]
+    fn object_without_readable_spec_keeps_its_name() {
+        for object in [
+            json!({"metadata": {"name": "a"}}),
+            json!({"metadata": {"name": "a"}, "spec": 5}),
+        ] {
+            let group = parse::<ServiceGroup>(&object).into_marked();
+            assert_eq!(group.name_any(), "a");
+            assert!(spec_fault(&group.metadata).is_some(), "{object}");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Stored values that the programs' types cannot hold.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use e2e::product::NAMESPACE;
+use e2e::{Lab, Options, scene, wait_until};
+use serde_json::{Value, json};
+
+const SOON: Duration = Duration::from_mins(1);
+/// A time that the API server stores and the programs cannot represent.
+const LAST_SECOND: &str = "9999-12-31T23:59:59Z";
+
+const VALID: &str = "
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: default, namespace: purelb}
+spec: {local: {v4pool: {pool: 10.31.200.1-10.31.200.9, subnet: 10.31.0.0/16}}}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: typo, namespace: default}
+addressType: IPv4
+ports: [{port: 70000}]
+endpoints: [{addresses: [192.0.2.9]}]
+";
+
+/// Objects that only definitions without maxima accept.
+const TOO_LARGE: &str = "
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: big, namespace: purelb}
+spec:
+  remote: {v4pool: {pool: 198.18.7.0/24, subnet: 198.18.7.0/24}}
+  routes: [{med: 4294967296}]
+---
+apiVersion: purelb.io/v2
+kind: LBNodeAgent
+metadata: {name: default, namespace: purelb}
+spec:
+  local: {dummyInterface: other0, addressConfig: {localInterface: {validLifetime: 4294967296}}}
+";
+
+async fn add_service(lab: &Lab, name: &str, group: &str) -> Result<()> {
+    let service = json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "annotations": {"purelb.io/service-group": group}},
+        "spec": {"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": 80}]},
+    });
+    lab.apply(&service.to_string()).await.map(drop)
+}
+
+/// Stores [`TOO_LARGE`] under definitions without the maxima, and restores the definitions.
+async fn store_too_large(lab: &Lab) -> Result<()> {
+    for (_, definition) in crds::manifest::definitions() {
+        let text = json!(definition).to_string();
+        lab.apply(&text.replace(r#""maximum":4294967295.0"#, r#""maximum":1e15"#))
+            .await?;
+    }
+    wait_until("the numbers are stored", SOON, async || lab.apply(TOO_LARGE).await).await?;
+    lab.install().await
+}
+
+/// Waits until the output of kubectl contains all of these texts.
+async fn shows(lab: &Lab, command: &str, texts: &[&str]) -> Result<()> {
+    wait_until(&format!("kubectl {command} shows {texts:?}"), SOON, async || {
+        let shown = lab.kubectl(command.split(' ')).await?;
+        ensure!(texts.iter().all(|text| shown.contains(text)), "{shown}");
+        Ok(())
+    })
+    .await
+}
+
+#[test]
+fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
+    let options = Options {
+        nodes: 1,
+        ..Options::default()
+    };
+    Lab::run(options, async |lab| {
+        lab.install().await?;
+        let product = lab.start_product().await?;
+        wait_until("the group is accepted", SOON, async || lab.apply(VALID).await).await?;
+        lab.apply(&scene::web("default", 1)).await?;
+        add_service(&lab, "old", "default").await?;
+        lab.held_by("10.31.200.1", Some("eth0"), &["m"], SOON).await?;
+        ensure!(lab.apply(TOO_LARGE).await.is_err(), "the definitions have maxima");
+
+        // Running programs keep the last readable LBNodeAgent, and use a new group without the field.
+        store_too_large(&lab).await?;
+        shows(&lab, "get sg big -n purelb", &["spec.routes[0].med cannot be read"]).await?;
+        shows(&lab, "get lbna default -n purelb", &["validLifetime cannot be read"]).await?;
+        add_service(&lab, "routed", "big").await?;
+        lab.held_by("198.18.7.0", Some("kube-lb0"), &["m"], SOON).await?;
+
+        let condition = |time: Value| json!({"type": "Odd", "status": "True", "reason": "Odd", "message": "", "lastTransitionTime": time});
+        let add = json!([{"op": "add", "path": "/status/conditions/-", "value": condition(json!(LAST_SECOND))}]);
+        let patch = ["patch", "service/old", "--subresource=status", "--type=json", "-p"];
+        lab.kubectl(patch.into_iter().chain([add.to_string().as_str()])).await?;
+        let (node, status) = (
+            &lab.node("m")?.name,
+            json!({"conditions": [condition(json!(LAST_SECOND))]}),
+        );
+        let add = json!({"status": status}).to_string();
+        lab.kubectl(["patch", "node", node, "--subresource=status", "-p", &add])
+            .await?;
+        let events = "get events -A --field-selector reason=FieldUnreadable";
+        shows(
+            &lab,
+            events,
+            &["servicegroup/big", "lbnodeagent/default", "service/old", "node/"],
+        )
+        .await?;
+
+        // Programs that start use all objects, without these fields.
+        for process in product.agents.values().chain([&product.allocator]) {
+            process.kill().await?;
+        }
+        lab.exec("m", "ip address del 10.31.200.1/16 dev eth0".split(' '))
+            .await?;
+        lab.start_product().await?;
+        add_service(&lab, "new", "default").await?;
+        for ip in ["10.31.200.1", "10.31.200.2"] {
+            let url = format!("http://{ip}/");
+            wait_until(&format!("{ip} answers"), SOON, async || lab.get("client", &url).await).await?;
+        }
+        lab.held_by("198.18.7.0", Some("other0"), &["m"], SOON).await?;
+
+        let found = lab.purelb(["check"]).await?.stdout;
+        for text in ["PLB110", "ServiceGroup purelb/big", "LBNodeAgent purelb/default"] {
+            ensure!(found.contains(text), "{found}");
+        }
+
+        // The maximum does not lock the object: other fields can be changed, and this one corrected.
+        for spec in [json!({"order": 1}), json!({"routes": [{"med": 5}]})] {
+            let patch = json!({"spec": spec}).to_string();
+            lab.kubectl(["patch", "sg/big", "-n", NAMESPACE, "--type=merge", "-p", &patch])
+                .await?;
+        }
+        shows(&lab, "get sg big -n purelb -o jsonpath=<{.status.problem}>", &["<>"]).await
+    })
+}
