@@ -55,8 +55,8 @@ impl<'a> Sides<'a> {
     }
 
     fn provider(&self) -> Result<Process> {
-        let program = env!("CARGO_BIN_EXE_e2e-ipam");
-        let argv = [program, "--socket", SOCKET, "--ledger", LEDGER, "--pool", POOL];
+        let program = e2e::own_binaries()?.join("e2e-ipam").display().to_string();
+        let argv = [&program, "--socket", SOCKET, "--ledger", LEDGER, "--pool", POOL];
         self.lab.start_process("m", "ipam", argv, &[])
     }
 

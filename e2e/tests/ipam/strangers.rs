@@ -29,9 +29,9 @@ fn an_address_that_a_foreign_host_has_is_given_back_and_another_is_had() -> Resu
         }
         let shown = lab.exec("client", ["ip", "-brief", "link", "show", "eth0"]).await?;
         let mac = shown.split_whitespace().nth(2).context("no Ethernet address")?;
-        let program = env!("CARGO_BIN_EXE_e2e-ipam");
+        let program = e2e::own_binaries()?.join("e2e-ipam").display().to_string();
         let pool = "ext=10.31.201.1-10.31.201.4";
-        let argv = [program, "--socket", SOCKET, "--ledger", LEDGER, "--pool", pool];
+        let argv = [&program, "--socket", SOCKET, "--ledger", LEDGER, "--pool", pool];
         let _provider = lab.start_process("m", "ipam", argv, &[])?;
         let product = lab.start_product().await?;
         lab.apply(GROUP).await?;
