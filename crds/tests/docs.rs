@@ -375,7 +375,7 @@ fn dependencies_are_in_the_table() {
     let own: BTreeSet<_> = own
         .into_iter()
         .map(name_of)
-        .chain(["allocator", "lbnodeagent"].map(str::to_owned))
+        .chain(["allocator", "kubectl-purelb", "lbnodeagent"].map(str::to_owned))
         .collect();
     let others: BTreeSet<_> = others.into_iter().map(name_of).collect();
     let used: BTreeSet<_> = named_dependencies().difference(&own).cloned().collect();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use e2e::product::NAMESPACE;
 use e2e::{Lab, Options, scene, wait_until};
-use serde_json::{Value, json};
+use serde_json::json;
 
 const SOON: Duration = Duration::from_mins(1);
 /// A time that the API server stores and the programs cannot represent.
@@ -92,22 +92,16 @@ fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
         add_service(&lab, "routed", "big").await?;
         lab.held_by("198.18.7.0", Some("kube-lb0"), &["m"], SOON).await?;
 
-        let condition = |time: Value| json!({"type": "Odd", "status": "True", "reason": "Odd", "message": "", "lastTransitionTime": time});
-        let add = json!([{"op": "add", "path": "/status/conditions/-", "value": condition(json!(LAST_SECOND))}]);
+        let condition =
+            json!({"type": "Odd", "status": "True", "reason": "Odd", "message": "", "lastTransitionTime": LAST_SECOND});
+        let add = json!([{"op": "add", "path": "/status/conditions/-", "value": condition}]);
         let patch = ["patch", "service/old", "--subresource=status", "--type=json", "-p"];
         lab.kubectl(patch.into_iter().chain([add.to_string().as_str()])).await?;
-        let (node, status) = (
-            &lab.node("m")?.name,
-            json!({"conditions": [condition(json!(LAST_SECOND))]}),
-        );
-        let add = json!({"status": status}).to_string();
-        lab.kubectl(["patch", "node", node, "--subresource=status", "-p", &add])
-            .await?;
         let events = "get events -A --field-selector reason=FieldUnreadable";
         shows(
             &lab,
             events,
-            &["servicegroup/big", "lbnodeagent/default", "service/old", "node/"],
+            &["servicegroup/big", "lbnodeagent/default", "service/old"],
         )
         .await?;
 
@@ -117,7 +111,20 @@ fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
         }
         lab.exec("m", "ip address del 10.31.200.1/16 dev eth0".split(' '))
             .await?;
-        lab.start_product().await?;
+        lab.start_agent("m").await?;
+        // The lab itself reads the Node to start an agent.
+        let add = json!({"status": {"conditions": [condition]}}).to_string();
+        lab.kubectl([
+            "patch",
+            "node",
+            &lab.node("m")?.name,
+            "--subresource=status",
+            "-p",
+            &add,
+        ])
+        .await?;
+        lab.start_allocator().await?;
+        shows(&lab, events, &["node/"]).await?;
         add_service(&lab, "new", "default").await?;
         for ip in ["10.31.200.1", "10.31.200.2"] {
             let url = format!("http://{ip}/");
