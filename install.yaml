@@ -1415,6 +1415,11 @@ spec:
                     maxProperties: 32
                     type: object
                 type: object
+              openNodePorts:
+                description: |-
+                  Let the node's own ports, such as SSH, and NodePorts answer on this group's addresses. Default: false, so that an address opens
+                  only the ports of its Services.
+                type: boolean
               order:
                 description: |-
                   Open this group to Services that name none: the group with the lowest number first, and the next one if it cannot serve a
@@ -2386,6 +2391,11 @@ spec:
                     maxProperties: 32
                     type: object
                 type: object
+              openNodePorts:
+                description: |-
+                  Let the node's own ports, such as SSH, and NodePorts answer on this group's addresses. Default: false, so that an address opens
+                  only the ports of its Services.
+                type: boolean
               order:
                 description: |-
                   Open this group to Services that name none: the group with the lowest number first, and the next one if it cannot serve a

@@ -146,7 +146,7 @@ tests:
           - exp_labels: {severity: warning, kind: kube-proxy}
             exp_annotations:
               summary: '1 nodes have a problem with kube-proxy'
-              description: 'Run kubectl get lbnodes -A: the column PROBLEM says which nodes are affected and what to do. kube-proxy: it does not work, so clients may get no answer from these nodes. ipvs: strictARP is off, so these nodes answer ARP for addresses of other nodes. closed-port: UDP port 7935 is blocked between nodes, so failover can be slow.'
+              description: 'Run kubectl get lbnodes -A: the column PROBLEM says which nodes are affected and what to do. kube-proxy: it does not work, so clients may get no answer from these nodes. ipvs: strictARP is off, so these nodes answer ARP for addresses of other nodes. closed-port: UDP port 7935 is blocked between nodes, so failover can be slow. open-ports: daemons of these nodes, such as SSH, answer on addresses of Services.'
 
   - name: a node that flaps, one that lost an election once, members that differ
     interval: 1m

@@ -94,6 +94,10 @@ pub struct ServiceGroupSpec {
     /// Assign no more addresses of this group. Services keep those that they have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disabled: Option<bool>,
+    /// Let the node's own ports, such as SSH, and NodePorts answer on this group's addresses. Default: false, so that an address opens
+    /// only the ports of its Services.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub open_node_ports: Option<bool>,
     /// BGP attributes of this group's routes. Of several entries for a neighbor, the first counts; neighbors without an entry learn none of
     /// these routes. Absent: all neighbors learn them, without attributes. For `remote` groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -443,6 +447,8 @@ pub struct Group {
     pub skip_ipv6_dad: bool,
     /// Services that use it if they name no group.
     pub serves: Serves,
+    /// Whether the node's own ports answer on its addresses.
+    pub opens_node_ports: bool,
     /// Whether it assigns no more addresses.
     pub is_disabled: bool,
     /// Whether all nodes serve its addresses.
@@ -577,6 +583,7 @@ impl ServiceGroupSpec {
                     .transpose()?,
                 order: self.order,
             },
+            opens_node_ports: self.open_node_ports.unwrap_or(false),
             is_disabled: self.disabled.unwrap_or(false),
             returns_directly: self.direct_server_return.unwrap_or(true),
             nodes: NodeRules::read(self)?,
@@ -679,6 +686,7 @@ impl Group {
             balance_pools: false,
             skip_ipv6_dad: false,
             serves: Serves::default(),
+            opens_node_ports: false,
             is_disabled: false,
             returns_directly: true,
             nodes: NodeRules::default(),

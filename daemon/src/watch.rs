@@ -38,6 +38,12 @@ impl Selection {
         labels: None,
     };
 
+    /// Services of other types that kube-proxy serves: it ignores headless ones.
+    pub const OTHER_SERVICES: Self = Self {
+        fields: Some("spec.type!=LoadBalancer,spec.clusterIP!=None"),
+        labels: None,
+    };
+
     fn config(self) -> watcher::Config {
         watcher::Config {
             field_selector: self.fields.map(ToOwned::to_owned),

@@ -32,6 +32,7 @@ mod partitions;
 mod planned;
 mod plugin;
 mod policy;
+mod ports;
 mod questions;
 mod resources;
 mod routing;

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::guest::{self, Guest, Uplink};
 use e2e::{Config, Daemon, Lab, Options, Speaker, wait_until};
 
+use crate::ports::expect_open;
 use crate::routing::flows::Flows;
 
 /// An emulated machine on a busy one takes its time.
@@ -335,6 +336,7 @@ fn a_node_with_ipvs_and_the_dummy_driver_serves_local_and_routed_vips() -> Resul
         let names = prefixes(&frr, "ipv4").await?;
         ensure!(names == ["10.189.0.0/32", "10.189.100.100/32"], "{names:?}");
         serves_dual_stack(&lab, &guest, &frr).await?;
+        expect_open(&lab, &PAIR_OF_GUEST, &[80, 7934, 10256], &[80]).await?;
         connections_go_on(&lab, &guest).await?;
         println!("{}", guest.run("cat /proc/uptime").await?);
         lab.check_processes()

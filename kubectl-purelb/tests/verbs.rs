@@ -626,7 +626,7 @@ fn objects_that_are_wrong_are_named_with_the_way_out() {
 #[expect(clippy::too_many_lines, reason = "a table")]
 fn what_agents_and_the_allocator_do_not_do_is_named() {
     type Change = fn(&mut Cluster);
-    let cases: [(&str, Change, &str, &str); 18] = [
+    let cases: [(&str, Change, &str, &str); 19] = [
         (
             "no definitions",
             |cluster| cluster.has_kinds = false,
@@ -729,6 +729,12 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
             },
             "PLB213",
             "UDP port 7935",
+        ),
+        (
+            "a port filter that the kernel refuses",
+            |cluster| said(cluster, 0).problem = Some(decisions::placement::problem::OPEN_PORTS.to_owned()),
+            "PLB219",
+            "all ports of this node are open",
         ),
         (
             "two problems, of which one is that kube-proxy is dead",

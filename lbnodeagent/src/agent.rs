@@ -14,6 +14,7 @@ mod leaving;
 mod liveness;
 mod owners;
 mod participation;
+mod port_filter;
 mod report;
 mod situation;
 mod status;
@@ -30,6 +31,7 @@ use decisions::placement::api_cache::Seen;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan::User;
 use decisions::placement::scope::{Place, Scope};
+use kube::runtime::watcher;
 
 use self::agenda::Agenda;
 use self::configuration::Configuration;
@@ -39,10 +41,12 @@ use self::jobs::{Demand, Jobs};
 pub use self::jobs::{Job, JobResult};
 use self::liveness::{Electorate, Liveness};
 use self::participation::Participation;
+use self::port_filter::VipPorts;
 use self::report::NodeReport;
 use self::situation::Situation;
 pub use self::situation::{Facts, Settings};
 use self::vips::VipPlanner;
+use crate::dataplane::port_filter::external_ips::ExternalService;
 use crate::liveness::members::Meta;
 use crate::report::metrics::Metrics;
 use crate::vips::kernel::{KernelError, Snapshot};
@@ -59,6 +63,8 @@ const LOOK_AT_ALL: Duration = Duration::from_mins(5);
 pub enum Input {
     /// An object of the API came, changed or went.
     Seen(Seen),
+    /// A Service that is no load balancer came, changed or went.
+    OtherService(watcher::Event<ExternalService>),
     /// The answer to an [`Effect::Ask`]: who has which of these addresses.
     Asked(Vec<Place>, io::Result<BTreeMap<IpAddr, Mac>>),
     /// A host told the neighbours on a link that an address lives there, though this node announces it.
@@ -92,6 +98,7 @@ pub struct Agent {
     participation: Participation,
     liveness: Liveness,
     vips: VipPlanner,
+    ports: VipPorts,
     dataplane: DataPlane,
     report: NodeReport,
 }
@@ -108,6 +115,7 @@ impl Agent {
             participation: Participation::new(generation),
             liveness: Liveness::default(),
             vips: VipPlanner::default(),
+            ports: VipPorts::default(),
             dataplane: DataPlane::default(),
             report: NodeReport::default(),
         }
@@ -119,11 +127,13 @@ impl Agent {
         known.now = now;
         match input {
             Input::Seen(seen) => {
+                self.ports.see(known, &seen, agenda);
                 known.see(seen, agenda);
                 if self.basis.is_none() {
                     agenda.look_at_all(now.at);
                 }
             }
+            Input::OtherService(event) => self.ports.see_other(known, &event, agenda),
             Input::TakenOver => agenda.announce_again(),
             Input::Done(result) => {
                 if self.jobs.done(known, result) {
@@ -150,7 +160,8 @@ impl Agent {
         // Only turns with a basis do these.
         let of_basis = [self.report.due(), self.vips.conflicts().ahead()].map(|at| at.filter(|_| self.basis.is_some()));
         let others = [self.agenda.next_look(), self.vips.announced_again_at(), self.jobs.due()];
-        of_basis.into_iter().chain(others).flatten().min()
+        let all = of_basis.into_iter().chain(others).chain([self.ports.due()]);
+        all.flatten().min()
     }
 
     /// Takes a turn: about everything if `is_about_all`, or if an event or the time requires it, and else about single VIPs.
@@ -181,6 +192,7 @@ impl Agent {
             }
         };
         self.direct_connections(host, is_about_all).await;
+        self.filter_ports(host).await;
         self.start_jobs();
         self.flush(host).await;
         Ok(())
@@ -284,6 +296,9 @@ impl Agent {
         // Open connections need their rules before the first packet arrives.
         self.dataplane.prepare(known, &decided);
         self.forward(host).await;
+        if self.ports.decide(&self.known, &basis.kernel, &decided.scope) {
+            self.filter_ports(host).await;
+        }
         let applied = host.apply(changes).await;
 
         let Self { known, agenda, .. } = self;
@@ -330,6 +345,13 @@ impl Agent {
             .answers(self.dataplane.is_answering(), directs, &mut self.agenda);
     }
 
+    /// Updates the kernel's table that closes other ports of VIPs.
+    async fn filter_ports(&mut self, host: &mut impl Host) {
+        if self.ports.write_table(&mut self.known, host).await {
+            self.report.write_soon(self.known.now.at);
+        }
+    }
+
     /// Starts the work that is due, and for which no turn waits.
     fn start_jobs(&mut self) {
         let Self { known, agenda, .. } = self;
@@ -344,6 +366,7 @@ impl Agent {
             routed: self.vips.announcements().routed(),
             is_forwarding: self.dataplane.is_answering(),
             is_alone: self.liveness.is_alone(),
+            port_filter: self.ports.fingerprint(),
         };
         for job in self.jobs.start(known, &demand) {
             agenda.act(Effect::Start(job));

@@ -3,4 +3,5 @@
 pub mod bypass;
 pub mod director;
 pub(crate) mod netfilter;
+pub mod port_filter;
 pub mod proxy;

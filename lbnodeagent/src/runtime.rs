@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::agent::{Agent, Effect, Facts, Host, Input, Job, JobResult, Now, SentOn, Settings};
+use crate::dataplane::port_filter::{self, FilterChange, Fingerprint};
 use crate::dataplane::{bypass, director, netfilter, proxy};
 use crate::liveness::allowlist::PeerAllowlist;
 use crate::liveness::isolation;
@@ -211,6 +212,9 @@ fn start_watching(
 /// Starts all watches. The allocator reports unreadable fields of the kinds that it reads too.
 fn watch_all(client: &Client, namespace: &str, reporter: &Reporter, inputs: &mpsc::UnboundedSender<Input>) {
     let all = Selection::default();
+    // First, so that the port filter is ready before the agent adds addresses.
+    let others = Selection::OTHER_SERVICES;
+    daemon::watch(Api::all(client.clone()), others, inputs, Input::OtherService);
     daemon::watch(Api::all(client.clone()), Selection::LOAD_BALANCERS, inputs, |e| {
         Input::Seen(Seen::Service(e))
     });
@@ -310,6 +314,10 @@ impl Host for Linux<'_> {
         }
         let tell = move || director::nft::tell(&news, bypass::nft::masquerade, director::TIMEOUT);
         beside(tell).await.map_or_else(SentOn::Refused, |()| SentOn::Done)
+    }
+
+    async fn filter_ports(&mut self, change: FilterChange) -> io::Result<Fingerprint> {
+        beside(move || port_filter::nft::apply(&change, port_filter::ADDRESS_TIMEOUT)).await
     }
 
     async fn apply(&mut self, changes: Vec<Change>) -> Vec<Applied> {
@@ -416,6 +424,10 @@ async fn work(job: Job, client: &Client, settings: &Settings) -> JobResult {
         }
         Job::Bypass(change) => JobResult::Bypass(beside(|| change.apply()).await),
         Job::ReadCounters => JobResult::Counters(beside(|| Ok(director::nft::counted())).await.unwrap_or_default()),
+        Job::CheckPortFilter(expected) => {
+            let found = beside(port_filter::nft::read_fingerprint).await;
+            JobResult::PortFilter(found.is_ok_and(|found| found != expected).then_some(expected))
+        }
         Job::ProbeApiServer => JobResult::ApiServer(isolation::ask_api_server(client).await),
         Job::ProbeProxy(port) => JobResult::Proxy(proxy::ask(port).await),
         Job::ReadProxyRules => JobResult::ProxyRules(proxy::rules_in_kernel().await),

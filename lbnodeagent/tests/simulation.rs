@@ -28,6 +28,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::runtime::watcher::Event as Watched;
 use lbnodeagent::agent::{Agent, Effect, Facts, Host, Input, Job, JobResult, Now, SentOn, Settings};
 use lbnodeagent::dataplane::director;
+use lbnodeagent::dataplane::port_filter::{FilterChange, Fingerprint};
 use lbnodeagent::liveness::members::{Living, Member, Meta};
 use lbnodeagent::liveness::standby::packet::node_id;
 use lbnodeagent::liveness::standby::{self, Assignment, Message, PORT, Pace, Standby, Verdict as Direct, Verdicts};
@@ -1208,7 +1209,7 @@ impl World {
             Job::ReadCounters => JobResult::Counters(BTreeMap::new()),
             Job::ProbeApiServer => JobResult::ApiServer(self.nodes[node].is_reached_by(Family::V4)),
             Job::ReadProxyRules => JobResult::ProxyRules(Some(self.nodes[node].has_rules)),
-            Job::ProbeProxy(_) | Job::ReadRoutes(..) => panic!("{job:?} is not configured"),
+            Job::CheckPortFilter(_) | Job::ProbeProxy(_) | Job::ReadRoutes(..) => panic!("{job:?} is not configured"),
         }
     }
 
@@ -1631,6 +1632,10 @@ impl Host for Model<'_> {
             return SentOn::Refused(std::io::ErrorKind::Unsupported.into());
         }
         SentOn::Done
+    }
+
+    async fn filter_ports(&mut self, _: FilterChange) -> std::io::Result<Fingerprint> {
+        Ok(Fingerprint::default())
     }
 
     async fn apply(&mut self, changes: Vec<Change>) -> Vec<Applied> {

@@ -40,7 +40,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value }} nodes have a problem with {{ $labels.kind }}'
-          description: 'Run kubectl get lbnodes -A: the column PROBLEM says which nodes are affected and what to do. kube-proxy: it does not work, so clients may get no answer from these nodes. ipvs: strictARP is off, so these nodes answer ARP for addresses of other nodes. closed-port: UDP port 7935 is blocked between nodes, so failover can be slow.'
+          description: 'Run kubectl get lbnodes -A: the column PROBLEM says which nodes are affected and what to do. kube-proxy: it does not work, so clients may get no answer from these nodes. ipvs: strictARP is off, so these nodes answer ARP for addresses of other nodes. closed-port: UDP port 7935 is blocked between nodes, so failover can be slow. open-ports: daemons of these nodes, such as SSH, answer on addresses of Services.'
       - alert: PureLBFlapping
         expr: sum by (cluster, instance) (increase(purelb_lbnodeagent_election_losses_total[15m])) > 10
         for: 5m

@@ -773,6 +773,15 @@ fn prefix_elsewhere(picture: &PlanInput<'_>, of: &Vip<'_>) -> u8 {
     elsewhere.map_or(family.bits(), |group| group.routed_prefix(family))
 }
 
+/// Whether the group of a Service's address leaves the node's ports open on it.
+pub fn opens_node_ports(groups: &Groups, service: &Announced, vip: IpAddr) -> bool {
+    if let Some((_, group, _)) = pool_of(groups, service, vip) {
+        return group.opens_node_ports;
+    }
+    let mut named = service.groups.iter().filter_map(|name| groups.get(name.as_str()));
+    named.any(|group| group.opens_node_ports)
+}
+
 /// The group of a VIP, with its name, and the pool: of the groups its Service names, else of any, since a group may have been
 /// renamed while its Services kept their addresses.
 fn pool_of<'a>(

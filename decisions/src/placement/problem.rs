@@ -4,6 +4,8 @@ use std::fmt::Display;
 
 /// Words that identify [`Problem::ClosedPort`] in an LBNode.
 pub const CLOSED_PORT: &str = "answer this node on UDP port 7935";
+/// Words that identify [`Problem::OpenPorts`] in an LBNode.
+pub const OPEN_PORTS: &str = "all ports of this node are open";
 /// Words that identify [`Problem::KubeProxy`] in an LBNode.
 pub const KUBE_PROXY: &str = "kube-proxy of this node";
 
@@ -20,6 +22,8 @@ pub enum Problem {
     PodNetwork,
     /// Other agents do not answer on UDP port 7935.
     ClosedPort,
+    /// Addresses of Services open ports of the node.
+    OpenPorts,
 }
 
 impl Problem {
@@ -31,6 +35,7 @@ impl Problem {
             Self::KubeProxy => "kube-proxy",
             Self::PodNetwork => "pod-network",
             Self::ClosedPort => "closed-port",
+            Self::OpenPorts => "open-ports",
         }
     }
 }

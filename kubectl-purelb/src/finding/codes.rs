@@ -136,6 +136,11 @@ codes! {
          of this node can fail."
         "`kubectl get pods -n kube-system -o wide --field-selector spec.nodeName=NODE`"
         "Read the log of kube-proxy on that node and restart it.";
+    PLB219 Warning "addresses of Services open the ports of a node"
+        "The node's agent cannot close other ports than those of the Services. So daemons of the node, such as SSH, and NodePorts answer \
+         on these addresses. The Services work."
+        "`nft list table ip purelb-ports` on the node"
+        "The message says what to change. `openNodePorts: true` in a ServiceGroup accepts open ports on its addresses.";
     PLB301 Error "no node has the subnet of a local group"
         "Addresses of a `local` group are announced on an interface in their subnet. No node has one, so the group's addresses are not \
          announced."

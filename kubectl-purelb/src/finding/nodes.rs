@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::lbnode::split_problems;
 use decisions::placement::config::{ConfigError, title};
-use decisions::placement::problem::{CLOSED_PORT, KUBE_PROXY};
+use decisions::placement::problem::{CLOSED_PORT, KUBE_PROXY, OPEN_PORTS};
 use kube::ResourceExt;
 
 use super::{
     Finding, PLB201, PLB202, PLB203, PLB204, PLB205, PLB206, PLB207, PLB208, PLB209, PLB210, PLB211, PLB212, PLB213,
-    PLB214,
+    PLB214, PLB219,
 };
 use crate::render::some;
 use crate::view::{Agent, Presence, View};
@@ -164,6 +164,8 @@ fn of_problems(view: &View<'_>) -> Vec<Finding> {
                 &PLB213
             } else if problem.contains(KUBE_PROXY) {
                 &PLB214
+            } else if problem.contains(OPEN_PORTS) {
+                &PLB219
             } else if !agent.is_excluded && agent.config.is_some() && !is_known(problem) {
                 &PLB206
             } else {

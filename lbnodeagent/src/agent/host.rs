@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::{Facts, Job, Now};
 use crate::dataplane::director;
+use crate::dataplane::port_filter::{FilterChange, Fingerprint};
 use crate::liveness::members::{Meta, Peers};
 use crate::liveness::standby::{Assignment, Watched};
 use crate::vips::kernel::{Address, Applied, Change, DummyLink, KernelError, Snapshot};
@@ -33,6 +34,8 @@ pub trait Host {
     async fn ensure_dummy(&mut self, name: &str) -> Result<DummyLink, KernelError>;
     /// Changes to which nodes the kernel forwards the packets of connections.
     async fn forward(&mut self, news: director::News) -> SentOn;
+    /// Changes which ports of VIPs are open.
+    async fn filter_ports(&mut self, change: FilterChange) -> io::Result<Fingerprint>;
     /// Changes addresses.
     async fn apply(&mut self, changes: Vec<Change>) -> Vec<Applied>;
     /// Carries out an effect.

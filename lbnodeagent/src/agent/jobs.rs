@@ -13,6 +13,7 @@ use daemon::WriteError;
 use super::situation::Situation;
 use crate::dataplane::bypass::jobs::{SuspectProbes, TableChange, TableWriter};
 use crate::dataplane::bypass::{Suspect, Suspects, Wanted};
+use crate::dataplane::port_filter::Fingerprint;
 use crate::dataplane::proxy::{self, ProxyAnswer, ProxyHealth, ProxyRules};
 use crate::report::lbnode::{Owner, StatusWriter};
 use crate::report::routing::{Daemon, DaemonMonitor, DaemonState};
@@ -20,6 +21,8 @@ use crate::timer::Timer;
 
 /// Time between probes of the API server while no other node is heard.
 const API_SERVER: Duration = Duration::from_secs(5);
+/// Time between checks of the port filter's table.
+const PORT_FILTER_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between reads of the kernel's counters.
 const COUNTERS: Duration = Duration::from_secs(10);
 
@@ -37,6 +40,8 @@ pub enum Job {
     Bypass(TableChange),
     /// Read the counters of forwarded packets.
     ReadCounters,
+    /// Check whether the table of the port filter still has this fingerprint.
+    CheckPortFilter(Fingerprint),
     /// Probe the API server.
     ProbeApiServer,
     /// Probe this health port of kube-proxy.
@@ -69,6 +74,8 @@ pub enum JobResult {
     Bypass(io::Result<()>),
     /// The counters of forwarded packets.
     Counters(Counted),
+    /// The expected fingerprint of the port filter, if the kernel has another one.
+    PortFilter(Option<Fingerprint>),
     /// Whether the API server has answered.
     ApiServer(bool),
     /// The answer of kube-proxy.
@@ -87,6 +94,7 @@ pub(super) struct Demand<'a> {
     pub(super) routed: &'a BTreeSet<IpAddr>,
     pub(super) is_forwarding: bool,
     pub(super) is_alone: bool,
+    pub(super) port_filter: Option<Fingerprint>,
 }
 
 /// The due times of all jobs.
@@ -96,6 +104,7 @@ pub(super) struct Jobs {
     suspects: SuspectProbes,
     bypass: TableWriter,
     routes: DaemonMonitor,
+    port_filter: Timer,
     api_server: Timer,
     counters: Timer,
     counted: Counted,
@@ -125,6 +134,7 @@ impl Jobs {
             jobs.push(Job::ReadRoutes(daemon.clone(), demand.routed.clone()));
         }
         for (timer, job) in [
+            (&mut self.port_filter, demand.port_filter.map(Job::CheckPortFilter)),
             (&mut self.api_server, demand.is_alone.then_some(Job::ProbeApiServer)),
             (&mut self.counters, demand.is_forwarding.then_some(Job::ReadCounters)),
             (&mut self.proxy_probe, known.settings.proxy_port.map(Job::ProbeProxy)),
@@ -145,6 +155,7 @@ impl Jobs {
             self.suspects.due(),
             self.bypass.due(),
             self.routes.due(),
+            self.port_filter.due(),
         ];
         timers.into_iter().chain(others).flatten().min()
     }
@@ -173,6 +184,11 @@ impl Jobs {
                     metrics.flow_segments(&key.0, packets - before.unwrap_or(&0));
                 }
                 self.counted = counted;
+                false
+            }
+            JobResult::PortFilter(lost) => {
+                self.port_filter.done(now + PORT_FILTER_INTERVAL);
+                observed.lost_port_filter = lost;
                 false
             }
             JobResult::ApiServer(answers) => {

@@ -17,6 +17,7 @@ impl Agent {
         self.remove(host, difference(&BTreeSet::new(), kernel), "no LBNodeAgent applies")
             .await;
         self.dataplane.clear();
+        self.ports.clear();
         self.report.forget_routes();
         self.configuration.remove_dummy(&mut self.agenda);
         self.known.metrics.local_subnets.set(0);
@@ -33,6 +34,7 @@ impl Agent {
             Ok(kernel) => self.hand_over(host, &kernel, has_others).await,
             Err(error) => tracing::warn!(%error, "some addresses may still be on this node"),
         }
+        self.remove_port_filter(host).await;
         if let Some(status) = self.report.farewell() {
             self.agenda.act(Effect::Start(Job::write(&self.known, status)));
         }
@@ -60,6 +62,14 @@ impl Agent {
             self.agenda.act(Effect::Pause(routers_follow_in));
         }
         self.configuration.remove_dummy(&mut self.agenda);
+    }
+
+    /// Removes the port filter, unless addresses stay on this node. The next agent may be of a version that does not maintain it.
+    async fn remove_port_filter(&mut self, host: &mut impl Host) {
+        if self.ports.fingerprint().is_some() && host.look().await.is_ok_and(|kernel| kernel.ours().next().is_none()) {
+            self.ports.clear();
+            self.filter_ports(host).await;
+        }
     }
 
     /// Removes addresses, after the effects so far.

@@ -10,6 +10,7 @@ use decisions::placement::api_cache::{ApiCache, Seen};
 use super::agenda::Agenda;
 use super::{Effect, Now};
 use crate::dataplane::bypass::Answers;
+use crate::dataplane::port_filter::Fingerprint;
 use crate::dataplane::proxy::Ailment;
 use crate::liveness::members::{Living, Member, Peers, Refusal};
 use crate::liveness::standby::{Verdict, Verdicts, Watched};
@@ -65,6 +66,8 @@ pub(super) struct Observed {
     pub(super) is_api_reachable: bool,
     /// Routed addresses that no route is advertised to.
     pub(super) unadvertised: BTreeMap<IpAddr, Cause>,
+    /// The last table of the port filter that another program has changed.
+    pub(super) lost_port_filter: Option<Fingerprint>,
     /// The routing daemon's sessions.
     pub(super) sessions: Option<RoutingDaemon>,
     /// The problem of this node's kube-proxy.

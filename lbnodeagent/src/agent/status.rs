@@ -38,6 +38,7 @@ impl Agent {
             serves: self.participation.is_serving(),
             unmet: self.participation.problem(known),
             closed: self.liveness.problem(),
+            open_ports: self.ports.problem(),
             answers_for_all: config.is_some_and(|config| {
                 let mut offered = plan::offered(kernel, config).into_keys();
                 offered.any(|interface| facts.answering_for_all.contains(&interface))

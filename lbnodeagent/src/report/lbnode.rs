@@ -89,6 +89,8 @@ pub struct State<'a> {
     pub unmet: Option<(Problem, String)>,
     /// Members that answer gossip but not the standby watch.
     pub closed: Option<String>,
+    /// Why VIPs open ports of the node.
+    pub open_ports: Option<String>,
     /// The kernel answers ARP on each interface for the addresses of all others (`arp_ignore` is 0).
     pub answers_for_all: bool,
     /// How it announces; `None` where no LBNodeAgent applies.
@@ -224,6 +226,7 @@ pub fn problems(state: &State<'_>) -> BTreeMap<Problem, Option<String>> {
         (Problem::KubeProxy, proxy_fails(state)),
         (Problem::PodNetwork, None),
         (Problem::ClosedPort, state.closed.clone()),
+        (Problem::OpenPorts, state.open_ports.clone()),
     ]);
     if let Some((problem, text)) = state.unmet.clone().filter(|_| !state.is_withdrawn) {
         problems.insert(problem, Some(text));
@@ -455,6 +458,7 @@ mod tests {
             serves: true,
             unmet: None,
             closed: None,
+            open_ports: None,
             answers_for_all,
             config,
             kernel,
