@@ -103,7 +103,7 @@ async fn live(
     let gossip = metrics.gossip.clone();
     let mut agent = Agent::new(settings, metrics, generation());
     // Before this node takes part: it could not serve the addresses that it would take.
-    let rules = JobResult::ProxyRules(proxy::rules_in_kernel().await);
+    let rules = JobResult::ProxyRules(proxy::rules_in_kernel(host.settings.host).await);
     agent.take(host.now(), Input::Done(rules));
     let mut look_round = looking_round();
     loop {
@@ -430,7 +430,7 @@ async fn work(job: Job, client: &Client, settings: &Settings) -> JobResult {
         }
         Job::ProbeApiServer => JobResult::ApiServer(isolation::ask_api_server(client).await),
         Job::ProbeProxy(port) => JobResult::Proxy(proxy::ask(port).await),
-        Job::ReadProxyRules => JobResult::ProxyRules(proxy::rules_in_kernel().await),
+        Job::ReadProxyRules => JobResult::ProxyRules(proxy::rules_in_kernel(settings.host).await),
         Job::ReadRoutes(daemon, vips) => JobResult::Routes(DaemonState::read(&daemon, &vips).await),
     }
 }

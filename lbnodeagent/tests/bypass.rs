@@ -14,6 +14,7 @@ use common::{in_namespace, ip, veth_pair};
 use crds::Family;
 use lbnodeagent::dataplane::bypass::nft::{masquerade, replace};
 use lbnodeagent::dataplane::bypass::{Pods, Port, Wanted, conntrack};
+use lbnodeagent::dataplane::proxy::rules_in_kernel;
 
 const MINUTE: Duration = Duration::from_mins(1);
 
@@ -257,5 +258,14 @@ fn flows_to_dead_pods_are_forgotten_and_no_others() {
         ] {
             assert_eq!(forget(vip, pod), expected, "{what}");
         }
+    });
+}
+
+#[test]
+fn rules_of_the_other_family_alone_are_no_kube_proxy() {
+    in_namespace(async || {
+        run("nft", "table ip6 nat { chain KUBE-MARK-MASQ { counter; }; }");
+        assert_eq!(rules_in_kernel(address("10.31.0.1")).await, Some(false));
+        assert_eq!(rules_in_kernel(address("fd00::1")).await, Some(true));
     });
 }

@@ -96,6 +96,7 @@ fn three_members_see_each_other_and_what_each_says_about_itself() {
             is_starting: false,
             is_answering: true,
             has_rules: true,
+            is_proxy_healthy: true,
             reads_selectors: true,
             directs: true,
             given_back: 3,

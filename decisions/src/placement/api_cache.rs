@@ -511,9 +511,12 @@ impl ApiCache {
     }
 
     fn with_endpoints(&self, key: &ServiceKey, announced: Announced) -> Announced {
+        let has_endpoints = self.endpoints(key).any(|slice| slice.is_any);
+        let is_nodeless = |slice: &slice::Usable| slice.ready.is_empty() && slice.serving.is_empty();
         Announced {
             endpoint_nodes: self.endpoint_nodes(key).into_iter().collect(),
-            has_endpoints: self.endpoints(key).any(|slice| slice.is_any),
+            has_endpoints,
+            are_endpoints_nodeless: has_endpoints && self.endpoints(key).all(is_nodeless),
             ..announced
         }
     }
@@ -573,6 +576,7 @@ fn announced(service: &Service, namespace: &str) -> Option<Announced> {
         preferred_labels: affinity.map(annotations::node_labels).unwrap_or_default().into(),
         needs_endpoints: annotation(service, annotations::ANNOUNCE_WITHOUT_ENDPOINTS) == Some("false"),
         has_endpoints: false,
+        are_endpoints_nodeless: false,
         endpoint_nodes: Box::default(),
         cluster_ips: {
             let ips = service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten());
@@ -953,6 +957,28 @@ mod tests {
             apply(slice("a", "web", &json!({}), "m"));
             assert!(has_endpoints(&cluster), "{name}, and back");
         }
+    }
+
+    #[test]
+    fn endpoints_are_nodeless_if_none_names_a_node() {
+        let is_nodeless = |cluster: &ApiCache| cluster.announced().iter().next().unwrap().1.are_endpoints_nodeless;
+        let mut cluster = announced_on(&["m"]);
+        assert!(!is_nodeless(&cluster));
+
+        let gateway = json!({"metadata": {"namespace": "default", "name": "a", "labels": {"kubernetes.io/service-name": "web"}},
+            "endpoints": [{"addresses": ["192.192.192.192"]}]});
+        cluster.see(Seen::Slice(watcher::Event::Apply(
+            serde_json::from_value(gateway).unwrap(),
+        )));
+        assert!(is_nodeless(&cluster));
+
+        cluster.see(Seen::Slice(watcher::Event::Apply(slice(
+            "b",
+            "web",
+            &json!({}),
+            "deleted",
+        ))));
+        assert!(!is_nodeless(&cluster));
     }
 
     #[test]

@@ -54,6 +54,8 @@ pub struct Announced {
     pub needs_endpoints: bool,
     /// The Service has an endpoint that is ready, or serving while it terminates.
     pub has_endpoints: bool,
+    /// The Service has such endpoints, and none of them names a node, as with a Gateway of Cilium, which every node serves.
+    pub are_endpoints_nodeless: bool,
     /// Nodes with an endpoint that is ready; where there is none, with one that serves while it terminates. In order, each once.
     pub endpoint_nodes: Box<[SmolStr]>,
     /// Its own addresses in the cluster.
@@ -1672,6 +1674,16 @@ mod tests {
                 "one has none, the other does not mind",
                 service(true, &[]),
                 service(false, &[]),
+                mine,
+                routed,
+            ),
+            (
+                "the endpoints of one are on no node",
+                service(true, &[]),
+                Announced {
+                    are_endpoints_nodeless: true,
+                    ..service(true, &[])
+                },
                 mine,
                 routed,
             ),

@@ -14,7 +14,7 @@ use super::situation::Situation;
 use crate::dataplane::bypass::jobs::{SuspectProbes, TableChange, TableWriter};
 use crate::dataplane::bypass::{Suspect, Suspects, Wanted};
 use crate::dataplane::port_filter::Fingerprint;
-use crate::dataplane::proxy::{self, ProxyAnswer, ProxyHealth, ProxyRules};
+use crate::dataplane::proxy::{ProxyAnswer, ProxyHealth, ProxyRules};
 use crate::report::lbnode::{Owner, StatusWriter};
 use crate::report::routing::{Daemon, DaemonMonitor, DaemonState};
 use crate::timer::Timer;
@@ -196,11 +196,10 @@ impl Jobs {
                 update(&mut observed.is_api_reachable, answers)
             }
             JobResult::Proxy(answer) => {
-                self.proxy_probe.done(now + proxy::INTERVAL);
-                update(
-                    &mut observed.proxy,
-                    self.proxy_health.get_or_insert_default().hear(now, answer),
-                )
+                let health = self.proxy_health.get_or_insert_default();
+                let is_ailment_new = update(&mut observed.proxy, health.hear(now, answer));
+                self.proxy_probe.done(now + health.interval(now));
+                update(&mut observed.proxy_answer, Some(answer)) || is_ailment_new
             }
             JobResult::ProxyRules(reading) => {
                 self.proxy_health.get_or_insert(ProxyHealth::new(reading == Some(true)));

@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use super::agenda::Agenda;
 use super::situation::Situation;
 use super::{Effect, RETRY};
-use crate::dataplane::proxy::PATIENCE;
+use crate::dataplane::proxy::{self, PATIENCE, ProxyAnswer};
 use crate::liveness::members::{Meta, Refusal};
 use crate::vips::kernel::Snapshot;
 
@@ -33,6 +33,8 @@ const RECORDED: Duration = Duration::from_secs(10);
 enum Lack {
     /// kube-proxy's rules: it has not written them since the node booted, or somebody removed them.
     Rules,
+    /// A working replacement of kube-proxy: it has not started since the node booted.
+    Proxy,
     /// A network for its Pods.
     Network,
 }
@@ -40,7 +42,7 @@ enum Lack {
 impl Lack {
     const fn problem(self) -> Problem {
         match self {
-            Self::Rules => Problem::KubeProxy,
+            Self::Rules | Self::Proxy => Problem::KubeProxy,
             Self::Network => Problem::PodNetwork,
         }
     }
@@ -52,9 +54,14 @@ impl Lack {
                 "kube-proxy of this node has no rules in the kernel, unlike that of other nodes: the node announces nothing until they are \
                  there. Check its Pod and its log: kubectl get pods -n kube-system -o wide --field-selector spec.nodeName={node}"
             ),
+            Self::Proxy => format!(
+                "kube-proxy of this node, or its replacement, has not reported on its health port that it works, unlike that of other \
+                 nodes: the node announces nothing until it does. Check its Pod and its log: kubectl get pods -n kube-system -o wide \
+                 --field-selector spec.nodeName={node}"
+            ),
             Self::Network => format!(
-                "Pods of this node have no network (condition NetworkUnavailable): the node announces nothing until they have one. \
-                 Check the Pod of the CNI plugin: kubectl get pods -A -o wide --field-selector spec.nodeName={node}"
+                "Pods of this node have no network (condition NetworkUnavailable, or Cilium's taint): the node announces nothing until \
+                 they have one. Check the Pod of the CNI plugin: kubectl get pods -A -o wide --field-selector spec.nodeName={node}"
             ),
         }
     }
@@ -72,6 +79,8 @@ pub(super) struct Participation {
     lack: Option<(Lack, Duration)>,
     /// Whether this node could pass connections on at any time since this process started, or before.
     has_served: bool,
+    /// Whether the last healthy proxy of this node was a replacement of kube-proxy, which needs no rules.
+    has_replacement: bool,
     /// When this node began to take part, while it does.
     introduced: Option<Duration>,
     /// The metadata that the members have.
@@ -166,12 +175,14 @@ impl Participation {
         let serves = self.serves(known, kernel, agenda);
         // Without subnets no agent of any release has it stand for election.
         let offered = if serves { subnets.clone() } else { BTreeSet::new() };
+        let answer = known.observed.proxy_answer;
         let meta = Meta {
             macs: plan::macs(kernel, &offered),
             subnets: offered,
             generation: self.generation,
             is_drained: known.cluster.is_excluded(known.node()),
-            has_rules: known.observed.has_rules == Some(true),
+            has_rules: known.observed.has_rules == Some(true) && !proxy::is_replaced(answer, kernel),
+            is_proxy_healthy: answer.is_some_and(ProxyAnswer::is_healthy),
             reads_selectors: true,
             ..self.meta.clone()
         };
@@ -223,17 +234,12 @@ impl Participation {
     /// Whether this node can pass connections on to Pods, as far as is known. If no other node can either, nothing is missing here: with
     /// eBPF in kube-proxy's place there are no rules anywhere.
     fn serves(&mut self, known: &Situation, kernel: &Snapshot, agenda: &mut Agenda) -> bool {
-        let lacks_network = |name: &str| known.cluster.node(name).is_some_and(|node| node.lacks_network);
-        // A CNI plugin that starts again says so as well, while Pods have their network.
+        if let Some(answer) = known.observed.proxy_answer.filter(|answer| answer.is_healthy()) {
+            self.has_replacement = answer == ProxyAnswer::Replacement;
+        }
         let has_served = self.has_served || kernel.ours().next().is_some();
-        let lack = if known.observed.has_rules == Some(false) && known.others().any(|other| other.meta.has_rules) {
-            Some(Lack::Rules)
-        } else if !has_served && lacks_network(known.node()) && known.others().any(|other| !lacks_network(&other.name))
-        {
-            Some(Lack::Network)
-        } else {
-            None
-        };
+        let lack = self.find_lack(known, has_served);
+
         if lack != self.lack.map(|(lack, _)| lack) {
             if let Some(lacks) = lack {
                 tracing::warn!(
@@ -251,6 +257,28 @@ impl Participation {
         }
         self.has_served = has_served || lack.is_none();
         lack.is_none()
+    }
+
+    /// The first thing that this node lacks, and another node has.
+    fn find_lack(&self, known: &Situation, has_served: bool) -> Option<Lack> {
+        let observed = &known.observed;
+        let lacks_rules = observed.has_rules == Some(false) && !self.has_replacement;
+        if lacks_rules && known.others().any(|other| other.meta.has_rules) {
+            return Some(Lack::Rules);
+        }
+        // While a CNI plugin restarts, Pods keep their network, and its eBPF programs go on serving.
+        if has_served {
+            return None;
+        }
+
+        let lacks_network = |name: &str| known.cluster.node(name).is_some_and(|node| node.lacks_network);
+        if lacks_network(known.node()) && known.others().any(|other| !lacks_network(&other.name)) {
+            return Some(Lack::Network);
+        }
+
+        let is_healthy = observed.proxy_answer.is_some_and(ProxyAnswer::is_healthy);
+        let lacks_proxy = known.settings.proxy_port.is_some() && observed.has_rules != Some(true) && !is_healthy;
+        (lacks_proxy && known.others().any(|other| other.meta.is_proxy_healthy)).then_some(Lack::Proxy)
     }
 
     /// Whether nothing is missing that connections need.
@@ -327,6 +355,7 @@ mod tests {
     use super::*;
     use crate::liveness::members::{Living, Member};
     use crate::report::metrics::Metrics;
+    use crate::vips::kernel::Link;
 
     fn living(names: &[&str]) -> Living {
         let member = |name: &&str| {
@@ -343,8 +372,7 @@ mod tests {
         names.iter().map(member).collect()
     }
 
-    #[test]
-    fn addresses_of_an_earlier_release_are_waited_for_while_other_nodes_may_hold_them() {
+    fn situation() -> Situation {
         let settings = Settings {
             node: "a".into(),
             host: [192, 0, 2, 1].into(),
@@ -357,7 +385,86 @@ mod tests {
             reset_after: None,
             proxy_port: None,
         };
-        let mut known = Situation::new(settings, Metrics::default());
+        Situation::new(settings, Metrics::default())
+    }
+
+    #[test]
+    fn node_waits_only_for_a_proxy_that_works_on_other_nodes() {
+        use ProxyAnswer::{Ill, Replacement, Silence, Well};
+        // Each node: whether it has kube-proxy's rules, the answer of its health port, and whether it has Cilium's interface.
+        let introduce = |(has_rules, answer, has_cilium), other: Meta| {
+            let mut known = situation();
+            known.settings.proxy_port = Some(proxy::PORT);
+            (known.observed.has_rules, known.observed.proxy_answer) = (Some(has_rules), Some(answer));
+            known.facts.living = living(&["b"]);
+            known.facts.living.get_mut("b").unwrap().meta = other;
+            let name = if has_cilium { "cilium_host" } else { "eth0" };
+            let mut kernel = Snapshot::default();
+            kernel.links.push(Link {
+                name: name.to_owned(),
+                ..Link::default()
+            });
+
+            let config = NodeConfig::read(&crds::lbnodeagent::LocalConfig::default()).unwrap();
+            let mut node = Participation::new(1);
+            let this = node.introduce(&known, &kernel, &config, &mut Agenda::default());
+            (node.lack.map(|(lack, _)| lack), this.unwrap().meta)
+        };
+
+        for (name, this, other, expected) in [
+            (
+                "remains on the other",
+                (false, Silence, true),
+                (true, Silence, true),
+                None,
+            ),
+            (
+                "remains, with health ports",
+                (false, Replacement, true),
+                (true, Replacement, true),
+                None,
+            ),
+            (
+                "replaced node by node",
+                (false, Replacement, true),
+                (true, Well, true),
+                None,
+            ),
+            (
+                "kube-proxy starts",
+                (false, Well, true),
+                (true, Well, true),
+                Some(Lack::Rules),
+            ),
+            (
+                "no health ports",
+                (false, Silence, false),
+                (true, Silence, false),
+                Some(Lack::Rules),
+            ),
+            (
+                "rebooted",
+                (false, Silence, false),
+                (false, Replacement, true),
+                Some(Lack::Proxy),
+            ),
+            (
+                "Cilium starts",
+                (false, Ill, true),
+                (false, Replacement, true),
+                Some(Lack::Proxy),
+            ),
+            ("all rebooted", (false, Silence, false), (false, Silence, false), None),
+            ("another health port", (true, Silence, false), (true, Well, false), None),
+        ] {
+            let (_, other) = introduce(other, Meta::default());
+            assert_eq!(introduce(this, other).0, expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn addresses_of_an_earlier_release_are_waited_for_while_other_nodes_may_hold_them() {
+        let mut known = situation();
         let service = |conditions: serde_json::Value| {
             let object = json!({
                 "metadata": {"namespace": "default", "name": "web", "annotations": {"purelb.io/allocated-by": "PureLB"}},

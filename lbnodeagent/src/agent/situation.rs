@@ -11,7 +11,7 @@ use super::agenda::Agenda;
 use super::{Effect, Now};
 use crate::dataplane::bypass::Answers;
 use crate::dataplane::port_filter::Fingerprint;
-use crate::dataplane::proxy::Ailment;
+use crate::dataplane::proxy::{Ailment, ProxyAnswer};
 use crate::liveness::members::{Living, Member, Peers, Refusal};
 use crate::liveness::standby::{Verdict, Verdicts, Watched};
 use crate::report::metrics::Metrics;
@@ -72,6 +72,8 @@ pub(super) struct Observed {
     pub(super) sessions: Option<RoutingDaemon>,
     /// The problem of this node's kube-proxy.
     pub(super) proxy: Option<Ailment>,
+    /// The last answer at its health port.
+    pub(super) proxy_answer: Option<ProxyAnswer>,
     /// Whether kube-proxy's rules are in this node's kernel; `None` if that cannot be told.
     pub(super) has_rules: Option<bool>,
 }

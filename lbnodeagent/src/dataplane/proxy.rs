@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::dataplane::netfilter::{GET_RULE, attribute, is_ipvs, list, protocol};
+use crate::vips::kernel::Snapshot;
 
 /// kube-proxy's default health port.
 pub const PORT: u16 = 10256;
@@ -32,6 +33,10 @@ const SOON: Duration = Duration::from_secs(1);
 const LATER: Duration = Duration::from_secs(5);
 /// How long rules must be missing after they were there: kube-proxy removes those of another mode before it writes its own.
 const GONE: Duration = Duration::from_secs(15);
+/// Time after the agent's start in which a proxy that has never worked is probed often.
+const BOOT_TIME: Duration = Duration::from_mins(2);
+/// An interface that Cilium creates on each of its nodes.
+const CILIUM_INTERFACE: &str = "cilium_host";
 /// The longest status line that is read.
 const STATUS_LINE: usize = 64;
 
@@ -40,6 +45,8 @@ const STATUS_LINE: usize = 64;
 pub enum ProxyAnswer {
     /// kube-proxy works.
     Well,
+    /// A replacement of kube-proxy works, such as Cilium.
+    Replacement,
     /// kube-proxy reports that it does not work.
     Ill,
     /// Nobody answers.
@@ -48,12 +55,20 @@ pub enum ProxyAnswer {
     Stranger,
 }
 
+impl ProxyAnswer {
+    /// Whether kube-proxy or its replacement works.
+    pub const fn is_healthy(self) -> bool {
+        matches!(self, Self::Well | Self::Replacement)
+    }
+}
+
 /// Knowledge about kube-proxy.
 #[derive(Debug, Default)]
 pub struct ProxyHealth {
     /// Its rules were in the kernel when the agent started.
     has_run: bool,
     has_answered: bool,
+    was_healthy: bool,
     /// Since when it does not work.
     since: Option<Duration>,
 }
@@ -67,10 +82,19 @@ impl ProxyHealth {
         }
     }
 
+    /// Time until the next probe. After a boot the node waits for the first healthy answer, so it is short until then.
+    pub fn interval(&self, now: Duration) -> Duration {
+        if !self.was_healthy && now < BOOT_TIME {
+            SOON
+        } else {
+            INTERVAL
+        }
+    }
+
     /// Takes the result of a probe, and returns the problem of kube-proxy.
     pub fn hear(&mut self, now: Duration, answer: ProxyAnswer) -> Option<Ailment> {
         let ailment = match answer {
-            ProxyAnswer::Well => None,
+            ProxyAnswer::Well | ProxyAnswer::Replacement => None,
             ProxyAnswer::Ill => Some(Ailment::Ill),
             ProxyAnswer::Silence if self.has_answered => Some(Ailment::Silent),
             ProxyAnswer::Silence => self.has_run.then_some(Ailment::Absent),
@@ -80,6 +104,7 @@ impl ProxyHealth {
             }
         };
         self.has_answered |= answer != ProxyAnswer::Silence;
+        self.was_healthy |= answer.is_healthy();
         if ailment.is_none() {
             self.since = None;
         }
@@ -121,28 +146,40 @@ impl ProxyRules {
     }
 }
 
-/// Whether kube-proxy's rules are in the kernel; `None` if that cannot be told.
-pub(crate) async fn rules_in_kernel() -> Option<bool> {
-    tokio::task::spawn_blocking(read_rules).await.ok().flatten()
+/// Whether rules of kube-proxy on this node are only remains, because another proxy has replaced it. `answer` is that of the last probe.
+pub fn is_replaced(answer: Option<ProxyAnswer>, kernel: &Snapshot) -> bool {
+    match answer {
+        Some(ProxyAnswer::Replacement) => true,
+        Some(ProxyAnswer::Well | ProxyAnswer::Ill) => false,
+        // Cilium's health port is off by default.
+        Some(ProxyAnswer::Silence | ProxyAnswer::Stranger) | None => kernel.link_named(CILIUM_INTERFACE).is_some(),
+    }
 }
 
-fn read_rules() -> Option<bool> {
+/// Whether kube-proxy's rules are in the kernel; `None` if that cannot be told.
+///
+/// `host` is the node's address. kube-proxy always has rules of its family. Those of IPv6 alone are remains: Cilium's guide removes only
+/// the rules of IPv4.
+pub async fn rules_in_kernel(host: IpAddr) -> Option<bool> {
+    let read = move || read_rules(Family::of(host));
+    tokio::task::spawn_blocking(read).await.ok().flatten()
+}
+
+fn read_rules(family: Family) -> Option<bool> {
     // By nf_tables, and by the iptables that write into it. In IPVS mode kube-proxy has the second, too.
     let chains = [
         (&b"kube-proxy\0"[..], &b"masquerading\0"[..]),
         (b"nat\0", b"KUBE-MARK-MASQ\0"),
     ];
     let mut is_told = true;
-    for family in [Family::V4, Family::V6] {
-        for (table, chain) in chains {
-            let mut is_any = false;
-            let of = [attribute(1, table), attribute(2, chain)];
-            match list(GET_RULE, protocol(family), &of, |_| is_any = true) {
-                Ok(()) if is_any => return Some(true),
-                Ok(()) => {}
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(_) => is_told = false,
-            }
+    for (table, chain) in chains {
+        let mut is_any = false;
+        let of = [attribute(1, table), attribute(2, chain)];
+        match list(GET_RULE, protocol(family), &of, |_| is_any = true) {
+            Ok(()) if is_any => return Some(true),
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(_) => is_told = false,
         }
     }
     if is_ipvs() {
@@ -159,6 +196,8 @@ fn read_rules() -> Option<bool> {
 pub async fn ask(port: u16) -> ProxyAnswer {
     match status(port, "/healthz").await {
         None => ProxyAnswer::Silence,
+        // kube-proxy has `/livez` too, and Cilium has not.
+        Some(200) if status(port, "/livez").await == Some(404) => ProxyAnswer::Replacement,
         Some(200) => ProxyAnswer::Well,
         // kube-proxy also reports this on a node that is about to go (KEP-3836), where it works.
         Some(503) if status(port, "/livez").await == Some(200) => ProxyAnswer::Well,
@@ -318,6 +357,11 @@ mod tests {
         );
         for (name, answers, expected) in [
             ("well", vec![("/healthz", ok)], ProxyAnswer::Well),
+            (
+                "Cilium",
+                vec![("/healthz", ok), ("/livez", b"HTTP/1.1 404 Not Found\r\n".as_slice())],
+                ProxyAnswer::Replacement,
+            ),
             ("ill", vec![("/healthz", no), ("/livez", no)], ProxyAnswer::Ill),
             ("ill, and without livez", vec![("/healthz", no)], ProxyAnswer::Ill),
             (

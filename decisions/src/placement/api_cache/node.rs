@@ -19,6 +19,8 @@ pub(super) const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load
 pub(super) const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 /// The condition of a node whose Pods have no network yet, as cloud controllers and CNI plugins write it.
 const NO_NETWORK: &str = "NetworkUnavailable";
+/// The taint of a node on which Cilium does not run. Cilium does not set [`NO_NETWORK`] again after a reboot.
+const CILIUM_NOT_READY: &str = "node.cilium.io/agent-not-ready";
 /// How many addresses, and how many networks of Pods, are read of a Node: its own kubelet writes them.
 const MOST: usize = 64;
 
@@ -93,6 +95,7 @@ impl From<Wire> for WireNode {
         let status = wire.status.unwrap_or_default();
         let addresses = status.addresses.unwrap_or_default();
         let mut conditions = status.conditions.iter().flatten();
+        let has_taint = |key: &str| spec.taints.iter().flatten().any(|taint| taint.key == key);
         let of_type = |type_: &str| {
             let addresses = addresses.iter().filter(|address| address.r#type == type_);
             let addresses = addresses.filter_map(|address| address.address.parse().ok());
@@ -106,8 +109,9 @@ impl From<Wire> for WireNode {
                 labels: wire.metadata.labels,
                 ..ObjectMeta::default()
             },
-            is_to_be_deleted: spec.taints.iter().flatten().any(|taint| taint.key == TO_BE_DELETED),
-            lacks_network: conditions.any(|it| it.r#type == NO_NETWORK && it.status == "True"),
+            is_to_be_deleted: has_taint(TO_BE_DELETED),
+            lacks_network: conditions.any(|it| it.r#type == NO_NETWORK && it.status == "True")
+                || has_taint(CILIUM_NOT_READY),
             internal: of_type("InternalIP"),
             external: of_type("ExternalIP"),
             pods: spec
@@ -131,7 +135,7 @@ pub struct Kept {
     pub has_exclude_label: bool,
     /// A taint says that it is about to be deleted, and load balancers leave it out (KEP-3458).
     pub is_to_be_deleted: bool,
-    /// Its Pods have no network, as its condition `NetworkUnavailable` says.
+    /// Its Pods have no network, as its condition `NetworkUnavailable` or Cilium's taint says.
     pub lacks_network: bool,
     /// Its addresses of type `InternalIP`.
     pub internal: Box<[IpAddr]>,
@@ -222,5 +226,8 @@ mod tests {
             let slim: WireNode = serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap();
             assert_eq!(Arc::<Kept>::from(slim).lacks_network, expected, "{conditions}");
         }
+
+        let tainted = json!({"spec": {"taints": [{"key": "node.cilium.io/agent-not-ready", "effect": "NoSchedule"}]}});
+        assert!(Arc::<Kept>::from(serde_json::from_value::<WireNode>(tainted).unwrap()).lacks_network);
     }
 }

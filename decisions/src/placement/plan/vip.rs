@@ -58,9 +58,10 @@ impl Vip<'_> {
         }
     }
 
-    /// Whether a node may route it: one with a ready endpoint where the traffic policy is Local.
+    /// Whether a node may route it: one with a ready endpoint where the traffic policy is Local. Endpoints without a node exclude no node.
     pub(super) fn is_routed_by(&self, node: &str) -> bool {
-        let local = || self.users.iter().filter(|service| service.is_traffic_local);
+        let needs_endpoint = |service: &&&Announced| service.is_traffic_local && !service.are_endpoints_nodeless;
+        let local = || self.users.iter().filter(needs_endpoint);
         if local().next().is_none() {
             return true;
         }

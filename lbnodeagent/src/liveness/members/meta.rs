@@ -41,6 +41,7 @@ const FLAGS: u8 = 3;
 const HAS_RULES: u8 = 0x01;
 const READS_SELECTORS: u8 = 0x02;
 const DIRECTS: u8 = 0x04;
+const PROXY_HEALTHY: u8 = 0x80;
 /// First byte of an Ethernet address as agents write it that know no extensions.
 const OLD_MAC: u8 = 255;
 
@@ -70,8 +71,10 @@ pub struct Meta {
     pub is_starting: bool,
     /// The node's kernel answers peers that ask for connections.
     pub is_answering: bool,
-    /// The rules of kube-proxy are in the node's kernel.
+    /// The rules of kube-proxy are in the node's kernel, and no other proxy has replaced it.
     pub has_rules: bool,
+    /// kube-proxy or its replacement reports on its health port that it works.
+    pub is_proxy_healthy: bool,
     /// The agent reads `nodeSelector` and `preferredNodes` of ServiceGroups, and labels in `purelb.io/node-affinity`. While one does not,
     /// no agent elects by them, or two nodes would announce an address, or none.
     pub reads_selectors: bool,
@@ -198,6 +201,7 @@ impl Meta {
         }
         let more = [
             (self.has_rules, HAS_RULES),
+            (self.is_proxy_healthy, PROXY_HEALTHY),
             (self.reads_selectors, READS_SELECTORS),
             (self.directs, DIRECTS),
         ];
@@ -267,6 +271,7 @@ impl Meta {
             is_starting: flags & STARTING != 0,
             is_answering: flags & ANSWERING != 0,
             has_rules: more & HAS_RULES != 0,
+            is_proxy_healthy: more & PROXY_HEALTHY != 0,
             reads_selectors: more & READS_SELECTORS != 0,
             directs: more & DIRECTS != 0,
             given_back: flags >> GIVEN_BACK_SHIFT,
@@ -576,6 +581,7 @@ mod tests {
             is_starting: bool,
             is_answering: bool,
             has_rules: bool,
+            is_proxy_healthy: bool,
             reads_selectors: bool,
             directs: bool,
             with_old_macs: bool,
@@ -587,7 +593,7 @@ mod tests {
             let mac = |(subnet, index): (&IpNet, u8)| (subnet.addr(), [2, 0, 0, 0, 0, index % links]);
             let macs = subnets.iter().zip(0..).map(mac).collect();
             let moved_to = subnets.first().map(IpNet::addr);
-            let meta = Meta { is_leaving, is_drained, is_starting, is_answering, has_rules, reads_selectors, directs, given_back, generation, subnets, macs, moved_to };
+            let meta = Meta { is_leaving, is_drained, is_starting, is_answering, has_rules, is_proxy_healthy, reads_selectors, directs, given_back, generation, subnets, macs, moved_to };
             let encoded = meta.encode(with_old_macs);
             prop_assert!(encoded.bytes.len() <= MAX_META_LEN);
             let read = Meta::decode(&encoded.bytes).unwrap();
