@@ -45,7 +45,7 @@ metadata:
   name: direct
   annotations: {purelb.io/service-group: routed}
   labels: {service.kubernetes.io/service-proxy-name: another}
-spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: web}, ports: [{port: 8080}]}
+spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, ports: [{port: 8080}]}
 ";
 
 /// Services of two types that name the local addresses in `externalIPs`.
