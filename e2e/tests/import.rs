@@ -209,8 +209,92 @@ fn the_documented_commands_migrate_from_metallb() -> Result<()> {
         }
         let after = specs().await?;
         ensure!(after == before, "Services were changed:\n{before}\n{after}");
-        Ok(())
+
+        check_agrees_with_the_api_server(&lab).await?;
+        kube_vip_names_its_config_map(&lab).await
     })
+}
+
+/// `check -f` rejects the objects that a dry run on the API server rejects, and no others.
+async fn check_agrees_with_the_api_server(lab: &Lab) -> Result<()> {
+    let object = |version: &str, kind: &str, spec: &str| {
+        format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: a, namespace: purelb}}\nspec: {spec}\n")
+    };
+    let group = |pool: &str, rest: &str| {
+        let spec = format!("{{local: {{v4pool: {{pool: {pool}, subnet: 10.31.0.0/16}}}}{rest}}}");
+        object("purelb.io/v2", "ServiceGroup", &spec)
+    };
+    let agent = |spec: &str| object("purelb.io/v2", "LBNodeAgent", spec);
+    let service = |spec: &str| object("v1", "Service", &format!("{{type: LoadBalancer, {spec}}}"));
+
+    let path = "/run/lab/object.yaml";
+    for (manifest, is_valid) in [
+        (group("10.31.7.0/28", ", namespaces: [shop], order: null"), true),
+        (
+            group("10.31.7.0/28", ", enforceNamespaces: true").replace("/v2", "/v1"),
+            true,
+        ),
+        (group("10.31.7.0/28", ", enforceNamespaces: true"), false),
+        (group("10.31.7.0/28", ", namespace: [shop]"), false),
+        (group("10.31.7.0/28", ", routes: [{med: 1}]"), false),
+        (group("10.31.7.0/28", "").replace("name: a", "name: Bad_Name"), false),
+        (group("10.31.7.9-10.31.7.10", ""), true),
+        (group("10.31.7.10-10.31.7.9", ""), false),
+        (group("10.32.7.0/28", ""), false),
+        (agent("{local: {localinterface: eth0}}"), false),
+        (
+            agent("{bgp: {as: 4200000000, neighbors: [{address: gateway, as: external}]}}"),
+            true,
+        ),
+        (
+            agent("{bgp: {as: 1, neighbors: [{address: 10.0.0.1, interface: eth0, as: 2}]}}"),
+            false,
+        ),
+        (
+            service("ports: [{name: a, port: 53}, {name: b, port: 53, protocol: UDP}]"),
+            true,
+        ),
+        (
+            service("ports: [{port: 80}], loadBalancerSourceRanges: [10.0.0.1]"),
+            false,
+        ),
+    ] {
+        std::fs::write(lab.outside(path), &manifest)?;
+        let applied = lab.kubectl(["apply", "--dry-run=server", "-f", path]).await;
+        ensure!(applied.is_ok() == is_valid, "{manifest}{applied:?}");
+        let checked = lab.purelb(["check", "-f", path]).await?;
+        ensure!(checked.stdout.contains("PLB50") != is_valid, "{manifest}{checked:?}");
+    }
+    Ok(())
+}
+
+/// The cloud provider of kube-vip can name any `ConfigMap`, also in another namespace.
+async fn kube_vip_names_its_config_map(lab: &Lab) -> Result<()> {
+    let objects = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: provider, namespace: kube-system}
+spec:
+  replicas: 0
+  selector: {matchLabels: {app: provider}}
+  template:
+    metadata: {labels: {app: provider}}
+    spec:
+      containers:
+      - name: provider
+        image: kube-vip-cloud-provider
+        env: [{name: KUBEVIP_CONFIG_MAP, value: pools}, {name: KUBEVIP_NAMESPACE, value: web}]
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: pools, namespace: web}
+data: {range-shop: 10.31.9.1-10.31.9.9}
+";
+    lab.apply(objects).await?;
+    let imported = lab.purelb(["import", "kube-vip"]).await?.success()?;
+    ensure!(imported.contains("pool: 10.31.9.1-10.31.9.9"), "{imported}");
+    ensure!(!imported.contains("carried over"), "{imported}");
+    Ok(())
 }
 
 #[test]

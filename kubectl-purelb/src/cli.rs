@@ -157,7 +157,7 @@ pub enum Show {
         /// Exit with 1 for warnings, too
         #[arg(long)]
         strict: bool,
-        /// Check what would be wrong if the objects of this file were applied; - reads the standard input. Changes nothing
+        /// Check what would be wrong if the objects of this file or directory were applied; - reads the standard input. Changes nothing
         #[arg(short, long = "filename", value_name = "FILE")]
         files: Vec<PathBuf>,
         /// Check the cluster before an installation
@@ -215,7 +215,7 @@ pub struct ImportArgs {
     /// Only these load balancers
     #[arg(value_enum)]
     pub from: Vec<Peer>,
-    /// Read objects from a file instead of the cluster; - reads the standard input
+    /// Read objects from a file or directory instead of the cluster; - reads the standard input
     #[arg(short, long = "filename", value_name = "FILE")]
     pub files: Vec<PathBuf>,
     /// Subnet of the nodes, which the settings of other load balancers lack. Can be repeated

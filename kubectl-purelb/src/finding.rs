@@ -68,11 +68,19 @@ pub enum Area {
     Groups,
     /// Services and their addresses.
     Services,
+    /// Manifests of `check -f`.
+    Files,
 }
 
 impl Area {
     /// All of them, in the order in which they are shown.
-    pub const ALL: [Self; 4] = [Self::Installation, Self::Nodes, Self::Groups, Self::Services];
+    pub const ALL: [Self; 5] = [
+        Self::Installation,
+        Self::Nodes,
+        Self::Groups,
+        Self::Services,
+        Self::Files,
+    ];
 
     /// The heading.
     pub const fn title(self) -> &'static str {
@@ -81,6 +89,7 @@ impl Area {
             Self::Nodes => "nodes",
             Self::Groups => "groups",
             Self::Services => "Services",
+            Self::Files => "files",
         }
     }
 }
@@ -135,6 +144,7 @@ fn area(code: &str) -> Area {
         Some(b'1') => Area::Installation,
         Some(b'2') => Area::Nodes,
         Some(b'3') => Area::Groups,
+        Some(b'5') => Area::Files,
         _ => Area::Services,
     }
 }

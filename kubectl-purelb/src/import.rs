@@ -2,16 +2,21 @@
 //!
 //! A plain function of objects, wherever they come from. Each load balancer has a file that reads its objects into a [`Draft`];
 //! what follows from that is the same for all: names, subnets, which group is `default`, and what is written on Services. Whatever
-//! has no equivalent here becomes a [`Remark`] that says what to do about it. What is printed was read by the programs' own parsers.
+//! has no equivalent here becomes a [`Remark`] that says what to do about it. The programs' own parsers check the result.
+//!
+//! Each field of the input is converted, named in a remark, or listed as without effect: `field` records what the converters read, and
+//! `unread` reports the rest.
 
 mod bgp;
 mod cilium;
+mod field;
 mod kubevip;
 mod metallb;
 mod purelb;
 mod routes;
 mod servicelb;
 mod services;
+mod unread;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -30,7 +35,11 @@ use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::core::{Selector, SelectorExt as _};
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
+
+use self::field::{Field, of_kind};
+use crate::documents::{Document, Documents};
+use crate::schema::KindSchema;
 
 /// As many ranges of a family has a group at most: its definition says so.
 const MOST_RANGES: usize = 64;
@@ -52,6 +61,73 @@ pub enum Peer {
     Purelb,
 }
 
+/// The custom resources of a load balancer that are converted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CustomKinds {
+    peer: Peer,
+    pub(crate) group: &'static str,
+    /// The newest first.
+    pub(crate) versions: &'static [&'static str],
+    pub(crate) kinds: &'static [&'static str],
+}
+
+pub(crate) const CUSTOM_KINDS: [CustomKinds; 3] = [
+    CustomKinds {
+        peer: Peer::Purelb,
+        group: "bgp.purelb.io",
+        versions: &["v1"],
+        kinds: &["BGPConfiguration"],
+    },
+    CustomKinds {
+        peer: Peer::Metallb,
+        group: "metallb.io",
+        versions: &["v1beta2", "v1beta1"],
+        kinds: &[
+            "IPAddressPool",
+            "AddressPool",
+            "L2Advertisement",
+            "BGPAdvertisement",
+            "BGPPeer",
+            "BFDProfile",
+            "Community",
+        ],
+    },
+    CustomKinds {
+        peer: Peer::Cilium,
+        group: "cilium.io",
+        versions: &["v2", "v2alpha1"],
+        kinds: &[
+            "CiliumLoadBalancerIPPool",
+            "CiliumL2AnnouncementPolicy",
+            "CiliumBGPPeeringPolicy",
+            "CiliumBGPClusterConfig",
+            "CiliumBGPAdvertisement",
+            "CiliumBGPPeerConfig",
+            "CiliumBGPNodeConfigOverride",
+        ],
+    },
+];
+
+/// Whether this is a custom resource that `import` converts.
+pub(crate) fn converts(group: &str, kind: &str) -> bool {
+    let mut all = CUSTOM_KINDS.iter();
+    all.any(|custom| custom.group == group && custom.kinds.contains(&kind))
+}
+
+/// The objects that the converters read.
+struct ImportInput {
+    objects: Vec<Field>,
+    /// The user has chosen the objects. In a cluster, any owner of a namespace can add some.
+    is_from_files: bool,
+}
+
+impl ImportInput {
+    fn new(objects: &[Value], is_from_files: bool) -> Self {
+        let objects = objects.iter().map(Field::from).collect();
+        Self { objects, is_from_files }
+    }
+}
+
 /// Where a load balancer's administrator writes its objects: the namespaces that its controller runs in.
 ///
 /// Any owner of a namespace can write a pool or a `ConfigMap` of any name there, and even run a controller. Only administrators write
@@ -60,57 +136,76 @@ pub enum Peer {
 struct ControllerNamespaces {
     peer: Peer,
     namespaces: BTreeSet<String>,
+    /// Files without bindings can use any namespace, as long as they use only one.
+    allows_any_single: bool,
 }
 
 impl ControllerNamespaces {
     /// The namespaces of `peer`: those of the accounts in `ClusterRoleBinding`s with its name, else the usual one.
-    fn of(objects: &[Value], peer: Peer) -> Self {
+    fn of(input: &ImportInput, peer: Peer) -> Self {
         let (part, usual) = match peer {
             Peer::Metallb => ("metallb", &["metallb-system"][..]),
             Peer::Purelb => ("purelb:", &["purelb", "purelb-system"][..]),
-            Peer::KubeVip | Peer::Cilium | Peer::Servicelb => ("kube-vip", &["kube-system"][..]),
+            Peer::Cilium => ("cilium", &["kube-system"][..]),
+            Peer::KubeVip | Peer::Servicelb => ("kube-vip", &["kube-system"][..]),
         };
-        let bindings = of_kind(objects, "rbac.authorization.k8s.io", "ClusterRoleBinding");
-        let bindings = bindings.filter(|binding| name_of(binding).contains(part));
-        let subjects = bindings.flat_map(|binding| list(binding, "/subjects"));
-        let accounts = subjects.filter(|subject| text(subject, "/kind") == Some("ServiceAccount"));
+        let bindings = of_kind(&input.objects, "rbac.authorization.k8s.io", "ClusterRoleBinding").into_iter();
+        let bindings = bindings.filter(|binding| binding.name().contains(part));
+        let subjects = bindings.flat_map(|binding| binding.list("subjects"));
+        let accounts = subjects.filter(|subject| subject.kind() == "ServiceAccount");
         let mut namespaces: BTreeSet<String> = accounts
-            .filter_map(|subject| Some(text(subject, "/namespace")?.to_owned()))
+            .filter_map(|subject| Some(subject.peek("namespace")?.to_owned()))
             .collect();
+
+        let allows_any_single = input.is_from_files && namespaces.is_empty();
         // Static Pods of kube-vip have no account.
         if namespaces.is_empty() || peer == Peer::KubeVip {
             namespaces.extend(usual.iter().map(ToString::to_string));
         }
-        Self { peer, namespaces }
+        Self {
+            peer,
+            namespaces,
+            allows_any_single,
+        }
     }
 
-    /// Selects the objects that an administrator wrote. Files may leave the namespace out. A remark names the others.
-    fn own<'a>(&self, objects: impl Iterator<Item = &'a Value>, draft: &mut Draft) -> Vec<&'a Value> {
-        let is_own = |object: &&Value| {
-            let namespace = text(object, "/metadata/namespace");
-            namespace.is_none_or(|namespace| self.namespaces.contains(namespace))
-        };
-        let (own, others): (Vec<&Value>, Vec<&Value>) = objects.partition(is_own);
+    /// Whether an object is in one of the namespaces. Files may leave the namespace out.
+    fn contains(&self, object: &Field) -> bool {
+        object
+            .namespace()
+            .is_none_or(|namespace| self.namespaces.contains(namespace))
+    }
+
+    /// Selects the objects that an administrator wrote. A remark names the others.
+    fn own<'a>(&self, objects: impl Iterator<Item = &'a Field>, draft: &mut Draft) -> Vec<&'a Field> {
+        let objects: Vec<&Field> = objects.collect();
+        let used: BTreeSet<&str> = objects.iter().filter_map(|object| object.namespace()).collect();
+        if self.allows_any_single && used.len() == 1 {
+            return objects;
+        }
+
+        let (own, others): (Vec<&Field>, Vec<&Field>) = objects.into_iter().partition(|object| self.contains(object));
+        let namespaces: Vec<&str> = self.namespaces.iter().map(String::as_str).collect();
         for object in others {
-            let namespaces: Vec<&str> = self.namespaces.iter().map(String::as_str).collect();
             let message = format!(
-                "ignored: {} runs in namespace {}, and objects of other namespaces are not trusted. If it does run in this one, add \
-                 its ClusterRoleBindings to the input",
+                "ignored: {} runs in namespace {}, and objects of other namespaces are not trusted. If it does run in this one, pass \
+                 only the objects of this namespace with -f",
                 self.peer.name(),
                 namespaces.join(" and ")
             );
-            draft.remark(called(object), message);
+            object.mark_read();
+            draft.skip(object.title(), message);
         }
         own
     }
 }
 
-/// The namespaces that may have the configuration of other load balancers, by the `ClusterRoleBinding`s among `objects`.
+/// The namespaces that may have the configuration of other load balancers, by the bindings and workloads among `objects`.
 pub fn homes(objects: &[Value]) -> BTreeSet<String> {
-    let peers = [Peer::Metallb, Peer::KubeVip].into_iter();
-    peers
-        .flat_map(|peer| ControllerNamespaces::of(objects, peer).namespaces)
-        .collect()
+    let input = ImportInput::new(objects, false);
+    let peers = [Peer::Metallb, Peer::KubeVip, Peer::Cilium].into_iter();
+    let namespaces = peers.flat_map(|peer| ControllerNamespaces::of(&input, peer).namespaces);
+    namespaces.chain(kubevip::config_namespaces(&input)).collect()
 }
 
 impl Peer {
@@ -196,6 +291,8 @@ pub struct Import {
     pub values: Option<Value>,
     /// Steps that the user has to take by hand.
     pub remarks: Vec<Remark>,
+    /// The first remark about input that could not be read. If there is one, the result is incomplete.
+    pub failure: Option<Remark>,
 }
 
 /// How the addresses of a pool reach the network.
@@ -217,7 +314,7 @@ struct Pool {
     name: String,
     /// Its name here.
     group: String,
-    ranges: Vec<Written>,
+    ranges: Vec<WrittenRange>,
     way: Way,
     /// Services get its addresses without asking.
     is_open: bool,
@@ -248,12 +345,12 @@ impl Pool {
 
 /// A range, and how it is written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Written {
+struct WrittenRange {
     range: AddressRange,
     text: String,
 }
 
-impl Written {
+impl WrittenRange {
     fn of_net(net: IpNet) -> Self {
         let net = net.trunc();
         let (range, text) = (AddressRange::from(net), net.to_string());
@@ -290,8 +387,10 @@ struct Draft {
     /// ServiceGroups that are there already, with what is new in them.
     changed: Vec<ServiceGroup>,
     remarks: Vec<Remark>,
-    /// Some load balancer was met.
-    peers: BTreeSet<Peer>,
+    /// The first remark about input that could not be read.
+    failure: Option<Remark>,
+    /// The first remark about an object with settings that was not used.
+    skipped: Option<Remark>,
 }
 
 impl Draft {
@@ -301,34 +400,84 @@ impl Draft {
             self.remarks.push(remark);
         }
     }
+
+    /// A remark about input that cannot be read. The import is then incomplete.
+    fn fail(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
+        self.failure
+            .get_or_insert_with(|| Remark::new(object.as_ref(), message.as_ref()));
+        self.remark(object, message);
+    }
+
+    /// A remark about an object that is not used. The import is incomplete if no other object leads to a result.
+    fn skip(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
+        self.skipped
+            .get_or_insert_with(|| Remark::new(object.as_ref(), message.as_ref()));
+        self.remark(object, message);
+    }
 }
 
-/// Translates objects. Those of ours among them, Nodes and LBNodes tell what is there already.
+/// Converts the objects of a cluster. Its ServiceGroups, Nodes and LBNodes show what exists already.
 pub fn import(objects: &[Value], options: &Options) -> Import {
+    convert(objects, &ImportInput::new(objects, false), Draft::default(), options)
+}
+
+/// Converts the objects of files.
+pub fn import_files(files: &Documents, options: &Options) -> Import {
+    let mut draft = Draft::default();
+    for (file, reason) in &files.unreadable {
+        draft.fail(file, format!("it is left out: {reason}"));
+    }
+
+    // The overlays of a directory often repeat an object.
+    let mut seen = BTreeSet::new();
+    let objects = files
+        .documents
+        .iter()
+        .filter(|document| seen.insert(document.value.to_string()));
+    let objects: Vec<Value> = objects.map(named_object).collect();
+    convert(&objects, &ImportInput::new(&objects, true), draft, options)
+}
+
+/// The object of a document. One without a kind, such as the values of a chart, is named after its file for remarks.
+fn named_object(document: &Document) -> Value {
+    let value = &document.value;
+    if value.get("kind").is_some_and(Value::is_string) {
+        return value.clone();
+    }
+    json!({"apiVersion": value.get("apiVersion"), "metadata": {"name": format!("in {}", document.file)}, "content": value})
+}
+
+/// `input` has the same objects as `objects`, in the same order.
+fn convert(objects: &[Value], input: &ImportInput, mut draft: Draft, options: &Options) -> Import {
     let peers = if options.peers.is_empty() {
         &Peer::ALL[..]
     } else {
         &options.peers
     };
-    let known = Known::of(objects, options);
-    let mut draft = Draft::default();
+    let known = Known::of(objects, input, options);
     for peer in peers {
         match peer {
-            Peer::Metallb => metallb::read(objects, &mut draft),
-            Peer::KubeVip => kubevip::read(objects, &mut draft),
-            Peer::Cilium => cilium::read(objects, &mut draft),
-            Peer::Servicelb => servicelb::read(objects, &mut draft),
-            Peer::Purelb => purelb::read(objects, &known.groups, &mut draft),
+            Peer::Metallb => metallb::read(input, &mut draft),
+            Peer::KubeVip => kubevip::read(input, &mut draft),
+            Peer::Cilium => cilium::read(input, &mut draft),
+            Peer::Servicelb => servicelb::read(input, &mut draft),
+            Peer::Purelb => purelb::read(input, &known.groups, &mut draft),
         }
     }
-    draft.pools.retain(|pool| !pool.ranges.is_empty());
+    unread::report_custom_resources(&input.objects, peers, &mut draft);
+
+    let empty: Vec<Pool> = draft.pools.extract_if(.., |pool| pool.ranges.is_empty()).collect();
+    for pool in empty {
+        draft.fail(pool.origin, "it has no usable range, and is left out");
+    }
     name(&mut draft, &known);
     let mut import = Import {
         groups: groups(&mut draft, &known, options),
         agents: agents(&mut draft, options),
         ..Import::default()
     };
-    if let Some(bgp) = bgp::config(&draft.sessions, &mut draft.remarks) {
+    if let Some(bgp) = bgp::config(&mut draft) {
+        import.values = Some(bgp::values(&bgp));
         let spec = LBNodeAgentSpec {
             bgp: Some(bgp),
             ..LBNodeAgentSpec::default()
@@ -338,13 +487,36 @@ pub fn import(objects: &[Value], options: &Options) -> Import {
         agent.metadata.namespace = Some(options.namespace.clone());
         import.agents.push(agent);
     }
+
     judged(&mut import.groups, &mut draft, &known, options);
-    let is_left = |pool: &Pool, groups: &[ServiceGroup]| {
-        let mut names = groups.iter().filter_map(|group| group.metadata.name.as_deref());
-        names.any(|name| name == pool.group)
-    };
-    draft.pools.retain(|pool| is_left(pool, &import.groups));
-    let read = import.groups.iter().filter_map(|group| {
+    let names: BTreeSet<&str> = import
+        .groups
+        .iter()
+        .filter_map(|group| group.metadata.name.as_deref())
+        .collect();
+    draft.pools.retain(|pool| names.contains(pool.group.as_str()));
+    report_route_conflicts(&import.groups, &mut draft);
+    import.groups.append(&mut draft.changed);
+    report_schema_errors(&import, &mut draft);
+
+    let services = input
+        .objects
+        .iter()
+        .zip(objects)
+        .filter(|(field, _)| field.is("", "Service"));
+    import.services = services::annotate(services, peers, &mut draft, &known, options);
+    if input.is_from_files {
+        unread::report_other_objects(&input.objects, peers, &mut draft);
+    }
+
+    let is_empty = import.groups.is_empty() && import.agents.is_empty();
+    import.failure = draft.failure.or(draft.skipped.filter(|_| is_empty));
+    import.remarks = draft.remarks;
+    import
+}
+
+fn report_route_conflicts(groups: &[ServiceGroup], draft: &mut Draft) {
+    let read = groups.iter().filter_map(|group| {
         let name = group.metadata.name.as_deref()?;
         Some((name, group.spec.parse().ok()?, group.spec.routes.as_deref()))
     });
@@ -352,11 +524,18 @@ pub fn import(objects: &[Value], options: &Options) -> Import {
     for conflict in route_conflicts(read.iter().map(|(name, group, routes)| (*name, group.pools(), *routes))) {
         draft.remark("ServiceGroups", conflict.to_string());
     }
-    import.groups.append(&mut draft.changed);
-    import.services = services::annotate(objects, peers, &mut draft, &known, options);
-    import.values = bgp::values(&draft.sessions, &mut draft.remarks);
-    import.remarks = draft.remarks;
-    import
+}
+
+/// Reports values that the other load balancer allows and the definitions do not, such as a longer list.
+fn report_schema_errors(import: &Import, draft: &mut Draft) {
+    let groups = import.groups.iter().map(|group| json!(group));
+    for object in groups.chain(import.agents.iter().map(|agent| json!(agent))) {
+        let errors = KindSchema::of(&object).map(|schema| schema.check_fields(&object));
+        if let Some(errors) = errors.filter(|errors| !errors.is_empty()) {
+            let message = format!("correct it before you apply it: {}", errors.join("; "));
+            draft.fail(Field::from(&object).title(), message);
+        }
+    }
 }
 
 /// Existing objects, apart from those of other load balancers.
@@ -370,18 +549,20 @@ struct Known {
 }
 
 impl Known {
-    fn of(objects: &[Value], options: &Options) -> Self {
-        let ours = of_kind(objects, crds::API_GROUP, "ServiceGroup");
-        let groups = ours.filter_map(|object| serde_json::from_value(object.clone()).ok());
-        let nodes = of_kind(objects, crds::API_GROUP, "LBNode");
-        let is_agents = |node: &&Value| text(node, "/metadata/namespace").is_none_or(|of| of == options.namespace);
-        let interfaces = nodes
-            .filter(is_agents)
-            .flat_map(|node| list(node, "/status/interfaces"));
-        let subnets = interfaces.flat_map(|interface| texts(interface, "/subnets"));
+    fn of(objects: &[Value], input: &ImportInput, options: &Options) -> Self {
+        let ours = input.objects.iter().zip(objects);
+        let ours = ours.filter(|(field, _)| field.is(crds::API_GROUP, "ServiceGroup"));
+        let groups = ours.filter_map(|(_, object)| serde_json::from_value(object.clone()).ok());
+
+        let nodes = of_kind(&input.objects, crds::API_GROUP, "LBNode").into_iter();
+        let nodes = nodes.filter(|node| node.namespace().is_none_or(|of| of == options.namespace));
+        let interfaces = nodes.flat_map(|node| node.list("status.interfaces"));
+        let subnets = interfaces.flat_map(|interface| interface.texts("subnets"));
         let subnets = subnets.filter_map(|net| net.parse::<IpNet>().ok());
-        let addresses = of_kind(objects, "", "Node").flat_map(|node| list(node, "/status/addresses"));
-        let addresses = addresses.filter_map(|address| text(address, "/address")?.parse().ok());
+
+        let nodes = of_kind(&input.objects, "", "Node").into_iter();
+        let addresses = nodes.flat_map(|node| node.list("status.addresses"));
+        let addresses = addresses.filter_map(|address| address.peek("address")?.parse().ok());
         Self {
             groups: groups.collect(),
             subnets: options
@@ -442,7 +623,8 @@ fn name(draft: &mut Draft, known: &Known) {
             .iter()
             .find(|group| group.metadata.name.as_deref() == Some(DEFAULT));
         named.and_then(|group| group.spec.parse().ok()).is_some_and(|group| {
-            let overlaps = |written: &Written| group.pools().iter().any(|pool| pool.range.overlaps(&written.range));
+            let overlaps =
+                |written: &WrittenRange| group.pools().iter().any(|pool| pool.range.overlaps(&written.range));
             !first.ranges.iter().any(overlaps)
         })
     };
@@ -512,7 +694,7 @@ fn groups(draft: &mut Draft, known: &Known, options: &Options) -> Vec<ServiceGro
     for pool in &draft.pools {
         let mut pools = Pools::default();
         for family in [Family::V4, Family::V6] {
-            let ranges: Vec<&Written> = pool.ranges.iter().filter(|it| it.range.family() == family).collect();
+            let ranges: Vec<&WrittenRange> = pool.ranges.iter().filter(|it| it.range.family() == family).collect();
             if ranges.len() > MOST_RANGES {
                 remarks.push((
                     pool.origin.clone(),
@@ -524,9 +706,16 @@ fn groups(draft: &mut Draft, known: &Known, options: &Options) -> Vec<ServiceGro
                     ),
                 ));
             }
-            let entry = |written: &&Written| {
+            let entry = |written: &&WrittenRange| {
                 let (subnet, is_known) = subnet(written.range, pool.way, &known.subnets);
-                if !is_known {
+                if !is_known && known.subnets.iter().any(|net| Family::of(net.addr()) == family) {
+                    let message = format!(
+                        "no node would announce {}: it is in none of the nodes' subnets. Give the nodes an address in its subnet, or \
+                         make the group remote and route it to the nodes. Its subnet {subnet} is a guess",
+                        written.text
+                    );
+                    remarks.push((pool.origin.clone(), message));
+                } else if !is_known {
                     guessed.insert(format!("{} ({subnet})", pool.group));
                 }
                 AddressPool {
@@ -581,8 +770,8 @@ fn groups(draft: &mut Draft, known: &Known, options: &Options) -> Vec<ServiceGro
         draft.remark(
             "subnets",
             format!(
-                "these subnets are guesses, because the pools name none: {}. A subnet only determines the broadcast address. Pass \
-                 the nodes' subnet with --subnet, or correct them",
+                "these subnets are guesses, because the pools name none: {}. Nodes announce a local pool only if they are in its \
+                 subnet. Pass the nodes' subnet with --subnet, or correct them",
                 guessed.join(", ")
             ),
         );
@@ -665,7 +854,7 @@ fn agents(draft: &mut Draft, options: &Options) -> Vec<LBNodeAgent> {
             .map(|error| error.to_string())
             .or_else(|| spec.selector().err().map(|error| error.to_string()));
         if let Some(fault) = fault {
-            draft.remark(
+            draft.fail(
                 &announcer.origin,
                 format!("it cannot be translated: {fault}. Write an LBNodeAgent by hand"),
             );
@@ -710,32 +899,61 @@ fn judged(groups: &mut Vec<ServiceGroup>, draft: &mut Draft, known: &Known, opti
         let origin = origin.map_or_else(|| format!("ServiceGroup {}", key.1), |pool| pool.origin.clone());
         // Of two that overlap the second gives out nothing until that is mended; which one is to be changed only its author knows.
         let is_kept = matches!(verdict, Verdict::Overlaps { .. });
-        let what = if is_kept {
-            "remove the common addresses from one of them: until then it assigns no addresses"
+        let fault = format!("ServiceGroup {}: {fault}", key.1);
+        if is_kept {
+            let advice = "remove the common addresses from one of them: until then it assigns no addresses";
+            draft.remark(origin, format!("{fault}; {advice}"));
         } else {
-            "it is left out"
-        };
-        draft.remark(origin, format!("ServiceGroup {}: {fault}; {what}", key.1));
+            draft.fail(origin, format!("{fault}; it is left out"));
+        }
         is_kept
     });
 }
 
 /// Reads `from-to`, a CIDR or one address, separated by commas. What cannot be read is told.
-fn ranges(origin: &str, texts: impl IntoIterator<Item = impl AsRef<str>>, draft: &mut Draft) -> Vec<Written> {
+fn ranges(origin: &str, texts: impl IntoIterator<Item = impl AsRef<str>>, draft: &mut Draft) -> Vec<WrittenRange> {
     let mut found = Vec::new();
     for text in texts {
         for part in text.as_ref().split(',').map(str::trim).filter(|part| !part.is_empty()) {
             let read = match part.parse::<IpNet>() {
-                Ok(net) => Ok(Written::of_net(net)),
-                Err(_) => part.parse().map(Written::of_range),
+                Ok(net) => Ok(WrittenRange::of_net(net)),
+                Err(_) => part.parse().map(WrittenRange::of_range),
             };
             match read {
                 Ok(written) => found.push(written),
-                Err(error) => draft.remark(origin, format!("its range {part} is left out: {error}")),
+                Err(error) => {
+                    draft.fail(
+                        origin,
+                        format!("its range {part} is left out: {error}{}", variable_hint(part)),
+                    );
+                }
             }
         }
     }
     found
+}
+
+/// A hint for a value that contains a variable of Flux, envsubst, Ansible or Helm; empty for other values.
+fn variable_hint(value: &str) -> &'static str {
+    if value.contains('$') || value.contains("{{") {
+        " (fill in variables first, for example with envsubst)"
+    } else {
+        ""
+    }
+}
+
+/// A CIDR without its first and its last address, unless it has only one or two.
+fn without_ends(written: WrittenRange) -> WrittenRange {
+    let range = written.range;
+    let inner = || {
+        let (first, last) = (
+            number(range.first()).checked_add(1)?,
+            number(range.last()).checked_sub(1)?,
+        );
+        let (first, last) = (address(range.family(), first)?, address(range.family(), last)?);
+        format!("{first}-{last}").parse().ok().filter(|_| first <= last)
+    };
+    inner().map_or(written, WrittenRange::of_range)
 }
 
 /// The way of addresses for which routes of these prefix lengths are announced; none: one for each address. A ServiceGroup has one length:
@@ -743,13 +961,13 @@ fn ranges(origin: &str, texts: impl IntoIterator<Item = impl AsRef<str>>, draft:
 fn routed(
     origin: &str,
     lengths: impl Iterator<Item = (Option<u8>, Option<u8>)>,
-    ranges: &[Written],
+    ranges: &[WrittenRange],
     draft: &mut Draft,
 ) -> Way {
     let (mut v4, mut v6) = (BTreeSet::new(), BTreeSet::new());
     for (of_v4, of_v6) in lengths {
-        v4.insert(of_v4.filter(|length| (8..=32).contains(length)).unwrap_or(32));
-        v6.insert(of_v6.filter(|length| (8..=128).contains(length)).unwrap_or(128));
+        v4.insert(of_v4.unwrap_or(32));
+        v6.insert(of_v6.unwrap_or(128));
     }
     let mut lost = BTreeSet::new();
     for (family, lengths) in [(Family::V4, &v4), (Family::V6, &v6)] {
@@ -780,15 +998,15 @@ fn routed(
 }
 
 /// Ranges of which none overlaps another, in the order of their addresses. One that nothing was joined to is written as it was.
-fn united(mut ranges: Vec<Written>) -> Vec<Written> {
+fn united(mut ranges: Vec<WrittenRange>) -> Vec<WrittenRange> {
     ranges.sort_by_key(|written| (written.range.first(), std::cmp::Reverse(written.range.last())));
-    let mut united: Vec<Written> = Vec::new();
+    let mut united: Vec<WrittenRange> = Vec::new();
     for written in ranges {
         match united.last_mut().filter(|last| last.range.overlaps(&written.range)) {
             Some(last) if written.range.last() > last.range.last() => {
                 let both = format!("{}-{}", last.range.first(), written.range.last());
                 if let Ok(range) = both.parse() {
-                    *last = Written::of_range(range);
+                    *last = WrittenRange::of_range(range);
                 }
             }
             Some(_) => {}
@@ -799,7 +1017,7 @@ fn united(mut ranges: Vec<Written>) -> Vec<Written> {
 }
 
 /// Ranges without the IPv4 addresses that end in 0 or 255, which some old routers and clients take for those of networks.
-fn without_buggy(origin: &str, ranges: Vec<Written>, draft: &mut Draft) -> Vec<Written> {
+fn without_buggy(origin: &str, ranges: Vec<WrittenRange>, draft: &mut Draft) -> Vec<WrittenRange> {
     let mut kept = Vec::new();
     for written in ranges {
         let range = written.range;
@@ -825,7 +1043,7 @@ fn without_buggy(origin: &str, ranges: Vec<Written>, draft: &mut Draft) -> Vec<W
                     && from <= to
                     && let Ok(range) = format!("{from}-{to}").parse()
                 {
-                    kept.push(Written::of_range(range));
+                    kept.push(WrittenRange::of_range(range));
                 }
             }
             let is_same = kept.len() == before + 1 && kept.last().is_some_and(|it| it.range == range);
@@ -852,48 +1070,6 @@ fn exactly(names: &[&str]) -> Option<String> {
     (!names.is_empty()).then(|| format!("^({})$", names.join("|")))
 }
 
-/// The objects of a kind of an API group, whatever their version; the group without a name is the empty text.
-fn of_kind<'a>(
-    objects: impl IntoIterator<Item = &'a Value>,
-    group: &'a str,
-    kind: &'a str,
-) -> impl Iterator<Item = &'a Value> {
-    objects.into_iter().filter(move |object| {
-        let version = text(object, "/apiVersion").unwrap_or_default();
-        let of = version.split_once('/').map_or("", |(group, _)| group);
-        of == group && text(object, "/kind") == Some(kind)
-    })
-}
-
-fn text<'a>(object: &'a Value, at: &str) -> Option<&'a str> {
-    object.pointer(at)?.as_str()
-}
-
-fn list<'a>(object: &'a Value, at: &str) -> impl Iterator<Item = &'a Value> {
-    object.pointer(at).and_then(Value::as_array).into_iter().flatten()
-}
-
-fn texts<'a>(object: &'a Value, at: &str) -> impl Iterator<Item = &'a str> {
-    list(object, at).filter_map(Value::as_str)
-}
-
-fn is_true(object: &Value, at: &str) -> Option<bool> {
-    object.pointer(at)?.as_bool()
-}
-
-fn name_of(object: &Value) -> &str {
-    text(object, "/metadata/name").unwrap_or_default()
-}
-
-/// An object as people call it.
-fn called(object: &Value) -> String {
-    let kind = text(object, "/kind").unwrap_or_default();
-    match text(object, "/metadata/namespace") {
-        Some(namespace) => format!("{kind} {namespace}/{}", name_of(object)),
-        None => format!("{kind} {}", name_of(object)),
-    }
-}
-
 /// A selector as ServiceGroups have it; none if it selects all Services. An error: ServiceGroups cannot have it.
 fn service_selector(selector: LabelSelector) -> Result<Option<LabelSelector>, SelectorError> {
     match crds::selector::read("serviceSelector", &selector) {
@@ -903,27 +1079,8 @@ fn service_selector(selector: LabelSelector) -> Result<Option<LabelSelector>, Se
     }
 }
 
-/// Label selectors in a list, those that select everything left out.
-fn selectors(object: &Value, at: &str) -> Vec<LabelSelector> {
-    let read = list(object, at).filter_map(|value| serde_json::from_value(value.clone()).ok());
-    read.filter(|selector| *selector != LabelSelector::default()).collect()
-}
-
-/// Whether a selector selects all: it is absent or empty.
-fn selects_all(selector: Option<&Value>) -> bool {
-    selector.and_then(Value::as_object).is_none_or(|selector| {
-        selector.values().all(|part| {
-            part.as_object().is_none_or(serde_json::Map::is_empty) && part.as_array().is_none_or(Vec::is_empty)
-        })
-    })
-}
-
-/// Whether a label selector selects labels. One that does not read selects nothing: its load balancer refuses it.
-fn selects(selector: &Value, labels: Option<&Value>) -> bool {
-    let selector = serde_json::from_value::<LabelSelector>(selector.clone()).ok();
-    let selector = selector.and_then(|selector| Selector::try_from(selector).ok());
-    let labels: BTreeMap<String, String> = labels
-        .and_then(|labels| serde_json::from_value(labels.clone()).ok())
-        .unwrap_or_default();
-    selector.is_some_and(|selector| selector.matches(&labels))
+/// Whether a label selector selects an object. An invalid one selects nothing: its load balancer rejects it.
+fn selects(selector: &LabelSelector, object: &Field) -> bool {
+    let selector = Selector::try_from(selector.clone());
+    selector.is_ok_and(|selector| selector.matches(&object.labels("metadata.labels")))
 }

@@ -13,6 +13,8 @@
 
 pub mod cli;
 pub mod cluster;
+pub mod documents;
+pub mod files;
 pub mod finding;
 pub mod import;
 mod logs;
@@ -23,6 +25,7 @@ pub mod read;
 pub mod render;
 pub mod report;
 pub mod run;
+pub mod schema;
 pub mod serve;
 pub mod top;
 pub mod traffic;

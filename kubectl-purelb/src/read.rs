@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -16,11 +16,10 @@ use decisions::placement::slice;
 use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, PodTemplateSpec, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, PodTemplateSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::fmt::rfc2822;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, PartialObjectMeta, Patch, PatchParams};
@@ -580,34 +579,13 @@ pub struct Objects {
 /// Kinds of an API group, its versions from the newest on, and a field that selects objects.
 type Kinds = (&'static str, &'static [&'static str], &'static [&'static str], String);
 
-/// The kinds that are read for `import`.
-const KINDS: [(&str, &[&str], &[&str], &str); 8] = [
+/// The kinds that are read for `import`, besides the custom resources of other load balancers.
+const KINDS: [(&str, &[&str], &[&str], &str); 5] = [
     ("", &["v1"], &["Service", "Node"], ""),
     ("rbac.authorization.k8s.io", &["v1"], &["ClusterRoleBinding"], ""),
     ("apps", &["v1"], &["DaemonSet"], ""),
     ("purelb.io", &["v2"], &["ServiceGroup", "LBNodeAgent", "LBNode"], ""),
-    ("bgp.purelb.io", &["v1"], &["BGPConfiguration"], ""),
-    ("metallb.io", &["v1beta2", "v1beta1"], &METALLB, ""),
-    ("cilium.io", &["v2", "v2alpha1"], &CILIUM, ""),
     ("", &["v1"], &["Pod"], "metadata.namespace=kube-system"),
-];
-const METALLB: [&str; 7] = [
-    "IPAddressPool",
-    "AddressPool",
-    "L2Advertisement",
-    "BGPAdvertisement",
-    "BGPPeer",
-    "BFDProfile",
-    "Community",
-];
-const CILIUM: [&str; 7] = [
-    "CiliumLoadBalancerIPPool",
-    "CiliumL2AnnouncementPolicy",
-    "CiliumBGPPeeringPolicy",
-    "CiliumBGPClusterConfig",
-    "CiliumBGPAdvertisement",
-    "CiliumBGPPeerConfig",
-    "CiliumBGPNodeConfigOverride",
 ];
 
 /// Reads what `import` translates, all kinds at once.
@@ -618,18 +596,16 @@ pub(crate) async fn others_objects(client: &Client) -> Result<Objects> {
     now(client).await.context("the API server does not answer")?;
     let mut read = Objects::default();
     let kinds = KINDS.map(|(group, versions, kinds, selector)| (group, versions, kinds, selector.to_owned()));
-    read.take_in(client, kinds.into()).await?;
-    // ConfigMaps of other load balancers count in the namespaces of their controllers, whatever these are called.
-    let homes = import::homes(&read.objects).into_iter();
-    let of_home = |home| {
-        (
-            "",
-            &["v1"][..],
-            &["ConfigMap"][..],
-            format!("metadata.namespace={home}"),
-        )
-    };
-    read.take_in(client, homes.map(of_home).collect()).await?;
+    let custom = import::CUSTOM_KINDS.map(|custom| (custom.group, custom.versions, custom.kinds, String::new()));
+    read.take_in(client, kinds.into_iter().chain(custom).collect()).await?;
+
+    // kube-vip's cloud provider runs in the namespace of its binding, and can name another one for its ConfigMap.
+    for (group, kinds) in [("apps", &["Deployment", "StatefulSet"][..]), ("", &["ConfigMap"])] {
+        let of_home = |home| (group, &["v1"][..], kinds, format!("metadata.namespace={home}"));
+        let homes = import::homes(&read.objects).into_iter();
+        read.take_in(client, homes.map(of_home).collect()).await?;
+    }
+
     let is_binding = |object: &&Value| {
         object.get("kind").and_then(Value::as_str) == Some("ClusterRoleBinding")
             && object.pointer("/metadata/name").and_then(Value::as_str) == Some(BINDING)
@@ -746,170 +722,6 @@ fn proxy(config: &ConfigMap) -> Option<Proxy> {
             .and_then(Value::as_bool)
             .unwrap_or(false),
     })
-}
-
-/// The objects of files, whatever they are; `-` is the standard input.
-///
-/// # Errors
-/// When one cannot be read, or is no YAML.
-pub fn documents(paths: &[PathBuf]) -> Result<Vec<Value>> {
-    let mut objects = Vec::new();
-    for path in paths {
-        objects.extend(parse(&contents(path)?).with_context(|| path.display().to_string())?);
-    }
-    Ok(objects)
-}
-
-/// The objects of a text, and of lists in it.
-fn parse(text: &str) -> Result<Vec<Value>> {
-    let documents: Vec<Value> = serde_saphyr::from_multiple(text)?;
-    let objects = documents.into_iter().filter(|document| !document.is_null());
-    let objects = objects.flat_map(|document| match document.get("items").and_then(Value::as_array) {
-        Some(items) => items.clone(),
-        None => vec![document],
-    });
-    Ok(objects.collect())
-}
-
-fn contents(path: &Path) -> Result<String> {
-    let text = if path.as_os_str() == "-" {
-        std::io::read_to_string(std::io::stdin())
-    } else {
-        std::fs::read_to_string(path)
-    };
-    text.with_context(|| format!("reading {}", path.display()))
-}
-
-/// Objects from files, and their locations.
-#[derive(Clone, Debug, Default)]
-pub struct Files {
-    /// The Services.
-    pub services: Vec<Service>,
-    /// The ServiceGroups.
-    pub groups: Vec<ServiceGroup>,
-    /// The LBNodeAgents.
-    pub agents: Vec<LBNodeAgent>,
-    /// How many objects of other kinds there are.
-    pub others: usize,
-}
-
-/// Reads files; `-` is the standard input.
-///
-/// # Errors
-/// When one cannot be read, or is no YAML of Kubernetes.
-pub fn files(paths: &[PathBuf]) -> Result<Files> {
-    let mut files = Files::default();
-    for path in paths {
-        files
-            .parse(&contents(path)?)
-            .with_context(|| path.display().to_string())?;
-    }
-    Ok(files)
-}
-
-impl Files {
-    /// Takes in the documents of a text.
-    ///
-    /// # Errors
-    /// When it is no YAML of Kubernetes.
-    pub fn parse(&mut self, text: &str) -> Result<()> {
-        parse(text)?.into_iter().try_for_each(|document| self.take(document))
-    }
-
-    fn take(&mut self, document: Value) -> Result<()> {
-        let of = |at: &str| {
-            let text = document.pointer(at).and_then(Value::as_str);
-            text.unwrap_or_default().to_owned()
-        };
-        let (version, kind, name) = (of("/apiVersion"), of("/kind"), of("/metadata/name"));
-        if version.is_empty() || kind.is_empty() {
-            bail!("a document has no apiVersion or kind");
-        }
-        let is_ours = version.starts_with(&format!("{}/", crds::API_GROUP));
-        match kind.as_str() {
-            "Service" if version == "v1" => {
-                let Slim(service) = serde_json::from_value(document).with_context(|| format!("Service {name}"))?;
-                self.services.push(service);
-            }
-            "ServiceGroup" if is_ours => {
-                let mut group: ServiceGroup =
-                    serde_json::from_value(document).with_context(|| format!("ServiceGroup {name}"))?;
-                // Apply the default of v1's schema.
-                if version.ends_with("/v1") && group.spec.announce.is_none() {
-                    group.spec.announce = Some(crds::servicegroup::GroupAnnounce::Auto);
-                }
-                self.groups.push(group);
-            }
-            "LBNodeAgent" if is_ours => {
-                let agent = serde_json::from_value(document).with_context(|| format!("LBNodeAgent {name}"))?;
-                self.agents.push(agent);
-            }
-            _ => self.others += 1,
-        }
-        Ok(())
-    }
-
-    /// A cluster as it would be if these were applied in `namespace` where they name none.
-    pub fn applied(&self, cluster: &Cluster, namespace: &str) -> Cluster {
-        let mut after = cluster.clone();
-        for group in &self.groups {
-            put(&mut after.groups, group, namespace, cluster.now, |new, known| {
-                new.status.clone_from(&known.status);
-            });
-        }
-        for agent in &self.agents {
-            put(&mut after.agents, agent, namespace, cluster.now, |_, _| {});
-        }
-        for service in &self.services {
-            let mut service = service.clone();
-            // The API server gives one to every Service that asks for none.
-            if let Some(spec) = &mut service.spec
-                && spec.cluster_ip.is_none()
-            {
-                spec.cluster_ip = Some("to be given".to_owned());
-            }
-            put(&mut after.services, &service, namespace, cluster.now, |new, known| {
-                new.status.clone_from(&known.status);
-                if let (Some(new), Some(known)) = (&mut new.spec, &known.spec) {
-                    new.cluster_ip.clone_from(&known.cluster_ip);
-                    new.cluster_ips.clone_from(&known.cluster_ips);
-                    new.ip_families = new.ip_families.take().or_else(|| known.ip_families.clone());
-                }
-            });
-        }
-        after.has_kinds = true;
-        after
-    }
-}
-
-/// Puts an object in the place of the one of its name, of which `keep` takes over what files do not say.
-fn put<K>(objects: &mut Vec<K>, object: &K, namespace: &str, now: Timestamp, keep: impl Fn(&mut K, &K))
-where
-    K: Resource + Clone,
-{
-    let mut object = object.clone();
-    let meta = object.meta_mut();
-    meta.namespace.get_or_insert_with(|| namespace.to_owned());
-    let (namespace, name) = (meta.namespace.clone(), meta.name.clone());
-    let place = objects
-        .iter()
-        .position(|known| known.meta().namespace == namespace && known.meta().name == name);
-    if let Some(known) = place.and_then(|place| objects.get_mut(place)) {
-        object
-            .meta_mut()
-            .creation_timestamp
-            .clone_from(&known.meta().creation_timestamp);
-        object
-            .meta_mut()
-            .resource_version
-            .clone_from(&known.meta().resource_version);
-        object.meta_mut().uid.clone_from(&known.meta().uid);
-        keep(&mut object, known);
-        *known = object;
-    } else {
-        object.meta_mut().creation_timestamp = Some(Time(now));
-        objects.push(object);
-    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::{self, Bgp, Cli, Common, Show, Verb};
 use crate::cluster::{Cluster, NAMESPACE};
+use crate::documents::Documents;
+use crate::files::Files;
 use crate::finding;
 use crate::import;
 use crate::logs;
@@ -265,8 +267,7 @@ fn look(common: &Common, verb: &Show, cluster: &Cluster, namespace: &str) -> Res
             } else if files.is_empty() {
                 check::check(&view)
             } else {
-                let after = read::files(files)?.applied(cluster, namespace);
-                check::of_files(&view, &View::of(&after))
+                check::of_files(&view, &Files::from_documents(&Documents::read(files)?), namespace)
             };
             (shown(common, &report)?, report.is_well(*strict))
         }
@@ -304,7 +305,7 @@ async fn import(common: &Common, options: &cli::ImportArgs) -> Result<Outcome> {
     let files = if options.files.is_empty() {
         None
     } else {
-        Some(read::documents(&options.files)?)
+        Some(Documents::read(&options.files)?)
     };
     // Files alone need no cluster.
     let there = if files.is_some() && options.dry_run.is_none() {
@@ -325,13 +326,24 @@ async fn import(common: &Common, options: &cli::ImportArgs) -> Result<Outcome> {
         subnets: options.subnets.clone(),
         is_loose: options.no_pin,
     };
-    let mut found = import::import(files.as_ref().unwrap_or(&there.objects), &to);
+    let mut found = match &files {
+        Some(files) => import::import_files(files, &to),
+        None => import::import(&there.objects, &to),
+    };
     if options.without_services {
         found.services.clear();
     }
     let imported = verb::import::imported(&found);
     if imported.is_empty() {
-        bail!("there is nothing of MetalLB, kube-vip, Cilium's LB-IPAM, K3s' servicelb or PureLB's BGP");
+        let hint = if files.is_some() {
+            " in the files. Objects need apiVersion and kind; render charts first"
+        } else {
+            ""
+        };
+        bail!("there is nothing of MetalLB, kube-vip, Cilium's LB-IPAM, K3s' servicelb or PureLB's BGP{hint}");
+    }
+    for remark in imported.remarks() {
+        tell(remark);
     }
     let text = if options.dry_run.is_some() {
         shown(common, &verb::import::difference(&imported, &there.objects))?
@@ -344,13 +356,19 @@ async fn import(common: &Common, options: &cli::ImportArgs) -> Result<Outcome> {
         shown(common, &imported)?
     };
     print(&text)?;
-    for remark in imported.remarks() {
-        tell(remark);
+
+    if options.values && found.groups.iter().any(|group| group.spec.routes.is_some()) {
+        tell(
+            "The values have only the sessions. For the attributes of routes, apply the ServiceGroups that import prints without --values",
+        );
     }
     if let Some(hint) = imported.services_hint().filter(|_| !options.commands) {
         tell(hint);
     }
-    Ok(Outcome::Well)
+    if let Some(failure) = &found.failure {
+        tell(format!("The result is incomplete. The first cause: {failure}"));
+    }
+    Ok(Outcome::of(found.failure.is_none()))
 }
 
 /// Moves Services from another load balancer to this one.

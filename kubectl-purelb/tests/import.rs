@@ -6,9 +6,11 @@
     reason = "a test may panic"
 )]
 
-use kubectl_purelb::import::{Import, Options, import};
-use kubectl_purelb::read::Files;
+use kubectl_purelb::documents::Documents;
+use kubectl_purelb::files::Files;
+use kubectl_purelb::import::{Import, Options, import, import_files};
 use kubectl_purelb::render::{Format, Ink, Report, render};
+use kubectl_purelb::schema::{KindSchema, Violations};
 use kubectl_purelb::verb::import::{difference, imported};
 use serde_json::{Value, json};
 
@@ -104,7 +106,7 @@ fn pools_of_metallb_become_groups() {
             "a CIDR, whose last address is given out",
             pool("a", "{addresses: [10.1.0.0/24]}") + &l2(),
             vec!["default local: 10.1.0.0/24 in 10.1.0.0/23"],
-            vec![("IPAddressPool metallb-system/a", "becomes the group default"), ("subnets", "default (10.1.0.0/23)")],
+            vec![("IPAddressPool metallb-system/a", "becomes the group default"), ("metallb-system/a", "10.1.0.0/23 is a guess")],
         ),
         (
             "from first to last, in a subnet of the nodes",
@@ -244,9 +246,7 @@ fn pools_of_metallb_become_groups() {
             "apiVersion: metallb.io/v1beta2\nkind: BGPPeer\nmetadata: {name: tor, namespace: metallb-system}\nspec: {myASN: 64500, peerASN: 64501, peerAddress: 10.0.0.254, bfdProfile: quick, nodeSelectors: [{matchLabels: {rack: a}}]}\n---\n".to_owned()
                 + &advertisement("Community", "{communities: [{name: x, value: '1:2'}]}") + &advertisement("BFDProfile", "{}"),
             vec![],
-            vec![
-                ("BGPPeer metallb-system/tor", "bgp: {localAS: 64500, neighbors: [{address: 10.0.0.254, as: 64501, bfd: true}]}, for some nodes alone (bgp.nodes): {rack: a}"),
-            ],
+            vec![("BGPPeer metallb-system/tor", "its BFD profile quick is not in the input")],
         ),
         (
             "the ConfigMap of 0.12",
@@ -255,7 +255,7 @@ fn pools_of_metallb_become_groups() {
                 "my-pool local: 10.0.1.1-10.0.1.254 in 10.0.0.0/16",
                 "default remote: 192.0.2.1-192.0.2.9 in 192.0.2.0/24 as /32",
             ],
-            vec![("peer 10.0.0.254", "localAS: 64500")],
+            vec![("peer 10.0.0.254", "it becomes a neighbor")],
         ),
         (
             "a ConfigMap that is no YAML",
@@ -290,7 +290,7 @@ fn pools_of_kube_vip_become_groups() {
             config("{range-global: '10.0.0.1-10.0.0.9,10.0.0.20-10.0.0.21', cidr-shop: 10.0.1.0/29}"),
             vec![
                 "default local: 10.0.0.1-10.0.0.9 in 10.0.0.0/16, 10.0.0.20-10.0.0.21 in 10.0.0.0/16",
-                "shop local: 10.0.1.0/29 in 10.0.0.0/16 for shop alone",
+                "shop local: 10.0.1.1-10.0.1.7 in 10.0.0.0/16 for shop alone",
             ],
             vec![],
         ),
@@ -316,16 +316,10 @@ fn pools_of_kube_vip_become_groups() {
             "BGP",
             config("{range-global: 192.0.2.1-192.0.2.9}")
                 + &set(
-                    "[{name: bgp_enable, value: 'true'}, {name: bgp_as, value: '64500'}, {name: bgp_peeraddress, value: 10.0.0.254}, {name: bgp_peeras, value: '64501'}, {name: cp_enable, value: 'true'}]",
+                    "[{name: svc_enable, value: 'true'}, {name: bgp_enable, value: 'true'}, {name: bgp_as, value: '64500'}, {name: bgp_peeraddress, value: 10.0.0.254}, {name: bgp_peeras, value: '64501'}, {name: cp_enable, value: 'true'}]",
                 ),
             vec!["default remote: 192.0.2.1-192.0.2.9 in 192.0.2.0/24 as /32"],
-            vec![
-                (
-                    "kube-vip-ds",
-                    "localAS: 64500, neighbors: [{address: 10.0.0.254, as: 64501}]",
-                ),
-                ("kube-vip-ds", "svc_enable"),
-            ],
+            vec![("kube-vip-ds", "it becomes a neighbor"), ("kube-vip-ds", "svc_enable")],
         ),
     ] {
         let import = of(&text);
@@ -334,7 +328,9 @@ fn pools_of_kube_vip_become_groups() {
             assert!(remarked(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
         }
     }
-    let import = of(&set("[{name: vip_interface, value: ens18.100}]"));
+    let import = of(&set(
+        "[{name: svc_enable, value: 'true'}, {name: vip_interface, value: ens18.100}]",
+    ));
     assert_eq!(import.agents.len(), 1);
     assert_eq!(
         import.agents[0].spec.local.as_ref().unwrap().local_interface(),
@@ -364,11 +360,10 @@ fn pools_of_cilium_become_groups() {
                 "{allowFirstLastIPs: 'No', blocks: [{cidr: 10.0.1.0/29}, {start: 10.0.2.1, stop: 10.0.2.9}, {start: 10.0.3.7}, {stop: 10.0.4.1}]}",
             ) + &policy("{interfaces: ['^eth[0-9]+'], loadBalancerIPs: true}"),
             vec![
-                "default local: 10.0.1.0/29 in 10.0.0.0/16, 10.0.2.1-10.0.2.9 in 10.0.0.0/16, 10.0.3.7 in 10.0.0.0/16",
+                "default local: 10.0.1.1-10.0.1.6 in 10.0.0.0/16, 10.0.2.1-10.0.2.9 in 10.0.0.0/16, 10.0.3.7 in 10.0.0.0/16",
             ],
             vec![
                 ("CiliumLoadBalancerIPPool blue", "neither cidr nor start"),
-                ("blue", "allowFirstLastIPs"),
                 ("Cilium", "as long as it has pools"),
             ],
         ),
@@ -386,7 +381,7 @@ fn pools_of_cilium_become_groups() {
                 "CiliumLoadBalancerIPPool",
                 "c",
                 "{disabled: true, cidrs: [{cidr: 10.0.3.0/29}]}",
-            ) + &policy("{externalIPs: true, serviceSelector: {matchLabels: {a: b}}}"),
+            ) + &policy("{externalIPs: true, loadBalancerIPs: true, serviceSelector: {matchLabels: {a: b}}}"),
             vec![
                 "a local: 10.0.1.0/29 in 10.0.0.0/16 for shop in place 1",
                 r#"b local: 10.0.2.0/29 in 10.0.0.0/16 with {"matchExpressions":[{"key":"color","operator":"In","values":["red"]}]} in place 2"#,
@@ -419,9 +414,8 @@ fn pools_of_cilium_become_groups() {
                 + &object("CiliumBGPPeerConfig", "cfg", "{}"),
             vec!["default remote: 192.0.2.0/29 in 192.0.2.0/24 as /32, fd05::/120 in fd05::/64 as /128"],
             vec![
-                ("new", "localAS: 64500"),
-                ("old", "address: 10.0.0.253, as: 64503"),
-                ("old", "bgp.nodes"),
+                ("new, peer 10.0.0.254", "it becomes a neighbor"),
+                ("old, peer 10.0.0.253", "it becomes a neighbor"),
             ],
         ),
         (
@@ -471,7 +465,7 @@ fn interfaces_and_nodes_become_one_lbnodeagent_or_none() {
         "L2Advertisement",
         "Write one for each kind of node"
     ));
-    let wrong = "apiVersion: cilium.io/v2alpha1\nkind: CiliumL2AnnouncementPolicy\nmetadata: {name: l2}\nspec: {interfaces: ['eth(']}\n";
+    let wrong = "apiVersion: cilium.io/v2alpha1\nkind: CiliumL2AnnouncementPolicy\nmetadata: {name: l2}\nspec: {loadBalancerIPs: true, interfaces: ['eth(']}\n";
     assert_eq!(agents(wrong), Vec::<Value>::new());
     assert!(remarked(
         &of(wrong),
@@ -584,7 +578,7 @@ fn services_ask_for_what_they_have() {
             "that does not read",
             service("s", "{a: true}", "", &["10.0.1.7"]),
             json!(null),
-            vec![("Service web/s", "cannot be parsed: invalid type")],
+            vec![("Service web/s", "cannot be parsed: metadata.annotations.a must be a string")],
         ),
         ("of a cloud", service("s", "{}", "", &[]), json!(null), vec![]),
         (
@@ -603,10 +597,22 @@ fn services_ask_for_what_they_have() {
             vec![],
         ),
         (
-            "DHCP, nonsense, unknown words and an unknown pool",
-            service("s", "{kube-vip.io/loadbalancerIPs: 0.0.0.0, metallb.io/loadBalancerIPs: x, metallb.io/what: v, metallb.io/address-pool: z, kube-vip.io/serviceInterface: eth1}", "", &[]),
+            "DHCP",
+            service("s", "{kube-vip.io/loadbalancerIPs: 0.0.0.0}", "", &[]),
             json!(null),
-            vec![("web/s", "DHCP"), ("web/s", "not a list of addresses: x"), ("web/s", "metallb.io/what has no equivalent"), ("web/s", "pool z, which does not exist"), ("web/s", "kube-vip.io/serviceInterface is eth1")],
+            vec![("web/s", "DHCP")],
+        ),
+        (
+            "two annotations for one thing",
+            service("s", "{metallb.io/loadBalancerIPs: 10.0.1.8, metallb.universe.tf/loadBalancerIPs: 10.0.1.9}", "", &[]),
+            json!({"purelb.io/addresses": "10.0.1.8"}),
+            vec![("web/s", "metallb.universe.tf/loadBalancerIPs is left out")],
+        ),
+        (
+            "nonsense, unknown words and an unknown pool",
+            service("s", "{metallb.io/loadBalancerIPs: x, metallb.io/what: v, metallb.io/address-pool: z, kube-vip.io/serviceInterface: eth1}", "", &[]),
+            json!(null),
+            vec![("web/s", "not a list of addresses: x"), ("web/s", "metallb.io/what has no equivalent"), ("web/s", "pool z, which does not exist"), ("web/s", "kube-vip.io/serviceInterface is eth1")],
         ),
         (
             "ours already",
@@ -707,8 +713,7 @@ fn what_is_printed_is_read_again_and_what_is_there_already_is_no_difference() {
     let yaml = render(&result, Format::Table, Ink::default()).unwrap();
     assert!(yaml.starts_with("# Apply with: kubectl apply --server-side"), "{yaml}");
     assert!(yaml.contains("\n# IPAddressPool metallb-system/first: "), "{yaml}");
-    let mut files = Files::default();
-    files.parse(&yaml).unwrap();
+    let files = Files::from_documents(&Documents::from_text(&yaml).unwrap());
     assert_eq!(
         (files.groups.len(), files.agents.len(), files.services.len()),
         (1, 1, 0)
@@ -856,7 +861,7 @@ fn configurations_count_where_the_controller_of_their_load_balancer_runs() {
     };
     let set = |namespace: &str| {
         format!(
-            "apiVersion: apps/v1\nkind: DaemonSet\nmetadata: {{name: kube-vip-ds, namespace: {namespace}}}\nspec: {{template: {{spec: {{containers: [{{image: kube-vip, env: [{{name: vip_interface, value: eth9}}]}}]}}}}}}\n---\n"
+            "apiVersion: apps/v1\nkind: DaemonSet\nmetadata: {{name: kube-vip-ds, namespace: {namespace}}}\nspec: {{template: {{spec: {{containers: [{{image: kube-vip, env: [{{name: svc_enable, value: 'true'}}, {{name: vip_interface, value: eth9}}]}}]}}}}}}\n---\n"
         )
     };
     let evil = |text: String| text.replace("metallb-system", "evil");
@@ -1009,7 +1014,6 @@ spec:
 ";
 
 #[test]
-#[expect(clippy::too_many_lines, reason = "a table")]
 fn manifests_as_people_write_them_keep_their_meaning() {
     for (name, text, expected, remarks) in [
         (
@@ -1054,30 +1058,13 @@ fn manifests_as_people_write_them_keep_their_meaning() {
             "an old peer has a port, a password, BFD and nodes",
             OLD_PEER,
             vec!["default remote: 10.90.0.0/22 in 10.90.0.0/21 as /32"],
-            vec![
-                (
-                    "peer 10.9.0.1",
-                    "{localAS: 64600, neighbors: [{address: 10.9.0.1, as: 64601, bfd: true, port: 1179}]}",
-                ),
-                ("peer 10.9.0.1", "{rack: 4}"),
-                ("peer 10.9.0.1", "Not carried over: password"),
-                ("ConfigMap metallb-system/config", "bfd-profiles"),
-            ],
+            vec![("peer 10.9.0.1", "Its password is not carried over")],
         ),
         (
             "kube-vip has two routers and its addresses on lo",
             KUBE_VIP_WITH_BGP,
             vec![],
-            vec![
-                (
-                    "peer 10.7.0.2",
-                    "{localAS: 65020, neighbors: [{address: 10.7.0.2, as: 65010}]}",
-                ),
-                (
-                    "peer 10.7.0.3",
-                    "{localAS: 65020, neighbors: [{address: 10.7.0.3, as: 65010}]}",
-                ),
-            ],
+            vec![("entry 2 of bgp_peers", "it becomes a neighbor")],
         ),
         (
             "ranges of kube-vip overlap",
@@ -1088,7 +1075,7 @@ fn manifests_as_people_write_them_keep_their_meaning() {
         (
             "a range of kube-vip was never used",
             NEVER_USED,
-            vec!["default local: 10.21.0.0/28 in 10.21.0.0/24"],
+            vec!["default local: 10.21.0.1-10.21.0.15 in 10.21.0.0/24"],
             vec![("range-shop", "never used it, since cidr-global comes first")],
         ),
         (
@@ -1160,30 +1147,28 @@ fn bgp_sessions_become_values_of_the_chart() {
     );
     let unnumbered = peer("c", "{myASN: 64500, dynamicASN: external, interface: eth1}");
     assert_eq!(values(""), Value::Null);
-    assert_eq!(values(&unnumbered), Value::Null);
+    let fast = peer(
+        "d",
+        "{myASN: 64509, peerASN: 1, peerAddress: 10.0.0.9, enableGracefulRestart: true, bfdProfile: adv}",
+    ) + &advertisement("BFDProfile", "{transmitInterval: 2000}");
+    let both = of_all + &of_rack + &unnumbered + &fast;
     assert_eq!(
-        values(&of_all),
-        json!({"bird": {"enabled": true}, "bgp": {"localAS": 64500, "holdTime": 90, "neighbors": [
-            {"address": "10.0.0.254", "as": 64501, "multihop": 255, "passwordSecret": {"name": "bgp", "key": "password"}}]}})
-    );
-    let both = of_all.clone() + &of_rack + &unnumbered;
-    assert_eq!(
-        values(&both)["bgp"]["nodes"],
-        json!([{"name": "nodes1", "nodeSelector": {"rack": "a"}, "neighbors": [{"address": "fd00::1", "as": 64502, "port": 1179}]}])
+        values(&both),
+        json!({"bird": {"enabled": true}, "bgp": {"localAS": 64500, "bfd": {"interval": 2000}, "neighbors": [
+            {"name": "a", "address": "10.0.0.254", "as": 64501, "holdTime": 90, "multihop": 255, "passwordSecret": {"name": "bgp", "key": "password"}},
+            {"name": "b", "address": "fd00::1", "as": 64502, "port": 1179, "nodeSelector": {"matchLabels": {"rack": "a"}}},
+            {"name": "c", "interface": "eth1", "as": "external"},
+            {"name": "d", "address": "10.0.0.9", "as": 1, "localAS": 64509, "bfd": true, "gracefulRestart": true},
+        ]}})
     );
     let import = of(&both);
     for (object, part) in [
         ("BGPPeer metallb-system/a", "Copy the Secret bgp"),
-        (
-            "BGPPeer metallb-system/b",
-            "Not carried over: routerID: 10.0.0.1, vrf: red",
-        ),
+        ("BGPPeer metallb-system/b", "not carried over: routerID, vrf"),
         (
             "BGPPeer metallb-system/c",
             "it becomes a neighbor of the LBNodeAgent bgp",
         ),
-        ("the chart's values", "they lack neighbors by interface"),
-        ("the chart's values", "only nodes that bgp.nodes selects"),
     ] {
         assert!(remarked(&import, object, part), "{part}: {:#?}", import.remarks);
     }
@@ -1279,22 +1264,20 @@ spec:
     let text = configuration("purelb-system");
     assert_eq!(
         values(&text),
-        json!({"bird": {"enabled": true}, "bgp": {"localAS": 65000, "holdTime": 9,
-            "neighbors": [{"address": "192.0.2.1", "as": 65001, "bfd": true, "passwordSecret": {"name": "bgp", "key": "tor"}}],
-            "nodes": [{"name": "nodes1", "nodeSelector": {"rack": "a"}, "localAS": 65009,
-                "neighbors": [{"address": "2001:db8::1", "as": 65002, "multihop": 3}]}]}})
+        json!({"bird": {"enabled": true}, "bgp": {"localAS": 65000, "neighbors": [
+            {"address": "192.0.2.1", "as": 65001, "bfd": true, "holdTime": 9, "passwordSecret": {"name": "bgp", "key": "tor"}},
+            {"address": "2001:db8::1", "as": 65002, "localAS": 65009, "multihop": 3, "nodeSelector": {"matchLabels": {"rack": "a"}}},
+        ]}})
     );
     let import = of(&text);
     for (object, part) in [
         ("BGPConfiguration purelb-system/default", "the upgrade removes"),
         (
             "BGPConfiguration purelb-system/default",
-            "policyDefinitions, bindToDevice: eth1",
+            "global.bindToDevice, peerGroups[0].timers.config.keepaliveInterval",
         ),
-        (
-            "neighbor 192.0.2.1",
-            "Not carried over: family l2vpn-evpn, keepaliveInterval: 3",
-        ),
+        ("BGPConfiguration purelb-system/default", "policyDefinitions"),
+        ("neighbor 192.0.2.1", "not carried over: family l2vpn-evpn"),
         ("neighbor 192.0.2.9", "adminDown"),
     ] {
         assert!(remarked(&import, object, part), "{part}: {:#?}", import.remarks);
@@ -1455,7 +1438,10 @@ fn what_cilium_advertises_becomes_routes() {
                     ),
                 ),
             json!({"default": [{"communities": ["65000:100", "no-export", "graceful-shutdown", "0:0", "1:2:3", "1:2"]}]}),
-            vec![("Advertisement x", "not carried over: color: 7")],
+            vec![(
+                "Advertisement x",
+                "not carried over: advertisements[0].attributes.color",
+            )],
         ),
         (
             "missing fields",
@@ -1585,7 +1571,8 @@ spec:
             nothing.clone(),
             vec![
                 ("statement a", "because of its conditions: asPathLength"),
-                ("statement b", "not carried over: nexthop, community x"),
+                ("statement b", "not carried over: community x"),
+                ("BGPConfiguration", "statements[1].actions.nexthop"),
             ],
         ),
         (
@@ -1650,5 +1637,597 @@ fn nodes_of_metallbs_advertisements_become_those_of_the_group() {
         assert_eq!(json!([spec.node_selector, spec.preferred_nodes]), *expected, "{text}");
         let is_named = remarked(&import, "", "only some nodes") || remarked(&import, "", "preferredNodeSelectors");
         assert_eq!(is_named, *expected == nothing, "{text}");
+    }
+}
+
+/// An object of MetalLB or Cilium without a namespace.
+fn resource(kind: &str, name: &str, spec: &str) -> String {
+    let version = if kind.starts_with("Cilium") {
+        "cilium.io/v2"
+    } else {
+        "metallb.io/v1beta1"
+    };
+    format!("{{apiVersion: {version}, kind: {kind}, metadata: {{name: {name}}}, spec: {spec}}}\n---\n")
+}
+
+/// kube-vip's `DaemonSet` with the variables `NAME=VALUE` and further fields of its Pod.
+fn kube_vip(variables: &str, pod: &str) -> String {
+    let env = variables.split(' ').map(|variable| variable.split_once('=').unwrap());
+    let env: Value = env.map(|(name, value)| json!({"name": name, "value": value})).collect();
+    format!(
+        "{{apiVersion: apps/v1, kind: DaemonSet, metadata: {{name: kube-vip}}, spec: {{template: {{spec: {{containers: [{{image: kube-vip, \
+         args: [manager], env: {env}}}]{pod}}}}}}}}}\n---\n"
+    )
+}
+
+fn config_map(name: &str, data: &Value) -> String {
+    format!(
+        "{}\n---\n",
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data})
+    )
+}
+
+fn kube_vip_range() -> String {
+    config_map("kubevip", &json!({"range-global": "10.0.1.10-10.0.1.20"}))
+}
+
+fn lan() -> String {
+    pool("default", "{addresses: [10.0.1.10-10.0.1.20]}")
+}
+
+const LOCAL_LAN: &str = "default local: 10.0.1.10-10.0.1.20 in 10.0.0.0/16";
+const ROUTED_LAN: &str = "default remote: 10.0.1.10-10.0.1.20 in 10.0.0.0/16 as /32";
+
+fn of_files(text: &str) -> Import {
+    import_files(&Documents::from_text(text).unwrap(), &options())
+}
+
+/// `spec.bgp` of the LBNodeAgent `bgp`.
+fn bgp_of(import: &Import) -> Value {
+    json!(import.agents.iter().find_map(|agent| agent.spec.bgp.as_ref()))
+}
+
+#[track_caller]
+fn assert_remark(import: &Import, object: &str, part: &str) {
+    assert!(
+        remarked(import, object, part),
+        "{object}: {part}: {:#?}",
+        import.remarks
+    );
+}
+
+#[test]
+fn files_can_use_any_one_namespace_or_none() {
+    let l2 = lan() + &advertisement("L2Advertisement", "{}");
+    assert_eq!(groups(&of_files(&l2.replace("metallb-system", "metallb"))), [LOCAL_LAN]);
+    let elsewhere = (kube_vip_range() + &kube_vip("svc_enable=true vip_routingtable=true", ""))
+        .replace("{name: kube-vip}", "{name: kube-vip, namespace: vip}")
+        .replace(r#""name":"kubevip""#, r#""name":"kubevip","namespace":"vip""#);
+    assert_eq!(groups(&of_files(&elsewhere)), [ROUTED_LAN]);
+
+    let two = of_files(&(lan().replace("metallb-system", "a") + &lan().replace("metallb-system", "b")));
+    assert!(two.groups.is_empty() && two.failure.is_some(), "{two:?}");
+
+    let without = lan() + &resource("BGPAdvertisement", "a", "{}");
+    assert_eq!(groups(&of_files(&without)), [ROUTED_LAN]);
+
+    let web = service("s", "{metallb.io/loadBalancerIPs: 10.0.1.11}", "", &[]).replace("namespace: web, ", "");
+    let import = of_files(&(lan() + &web));
+    assert_eq!(
+        imported(&import).commands(),
+        "kubectl annotate --overwrite service/s purelb.io/addresses=10.0.1.11\n"
+    );
+    assert_remark(&import, "Service s", "no namespace");
+}
+
+#[test]
+fn services_in_files_share_a_requested_address_across_namespaces() {
+    let metallb = "{metallb.io/allow-shared-ip: k, metallb.io/loadBalancerIPs: 10.0.1.11}";
+    let kube_vip = "{kube-vip.io/loadbalancerIPs: 10.0.1.11}";
+    let cilium = "{lbipam.cilium.io/sharing-key: k, lbipam.cilium.io/ips: 10.0.1.11}";
+    for (first, second, is_shared) in [
+        (service("a", metallb, "", &[]), service("b", metallb, "", &[]), true),
+        (
+            service("a", metallb, "", &["10.0.1.11"]),
+            service("b", metallb, "", &[]),
+            true,
+        ),
+        (
+            service("a", metallb, "", &[]),
+            service(
+                "b",
+                "{metallb.universe.tf/allow-shared-ip: k}",
+                ", loadBalancerIP: 10.0.1.11",
+                &[],
+            ),
+            true,
+        ),
+        (service("a", kube_vip, "", &[]), service("b", kube_vip, "", &[]), true),
+        (
+            service("a", metallb, "", &[]),
+            service("b", &metallb.replace("ip: k", "ip: j"), "", &[]),
+            false,
+        ),
+        (service("a", cilium, "", &[]), service("b", cilium, "", &[]), false),
+    ] {
+        let import = of_files(&(lan() + &first + &second.replace("namespace: web", "namespace: shop")));
+        let of = |index: usize, key: &str| import.services[index].annotations.get(key).map(String::as_str);
+        let namespaces = [0, 1].map(|index| of(index, "purelb.io/allow-shared-ip-namespaces"));
+        let expected = if is_shared {
+            [Some("web"), Some("shop")]
+        } else {
+            [None, None]
+        };
+        assert_eq!(namespaces, expected, "{first}{second}");
+        assert!(of(0, "purelb.io/allow-shared-ip").is_some(), "{second}");
+    }
+}
+
+#[test]
+fn kube_vip_without_services_adds_nothing() {
+    let metallb = lan() + &advertisement("L2Advertisement", "{interfaces: [lan0]}");
+    let alone = of(&metallb);
+    for variables in [
+        "cp_enable=true vip_arp=true vip_interface=mgmt0",
+        "cp_enable=true svc_enable=false bgp_enable=true bgp_as=64600 bgp_peers=10.0.0.1:64601",
+    ] {
+        let import = of(&(metallb.clone() + &kube_vip(variables, "")));
+        assert_eq!(
+            json!([import.groups, import.agents]),
+            json!([alone.groups, alone.agents])
+        );
+        assert_eq!(import.remarks.len(), alone.remarks.len() + 1, "{:#?}", import.remarks);
+        assert!(import.failure.is_none());
+    }
+
+    let by_flags = kube_vip("a=", "").replace("[manager]", "[manager, --services, --interface, eth3]");
+    assert_eq!(
+        of(&by_flags).agents[0].spec.local.as_ref().unwrap().local_interface(),
+        "^(eth3)$"
+    );
+    assert!(of(&kube_vip("svc_enable=${SERVICES}", "")).failure.is_some());
+}
+
+#[test]
+fn kube_vip_keeps_all_routers_with_their_settings() {
+    let peers =
+        "10.0.0.1:64601::false:1790,[fd00::1]:64601::True:::true;500;500;4,unnumbered:eth2:64601,unnumbered:eth3";
+    for enabled in ["true", "True", "TRUE", "1", "t", "T"] {
+        let variables = format!(
+            "svc_enable={enabled} bgp_enable={enabled} bgp_as=64600 bgp_peers={peers} bgp_peeraddress=10.0.0.2 bgp_peeras=64602 \
+             bgp_hold_time=15"
+        );
+        let import = of(&(kube_vip_range() + &kube_vip(&variables, "")));
+        assert_eq!(groups(&import), [ROUTED_LAN]);
+        assert_eq!(
+            bgp_of(&import),
+            json!({"as": 64600, "bfd": {"interval": 500, "multiplier": 4}, "neighbors": [
+                {"address": "10.0.0.1", "as": 64601, "port": 1790, "holdTime": 15},
+                {"address": "fd00::1", "as": 64601, "multihop": 255, "bfd": true, "holdTime": 15},
+                {"interface": "eth2", "as": 64601, "holdTime": 15},
+                {"interface": "eth3", "as": "external", "holdTime": 15},
+                {"address": "10.0.0.2", "as": 64602, "holdTime": 15},
+            ]})
+        );
+        assert!(!remarked(&import, "", "carried over"), "{:#?}", import.remarks);
+    }
+}
+
+#[test]
+fn kube_vip_keeps_its_choice_of_nodes() {
+    let affinity = |terms: &str| {
+        format!(
+            ", affinity: {{nodeAffinity: {{requiredDuringSchedulingIgnoredDuringExecution: {{nodeSelectorTerms: [{terms}]}}}}}}"
+        )
+    };
+    let layer2 = |pod: &str| of(&(kube_vip_range() + &kube_vip("svc_enable=true vip_interface=eth1", pod)));
+
+    let edge = json!({"matchLabels": {"edge": "yes"}});
+    let import = layer2(", nodeSelector: {edge: 'yes', kubernetes.io/os: linux}");
+    assert_eq!(json!(import.groups[0].spec.node_selector), edge);
+    let variables = "svc_enable=true bgp_enable=true bgp_peers=10.0.0.1:64601";
+    let import = of(&(kube_vip_range() + &kube_vip(variables, ", nodeSelector: {edge: 'yes'}")));
+    assert_eq!(bgp_of(&import)["neighbors"][0]["nodeSelector"], edge);
+
+    let import = layer2(&affinity(
+        "{matchExpressions: [{key: a, operator: Exists}]}, {matchExpressions: [{key: b, operator: Exists}]}",
+    ));
+    let key = |agent: &crds::LBNodeAgent| json!(agent.spec.node_selector)["matchExpressions"][0]["key"].clone();
+    assert_eq!(import.agents.iter().map(key).collect::<Vec<_>>(), ["a", "b"]);
+
+    let import = layer2(&affinity(
+        "{matchFields: [{key: metadata.name, operator: In, values: [a]}]}",
+    ));
+    assert_remark(&import, "kube-vip", "matchFields");
+
+    let import = layer2(&affinity(
+        "{matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]}",
+    ));
+    assert_eq!(import.groups[0].spec.node_selector, None);
+    assert_remark(&import, "kube-vip", "control plane");
+}
+
+#[test]
+fn kube_vip_pools_are_found_or_named_as_missing() {
+    let provider = kube_vip("KUBEVIP_CONFIG_MAP=pools", "")
+        .replace("DaemonSet", "Deployment")
+        .replace("image: kube-vip", "image: kube-vip-cloud-provider");
+    let pools = kube_vip_range().replace("kubevip", "pools");
+    let unused = kube_vip_range().replace("10.0.1.", "10.0.2.");
+    assert_eq!(groups(&of(&(provider + &pools + &unused))), [LOCAL_LAN]);
+    assert_eq!(groups(&of_files(&pools)), [LOCAL_LAN]);
+
+    let web = service("s", "{kube-vip.io/loadbalancerIPs: 10.0.0.77}", "", &[]);
+    let import = of_files(&(kube_vip("svc_enable=true", "") + &web));
+    assert_remark(&import, "kube-vip", "no ConfigMap");
+    assert_remark(&import, "web/s", "10.0.0.77, which is in none of these pools");
+}
+
+#[test]
+fn sessions_keep_every_setting_that_has_an_equivalent() {
+    let old = "{peers: [{peer-address: 10.0.0.1, my-asn: 64600, peer-asn: 64601, bfd-profile: slow}], \
+               bfd-profiles: [{name: slow, receive-interval: 2000, transmit-interval: 100}]}";
+    let slow = json!({"as": 64600, "bfd": {"interval": 2000}, "neighbors": [{"address": "10.0.0.1", "as": 64601, "bfd": true}]});
+    for (text, expected) in [
+        (
+            resource(
+                "BGPPeer",
+                "r",
+                "{myASN: 64600, dynamicASN: external, peerAddress: 10.9.0.1, ebgpMultiHop: true, peerPort: 1790}",
+            ),
+            json!({"as": 64600, "neighbors": [{"name": "r", "address": "10.9.0.1", "as": "external", "multihop": 255, "port": 1790}]}),
+        ),
+        (
+            resource(
+                "BGPPeer",
+                "''",
+                "{myASN: 64600, peerASN: 64601, peerAddress: 10.0.0.1, bfdProfile: slow, holdTime: 0s}",
+            ) + &resource("BFDProfile", "slow", "{receiveInterval: 2000}"),
+            slow.clone(),
+        ),
+        (config_map("config", &json!({"config": old})), slow.clone()),
+        (config_map("bgp-config", &json!({"config.yaml": old})), slow),
+        (
+            resource(
+                "CiliumBGPPeeringPolicy",
+                "p",
+                "{virtualRouters: [{localASN: 64600, serviceSelector: {}, neighbors: [{peerAddress: 10.0.0.1/32, peerASN: 64601, \
+                 authSecretRef: tor, gracefulRestart: {enabled: true}}]}]}",
+            ),
+            json!({"as": 64600, "neighbors": [
+                {"address": "10.0.0.1", "as": 64601, "gracefulRestart": true, "passwordSecret": {"name": "tor", "key": "password"}}]}),
+        ),
+    ] {
+        let import = of(&text);
+        assert_eq!(bgp_of(&import), expected, "{text}");
+        assert!(!remarked(&import, "", "carried over"), "{:#?}", import.remarks);
+    }
+}
+
+#[test]
+fn cilium_pools_follow_their_policies_and_advertisements() {
+    let pool = resource(
+        "CiliumLoadBalancerIPPool",
+        "default",
+        "{blocks: [{start: 10.0.1.10, stop: 10.0.1.20}]}",
+    );
+    let entries = "{advertisementType: PodCIDR}, {advertisementType: Service, service: {addresses: [LoadBalancerIP, ClusterIP]}, selector: {}}";
+    let routes = resource(
+        "CiliumBGPAdvertisement",
+        "a",
+        &format!("{{advertisements: [{entries}]}}"),
+    );
+    let import = of(&(pool + &routes + &resource("CiliumL2AnnouncementPolicy", "l2", "{externalIPs: true}")));
+    assert_eq!(groups(&import), [ROUTED_LAN]);
+    assert_remark(&import, "Advertisement a", "(PodCIDR)");
+    assert_remark(&import, "Advertisement a", "(ClusterIP)");
+    assert!(!remarked(&import, "", "and by BGP"), "{:#?}", import.remarks);
+}
+
+#[test]
+fn groups_lack_the_addresses_that_were_never_assigned() {
+    let cilium = |blocks: &str| {
+        resource(
+            "CiliumLoadBalancerIPPool",
+            "p",
+            &format!("{{allowFirstLastIPs: 'No', blocks: [{blocks}]}}"),
+        )
+    };
+    let kube_vip = |data: Value| config_map("kubevip", &data);
+    for (text, expected) in [
+        (cilium("{cidr: 10.0.4.0/24}"), "10.0.4.1-10.0.4.254"),
+        (
+            cilium("{cidr: 10.0.4.8/29}").replace("'No'", "No"),
+            "10.0.4.9-10.0.4.14",
+        ),
+        (
+            cilium("{cidr: 10.0.4.8/31}, {cidr: 10.0.5.1/32}"),
+            "10.0.4.8/31 10.0.5.1/32",
+        ),
+        (
+            cilium("{start: 10.0.4.8, stop: 10.0.4.15}, {cidr: 'fd00::/120'}"),
+            "10.0.4.8-10.0.4.15 fd00::1-fd00::fe",
+        ),
+        (kube_vip(json!({"cidr-global": "10.0.4.0/24"})), "10.0.4.1-10.0.4.254"),
+        (
+            kube_vip(json!({"range-global": "10.0.4.250-10.0.5.5"})),
+            "10.0.4.250-10.0.4.254 10.0.5.1-10.0.5.5",
+        ),
+    ] {
+        let import = of(&text);
+        let pools = &import.groups[0].spec.local.as_ref().unwrap().pools;
+        let found = pools.v4pools.iter().chain(&pools.v6pools).flatten();
+        assert_eq!(
+            found.map(|pool| pool.pool.as_str()).collect::<Vec<_>>().join(" "),
+            expected
+        );
+    }
+}
+
+#[test]
+fn unreadable_input_is_named_and_makes_the_import_incomplete() {
+    let second = |spec: &str| pool("b", spec);
+    let good = || second("{addresses: [10.0.2.0/28]}");
+    for (text, part) in [
+        (second("{addresses: 10.0.2.0/28}"), "addresses must be a list"),
+        (second("{adresses: [10.0.2.0/28]}"), "no usable range"),
+        (second("{addresses: ['${RANGE}']}"), "fill in variables first"),
+        (
+            second("{addresses: [10.0.2.0/28], autoAssign: 'no'}"),
+            "autoAssign must be true or false",
+        ),
+        (
+            good().replace("IPAddressPool", "IPADDRESSPOOL"),
+            "write kind: IPAddressPool",
+        ),
+        (good().replace("IPAddressPool", "Pool"), "does not know this kind"),
+        (
+            good().replace("apiVersion: metallb.io/v1beta1\n", ""),
+            "apiVersion: metallb.io/",
+        ),
+        (
+            kube_vip_range().replace("ConfigMap", "configmap"),
+            "write kind: ConfigMap",
+        ),
+        (
+            advertisement("BGPAdvertisement", "{aggregationLength: 33}"),
+            "from 8 to 32",
+        ),
+        (
+            resource(
+                "BGPPeer",
+                "r",
+                "{myASN: 1, peerASN: 2, peerAddress: 10.0.0.1, peerPort: 70000}",
+            ),
+            "peerPort must be",
+        ),
+        (
+            resource("BGPPeer", "r", "{myASN: 1, peerASN: 2, interface: 'a b'}"),
+            "interface must match",
+        ),
+    ] {
+        let import = of_files(&(lan() + &text));
+        assert_remark(&import, "", part);
+        assert!(import.failure.is_some() && !import.groups.is_empty(), "{text}");
+    }
+
+    let quoted = of(&(lan() + &advertisement("BGPAdvertisement", "{aggregationLength: '30'}")));
+    assert_eq!(groups(&quoted), [ROUTED_LAN.replace("/32", "/30")]);
+    assert!(quoted.failure.is_none());
+}
+
+#[test]
+fn settings_inside_other_objects_are_named() {
+    let gateway = "{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {name: g}, \
+                   spec: {infrastructure: {annotations: {lbipam.cilium.io/ips: 10.0.1.11}}}}\n---\n";
+    let release = |values: &str| {
+        format!(
+            "{{apiVersion: helm.toolkit.fluxcd.io/v2, kind: HelmRelease, metadata: {{name: r}}, spec: {{values: {values}}}}}\n---\n"
+        )
+    };
+    let annotated = release("{service: {annotations: {metallb.io/address-pool: default}}}");
+    let import = of_files(&(lan() + gateway + &annotated));
+    assert_remark(&import, "Gateway g", "purelb.io/addresses for lbipam.cilium.io/ips");
+    assert_remark(
+        &import,
+        "HelmRelease r",
+        "purelb.io/service-group for metallb.io/address-pool",
+    );
+    assert!(import.failure.is_none());
+
+    for values in [
+        "{configInline: {address-pools: [{name: a}]}}",
+        "{extra: [{kind: IPAddressPool, spec: {}}]}",
+    ] {
+        let import = of_files(&release(values));
+        assert_remark(&import, "HelmRelease r", "helm template");
+        assert!(import.failure.is_some());
+    }
+    assert_remark(
+        &of_files("env: {svc_enable: 'true'}"),
+        "without a kind in -",
+        "svc_enable",
+    );
+}
+
+#[test]
+fn pool_outside_the_nodes_subnets_is_reported() {
+    let import = of(&pool("a", "{addresses: [10.7.0.1-10.7.0.9]}"));
+    assert_remark(&import, "metallb-system/a", "no node would announce 10.7.0.1-10.7.0.9");
+    assert!(!remarked(&import, "", "--subnet"), "{:#?}", import.remarks);
+}
+
+#[test]
+fn passwords_are_never_printed() {
+    let old = |password: &str| {
+        let config = format!("peers:\n- peer-address: 10.0.0.1\n  my-asn: 1\n  peer-asn: 2\n  {password}\n");
+        config_map("config", &json!({"config": config}))
+    };
+    let peers = |password: &str| {
+        kube_vip(
+            &format!("svc_enable=true bgp_enable=true bgp_peers=10.0.0.1:2:{password}:false"),
+            "",
+        )
+    };
+    for text in [
+        old("password: 73915528"),
+        old("pasword: 73915528"),
+        old("password: 73915528\n    wrong: indentation"),
+        old("password: *73915528"),
+        resource(
+            "BGPPeer",
+            "r",
+            "{myASN: 1, peerASN: 2, peerAddress: 10.0.0.1, password: 73915528, md5: '73915528'}",
+        ),
+        peers("73915528"),
+        peers("7391:5528"),
+        peers("7391:x:5528"),
+        peers("7391,5528"),
+        kube_vip("svc_enable=true bgp_peers=10.0.0.1:2:73915528 token=73915528", ""),
+        kube_vip("svc_enable=true", "").replace("[manager]", "[manager, --peerPass=73915528]"),
+    ] {
+        let import = of_files(&text);
+        let shown = render(&imported(&import), Format::Json, Ink::default()).unwrap();
+        assert!(!import.remarks.is_empty(), "{text}");
+        assert!(!shown.contains("7391") && !shown.contains("5528"), "{shown}");
+    }
+}
+
+/// Configurations in which every field has an effect, so none has its default value.
+fn full_configurations() -> Vec<Vec<Value>> {
+    let selector = "{matchLabels: {a: b}, matchExpressions: [{key: c, operator: In, values: [d, e]}]}";
+    let peer = format!(
+        "{{myASN: 1, peerASN: 2, peerAddress: 10.0.0.1, peerPort: 1790, holdTime: 30s, ebgpMultiHop: true, bfdProfile: p, \
+         enableGracefulRestart: true, passwordSecret: {{name: s}}, nodeSelectors: [{selector}], vrf: red}}"
+    );
+    let metallb = [
+        resource(
+            "IPAddressPool",
+            "a",
+            &format!(
+                "{{addresses: [10.1.0.0/24], avoidBuggyIPs: true, serviceAllocation: {{priority: 3, namespaces: [x], serviceSelectors: [{selector}]}}}}"
+            ),
+        ),
+        resource("IPAddressPool", "b", "{addresses: [10.0.2.0/28]}"),
+        resource("IPAddressPool", "c", "{addresses: [10.0.3.0/28], autoAssign: false}"),
+        resource(
+            "L2Advertisement",
+            "l2",
+            &format!(
+                "{{ipAddressPools: [b], interfaces: [eth1], nodeSelectors: [{selector}], preferredNodeSelectors: [{{weight: 5, preference: {selector}}}]}}"
+            ),
+        ),
+        resource(
+            "BGPAdvertisement",
+            "bgp",
+            &format!(
+                "{{ipAddressPools: [a], aggregationLength: 28, communities: [x], localPref: 7, peers: [r], nodeSelectors: [{selector}]}}"
+            ),
+        ),
+        resource("Community", "c", "{communities: [{name: x, value: '1:2'}]}"),
+        resource("BGPPeer", "r", &peer),
+        resource(
+            "BGPPeer",
+            "q",
+            "{myASN: 1, dynamicASN: external, interface: eth2, peerPort: 1791, ebgpMultiHop: true, password: x}",
+        ),
+        resource(
+            "BFDProfile",
+            "p",
+            "{receiveInterval: 900, transmitInterval: 800, detectMultiplier: 5}",
+        ),
+    ];
+    let cilium = [
+        resource(
+            "CiliumLoadBalancerIPPool",
+            "a",
+            "{blocks: [{cidr: 10.1.0.0/24}, {start: 10.2.0.1, stop: 10.2.0.9}], allowFirstLastIPs: 'No'}",
+        ),
+        resource(
+            "CiliumBGPAdvertisement",
+            "a",
+            "{advertisements: [{advertisementType: Service, service: {addresses: [LoadBalancerIP], aggregationLengthIPv4: 28}, selector: {}, \
+             attributes: {localPreference: 5, communities: {standard: ['1:2']}}}, {advertisementType: PodCIDR}]}",
+        ),
+        resource(
+            "CiliumBGPClusterConfig",
+            "c",
+            &format!(
+                "{{nodeSelector: {selector}, bgpInstances: [{{localASN: 1, localPort: 179, peers: [{{name: r, peerASN: 2, peerAddress: 10.0.0.1, \
+                 peerConfigRef: {{name: p}}}}]}}]}}"
+            ),
+        ),
+        resource(
+            "CiliumBGPPeerConfig",
+            "p",
+            "{authSecretRef: s, ebgpMultihop: 4, timers: {holdTimeSeconds: 12, keepAliveTimeSeconds: 4}, transport: {peerPort: 1790}, \
+             gracefulRestart: {enabled: true, restartTimeSeconds: 15}, families: [{afi: ipv4, advertisements: {}}]}",
+        ),
+    ];
+    let purelb = format!(
+        "{{apiVersion: bgp.purelb.io/v1, kind: BGPConfiguration, metadata: {{name: a}}, spec: {{global: {{asn: 1}}, \
+         netlinkImport: {{enabled: true, interfaceList: [kube-lb0]}}, neighbors: [{{config: {{neighborInterface: eth1, localAsn: 3, peerGroup: g}}, \
+         nodeSelector: {selector}}}, {{config: {{neighborAddress: 10.0.0.1, peerAsn: 4}}}}], peerGroups: [{{config: {{peerGroupName: g, peerAsn: 2, \
+         authPasswordSecretRef: {{name: s, key: k}}}}, ebgpMultihop: {{enabled: true, multihopTtl: 3}}, bfd: {{enabled: true}}, \
+         timers: {{config: {{holdTime: 30}}}}, gracefulRestart: {{enabled: true}}}}]}}}}"
+    );
+    [metallb.concat(), cilium.concat(), purelb]
+        .iter()
+        .map(|text| objects(text))
+        .collect()
+}
+
+/// JSON pointers to a value and to all its parts.
+fn pointers(value: &Value, at: &str) -> Vec<String> {
+    let parts: Vec<(String, &Value)> = match value {
+        Value::Object(fields) => fields.iter().map(|(key, part)| (key.clone(), part)).collect(),
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .map(|(index, part)| (index.to_string(), part))
+            .collect(),
+        _ => Vec::new(),
+    };
+    let below = parts
+        .into_iter()
+        .flat_map(|(key, part)| pointers(part, &format!("{at}/{key}")));
+    below.chain([at.to_owned()]).collect()
+}
+
+#[test]
+fn every_field_is_converted_or_named() {
+    for objects in full_configurations() {
+        let whole = import(&objects, &options());
+        assert!(whole.failure.is_none(), "{:#?}", whole.remarks);
+        for item in json!(imported(&whole))["items"].as_array().unwrap() {
+            assert_eq!(KindSchema::of(item).unwrap().validate(item), Violations::default());
+        }
+
+        for (index, object) in objects.iter().enumerate() {
+            for pointer in pointers(&object["spec"], "/spec") {
+                let with = |value: Value| {
+                    let mut changed = objects.clone();
+                    *changed[index].pointer_mut(&pointer).unwrap() = value;
+                    import(&changed, &options())
+                };
+                let differs = |other: Import| json!(imported(&other)) != json!(imported(&whole));
+                let (value, place) = (
+                    object.pointer(&pointer).unwrap(),
+                    format!("{} {pointer}", object["kind"]),
+                );
+                match value.clone() {
+                    // The keys of matchLabels are labels, and an entry for Pods is reported as a whole.
+                    Value::Object(_) if pointer.ends_with("matchLabels") || value["advertisementType"] == "PodCIDR" => {
+                    }
+                    Value::Object(mut fields) => {
+                        fields.insert("newField".to_owned(), "on".into());
+                        assert!(remarked(&with(fields.into()), "", "newField"), "{place}");
+                        assert!(differs(with("text".into())), "{place} as a text");
+                    }
+                    Value::Array(_) => assert!(differs(with("text".into())), "{place} as a text"),
+                    _ => assert!(differs(with(Value::Null)), "{place} has no effect"),
+                }
+            }
+        }
     }
 }

@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 use crds::state::AgentState;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kubectl_purelb::cluster::{Cluster, Other, Programs, Proxy, Unasked, class_served, recognise};
+use kubectl_purelb::documents::Documents;
+use kubectl_purelb::files::Files;
 use kubectl_purelb::finding::{CODES, findings};
-use kubectl_purelb::read::Files;
 use kubectl_purelb::render::{Format, Ink, Report, render};
 use kubectl_purelb::verb::moving::Way;
 use kubectl_purelb::verb::{
@@ -1084,10 +1085,8 @@ fn what_may_not_be_read_is_said_and_nothing_is_made_of_it() {
 fn objects_that_are_not_applied_are_judged_as_if_they_were() {
     let cluster = healthy();
     let judged = |text_: &str| {
-        let mut files = Files::default();
-        files.parse(text_).unwrap();
-        let after = files.applied(&cluster, "default");
-        let report = check::of_files(&View::of(&cluster), &View::of(&after));
+        let files = Files::from_documents(&Documents::from_text(text_).unwrap());
+        let report = check::of_files(&View::of(&cluster), &files, "default");
         report
             .findings()
             .iter()
@@ -1107,7 +1106,6 @@ fn objects_that_are_not_applied_are_judged_as_if_they_were() {
     );
     let fine = "apiVersion: v1\nkind: Service\nmetadata: {name: s}\nspec: {type: LoadBalancer, ports: [{port: 80}]}\n";
     assert_eq!(judged(fine), []);
-    assert!(Files::default().parse("just a text").is_err());
 }
 
 #[test]

@@ -1,112 +1,94 @@
 //! Cilium: pools of LB-IPAM, policies that announce them by ARP, and its BGP control plane, old and new.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
-use crds::bgp::RouteAttributes;
+use crds::bgp::{As, RouteAttributes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use serde_json::Value;
 
-use super::bgp::{self, PeerSettings, others};
+use super::bgp::{self, PeerSettings};
+use super::field::{Field, of_kind};
 use super::routes::{Learned, Share, community, joined, route_entries};
 use super::{
-    Announcer, Draft, Peer, Pool, Way, Written, called, is_true, list, name_of, of_kind, ranges, selectors, selects,
-    selects_all, text, texts,
+    Announcer, ControllerNamespaces, Draft, ImportInput, Peer, Pool, WrittenRange, metallb, ranges, routed, selects,
+    without_ends,
 };
 
 const GROUP: &str = "cilium.io";
 /// The label that stands for a Service's namespace in selectors.
 const NAMESPACE: &str = "io.kubernetes.service.namespace";
+/// The key of the `ConfigMap` `bgp-config`, which Cilium's first BGP speaker read. Its format is MetalLB's.
+const CONFIG_KEY: &str = "config.yaml";
 
 /// Routes that Cilium announces of some Services.
 #[derive(Clone, Debug)]
-struct Advert<'a> {
+struct Advert {
     /// Its object, or the BGP instance of the old API.
     origin: String,
-    /// Selects Services; none: all of them.
-    selector: Option<&'a Value>,
+    /// Selects Services.
+    selector: LabelSelector,
     lengths: (Option<u8>, Option<u8>),
     attributes: RouteAttributes,
 }
 
 /// A neighbor of the nodes, and the routes that it learns.
 #[derive(Debug)]
-struct LearningPeer<'a> {
+struct LearningPeer {
     /// None: any neighbor.
     name: Option<String>,
-    adverts: Vec<Advert<'a>>,
+    adverts: Vec<Advert>,
 }
 
-pub(super) fn read(objects: &[Value], draft: &mut Draft) {
-    let of = |kind| of_kind(objects, GROUP, kind);
-    let policies: Vec<&Value> = of("CiliumL2AnnouncementPolicy").collect();
-    let adverts: Vec<(&Value, Advert<'_>)> = of("CiliumBGPAdvertisement")
-        .flat_map(|object| list(object, "/spec/advertisements").map(move |one| (object, one)))
-        .filter(|(_, one)| {
-            text(one, "/advertisementType") == Some("Service")
-                && texts(one, "/service/addresses").any(|which| which == "LoadBalancerIP")
-        })
-        .map(|(object, one)| (object, advert(object, one, draft)))
-        .collect();
-    let configs: Vec<&Value> = of("CiliumBGPPeerConfig").collect();
-    let mut neighbors: Vec<LearningPeer<'_>> = Vec::new();
-    let mut has_sessions = false;
-    for kind in ["CiliumBGPPeeringPolicy", "CiliumBGPClusterConfig"] {
-        for instance in of(kind).flat_map(instances) {
-            for neighbor in neighbors_of(instance) {
-                has_sessions = true;
-                neighbors.push(learning(instance, neighbor, &adverts, &configs, draft));
-            }
+pub(super) fn read(input: &ImportInput, draft: &mut Draft) {
+    let configs = input
+        .objects
+        .iter()
+        .filter(|object| metallb::config_of(object, CONFIG_KEY).is_some());
+    for object in ControllerNamespaces::of(input, Peer::Cilium).own(configs, draft) {
+        metallb::config_map(object, CONFIG_KEY, draft);
+    }
+
+    let of = |kind| of_kind(&input.objects, GROUP, kind);
+    let mut adverts: Vec<(&Field, Advert)> = Vec::new();
+    for object in of("CiliumBGPAdvertisement") {
+        let entries = object.list("spec.advertisements").iter();
+        adverts.extend(entries.filter_map(|entry| Some((object, advert(object, entry, draft)?))));
+    }
+
+    let (pools, configs) = (of("CiliumLoadBalancerIPPool"), of("CiliumBGPPeerConfig"));
+    let clusters = [of("CiliumBGPPeeringPolicy"), of("CiliumBGPClusterConfig")].concat();
+    let policies = of("CiliumL2AnnouncementPolicy").into_iter();
+    let l2: Vec<LabelSelector> = policies.filter_map(|policy| l2_policy(policy, draft)).collect();
+    let has_selector = |instance: &Field| instance.at("serviceSelector").is_some();
+    if pools.is_empty() && adverts.is_empty() && !clusters.iter().flat_map(|one| instances(one)).any(has_selector) {
+        for object in clusters.iter().chain(&configs) {
+            object.mark_read();
+            draft.remark(
+                object.title(),
+                "it is left out: the input has no pool, and no advertisement for Services",
+            );
         }
-    }
-    if !has_sessions {
-        neighbors.push(LearningPeer {
-            name: None,
-            adverts: adverts.iter().map(|(_, advert)| advert.clone()).collect(),
-        });
-    }
-    let pools: Vec<&Value> = of("CiliumLoadBalancerIPPool").collect();
-    if pools.is_empty() && policies.is_empty() && neighbors.iter().all(|neighbor| neighbor.adverts.is_empty()) {
         return;
     }
-    draft.peers.insert(Peer::Cilium);
-    for object in &pools {
-        let mut selectors = policies.iter().map(|policy| policy.pointer("/spec/serviceSelector"));
-        let has_l2 = selectors.any(|selector| share(selector, object) > Share::None);
-        pool(object, has_l2, &neighbors, draft);
-    }
-    for policy in &policies {
-        announced(policy, draft);
-    }
-    for kind in ["CiliumBGPPeeringPolicy", "CiliumBGPClusterConfig"] {
-        for object in of(kind) {
-            sessions(object, &configs, draft);
+
+    let mut neighbors: Vec<LearningPeer> = Vec::new();
+    for object in &clusters {
+        sessions(object, &configs, draft);
+        for instance in instances(object) {
+            neighbors.extend(neighbors_of(instance).map(|one| learning(instance, one, &adverts, &configs, draft)));
         }
     }
-    for object in configs {
-        let known = [
-            "authSecretRef",
-            "bfd",
-            "ebgpMultihop",
-            "families",
-            "gracefulRestart",
-            "timers",
-            "transport",
-        ];
-        let mut lost = others(object.get("spec"), &known);
-        lost.extend(others(object.pointer("/spec/timers"), &["holdTimeSeconds"]));
-        lost.extend(others(object.pointer("/spec/transport"), &["peerPort"]));
-        lost.extend(others(object.pointer("/spec/gracefulRestart"), &["enabled"]));
-        if !lost.is_empty() {
-            draft.remark(called(object), format!("not carried over: {}", lost.join(", ")));
-        }
+    if neighbors.is_empty() {
+        let adverts = adverts.into_iter().map(|(_, advert)| advert).collect();
+        neighbors.push(LearningPeer { name: None, adverts });
+    }
+
+    for object in pools {
+        pool(object, &l2, &neighbors, draft);
     }
     for object in of("CiliumBGPNodeConfigOverride") {
-        let lost = others(object.get("spec"), &[]).join(", ");
-        let message = format!(
-            "not carried over: {lost}. In spec.bgp of an LBNodeAgent, neighbors with nodeSelector and localAS do the same"
-        );
-        draft.remark(called(object), message);
+        let message =
+            "to give a node other settings, use neighbors with nodeSelector and localAS in spec.bgp of an LBNodeAgent";
+        draft.remark(object.title(), message);
     }
     draft.remark(
         "Cilium",
@@ -115,135 +97,127 @@ pub(super) fn read(objects: &[Value], draft: &mut Draft) {
     );
 }
 
-/// An entry of a `CiliumBGPAdvertisement` for addresses of load balancers.
-fn advert<'a>(object: &Value, one: &'a Value, draft: &mut Draft) -> Advert<'a> {
-    let origin = called(object);
-    if one.get("selector").is_none() {
+/// Warns that the sessions of an object carry routes that Bellwether does not announce.
+fn warn_of_other_routes(origin: &str, routes: &str, draft: &mut Draft) {
+    let message = format!(
+        "Cilium's sessions also carry other routes ({routes}), and Bellwether announces only the addresses of load balancers. If you \
+         move the sessions, routers lose these routes. Keep the sessions in Cilium if you need them"
+    );
+    draft.remark(origin, message);
+}
+
+/// Whether a list of the kinds of Service addresses contains those of load balancers. Warns of the other kinds.
+fn has_load_balancer_ips(origin: &str, kinds: &[&str], draft: &mut Draft) -> bool {
+    for kind in kinds.iter().filter(|kind| **kind != "LoadBalancerIP") {
+        warn_of_other_routes(origin, kind, draft);
+    }
+    kinds.contains(&"LoadBalancerIP")
+}
+
+/// An entry of a `CiliumBGPAdvertisement`; `None` unless it is for addresses of load balancers.
+fn advert(object: &Field, entry: &Field, draft: &mut Draft) -> Option<Advert> {
+    let origin = object.title();
+    let kind = entry.text("advertisementType")?;
+    if kind != "Service" {
+        warn_of_other_routes(&origin, kind, draft);
+        entry.mark_read();
+        return None;
+    }
+    if !has_load_balancer_ips(&origin, &entry.texts("service.addresses"), draft) {
+        return None;
+    }
+
+    let selector = entry.selector("selector");
+    if selector.is_none() {
         draft.remark(
             &origin,
             "it has no selector, so Cilium announced no Service by it. import reads it as one for all Services",
         );
     }
-    let known = ["advertisementType", "attributes", "selector", "service"];
-    let mut lost = others(Some(one), &known);
-    let known = ["addresses", "aggregationLengthIPv4", "aggregationLengthIPv6"];
-    lost.extend(others(one.get("service"), &known));
-    let kinds = texts(one, "/service/addresses").filter(|kind| *kind != "LoadBalancerIP");
-    lost.extend(kinds.map(|kind| format!("addresses: {kind}")));
-    if !lost.is_empty() {
-        draft.remark(&origin, format!("not carried over: {}", lost.join(", ")));
-    }
-    let length = |key: &str| bgp::number(one.get("service")?, key).and_then(|length| u8::try_from(length).ok());
-    Advert {
-        selector: one.get("selector"),
-        lengths: (length("aggregationLengthIPv4"), length("aggregationLengthIPv6")),
-        attributes: attributes(&origin, one.get("attributes"), draft),
-        origin,
-    }
-}
+    let kinds = ["standard", "wellKnown", "large"].into_iter();
+    let communities = kinds.flat_map(|kind| entry.list(&format!("attributes.communities.{kind}")));
+    let communities: Vec<String> = communities
+        .filter_map(|one| one.parse("", "a community", community))
+        .collect();
 
-/// Communities and local preference; the other attributes are named in a remark.
-fn attributes(origin: &str, settings: Option<&Value>, draft: &mut Draft) -> RouteAttributes {
-    let mut lost = others(settings, &["communities", "localPreference"]);
-    let mut communities = Vec::new();
-    let kinds = settings.and_then(|settings| settings.get("communities"));
-    for text in ["/standard", "/wellKnown", "/large"]
-        .iter()
-        .flat_map(|kind| kinds.into_iter().flat_map(|kinds| texts(kinds, kind)))
-    {
-        match community(text) {
-            Some(community) => communities.push(community),
-            None => lost.push(format!("community {text}")),
-        }
-    }
-    if !lost.is_empty() {
-        draft.remark(origin, format!("not carried over: {}", lost.join(", ")));
-    }
-    let preference = settings.and_then(|settings| bgp::number(settings, "localPreference"));
-    RouteAttributes {
-        communities: Some(communities).filter(|communities| !communities.is_empty()),
-        local_preference: preference.and_then(|preference| u32::try_from(preference).ok()),
-        ..RouteAttributes::default()
-    }
+    Some(Advert {
+        origin,
+        selector: selector.unwrap_or_default(),
+        lengths: bgp::prefix_lengths(
+            entry,
+            ["service.aggregationLengthIPv4", "service.aggregationLengthIPv6"],
+        ),
+        attributes: RouteAttributes {
+            communities: Some(communities).filter(|communities| !communities.is_empty()),
+            local_preference: entry.number("attributes.localPreference"),
+            ..RouteAttributes::default()
+        },
+    })
 }
 
 /// The BGP instances of an object, of the new API and of the old one.
-fn instances(object: &Value) -> impl Iterator<Item = &Value> {
-    list(object, "/spec/virtualRouters").chain(list(object, "/spec/bgpInstances"))
+fn instances(object: &Field) -> impl Iterator<Item = &Field> {
+    object
+        .list("spec.virtualRouters")
+        .iter()
+        .chain(object.list("spec.bgpInstances"))
 }
 
-fn neighbors_of(instance: &Value) -> impl Iterator<Item = &Value> {
-    list(instance, "/neighbors").chain(list(instance, "/peers"))
+fn neighbors_of(instance: &Field) -> impl Iterator<Item = &Field> {
+    instance.list("neighbors").iter().chain(instance.list("peers"))
 }
 
-/// The configuration that a neighbor refers to.
-fn config_of<'a>(neighbor: &Value, configs: &[&'a Value]) -> Option<&'a Value> {
-    let name = text(neighbor, "/peerConfigRef/name")?;
-    configs.iter().find(|config| name_of(config) == name)?.get("spec")
+/// The `CiliumBGPPeerConfig` that a neighbor refers to.
+fn config_of<'a>(neighbor: &Field, configs: &[&'a Field]) -> Option<&'a Field> {
+    let name = neighbor.text("peerConfigRef.name")?;
+    configs.iter().copied().find(|config| config.name() == name)
 }
 
 /// A neighbor with the advertisements that its configuration selects.
-fn learning<'a>(
-    instance: &'a Value,
-    neighbor: &'a Value,
-    adverts: &[(&Value, Advert<'a>)],
-    configs: &[&'a Value],
+fn learning(
+    instance: &Field,
+    neighbor: &Field,
+    adverts: &[(&Field, Advert)],
+    configs: &[&Field],
     draft: &mut Draft,
-) -> LearningPeer<'a> {
+) -> LearningPeer {
     let address = router(neighbor);
-    let name = text(neighbor, "/name")
-        .map(ToOwned::to_owned)
-        .or_else(|| address.clone());
+    let name = neighbor.text("name").map(ToOwned::to_owned).or_else(|| address.clone());
     let origin = format!("BGP neighbor {}", name.as_deref().unwrap_or("without an address"));
-    if let Some(selector) = instance.get("serviceSelector") {
-        let advert = Advert {
-            origin,
-            selector: Some(selector),
-            lengths: (None, None),
-            attributes: RouteAttributes::default(),
-        };
-        return LearningPeer {
-            name,
-            adverts: vec![advert],
-        };
+    if instance.at("neighbors").is_some() {
+        let adverts = legacy_advert(origin, instance, draft).into_iter().collect();
+        return LearningPeer { name, adverts };
     }
-    let families = || {
-        config_of(neighbor, configs)
-            .into_iter()
-            .flat_map(|config| list(config, "/families"))
-    };
-    let selecting = || families().filter(|family| family.get("advertisements").is_some());
-    if selecting().next().is_none() {
-        if !adverts.is_empty() && instance.get("peers").is_some() {
-            draft.remark(
-                origin,
-                "no CiliumBGPPeerConfig selects advertisements for it: import assumes that it learns all of them",
-            );
+
+    let families = config_of(neighbor, configs)
+        .into_iter()
+        .flat_map(|config| config.list("spec.families"));
+    let families = families.filter_map(|family| Some((family.text("afi"), family.selector("advertisements")?)));
+    let families: Vec<(Option<&str>, LabelSelector)> = families.collect();
+    if families.is_empty() {
+        if !adverts.is_empty() {
+            let message =
+                "no CiliumBGPPeerConfig selects advertisements for it: import assumes that it learns all of them";
+            draft.remark(origin, message);
         }
         let adverts = adverts.iter().map(|(_, advert)| advert.clone()).collect();
         return LearningPeer { name, adverts };
     }
+
     // A session with an address carries the routes of its family.
-    let own = address
-        .and_then(|address| address.parse::<IpAddr>().ok())
-        .map(|address| if address.is_ipv4() { "ipv4" } else { "ipv6" });
-    let is_own = |family: &&Value| own.is_none() || text(family, "/afi") == own;
-    if let Some(other) = selecting().find(|family| !is_own(family)) {
-        draft.remark(
-            &origin,
-            format!(
-                "its session also carried routes of {}. Here a session with an address carries those of its own family: add a neighbor with \
-                 the router's other address",
-                text(other, "/afi").unwrap_or_default()
-            ),
+    let own = address.filter(|address| address != "gateway");
+    let own = own.map(|address| if address.contains(':') { "ipv6" } else { "ipv4" });
+    let (own, others): (Vec<_>, Vec<_>) = families.iter().partition(|(afi, _)| own.is_none() || *afi == own);
+    for (afi, _) in others {
+        let message = format!(
+            "its session also carried routes of {}. Here a session with an address carries those of its own family: add a neighbor with \
+             the router's other address",
+            afi.unwrap_or_default()
         );
+        draft.remark(&origin, message);
     }
-    let is_learned = |object: &Value| {
-        let mut selectors = selecting()
-            .filter(is_own)
-            .filter_map(|family| family.get("advertisements"));
-        selectors.any(|selector| selects(selector, object.pointer("/metadata/labels")))
-    };
+
+    let is_learned = |object: &Field| own.iter().any(|(_, selector)| selects(selector, object));
     let learned = adverts.iter().filter(|(object, _)| is_learned(object));
     LearningPeer {
         name,
@@ -251,45 +225,45 @@ fn learning<'a>(
     }
 }
 
-/// The address of a neighbor, or `gateway`.
-fn router(neighbor: &Value) -> Option<String> {
-    let is_gateway = text(neighbor, "/autoDiscovery/mode") == Some("DefaultGateway");
-    bgp::address(neighbor, "peerAddress").or_else(|| is_gateway.then(|| "gateway".to_owned()))
+/// The routes of Services that a virtual router of a `CiliumBGPPeeringPolicy` announces.
+fn legacy_advert(origin: String, instance: &Field, draft: &mut Draft) -> Option<Advert> {
+    let kinds = instance.texts("serviceAdvertisements");
+    let selector = instance.selector("serviceSelector")?;
+    (kinds.is_empty() || has_load_balancer_ips(&origin, &kinds, draft)).then(|| Advert {
+        origin,
+        selector,
+        lengths: (None, None),
+        attributes: RouteAttributes::default(),
+    })
 }
 
-/// The values of a label that Services of a pool have, by the pool's selector; none if they may have any or none.
-fn values_of<'a>(pool: &'a Value, key: &str) -> Option<BTreeSet<&'a str>> {
-    let selector = pool.pointer("/spec/serviceSelector")?;
-    let labels = selector.get("matchLabels").and_then(Value::as_object);
-    if let Some(value) = labels.and_then(|labels| labels.get(key)?.as_str()) {
-        return Some(BTreeSet::from([value]));
-    }
-    let mut expressions = list(selector, "/matchExpressions");
-    let of_key = expressions.find(|one| text(one, "/key") == Some(key) && text(one, "/operator") == Some("In"))?;
-    Some(texts(of_key, "/values").collect())
+/// The address of a neighbor, or `gateway`.
+fn router(neighbor: &Field) -> Option<String> {
+    let gateway = || {
+        neighbor
+            .choice("autoDiscovery.mode", "DefaultGateway")
+            .map(|_| "gateway".to_owned())
+    };
+    bgp::address(neighbor, "peerAddress").or_else(gateway)
+}
+
+/// The requirements of a selector as key, operator and values.
+fn requirements(selector: &LabelSelector) -> impl Iterator<Item = (&str, &str, BTreeSet<&str>)> {
+    let labels = selector.match_labels.iter().flatten();
+    let labels = labels.map(|(key, value)| (key.as_str(), "In", BTreeSet::from([value.as_str()])));
+    let expressions = selector.match_expressions.iter().flatten().map(|one| {
+        let values = one.values.iter().flatten().map(String::as_str);
+        (one.key.as_str(), one.operator.as_str(), values.collect())
+    });
+    labels.chain(expressions)
 }
 
 /// How many Services of a pool a selector of Services selects. Nearly all Services lack a label that a selector excludes.
-fn share(selector: Option<&Value>, pool: &Value) -> Share {
-    let Some(selector) = selector else { return Share::All };
-    let labels = selector
-        .get("matchLabels")
-        .and_then(Value::as_object)
-        .into_iter()
-        .flatten();
-    let labels = labels.map(|(key, value)| (key.as_str(), "In", BTreeSet::from_iter(value.as_str())));
-    let expressions = list(selector, "/matchExpressions").map(|one| {
-        let (key, operator) = (text(one, "/key"), text(one, "/operator"));
-        let values: BTreeSet<&str> = texts(one, "/values").collect();
-        (key.unwrap_or_default(), operator.unwrap_or_default(), values)
-    });
+fn share(selector: &LabelSelector, pool: &LabelSelector) -> Share {
     let of_one = |(key, operator, values): (&str, &str, BTreeSet<&str>)| {
-        let Some(known) = values_of(pool, key) else {
-            return if matches!(operator, "NotIn" | "DoesNotExist") {
-                Share::All
-            } else {
-                Share::Some
-            };
+        let Some((_, _, known)) = requirements(pool).find(|(of, operator, _)| *of == key && *operator == "In") else {
+            let excludes = matches!(operator, "NotIn" | "DoesNotExist");
+            return if excludes { Share::All } else { Share::Some };
         };
         let of_values = if known.is_subset(&values) {
             Share::All
@@ -304,19 +278,18 @@ fn share(selector: Option<&Value>, pool: &Value) -> Share {
             (_, share) => share,
         }
     };
-    labels.chain(expressions).map(of_one).min().unwrap_or(Share::All)
+    requirements(selector).map(of_one).min().unwrap_or(Share::All)
 }
 
 /// The attributes with which a neighbor learns the routes of a pool; none if it learns none of them.
-fn learned(pool: &Value, neighbor: &LearningPeer<'_>, draft: &mut Draft) -> Learned {
-    let of = |wanted: Share| -> Vec<&Advert<'_>> {
+fn learned(origin: &str, pool: &LabelSelector, neighbor: &LearningPeer, draft: &mut Draft) -> Learned {
+    let of = |wanted: Share| -> Vec<&Advert> {
         let adverts = neighbor.adverts.iter();
         adverts
-            .filter(|advert| share(advert.selector, pool) == wanted)
+            .filter(|advert| share(&advert.selector, pool) == wanted)
             .collect()
     };
     let (mut whole, parts) = (of(Share::All), of(Share::Some));
-    let origin = called(pool);
     if whole.is_empty()
         && let Some(first) = parts.first()
     {
@@ -327,7 +300,7 @@ fn learned(pool: &Value, neighbor: &LearningPeer<'_>, draft: &mut Draft) -> Lear
             ", without communities and local preference"
         };
         draft.remark(
-            &origin,
+            origin,
             format!(
                 "{} announced only Services with some labels (selector), and a ServiceGroup announces all of its Services{what}: use a group of \
                  its own for the others",
@@ -343,7 +316,7 @@ fn learned(pool: &Value, neighbor: &LearningPeer<'_>, draft: &mut Draft) -> Lear
             .filter(|part| part.attributes != RouteAttributes::default())
         {
             draft.remark(
-                &origin,
+                origin,
                 format!(
                     "{} sets {} for Services with some labels (selector), and spec.routes is for all Services of a ServiceGroup: use a group \
                      of its own for them",
@@ -370,86 +343,90 @@ fn shown(attributes: &RouteAttributes) -> String {
     communities.chain(preference).collect::<Vec<_>>().join(", ")
 }
 
-fn pool(object: &Value, has_l2: bool, neighbors: &[LearningPeer<'_>], draft: &mut Draft) {
-    let origin = called(object);
-    let mut found: Vec<Written> = Vec::new();
-    for block in list(object, "/spec/blocks").chain(list(object, "/spec/cidrs")) {
-        let text = match (text(block, "/cidr"), text(block, "/start"), text(block, "/stop")) {
-            (Some(cidr), ..) => cidr.to_owned(),
-            (None, Some(start), Some(stop)) => format!("{start}-{stop}"),
-            (None, Some(start), None) => start.to_owned(),
-            (None, None, _) => {
-                draft.remark(&origin, "one of its blocks has neither cidr nor start, and is left out");
-                continue;
-            }
-        };
-        found.extend(ranges(&origin, [text], draft));
-    }
-    let is_learned = |advert: &&Advert<'_>| share(advert.selector, object) > Share::None;
-    let adverts = || {
-        neighbors
-            .iter()
-            .flat_map(|neighbor| &neighbor.adverts)
-            .filter(is_learned)
-    };
-    let is_routed = adverts().next().is_some();
-    if is_routed && has_l2 {
-        draft.remark(
-            &origin,
-            "addresses are announced by L2 policies and by BGP, but a ServiceGroup is either local or remote: this one is local. Put \
-             addresses outside the nodes' subnets into a remote group",
-        );
-    } else if !is_routed && !has_l2 {
-        draft.remark(
-            &origin,
-            "no CiliumL2AnnouncementPolicy and no BGP advertisement selects its Services, so its addresses were not announced. \
-             Bellwether announces each of them from one node",
-        );
-    }
-    let (mut way, mut attributes) = (Way::Local, None);
-    if is_routed && !has_l2 {
-        way = super::routed(&origin, adverts().map(|advert| advert.lengths), &found, draft);
-        let of_neighbors = neighbors.iter().map(|neighbor| learned(object, neighbor, draft));
-        let of_neighbors: Vec<Learned> = of_neighbors.collect();
-        attributes = route_entries(&origin, &of_neighbors, draft);
-    }
-    let known = ["allowFirstLastIPs", "blocks", "cidrs", "disabled", "serviceSelector"];
-    let settings = others(object.get("spec"), &known);
-    if !settings.is_empty() {
-        draft.remark(&origin, format!("not carried over: {}", settings.join(", ")));
-    }
-    if text(object, "/spec/allowFirstLastIPs") == Some("No") {
-        draft.remark(
-            &origin,
-            "Cilium reserved the first and the last address of each CIDR (allowFirstLastIPs: No): write the ranges without them",
-        );
-    }
-    let is_disabled = is_true(object, "/spec/disabled") == Some(true);
-    let (namespaces, selector, is_whole) = audience(&origin, object.pointer("/spec/serviceSelector"), draft);
-    draft.pools.push(Pool {
+fn pool(object: &Field, l2: &[LabelSelector], neighbors: &[LearningPeer], draft: &mut Draft) {
+    let origin = object.title();
+    let selector = object.selector("spec.serviceSelector").unwrap_or_default();
+    let is_disabled = object.is_on("spec.disabled");
+    let (namespaces, labels, is_whole) = audience(&origin, selector.clone(), draft);
+    let mut pool = Pool {
+        name: object.name().to_owned(),
+        ranges: blocks(object, draft),
         origin,
-        name: name_of(object).to_owned(),
-        ranges: found,
-        way,
         is_open: is_whole && !is_disabled,
         priority: u64::MAX,
         namespaces,
-        selector,
+        selector: labels,
         is_disabled,
-        routes: attributes,
         ..Pool::default()
+    };
+
+    let origin = &pool.origin;
+    let has_l2 = l2.iter().any(|policy| share(policy, &selector) > Share::None);
+    let adverts = neighbors.iter().flat_map(|neighbor| &neighbor.adverts);
+    let adverts: Vec<&Advert> = adverts
+        .filter(|advert| share(&advert.selector, &selector) > Share::None)
+        .collect();
+    match (has_l2, adverts.is_empty()) {
+        (true, true) => {}
+        (true, false) => draft.remark(
+            origin,
+            "addresses are announced by L2 policies and by BGP, but a ServiceGroup is either local or remote: this one is local, \
+             without the attributes of its routes. Put addresses outside the nodes' subnets into a remote group",
+        ),
+        (false, true) => draft.remark(
+            origin,
+            "no CiliumL2AnnouncementPolicy and no BGP advertisement selects its Services, so its addresses were not announced. \
+             Bellwether announces each of them from one node",
+        ),
+        (false, false) => {
+            pool.way = routed(origin, adverts.iter().map(|advert| advert.lengths), &pool.ranges, draft);
+            let learned: Vec<Learned> = neighbors.iter().map(|one| learned(origin, &selector, one, draft)).collect();
+            pool.routes = route_entries(origin, &learned, draft);
+        }
+    }
+    draft.pools.push(pool);
+}
+
+/// The addresses that Cilium assigns from a pool.
+fn blocks(pool: &Field, draft: &mut Draft) -> Vec<WrittenRange> {
+    let origin = pool.title();
+    // YAML reads an unquoted Yes or No as a boolean.
+    let allows_ends = pool.parse("spec.allowFirstLastIPs", "Yes or No", |text| match text {
+        "Yes" | "true" => Some(true),
+        "No" | "false" => Some(false),
+        _ => None,
     });
+
+    let mut found = Vec::new();
+    for block in pool.list("spec.blocks").iter().chain(pool.list("spec.cidrs")) {
+        if let Some(cidr) = block.text("cidr") {
+            let trim = |written| {
+                if allows_ends == Some(false) {
+                    without_ends(written)
+                } else {
+                    written
+                }
+            };
+            found.extend(ranges(&origin, [cidr], draft).into_iter().map(trim));
+        } else if let Some(start) = block.text("start") {
+            let range = block
+                .text("stop")
+                .map_or_else(|| start.to_owned(), |stop| format!("{start}-{stop}"));
+            found.extend(ranges(&origin, [range], draft));
+        } else {
+            draft.fail(&origin, "one of its blocks has neither cidr nor start, and is left out");
+        }
+    }
+    found
 }
 
 /// The namespaces and the labels of the Services that a pool is for, and whether a ServiceGroup can select them.
 fn audience(
     origin: &str,
-    selector: Option<&Value>,
+    mut labels: LabelSelector,
     draft: &mut Draft,
 ) -> (BTreeSet<String>, Option<LabelSelector>, bool) {
     let mut namespaces = BTreeSet::new();
-    let read = selector.and_then(|selector| serde_json::from_value::<LabelSelector>(selector.clone()).ok());
-    let mut labels = read.unwrap_or_default();
     if let Some(namespace) = labels.match_labels.as_mut().and_then(|labels| labels.remove(NAMESPACE)) {
         namespaces.insert(namespace);
     }
@@ -486,100 +463,74 @@ fn audience(
     (namespaces, labels, true)
 }
 
-fn announced(policy: &Value, draft: &mut Draft) {
-    let patterns: Vec<&str> = texts(policy, "/spec/interfaces").collect();
-    let interfaces = match patterns.as_slice() {
+/// Reads a `CiliumL2AnnouncementPolicy`, and returns its selector of Services; `None` if it announces no address of a load balancer.
+fn l2_policy(policy: &Field, draft: &mut Draft) -> Option<LabelSelector> {
+    let origin = policy.title();
+    if policy.is_on("spec.externalIPs") {
+        draft.remark(
+            &origin,
+            "it announces spec.externalIPs, which Bellwether does not: set type LoadBalancer and purelb.io/addresses in these Services",
+        );
+    }
+    if !policy.is_on("spec.loadBalancerIPs") {
+        draft.remark(
+            origin,
+            "it is left out: without loadBalancerIPs: true, it announces no address of a pool",
+        );
+        return None;
+    }
+
+    let selector = policy.selector("spec.serviceSelector").unwrap_or_default();
+    if selector != LabelSelector::default() {
+        draft.remark(
+            &origin,
+            "it selects only some Services (serviceSelector), but Bellwether announces every address of a local group",
+        );
+    }
+    let interfaces = match policy.texts("spec.interfaces").as_slice() {
         [] => None,
         [one] => Some((*one).to_owned()),
         several => Some(format!("({})", several.join(")|("))),
     };
-    let selector = policy.pointer("/spec/nodeSelector").cloned();
-    let selectors = selectors(
-        &serde_json::json!({"all": selector.into_iter().collect::<Vec<Value>>()}),
-        "/all",
-    );
-    if !selects_all(policy.pointer("/spec/serviceSelector")) {
-        draft.remark(
-            called(policy),
-            "it selects only some Services (serviceSelector), but Bellwether announces every address of a local group",
-        );
-    }
-    let known = [
-        "externalIPs",
-        "interfaces",
-        "loadBalancerIPs",
-        "nodeSelector",
-        "serviceSelector",
-    ];
-    let settings = others(policy.get("spec"), &known);
-    if !settings.is_empty() {
-        draft.remark(called(policy), format!("not carried over: {}", settings.join(", ")));
-    }
-    if is_true(policy, "/spec/externalIPs") == Some(true) {
-        draft.remark(
-            called(policy),
-            "it also announces spec.externalIPs, which Bellwether does not: set type LoadBalancer and purelb.io/addresses in these \
-             Services",
-        );
-    }
     draft.announcers.push(Announcer {
-        origin: called(policy),
+        origin,
         interfaces,
-        selectors,
+        selectors: node_selectors(policy),
     });
+    Some(selector)
+}
+
+/// The `nodeSelector` of an object; empty if it selects all nodes.
+fn node_selectors(object: &Field) -> Vec<LabelSelector> {
+    let selector = object.selector("spec.nodeSelector");
+    selector
+        .into_iter()
+        .filter(|one| *one != LabelSelector::default())
+        .collect()
 }
 
 /// Sessions, of the new control plane and of the old one.
-fn sessions(object: &Value, configs: &[&Value], draft: &mut Draft) {
-    let origin = called(object);
+fn sessions(object: &Field, configs: &[&Field], draft: &mut Draft) {
+    let origin = object.title();
     for instance in instances(object) {
-        let known = ["localASN", "name", "neighbors", "peers", "serviceSelector"];
-        let of_instance = others(Some(instance), &known);
+        if instance.is_on("exportPodCIDR") {
+            warn_of_other_routes(&origin, "exportPodCIDR", draft);
+        }
         for neighbor in neighbors_of(instance) {
-            let known = [
-                "autoDiscovery",
-                "eBGPMultihopTTL",
-                "holdTimeSeconds",
-                "name",
-                "peerASN",
-                "peerAddress",
-                "peerConfigRef",
-                "peerPort",
-            ];
-            let mut lost = [of_instance.clone(), others(Some(neighbor), &known)].concat();
-            if neighbor.get("autoDiscovery").is_some() && router(neighbor).is_none() {
-                lost.push("autoDiscovery".to_owned());
-            }
-            let config = config_of(neighbor, configs);
-            let of = |at: &str, key: &str| bgp::number(config?.pointer(at)?, key);
-            let secret = config.and_then(|config| text(config, "/authSecretRef"));
-            let mut session = PeerSettings {
-                name: text(neighbor, "/name").map(ToOwned::to_owned),
-                local_as: bgp::number(instance, "localASN"),
+            let name = router(neighbor).or_else(|| neighbor.text("name").map(ToOwned::to_owned));
+            let origin = format!("{origin}, peer {}", name.as_deref().unwrap_or("without an address"));
+            let session = PeerSettings {
+                name: neighbor.text("name").map(ToOwned::to_owned),
                 address: router(neighbor),
-                peer_as: bgp::number(neighbor, "peerASN"),
-                port: bgp::number(neighbor, "peerPort").or_else(|| of("/transport", "peerPort")),
-                multihop: bgp::number(neighbor, "eBGPMultihopTTL")
-                    .or_else(|| of("", "ebgpMultihop"))
-                    .filter(|hops| *hops > 1),
-                hold_time: bgp::number(neighbor, "holdTimeSeconds").or_else(|| of("/timers", "holdTimeSeconds")),
-                secret: secret.map(|name| (name.to_owned(), "password".to_owned())),
-                has_graceful_restart: config.and_then(|config| is_true(config, "/gracefulRestart/enabled"))
-                    == Some(true),
-                has_bfd: config.and_then(|config| is_true(config, "/bfd/enabled")) == Some(true),
-                bfd: (
-                    of("/bfd", "transmitIntervalMilliseconds"),
-                    of("/bfd", "detectionMultiplier"),
-                ),
-                others: lost,
-                ..PeerSettings::default()
+                local_as: instance.positive("localASN"),
+                // With 0, Cilium accepts any AS.
+                peer_as: neighbor
+                    .number("peerASN")
+                    .map(|asn| if asn == 0 { As::External } else { As::Number(asn) }),
+                selectors: node_selectors(object),
+                ..session_options(&origin, neighbor, configs, draft)
             };
-            if let Some(selector) = object.pointer("/spec/nodeSelector") {
-                session.select(selector);
-            }
-            let name = text(neighbor, "/peerAddress").or_else(|| text(neighbor, "/name"));
-            let name = name.unwrap_or("without an address");
-            bgp::add(draft, &format!("{origin}, peer {name}"), session);
+            bgp::add(draft, &origin, session);
         }
     }
     draft.remark(
@@ -588,4 +539,35 @@ fn sessions(object: &Value, configs: &[&Value], draft: &mut Draft) {
          {advertisementType: Interface, interface: {name: kube-lb0}}, and leave bird.enabled off. Versions without that type need the chart's \
          routing daemon",
     );
+}
+
+/// The options of a session: in its `CiliumBGPPeerConfig`, or in the neighbor itself with the old API.
+fn session_options(origin: &str, neighbor: &Field, configs: &[&Field], draft: &mut Draft) -> PeerSettings {
+    let config = config_of(neighbor, configs);
+    if let Some(name) = neighbor.text("peerConfigRef.name").filter(|_| config.is_none()) {
+        let message =
+            format!("its CiliumBGPPeerConfig {name} is not in the input, so its password and timers are unknown");
+        draft.remark(origin, message);
+    }
+
+    let (options, [port, multihop, hold_time]) = match config.and_then(|config| config.at("spec")) {
+        Some(spec) => (spec, ["transport.peerPort", "ebgpMultihop", "timers.holdTimeSeconds"]),
+        None => (neighbor, ["peerPort", "eBGPMultihopTTL", "holdTimeSeconds"]),
+    };
+    let timers = [
+        "bfd.receiveIntervalMilliseconds",
+        "bfd.transmitIntervalMilliseconds",
+        "bfd.detectionMultiplier",
+    ];
+    PeerSettings {
+        port: options.positive(port),
+        multihop: options.number(multihop).filter(|hops| *hops > 1),
+        hold_time: bgp::hold_time(options, hold_time),
+        secret: options.text("authSecretRef").map(bgp::password_in),
+        has_graceful_restart: options.is_on("gracefulRestart.enabled"),
+        bfd: options
+            .is_on("bfd.enabled")
+            .then(|| bgp::bfd_timers(origin, options, timers, draft)),
+        ..PeerSettings::default()
+    }
 }

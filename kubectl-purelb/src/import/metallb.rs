@@ -2,61 +2,46 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crds::bgp::RouteAttributes;
+use crds::bgp::{As, BfdTimers, RouteAttributes};
 use crds::selector;
 use crds::servicegroup::{MOST_PREFERENCES, PreferredNodes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use serde_json::{Value, json};
 
-use super::bgp::{self, FAR, PeerSettings, others};
+use super::bgp::{self, MAX_HOPS, PeerSettings};
+use super::field::{Field, of_kind};
 use super::routes::{Learned, community, joined, route_entries};
 use super::{
-    Announcer, ControllerNamespaces, Draft, Peer, Pool, Way, Written, called, exactly, is_true, list, name_of, of_kind,
-    ranges, selectors, selects, selects_all, service_selector, text, texts, without_buggy,
+    Announcer, ControllerNamespaces, Draft, ImportInput, Peer, Pool, exactly, ranges, routed, selects,
+    service_selector, unread, without_buggy,
 };
+use crate::documents;
 
 const GROUP: &str = "metallb.io";
 
-pub(super) fn read(objects: &[Value], draft: &mut Draft) {
-    let is_its = |object: &&Value| match text(object, "/data/config") {
-        Some(config) => config.contains("address-pools") || config.contains("peer-address"),
-        None => text(object, "/apiVersion").is_some_and(|version| version.starts_with("metallb.io/")),
-    };
-    let objects = ControllerNamespaces::of(objects, Peer::Metallb).own(objects.iter().filter(is_its), draft);
-    let of = |kind| of_kind(objects.iter().copied(), GROUP, kind);
-    let names: BTreeMap<&str, &str> = of("Community")
-        .flat_map(|object| list(object, "/spec/communities"))
-        .filter_map(|community| Some((text(community, "/name")?, text(community, "/value")?)))
-        .collect();
-    let pools: Vec<&Value> = of("IPAddressPool").chain(of("AddressPool")).collect();
-    let (l2, bgp): (Vec<&Value>, Vec<&Value>) = (of("L2Advertisement").collect(), of("BGPAdvertisement").collect());
-    let names = Names {
-        communities: names,
-        neighbors: of("BGPPeer").map(name_of).filter(|name| !name.is_empty()).collect(),
-    };
-    if !pools.is_empty() {
-        draft.peers.insert(Peer::Metallb);
-    }
-    for pool in &pools {
-        let is_legacy = text(pool, "/kind") == Some("AddressPool");
-        resource(pool, is_legacy, &l2, &bgp, &names, draft);
-    }
-    for advertisement in &l2 {
-        layer2(advertisement, draft);
-    }
-    for advertisement in &bgp {
-        routes(advertisement, draft);
-    }
-    let profiles: Vec<&Value> = of("BFDProfile").collect();
-    peers(of("BGPPeer"), &profiles, draft);
-    for object in profiles {
-        lost(&called(object), &others(object.get("spec"), &TIMERS), draft);
-    }
-    for config in of_kind(objects.iter().copied(), "", "ConfigMap") {
-        draft.peers.insert(Peer::Metallb);
-        config_map(config, text(config, "/data/config").unwrap_or_default(), draft);
-    }
+/// Names of the fields that the custom resources and the `ConfigMap` spell differently.
+struct Spelling {
+    avoid_buggy: &'static str,
+    auto_assign: &'static str,
+    advertisements: &'static str,
+    lengths: [&'static str; 2],
+    local_preference: &'static str,
 }
+
+const RESOURCE: Spelling = Spelling {
+    avoid_buggy: "avoidBuggyIPs",
+    auto_assign: "autoAssign",
+    advertisements: "bgpAdvertisements",
+    lengths: ["aggregationLength", "aggregationLengthV6"],
+    local_preference: "localPref",
+};
+
+const CONFIG_MAP: Spelling = Spelling {
+    avoid_buggy: "avoid-buggy-ips",
+    auto_assign: "auto-assign",
+    advertisements: "bgp-advertisements",
+    lengths: ["aggregation-length", "aggregation-length-v6"],
+    local_preference: "localpref",
+};
 
 /// Names that advertisements refer to.
 struct Names<'a> {
@@ -66,116 +51,168 @@ struct Names<'a> {
     neighbors: Vec<&'a str>,
 }
 
-fn resource(object: &Value, is_legacy: bool, l2: &[&Value], bgp: &[&Value], names: &Names<'_>, draft: &mut Draft) {
-    let (mut attributes, mut nodes, mut preferred) = (None, None, None);
-    let (origin, name) = (called(object), name_of(object));
-    let is_careful = is_true(object, "/spec/avoidBuggyIPs");
-    let found = ranges_of(&origin, texts(object, "/spec/addresses"), is_careful, draft);
-    let way = if is_legacy {
-        let is_routed = text(object, "/spec/protocol") == Some("bgp");
-        let advertisements: Vec<&Value> = list(object, "/spec/bgpAdvertisements").collect();
-        if is_routed {
-            attributes = route_attributes(&origin, &advertisements, names, draft);
-            routed(&origin, &advertisements, &found, draft)
-        } else {
-            Way::Local
-        }
-    } else {
-        let routes: Vec<&Value> = bgp.iter().copied().filter(|one| is_for(one, object)).collect();
-        let l2: Vec<&Value> = l2.iter().copied().filter(|one| is_for(one, object)).collect();
-        let has_l2 = !l2.is_empty();
-        nodes = common_nodes(if has_l2 { &l2 } else { &routes });
-        preferred = preferred_nodes(&l2, draft);
-        if has_l2 || nodes.is_none() {
-            lost_nodes(&routes, draft);
-        }
-        if has_l2 && !routes.is_empty() {
-            draft.remark(
-                &origin,
-                "it is advertised by L2 and by BGP, but a ServiceGroup is either local or remote: this one is local. Put addresses \
-                 outside the nodes' subnets into a remote group",
-            );
-        } else if !has_l2 && routes.is_empty() {
-            draft.remark(
-                &origin,
-                "no L2Advertisement and no BGPAdvertisement selects it, so its addresses were not announced. Here one node announces each of \
-                 them",
-            );
-        }
-        if has_l2 || routes.is_empty() {
-            Way::Local
-        } else {
-            let specs = routes.iter().map(|one| one.get("spec").unwrap_or(&Value::Null));
-            let specs: Vec<&Value> = specs.collect();
-            attributes = route_attributes(&origin, &specs, names, draft);
-            routed(&origin, &specs, &found, draft)
-        }
+pub(super) fn read(input: &ImportInput, draft: &mut Draft) {
+    let is_its = |object: &&Field| object.group() == GROUP || config_of(object, "config").is_some();
+    let objects = ControllerNamespaces::of(input, Peer::Metallb).own(input.objects.iter().filter(is_its), draft);
+    let of = |kind| of_kind(objects.iter().copied(), GROUP, kind);
+
+    let communities = of("Community")
+        .into_iter()
+        .flat_map(|object| object.list("spec.communities"));
+    let communities = communities.filter_map(|community| Some((community.text("name")?, community.text("value")?)));
+    let names = Names {
+        communities: communities.collect(),
+        neighbors: of("BGPPeer")
+            .into_iter()
+            .map(Field::name)
+            .filter(|name| !name.is_empty())
+            .collect(),
     };
-    let known = [
-        "addresses",
-        "autoAssign",
-        "avoidBuggyIPs",
-        "bgpAdvertisements",
-        "protocol",
-        "serviceAllocation",
-    ];
-    lost(&origin, &others(object.get("spec"), &known), draft);
-    let is_open = is_true(object, "/spec/autoAssign").unwrap_or(true);
-    let audience = allocation(&origin, object.pointer("/spec/serviceAllocation"), is_open, draft);
-    // 0 is no priority, and comes last.
-    let priority = object
-        .pointer("/spec/serviceAllocation/priority")
-        .and_then(Value::as_u64);
-    draft.pools.push(Pool {
+
+    let (pools, l2, bgp) = (of("IPAddressPool"), of("L2Advertisement"), of("BGPAdvertisement"));
+    for object in &pools {
+        let pool = address_pool(object, &l2, &bgp, &names, draft);
+        draft.pools.push(pool);
+    }
+    for object in of("AddressPool") {
+        let spec = object.at("spec").unwrap_or(object);
+        let pool = legacy_pool(object.title(), object.name(), spec, &RESOURCE, &names, draft);
+        draft.pools.push(pool);
+    }
+
+    for advertisement in l2.iter().chain(&bgp) {
+        let is_missing = |name: &&str| pools.iter().all(|pool| pool.name() != *name);
+        for name in advertisement
+            .texts("spec.ipAddressPools")
+            .into_iter()
+            .filter(is_missing)
+        {
+            draft.remark(
+                advertisement.title(),
+                format!("it names the pool {name}, which is not in the input"),
+            );
+        }
+    }
+    for advertisement in l2 {
+        layer2(advertisement, draft);
+    }
+
+    let profiles = of("BFDProfile");
+    for object in of("BGPPeer") {
+        let session = peer(object, &profiles, draft);
+        bgp::add(draft, &object.title(), session);
+    }
+    for object in objects {
+        config_map(object, "config", draft);
+    }
+}
+
+/// An `IPAddressPool`, announced as the advertisements say.
+fn address_pool(object: &Field, l2: &[&Field], bgp: &[&Field], names: &Names<'_>, draft: &mut Draft) -> Pool {
+    let spec = object.at("spec").unwrap_or(object);
+    let mut pool = plain_pool(object.title(), object.name(), spec, &RESOURCE, draft);
+    if let Some(settings) = spec.at("serviceAllocation") {
+        allocation(&mut pool, settings, draft);
+    }
+
+    let l2: Vec<&Field> = l2.iter().copied().filter(|one| is_for(one, object)).collect();
+    let bgp: Vec<&Field> = bgp.iter().copied().filter(|one| is_for(one, object)).collect();
+    pool.nodes = common_nodes(if l2.is_empty() { &bgp } else { &l2 });
+    pool.preferred = preferred_nodes(&l2, draft);
+    if !l2.is_empty() || pool.nodes.is_none() {
+        lost_nodes(&bgp, draft);
+    }
+
+    match (l2.is_empty(), bgp.is_empty()) {
+        (false, true) => {}
+        (false, false) => draft.remark(
+            &pool.origin,
+            "it is advertised by L2 and by BGP, but a ServiceGroup is either local or remote: this one is local. Put addresses outside \
+             the nodes' subnets into a remote group",
+        ),
+        (true, true) => draft.remark(
+            &pool.origin,
+            "no L2Advertisement and no BGPAdvertisement selects it, so its addresses were not announced. Here one node announces each of \
+             them",
+        ),
+        (true, false) => {
+            let specs: Vec<&Field> = bgp.iter().map(|one| one.at("spec").unwrap_or(one)).collect();
+            route(&mut pool, &specs, &RESOURCE, names, draft);
+        }
+    }
+    pool
+}
+
+/// An `AddressPool` or a pool of the `ConfigMap`, which contain their advertisements.
+fn legacy_pool(
+    origin: String,
+    name: &str,
+    spec: &Field,
+    spelling: &Spelling,
+    names: &Names<'_>,
+    draft: &mut Draft,
+) -> Pool {
+    let mut pool = plain_pool(origin, name, spec, spelling, draft);
+    if spec.choice("protocol", "layer2 or bgp") == Some("bgp") {
+        let advertisements: Vec<&Field> = spec.list(spelling.advertisements).iter().collect();
+        route(&mut pool, &advertisements, spelling, names, draft);
+    }
+    pool
+}
+
+/// A local pool with the fields that all kinds of pools have.
+fn plain_pool(origin: String, name: &str, spec: &Field, spelling: &Spelling, draft: &mut Draft) -> Pool {
+    let mut found = ranges(&origin, spec.texts("addresses"), draft);
+    if spec.is_on(spelling.avoid_buggy) {
+        found = without_buggy(&origin, found, draft);
+    }
+    Pool {
         origin,
         name: name.to_owned(),
         ranges: found,
-        way,
-        is_open: is_open && !audience.is_partial,
-        priority: priority.filter(|priority| *priority > 0).unwrap_or(u64::MAX),
-        namespaces: audience.namespaces,
-        selector: audience.selector,
-        nodes,
-        preferred,
-        routes: attributes,
+        is_open: spec.flag(spelling.auto_assign).unwrap_or(true),
+        priority: u64::MAX,
         ..Pool::default()
-    });
+    }
+}
+
+/// Makes a pool a routed one, with the prefix lengths and attributes of these advertisements.
+fn route(pool: &mut Pool, advertisements: &[&Field], spelling: &Spelling, names: &Names<'_>, draft: &mut Draft) {
+    let lengths = advertisements
+        .iter()
+        .map(|one| bgp::prefix_lengths(one, spelling.lengths));
+    pool.way = routed(&pool.origin, lengths, &pool.ranges, draft);
+    // Without advertisements, all neighbors learn the routes.
+    if !advertisements.is_empty() {
+        pool.routes = route_attributes(&pool.origin, advertisements, spelling, names, draft);
+    }
 }
 
 /// `spec.routes` for what these advertisements announce; none if all neighbors learn all routes without attributes.
 fn route_attributes(
     origin: &str,
-    advertisements: &[&Value],
+    advertisements: &[&Field],
+    spelling: &Spelling,
     names: &Names<'_>,
     draft: &mut Draft,
 ) -> Option<Vec<RouteAttributes>> {
-    if advertisements.is_empty() {
-        // MetalLB's default: all neighbors learn them.
-        return None;
-    }
     let mut read: Vec<(Vec<&str>, RouteAttributes)> = Vec::new();
     for advertisement in advertisements {
         let mut communities = Vec::new();
-        for text in texts(advertisement, "/communities") {
-            let value = names.communities.get(text).copied().unwrap_or(text);
-            if let Some(value) = community(value) {
-                communities.push(value);
-            } else {
-                let message = format!("no Community defines {text}, so it is left out");
-                draft.remark(origin, message);
+        for text in advertisement.texts("communities") {
+            match community(names.communities.get(text).copied().unwrap_or(text)) {
+                Some(value) => communities.push(value),
+                None => draft.remark(origin, format!("no Community defines {text}, so it is left out")),
             }
         }
-        let mut preferences = ["localPref", "localpref"].iter();
-        let preference = preferences.find_map(|key| bgp::number(advertisement, key));
         let attributes = RouteAttributes {
             communities: Some(communities).filter(|communities| !communities.is_empty()),
-            local_preference: preference
-                .filter(|preference| *preference > 0)
-                .and_then(|preference| u32::try_from(preference).ok()),
+            local_preference: advertisement.positive(spelling.local_preference),
             ..RouteAttributes::default()
         };
-        read.push((texts(advertisement, "/peers").collect(), attributes));
+        read.push((advertisement.texts("peers"), attributes));
     }
+
     let learned = |neighbor: Option<&str>| {
         let is_for = |peers: &[&str]| peers.is_empty() || neighbor.is_some_and(|name| peers.contains(&name));
         let of_neighbor: Vec<_> = read.iter().filter(|(peers, _)| is_for(peers)).collect();
@@ -184,8 +221,14 @@ fn route_attributes(
             attributes: (!of_neighbor.is_empty()).then(|| joined(of_neighbor.iter().map(|(_, attributes)| attributes))),
         }
     };
+    let listed: BTreeSet<&str> = read.iter().flat_map(|(peers, _)| peers.iter().copied()).collect();
+    for name in listed.iter().filter(|name| !names.neighbors.contains(name)) {
+        draft.remark(
+            origin,
+            format!("it is advertised to the BGPPeer {name}, which is not in the input"),
+        );
+    }
     let learned: Vec<Learned> = if names.neighbors.is_empty() {
-        let listed: BTreeSet<&str> = read.iter().flat_map(|(peers, _)| peers.iter().copied()).collect();
         listed.into_iter().map(Some).chain([None]).map(learned).collect()
     } else {
         names.neighbors.iter().copied().map(Some).map(learned).collect()
@@ -193,28 +236,12 @@ fn route_attributes(
     route_entries(origin, &learned, draft)
 }
 
-/// Says in a remark which settings an object has that are not carried over.
-fn lost(origin: &str, settings: &[String], draft: &mut Draft) {
-    if !settings.is_empty() {
-        draft.remark(origin, format!("not carried over: {}", settings.join(", ")));
-    }
-}
+/// Limits a pool to the Services that its `serviceAllocation` selects.
+fn allocation(pool: &mut Pool, settings: &Field, draft: &mut Draft) {
+    let origin = &pool.origin;
+    pool.priority = settings.positive("priority").unwrap_or(u64::MAX);
 
-/// The Services that get addresses of a pool without asking.
-#[derive(Default)]
-struct Audience {
-    namespaces: BTreeSet<String>,
-    selector: Option<LabelSelector>,
-    /// A ServiceGroup cannot select them.
-    is_partial: bool,
-}
-
-fn allocation(origin: &str, allocation: Option<&Value>, is_open: bool, draft: &mut Draft) -> Audience {
-    let Some(allocation) = allocation else {
-        return Audience::default();
-    };
-    let namespaces: BTreeSet<String> = texts(allocation, "/namespaces").map(ToOwned::to_owned).collect();
-    let by_namespace = list(allocation, "/namespaceSelectors").next().is_some();
+    let by_namespace = !settings.selectors("namespaceSelectors").is_empty();
     if by_namespace {
         draft.remark(
             origin,
@@ -222,354 +249,237 @@ fn allocation(origin: &str, allocation: Option<&Value>, is_open: bool, draft: &m
              its group",
         );
     }
-    let selectors = selectors(allocation, "/serviceSelectors");
-    let mut all = list(allocation, "/serviceSelectors").peekable();
-    let by_service = all.peek().is_some() && !all.any(|one| selects_all(Some(one)));
+
+    let selectors = settings.narrowing_selectors("serviceSelectors");
     let selector = match selectors.as_slice() {
-        [one] if is_open && !by_namespace => service_selector(one.clone()).ok().flatten(),
+        [one] if pool.is_open && !by_namespace => service_selector(one.clone()).ok().flatten(),
         _ => None,
     };
-    if by_service && selector.is_none() {
+    let lacks_selector = !selectors.is_empty() && selector.is_none();
+    if lacks_selector {
         draft.remark(
             origin,
             "it selects Services by their labels (serviceAllocation.serviceSelectors), but a ServiceGroup has only one \
              serviceSelector. Services must name their group. Services that already have one of its addresses get the annotation",
         );
     }
-    let known = ["namespaces", "namespaceSelectors", "priority", "serviceSelectors"];
-    lost(origin, &others(Some(allocation), &known), draft);
-    let is_partial = by_namespace || (by_service && selector.is_none());
-    if !namespaces.is_empty() && (is_partial || !is_open) {
-        // Here a namespace's group is what all its Services get that name none.
-        let listed: Vec<&str> = namespaces.iter().map(String::as_str).collect();
-        let message = format!(
-            "only some Services of namespace {} got its addresses. Its group lists no namespace, because all Services there would \
-             use it: Services must name the group. To exclude other namespaces, set namespaces and enforceNamespaces: true",
-            listed.join(" and ")
-        );
-        draft.remark(origin, message);
-        return Audience {
-            is_partial: true,
-            ..Audience::default()
-        };
+    pool.is_open &= !by_namespace && !lacks_selector;
+    pool.selector = selector;
+
+    let namespaces = settings.texts("namespaces");
+    if namespaces.is_empty() {
+        return;
     }
-    if !namespaces.is_empty() {
+    if pool.is_open {
         draft.remark(
             origin,
             "only the namespaces that it lists got its addresses, but any Service can name a ServiceGroup. Set enforceNamespaces: \
              true to close the group to other namespaces. Its namespaces then cannot use other groups",
         );
-    }
-    Audience {
-        namespaces,
-        selector,
-        is_partial,
-    }
-}
-
-/// The ranges of a pool; `is_careful`: without addresses that end in 0 or 255.
-fn ranges_of<'a>(
-    origin: &str,
-    texts: impl Iterator<Item = &'a str>,
-    is_careful: Option<bool>,
-    draft: &mut Draft,
-) -> Vec<Written> {
-    let found = ranges(origin, texts, draft);
-    if is_careful == Some(true) {
-        without_buggy(origin, found, draft)
+        pool.namespaces = namespaces.into_iter().map(ToOwned::to_owned).collect();
     } else {
-        found
+        // The group of a namespace serves all its Services that name none.
+        let message = format!(
+            "only some Services of namespace {} got its addresses. Its group lists no namespace, because all Services there would \
+             use it: Services must name the group. To exclude other namespaces, set namespaces and enforceNamespaces: true",
+            namespaces.join(" and ")
+        );
+        draft.remark(origin, message);
     }
 }
 
 /// Whether an advertisement is for a pool: it names it, selects its labels, or does neither and is for all.
-fn is_for(advertisement: &Value, pool: &Value) -> bool {
-    let is_near = text(advertisement, "/metadata/namespace") == text(pool, "/metadata/namespace");
-    let mut names = texts(advertisement, "/spec/ipAddressPools").peekable();
-    let mut selectors = list(advertisement, "/spec/ipAddressPoolSelectors").peekable();
-    let is_for_all = names.peek().is_none() && selectors.peek().is_none();
-    let labels = pool.pointer("/metadata/labels");
-    let is_named = names.any(|name| name == name_of(pool));
-    is_near && (is_for_all || is_named || selectors.any(|selector| selects(selector, labels)))
+fn is_for(advertisement: &Field, pool: &Field) -> bool {
+    // Kustomize and Flux fill in the namespace of files that have none.
+    let namespaces = advertisement.namespace().zip(pool.namespace());
+    let is_near = namespaces.is_none_or(|(one, other)| one == other);
+
+    let names = advertisement.texts("spec.ipAddressPools");
+    let selectors = advertisement.selectors("spec.ipAddressPoolSelectors");
+    let is_for_all = names.is_empty() && selectors.is_empty();
+    let is_selected = selectors.iter().any(|selector| selects(selector, pool));
+    is_near && (is_for_all || names.contains(&pool.name()) || is_selected)
 }
 
-/// The way of addresses that these advertisements are for.
-fn routed(origin: &str, advertisements: &[&Value], ranges: &[Written], draft: &mut Draft) -> Way {
-    let length = |advertisement: &Value, keys: [&str; 2]| {
-        let mut found = keys.iter().filter_map(|key| advertisement.get(key)?.as_u64());
-        found.next().and_then(|length| u8::try_from(length).ok())
-    };
-    let lengths = advertisements.iter().map(|advertisement| {
-        (
-            length(advertisement, ["aggregationLength", "aggregation-length"]),
-            length(advertisement, ["aggregationLengthV6", "aggregation-length-v6"]),
-        )
-    });
-    super::routed(origin, lengths, ranges, draft)
-}
-
-fn layer2(advertisement: &Value, draft: &mut Draft) {
-    let names: Vec<&str> = texts(advertisement, "/spec/interfaces").collect();
+fn layer2(advertisement: &Field, draft: &mut Draft) {
+    let names = advertisement.texts("spec.interfaces");
     if names.is_empty() {
         draft.remark(
-            called(advertisement),
+            advertisement.title(),
             "it names no interfaces, so MetalLB answers on all of them. Bellwether uses those with a default route or the Node's \
              address: set localInterface of an LBNodeAgent for others",
         );
     }
-    let known = [
-        "interfaces",
-        "ipAddressPoolSelectors",
-        "ipAddressPools",
-        "nodeSelectors",
-        "preferredNodeSelectors",
-    ];
-    lost(
-        &called(advertisement),
-        &others(advertisement.get("spec"), &known),
-        draft,
-    );
     draft.announcers.push(Announcer {
-        origin: called(advertisement),
+        origin: advertisement.title(),
         interfaces: exactly(&names),
-        selectors: selectors(advertisement, "/spec/nodeSelectors"),
+        selectors: advertisement.narrowing_selectors("spec.nodeSelectors"),
     });
 }
 
-fn routes(advertisement: &Value, draft: &mut Draft) {
-    let known = [
-        "aggregationLength",
-        "aggregationLengthV6",
-        "communities",
-        "ipAddressPoolSelectors",
-        "ipAddressPools",
-        "localPref",
-        "nodeSelectors",
-        "peers",
-    ];
-    lost(
-        &called(advertisement),
-        &others(advertisement.get("spec"), &known),
-        draft,
-    );
-}
-
 /// The node selector of a pool, if all of its advertisements have the same single one.
-fn common_nodes(advertisements: &[&Value]) -> Option<LabelSelector> {
-    let only = |advertisement: &&Value| match advertisement.pointer("/spec/nodeSelectors")?.as_array()?.as_slice() {
-        [only] => serde_json::from_value::<LabelSelector>(only.clone()).ok(),
-        _ => None,
-    };
-    let mut all = advertisements.iter().map(only);
-    let first = all.next()??;
-    let is_common = all.all(|other| other.as_ref() == Some(&first));
-    (is_common && selector::read("nodeSelector", &first).is_ok()).then_some(first)
+fn common_nodes(advertisements: &[&Field]) -> Option<LabelSelector> {
+    let all = advertisements
+        .iter()
+        .map(|one| one.narrowing_selectors("spec.nodeSelectors"));
+    let all: Vec<Vec<LabelSelector>> = all.collect();
+    let first = all.first()?;
+    let [only] = first.as_slice() else { return None };
+    let is_common = all.iter().all(|other| other == first);
+    (is_common && selector::read("nodeSelector", only).is_ok()).then(|| only.clone())
 }
 
 /// Names the BGP advertisements with node selectors, for a pool whose group does not get these.
-fn lost_nodes(advertisements: &[&Value], draft: &mut Draft) {
+fn lost_nodes(advertisements: &[&Field], draft: &mut Draft) {
     for advertisement in advertisements {
-        if list(advertisement, "/spec/nodeSelectors").any(|selector| !selects_all(Some(selector))) {
+        if !advertisement.narrowing_selectors("spec.nodeSelectors").is_empty() {
             draft.remark(
-                called(advertisement),
-                "only some nodes advertised its routes. All nodes with a routing daemon will advertise them, unless you set \
-                 spec.nodeSelector of the group",
+                advertisement.title(),
+                "only some nodes advertised its routes (nodeSelectors). All nodes with a routing daemon will advertise them, unless \
+                 you set spec.nodeSelector of the group",
             );
         }
     }
 }
 
 /// The preferred nodes of a pool with these L2 advertisements.
-fn preferred_nodes(advertisements: &[&Value], draft: &mut Draft) -> Option<Vec<PreferredNodes>> {
-    let at = "/spec/preferredNodeSelectors";
-    let read = |entry: &Value| {
-        let entry: PreferredNodes = serde_json::from_value(entry.clone()).ok()?;
-        let is_valid = (1..=100).contains(&entry.weight) && selector::read("preferredNodes", &entry.preference).is_ok();
-        is_valid.then_some(entry)
+fn preferred_nodes(advertisements: &[&Field], draft: &mut Draft) -> Option<Vec<PreferredNodes>> {
+    let path = "spec.preferredNodeSelectors";
+    let read = |entry: &Field| {
+        let (weight, preference) = (entry.number("weight")?, entry.selector("preference")?);
+        let is_valid = (1..=100).contains(&weight) && selector::read("preferredNodes", &preference).is_ok();
+        is_valid.then_some(PreferredNodes { weight, preference })
     };
-    let entries = advertisements.iter().flat_map(|one| list(one, at));
+
+    let entries = advertisements.iter().flat_map(|one| one.list(path));
     match entries.map(read).collect::<Option<Vec<_>>>() {
         Some(all) if all.is_empty() => None,
         Some(all) if all.len() <= MOST_PREFERENCES && advertisements.len() == 1 => Some(all),
         _ => {
-            for one in advertisements.iter().filter(|one| list(one, at).next().is_some()) {
-                draft.remark(
-                    called(one),
-                    "preferredNodeSelectors is left out: write spec.preferredNodes of its groups",
-                );
+            for one in advertisements.iter().filter(|one| !one.list(path).is_empty()) {
+                let message = "preferredNodeSelectors is left out: write spec.preferredNodes of its groups";
+                draft.remark(one.title(), message);
             }
             None
         }
     }
 }
 
-/// Fields of a `BFDProfile` that an LBNodeAgent has.
-const TIMERS: [&str; 3] = ["detectMultiplier", "receiveInterval", "transmitInterval"];
-
-fn peers<'a>(peers: impl Iterator<Item = &'a Value>, profiles: &[&Value], draft: &mut Draft) {
-    for peer in peers {
-        let Some(spec) = peer.get("spec") else { continue };
-        let known = [
-            "bfdProfile",
-            "dynamicASN",
-            "ebgpMultiHop",
-            "enableGracefulRestart",
-            "holdTime",
-            "interface",
-            "localASN",
-            "myASN",
-            "nodeSelectors",
-            "passwordSecret",
-            "peerASN",
-            "peerAddress",
-            "peerPort",
-        ];
-        let secret = text(spec, "/passwordSecret/name").map(|name| (name.to_owned(), "password".to_owned()));
-        let profile = text(spec, "/bfdProfile").filter(|name| !name.is_empty());
-        let profile = profile.and_then(|name| profiles.iter().find(|profile| name_of(profile) == name)?.get("spec"));
-        let timer = |key: &str| profile.and_then(|profile| bgp::number(profile, key));
-        let local_as = bgp::number(spec, "localASN").filter(|number| *number > 0);
-        let local_as = local_as.or_else(|| bgp::number(spec, "myASN"));
-        let dynamic = text(spec, "/dynamicASN");
-        let mut session = PeerSettings {
-            name: Some(name_of(peer).to_owned()).filter(|name| !name.is_empty()),
-            interface: text(spec, "/interface")
-                .filter(|name| !name.is_empty())
-                .map(ToOwned::to_owned),
-            is_external: dynamic == Some("external"),
-            has_graceful_restart: is_true(spec, "/enableGracefulRestart") == Some(true),
-            bfd: (timer("transmitInterval"), timer("detectMultiplier")),
-            local_as,
-            address: bgp::address(spec, "peerAddress"),
-            peer_as: match dynamic {
-                Some("internal") => local_as,
-                _ => bgp::number(spec, "peerASN").filter(|number| *number > 0),
-            },
-            port: bgp::number(spec, "peerPort"),
-            multihop: (is_true(spec, "/ebgpMultiHop") == Some(true)).then_some(FAR),
-            secret,
-            has_bfd: text(spec, "/bfdProfile").is_some_and(|name| !name.is_empty()),
-            hold_time: bgp::seconds(spec, "holdTime"),
-            others: others(Some(spec), &known),
-            ..PeerSettings::default()
+/// A `BGPPeer`.
+fn peer(object: &Field, profiles: &[&Field], draft: &mut Draft) -> PeerSettings {
+    let spec = object.at("spec").unwrap_or(object);
+    let bfd = spec.text("bfdProfile").map(|name| {
+        let Some(profile) = profiles.iter().find(|profile| profile.name() == name) else {
+            return missing_profile(&object.title(), name, draft);
         };
-        session.select_any(list(spec, "/nodeSelectors").filter(|selector| !selects_all(Some(selector))));
-        bgp::add(draft, &called(peer), session);
+        let paths = ["receiveInterval", "transmitInterval", "detectMultiplier"];
+        bgp::bfd_timers(&profile.title(), profile.at("spec").unwrap_or(profile), paths, draft)
+    });
+
+    let own_as = spec.positive("myASN");
+    let local_as = spec.positive("localASN").or(own_as);
+    let peer_as = match spec.choice("dynamicASN", "internal or external") {
+        Some("internal") => local_as.map(As::Number),
+        Some(_) => Some(As::External),
+        None => spec.positive("peerASN").map(As::Number),
+    };
+    let address = bgp::address(spec, "peerAddress");
+    let interface = if address.is_none() {
+        spec.text("interface")
+    } else {
+        None
+    };
+
+    PeerSettings {
+        name: Some(object.name().to_owned()),
+        address,
+        interface: interface.map(ToOwned::to_owned),
+        peer_as,
+        local_as,
+        port: spec.positive("peerPort"),
+        multihop: spec.is_on("ebgpMultiHop").then_some(MAX_HOPS),
+        secret: spec.text("passwordSecret.name").map(bgp::password_in),
+        has_inline_password: spec.has_secret("password"),
+        bfd,
+        hold_time: bgp::hold_time(spec, "holdTime"),
+        has_graceful_restart: spec.is_on("enableGracefulRestart"),
+        selectors: spec.narrowing_selectors("nodeSelectors"),
     }
 }
 
-/// A peer of the old configuration.
-fn old_peer(peer: &Value) -> PeerSettings {
-    let known = [
-        "bfd-profile",
-        "ebgp-multihop",
-        "hold-time",
-        "my-asn",
-        "node-selectors",
-        "peer-address",
-        "peer-asn",
-        "peer-port",
-    ];
-    let mut session = PeerSettings {
-        local_as: bgp::number(peer, "my-asn"),
+/// A peer of the `ConfigMap`.
+fn legacy_peer(origin: &str, peer: &Field, profiles: &[Field], draft: &mut Draft) -> PeerSettings {
+    let bfd = peer.text("bfd-profile").map(|name| {
+        let Some(profile) = profiles.iter().find(|profile| profile.text("name") == Some(name)) else {
+            return missing_profile(origin, name, draft);
+        };
+        let paths = ["receive-interval", "transmit-interval", "detect-multiplier"];
+        bgp::bfd_timers(origin, profile, paths, draft)
+    });
+    PeerSettings {
         address: bgp::address(peer, "peer-address"),
-        peer_as: bgp::number(peer, "peer-asn"),
-        port: bgp::number(peer, "peer-port"),
-        multihop: (is_true(peer, "/ebgp-multihop") == Some(true)).then_some(FAR),
-        has_bfd: text(peer, "/bfd-profile").is_some_and(|name| !name.is_empty()),
-        hold_time: bgp::seconds(peer, "hold-time"),
-        others: others(Some(peer), &known),
+        peer_as: peer.positive("peer-asn").map(As::Number),
+        local_as: peer.positive("my-asn"),
+        port: peer.positive("peer-port"),
+        multihop: peer.is_on("ebgp-multihop").then_some(MAX_HOPS),
+        has_inline_password: peer.has_secret("password"),
+        bfd,
+        hold_time: bgp::hold_time(peer, "hold-time"),
+        selectors: peer.narrowing_selectors("node-selectors"),
         ..PeerSettings::default()
-    };
-    // Its selectors are written like those of the API, in other letters.
-    let selectors: Vec<Value> = list(peer, "/node-selectors")
-        .map(|selector| json!({"matchLabels": selector.get("match-labels"), "matchExpressions": selector.get("match-expressions")}))
-        .collect();
-    session.select_any(selectors.iter().filter(|selector| !selects_all(Some(selector))));
-    session
+    }
 }
 
-fn config_map(object: &Value, text_: &str, draft: &mut Draft) {
-    let origin = called(object);
-    let config: Value = match serde_saphyr::from_str(text_) {
-        Ok(config) => config,
-        Err(error) => {
-            let error = error.to_string();
-            let line = error.lines().next().unwrap_or_default();
-            draft.remark(origin, format!("its config is not valid YAML: {line}"));
-            return;
-        }
+fn missing_profile(origin: &str, name: &str, draft: &mut Draft) -> BfdTimers {
+    draft.remark(
+        origin,
+        format!("its BFD profile {name} is not in the input: the default timers are used"),
+    );
+    BfdTimers::default()
+}
+
+/// The entry `key` of a `ConfigMap`, if it has MetalLB's format.
+pub(super) fn config_of<'a>(object: &'a Field, key: &str) -> Option<&'a Field> {
+    let entry = object.at("data")?.key(key).filter(|_| object.is("", "ConfigMap"))?;
+    let text = entry.peek("")?;
+    (text.contains("address-pools") || text.contains("peer-address")).then_some(entry)
+}
+
+/// Reads the entry `key` of a `ConfigMap`, if it has MetalLB's format.
+pub(super) fn config_map(object: &Field, key: &str, draft: &mut Draft) {
+    let Some(text) = config_of(object, key).and_then(|entry| entry.text("")) else {
+        return;
     };
-    let communities: BTreeMap<&str, &str> = config
-        .get("bgp-communities")
-        .and_then(Value::as_object)
-        .into_iter()
-        .flatten()
-        .filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)))
-        .collect();
+    unread::report_object(object, draft);
+
+    let origin = object.title();
+    match documents::parse(text) {
+        Ok(configs) => configs
+            .iter()
+            .for_each(|config| legacy_config(&origin, &config.into(), draft)),
+        Err(error) => draft.fail(origin, format!("its {key} is {error}")),
+    }
+}
+
+fn legacy_config(origin: &str, config: &Field, draft: &mut Draft) {
+    let communities = config.entries("bgp-communities").into_iter();
     let names = Names {
-        communities,
+        communities: communities
+            .filter_map(|(name, value)| Some((name, value.text("")?)))
+            .collect(),
         neighbors: Vec::new(),
     };
-    for pool in list(&config, "/address-pools") {
-        let name = text(pool, "/name").unwrap_or("pool");
-        let origin = format!("{origin}, pool {name}");
-        let is_careful = is_true(pool, "/avoid-buggy-ips");
-        let found = ranges_of(&origin, texts(pool, "/addresses"), is_careful, draft);
-        let advertisements: Vec<&Value> = list(pool, "/bgp-advertisements").collect();
-        let mut attributes = None;
-        let way = if text(pool, "/protocol") == Some("bgp") {
-            attributes = route_attributes(&origin, &advertisements, &names, draft);
-            routed(&origin, &advertisements, &found, draft)
-        } else {
-            Way::Local
-        };
-        let known = [
-            "addresses",
-            "auto-assign",
-            "avoid-buggy-ips",
-            "bgp-advertisements",
-            "name",
-            "protocol",
-        ];
-        let of_routes = advertisements.iter().flat_map(|one| {
-            others(
-                Some(one),
-                &[
-                    "aggregation-length",
-                    "aggregation-length-v6",
-                    "communities",
-                    "localpref",
-                ],
-            )
-        });
-        lost(
-            &origin,
-            &others(Some(pool), &known)
-                .into_iter()
-                .chain(of_routes)
-                .collect::<Vec<_>>(),
-            draft,
-        );
-        draft.pools.push(Pool {
-            origin,
-            name: name.to_owned(),
-            ranges: found,
-            way,
-            is_open: is_true(pool, "/auto-assign").unwrap_or(true),
-            priority: u64::MAX,
-            routes: attributes,
-            ..Pool::default()
-        });
+    for spec in config.list("address-pools") {
+        let name = spec.text("name").unwrap_or("pool");
+        let pool = legacy_pool(format!("{origin}, pool {name}"), name, spec, &CONFIG_MAP, &names, draft);
+        draft.pools.push(pool);
     }
-    for peer in list(&config, "/peers") {
-        let name = text(peer, "/peer-address").unwrap_or("without an address");
-        bgp::add(draft, &format!("{origin}, peer {name}"), old_peer(peer));
+
+    for peer in config.list("peers") {
+        let address = bgp::address(peer, "peer-address");
+        let origin = format!("{origin}, peer {}", address.as_deref().unwrap_or("without an address"));
+        let session = legacy_peer(&origin, peer, config.list("bfd-profiles"), draft);
+        bgp::add(draft, &origin, session);
     }
-    let known = ["address-pools", "bgp-communities", "peers"];
-    let settings = others(Some(&config), &known);
-    if !settings.is_empty() {
-        let advice = "spec.bgp.bfd of an LBNodeAgent has the timers of BFD";
-        draft.remark(origin, format!("not carried over: {}. {advice}", settings.join(", ")));
-    }
+    unread::report_fields(origin, "config", config, draft);
 }

@@ -4,45 +4,38 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crds::bgp::{RouteAttributes, RoutedPrefixes, routed_prefixes};
+use crds::bgp::{As, BfdTimers, RouteAttributes, RoutedPrefixes, SecretKey, routed_prefixes};
 use crds::{Family, ServiceGroup, ServiceGroupSpec};
 use ipnet::IpNet;
-use serde_json::Value;
 
-use super::bgp::{self, FAR, PeerSettings, others};
+use super::bgp::{self, MAX_HOPS, PeerSettings};
+use super::field::{Field, of_kind};
 use super::routes::{Learned, Share, community, route_entries};
-use super::{ControllerNamespaces, Draft, Peer, called, is_true, list, of_kind, text, texts};
+use super::{ControllerNamespaces, Draft, ImportInput, Peer};
 
 const GROUP: &str = "bgp.purelb.io";
 /// The interface that has the routed addresses.
 const DUMMY: &str = "kube-lb0";
 
-pub(super) fn read(objects: &[Value], groups: &[ServiceGroup], draft: &mut Draft) {
-    let home = ControllerNamespaces::of(objects, Peer::Purelb);
-    for object in home.own(of_kind(objects, GROUP, "BGPConfiguration"), draft) {
-        draft.peers.insert(Peer::Purelb);
+pub(super) fn read(input: &ImportInput, groups: &[ServiceGroup], draft: &mut Draft) {
+    let objects = of_kind(&input.objects, GROUP, "BGPConfiguration").into_iter();
+    for object in ControllerNamespaces::of(input, Peer::Purelb).own(objects, draft) {
         configuration(object, draft);
         policies(object, groups, draft);
     }
 }
 
-/// A field of its spec.
-fn spec<'a>(object: &'a Value, at: &str) -> Option<&'a Value> {
-    object.get("spec")?.pointer(at)
-}
-
-fn configuration(object: &Value, draft: &mut Draft) {
-    let origin = called(object);
+fn configuration(object: &Field, draft: &mut Draft) {
+    let origin = object.title();
     draft.remark(
         &origin,
         "the upgrade removes PureLB's BGP speaker, so routers lose the routed addresses. Install with the chart values from this \
-         import, or start a routing daemon of your own first",
+         import. For settings that are not carried over, start a routing daemon of your own first (docs/routing.md)",
     );
-    let imports_dummy = is_true(object, "/spec/netlinkImport/enabled") == Some(true)
-        && texts(object, "/spec/netlinkImport/interfaceList").any(|name| name == DUMMY);
-    let interfaces: Vec<&str> = texts(object, "/spec/netlinkImport/interfaceList")
-        .filter(|name| *name != DUMMY)
-        .collect();
+
+    let interfaces = object.texts("spec.netlinkImport.interfaceList").into_iter();
+    let (dummy, interfaces): (Vec<&str>, Vec<&str>) = interfaces.partition(|name| *name == DUMMY);
+    let imports_dummy = object.is_on("spec.netlinkImport.enabled") && !dummy.is_empty();
     if !interfaces.is_empty() {
         let message = format!(
             "it announces the routes of {}, too: the chart's routing daemons announce {DUMMY} alone",
@@ -55,169 +48,121 @@ fn configuration(object: &Value, draft: &mut Draft) {
             format!("it does not announce {DUMMY}, so no routed address was announced by it. The chart's routing daemons do that"),
         );
     }
-    // Router IDs are made by the chart, and both families are on.
-    let known = [
-        "definedSets",
-        "global",
-        "neighbors",
-        "netlinkImport",
-        "peerGroups",
-        "policyDefinitions",
-    ];
-    let mut lost = others(object.get("spec"), &known);
-    if !has_policies(object) {
-        // No route has ever met them.
-        let unused = spec(object, "/policyDefinitions").map(|_| "policyDefinitions".to_owned());
-        lost.extend(unused);
-    }
-    lost.extend(others(
-        spec(object, "/global"),
-        &[
-            "applyPolicy",
-            "asn",
-            "families",
-            "nodeStatus",
-            "routerID",
-            "routerIDPool",
-        ],
-    ));
-    lost.retain(|setting| setting != "listenPort: 179");
-    if !lost.is_empty() {
-        let message = format!(
-            "not carried over: {}. If you need them, write the configuration of a routing daemon of your own (docs/routing.md)",
-            lost.join(", ")
+
+    let local_as = object.positive("spec.global.asn");
+    for neighbor in object.list("spec.neighbors") {
+        let origin = format!(
+            "{origin}, neighbor {}",
+            router(neighbor).as_deref().unwrap_or("without an address")
         );
-        draft.remark(&origin, message);
-    }
-    let local_as = spec(object, "/global").and_then(|global| bgp::number(global, "asn"));
-    for neighbor in list(object, "/spec/neighbors") {
-        let group = group_of(object, neighbor);
-        let name = text(neighbor, "/config/neighborAddress")
-            .or_else(|| text(neighbor, "/config/neighborInterface"))
-            .unwrap_or("without an address");
-        if is_true(neighbor, "/config/adminDown") == Some(true) {
-            draft.remark(
-                format!("{origin}, neighbor {name}"),
-                "it is switched off (adminDown), and left out",
-            );
+        if neighbor.is_on("config.adminDown") {
+            neighbor.mark_read();
+            draft.remark(origin, "it is switched off (adminDown), and left out");
             continue;
         }
-        let found = session(neighbor, group, local_as);
-        bgp::add(draft, &format!("{origin}, neighbor {name}"), found);
+        let levels: Vec<&Field> = std::iter::once(neighbor).chain(group_of(object, neighbor)).collect();
+        let session = session(neighbor, &levels, local_as);
+        report_other_families(&origin, &levels, &session, draft);
+        bgp::add(draft, &origin, session);
     }
+}
+
+/// The address or the interface of a neighbor.
+fn router(neighbor: &Field) -> Option<String> {
+    let interface = || neighbor.text("config.neighborInterface").map(ToOwned::to_owned);
+    bgp::address(neighbor, "config.neighborAddress").or_else(interface)
 }
 
 /// The peer group of a neighbor.
-fn group_of<'a>(object: &'a Value, neighbor: &Value) -> Option<&'a Value> {
-    let name = text(neighbor, "/config/peerGroup")?;
-    list(object, "/spec/peerGroups").find(|group| text(group, "/config/peerGroupName") == Some(name))
+fn group_of<'a>(object: &'a Field, neighbor: &Field) -> Option<&'a Field> {
+    let name = neighbor.peek("config.peerGroup")?;
+    let mut groups = object.list("spec.peerGroups").iter();
+    let group = groups.find(|group| group.text("config.peerGroupName") == Some(name))?;
+    neighbor.text("config.peerGroup").map(|_| group)
 }
 
-/// A neighbor with what it takes from its group.
-fn session(neighbor: &Value, group: Option<&Value>, local_as: Option<u64>) -> PeerSettings {
-    let levels = || std::iter::once(neighbor).chain(group);
-    let config =
-        |key: &str| levels().find_map(|level| bgp::number(level.get("config")?, key).filter(|number| *number > 0));
-    let secret = levels().find_map(|level| {
-        let of = level.pointer("/config/authPasswordSecretRef")?;
-        Some((
-            text(of, "/name")?.to_owned(),
-            text(of, "/key").unwrap_or("password").to_owned(),
-        ))
+/// A setting of a neighbor, else of its group. Both are read: the value of the group is overridden, and not lost.
+fn inherited<'a, T>(levels: &[&'a Field], read: impl Fn(&'a Field) -> Option<T>) -> Option<T> {
+    levels.iter().fold(None, |found, level| found.or(read(level)))
+}
+
+/// The session of a neighbor. `levels` are the neighbor and its group.
+fn session(neighbor: &Field, levels: &[&Field], local_as: Option<u32>) -> PeerSettings {
+    let is_on = |path| inherited(levels, |level| level.flag(path)) == Some(true);
+    let secret = inherited(levels, |level| {
+        let reference = level.at("config.authPasswordSecretRef")?;
+        Some(SecretKey {
+            name: reference.text("name")?.to_owned(),
+            key: reference.text("key").unwrap_or("password").to_owned(),
+        })
     });
-    let multihop = neighbor
-        .get("ebgpMultihop")
-        .filter(|of| is_true(of, "/enabled") == Some(true));
-    let hops = multihop.map(|of| bgp::number(of, "multihopTtl").filter(|hops| *hops > 0).unwrap_or(FAR));
-    let mut session = PeerSettings {
-        local_as: config("localAsn").or(local_as),
-        address: neighbor
-            .get("config")
-            .and_then(|config| bgp::address(config, "neighborAddress")),
-        peer_as: config("peerAsn"),
-        interface: text(neighbor, "/config/neighborInterface").map(ToOwned::to_owned),
-        has_graceful_restart: levels().any(|level| is_true(level, "/gracefulRestart/enabled") == Some(true)),
-        multihop: hops,
+    let hops = || inherited(levels, |level| level.positive("ebgpMultihop.multihopTtl")).unwrap_or(MAX_HOPS);
+    let address = bgp::address(neighbor, "config.neighborAddress");
+
+    PeerSettings {
+        interface: router(neighbor).filter(|_| address.is_none()),
+        address,
+        peer_as: inherited(levels, |level| level.positive("config.peerAsn")).map(As::Number),
+        local_as: inherited(levels, |level| level.positive("config.localAsn")).or(local_as),
+        multihop: is_on("ebgpMultihop.enabled").then(hops),
         secret,
-        has_bfd: levels()
-            .find_map(|level| level.get("bfd"))
-            .and_then(|bfd| is_true(bfd, "/enabled"))
-            == Some(true),
-        hold_time: levels().find_map(|level| bgp::number(level.pointer("/timers/config")?, "holdTime")),
+        has_inline_password: inherited(levels, |level| level.has_secret("config.authPassword").then_some(())).is_some(),
+        bfd: is_on("bfd.enabled").then(BfdTimers::default),
+        hold_time: inherited(levels, |level| bgp::hold_time(level, "timers.config.holdTime")),
+        has_graceful_restart: is_on("gracefulRestart.enabled"),
+        selectors: inherited(levels, |level| level.selector("nodeSelector"))
+            .into_iter()
+            .collect(),
         ..PeerSettings::default()
+    }
+}
+
+/// Reports the address families that a session no longer carries: one with an address carries only the routes of its family.
+fn report_other_families(origin: &str, levels: &[&Field], session: &PeerSettings, draft: &mut Draft) {
+    let carried = match &session.address {
+        Some(address) if address.contains(':') => &["ipv6-unicast"][..],
+        Some(_) => &["ipv4-unicast"],
+        None => &["ipv4-unicast", "ipv6-unicast"],
     };
-    if let Some(selector) = levels().find_map(|level| level.get("nodeSelector")) {
-        session.select(selector);
+    for entry in levels.iter().flat_map(|level| level.list("afiSafis")) {
+        let (family, is_enabled) = (entry.text("family"), entry.is_on("enabled"));
+        if let Some(family) = family.filter(|family| is_enabled && !carried.contains(family)) {
+            draft.remark(origin, format!("not carried over: family {family}"));
+        }
     }
-    let known_of_config = [
-        "neighborAddress",
-        "neighborInterface",
-        "peerAsn",
-        "localAsn",
-        "peerGroup",
-        "peerGroupName",
-        "description",
-        "authPasswordSecretRef",
-        "adminDown",
-    ];
-    let known = [
-        "config",
-        "nodeSelector",
-        "timers",
-        "ebgpMultihop",
-        "bfd",
-        "afiSafis",
-        "applyPolicy",
-        "gracefulRestart",
-    ];
-    for level in levels() {
-        session.others.extend(others(level.get("config"), &known_of_config));
-        session
-            .others
-            .extend(others(level.pointer("/timers/config"), &["holdTime"]));
-        session.others.extend(others(level.get("bfd"), &["enabled", "port"]));
-        session.others.extend(others(Some(level), &known));
-        let families = list(level, "/afiSafis").filter(|family| is_true(family, "/enabled") == Some(true));
-        let families = families.filter_map(|family| text(family, "/family"));
-        // A session with an address carries the routes of its family.
-        let known = match &session.address {
-            Some(address) if address.contains(':') => &["ipv6-unicast"][..],
-            Some(_) => &["ipv4-unicast"],
-            None => &["ipv4-unicast", "ipv6-unicast"],
-        };
-        let strange = families.filter(|family| !known.contains(family));
-        session.others.extend(strange.map(|family| format!("family {family}")));
-    }
-    session
 }
 
-/// Policies of all neighbors, of groups of them, and of single ones.
-fn assigned(object: &Value) -> impl Iterator<Item = &Value> {
-    let levels = spec(object, "/global")
+/// The `applyPolicy` of all neighbors, of groups of them, and of single ones.
+fn assigned(object: &Field) -> impl Iterator<Item = &Field> {
+    let levels = object
+        .at("spec.global")
         .into_iter()
-        .chain(list(object, "/spec/peerGroups"));
-    let levels = levels.chain(list(object, "/spec/neighbors"));
-    levels.filter_map(|level| level.get("applyPolicy"))
-}
-
-/// Whether policies decide what neighbors learn.
-fn has_policies(object: &Value) -> bool {
-    assigned(object).any(|policies| policies.get("exportPolicy").is_some())
+        .chain(object.list("spec.peerGroups"));
+    let levels = levels.chain(object.list("spec.neighbors"));
+    levels.filter_map(|level| level.at("applyPolicy"))
 }
 
 /// Writes `spec.routes` of the remote groups, for the policies by which neighbors learn their routes.
-fn policies(object: &Value, groups: &[ServiceGroup], draft: &mut Draft) {
-    let origin = called(object);
-    let lost: Vec<String> = assigned(object)
-        .flat_map(|policies| others(Some(policies), &["exportPolicy"]))
-        .collect();
-    if !lost.is_empty() {
-        let message = format!("not carried over: {}. The nodes accept no routes", lost.join(", "));
-        draft.remark(&origin, message);
+fn policies(object: &Field, groups: &[ServiceGroup], draft: &mut Draft) {
+    let origin = object.title();
+    for policy in assigned(object).filter_map(|policies| policies.at("importPolicy")) {
+        policy.mark_read();
+        draft.remark(&origin, "not carried over: importPolicy. The nodes accept no routes");
     }
-    if !has_policies(object) {
+    if assigned(object).all(|policies| policies.at("exportPolicy").is_none()) {
+        if let Some(unused) = object
+            .at("spec.policyDefinitions")
+            .filter(|policies| !policies.is_empty())
+        {
+            unused.mark_read();
+            draft.remark(
+                &origin,
+                "not carried over: policyDefinitions, which no exportPolicy uses",
+            );
+        }
         return;
     }
+
     let remote = groups.iter().filter(|group| group.spec.remote.is_some());
     let remote: Vec<(&ServiceGroup, BTreeSet<RoutedPrefixes>)> = remote
         .filter_map(|group| {
@@ -232,25 +177,20 @@ fn policies(object: &Value, groups: &[ServiceGroup], draft: &mut Draft) {
              remote first",
         );
     }
-    let is_on = |neighbor: &&Value| is_true(neighbor, "/config/adminDown") != Some(true);
+    let is_on = |neighbor: &&Field| !neighbor.is_on("config.adminDown");
     for (group, prefixes) in remote {
         let mut learned = Vec::new();
-        for neighbor in list(object, "/spec/neighbors").filter(is_on) {
-            let address = neighbor
-                .get("config")
-                .and_then(|config| bgp::address(config, "neighborAddress"));
-            let name = address
-                .as_deref()
-                .or_else(|| text(neighbor, "/config/neighborInterface"));
+        for neighbor in object.list("spec.neighbors").iter().filter(is_on) {
+            let name = router(neighbor);
             let peer = Learner {
                 object,
                 neighbor,
-                address: address.as_deref().and_then(|address| address.parse().ok()),
+                address: name.as_deref().and_then(|address| address.parse().ok()),
             };
             let own: Vec<&RoutedPrefixes> = prefixes.iter().filter(|one| peer.carries(one.net)).collect();
             if let Some(name) = name.filter(|_| !own.is_empty()) {
                 learned.push(Learned {
-                    neighbor: Some(name.to_owned()),
+                    neighbor: Some(name),
                     attributes: peer.learns(name_of_group(group), &own, draft),
                 });
             }
@@ -284,8 +224,8 @@ fn name_of_group(group: &ServiceGroup) -> &str {
 /// A neighbor that learns routes by policies.
 struct Learner<'a> {
     /// The `BGPConfiguration`.
-    object: &'a Value,
-    neighbor: &'a Value,
+    object: &'a Field,
+    neighbor: &'a Field,
     address: Option<IpAddr>,
 }
 
@@ -298,10 +238,10 @@ impl<'a> Learner<'a> {
 
     /// The attributes with which it learns routes of a group; none if it learns none.
     fn learns(&self, group: &str, routes: &[&RoutedPrefixes], draft: &mut Draft) -> Option<RouteAttributes> {
-        let origin = called(self.object);
-        let at = "/applyPolicy/exportPolicy";
-        let own = self.neighbor.pointer(at);
-        let own = own.or_else(|| group_of(self.object, self.neighbor)?.pointer(at));
+        let origin = self.object.title();
+        let at = "applyPolicy.exportPolicy";
+        let own = self.neighbor.at(at);
+        let own = own.or_else(|| group_of(self.object, self.neighbor)?.at(at));
         if own.is_some() {
             draft.remark(
                 &origin,
@@ -309,13 +249,19 @@ impl<'a> Learner<'a> {
             );
         }
         let mut attributes = RouteAttributes::default();
-        for policy in spec(self.object, "/global/applyPolicy/exportPolicy")
+        for policy in self
+            .object
+            .at("spec.global.applyPolicy.exportPolicy")
             .into_iter()
             .chain(own)
         {
-            let mut is_accepted = text(policy, "/defaultAction") != Some("reject");
-            for statement in texts(policy, "/policies").flat_map(|name| self.statements(name)) {
-                let name = format!("{origin}, statement {}", text(statement, "/name").unwrap_or_default());
+            let mut is_accepted = policy.text("defaultAction") != Some("reject");
+            for statement in policy
+                .texts("policies")
+                .into_iter()
+                .flat_map(|name| self.statements(name))
+            {
+                let name = format!("{origin}, statement {}", statement.text("name").unwrap_or_default());
                 match self.share(&name, statement, routes, draft) {
                     Share::None => continue,
                     Share::Some => {
@@ -329,7 +275,7 @@ impl<'a> Learner<'a> {
                     Share::All => {}
                 }
                 self.act(&name, statement, &mut attributes, draft);
-                match text(statement, "/actions/routeAction") {
+                match statement.text("actions.routeAction") {
                     Some("reject") => return None,
                     Some("accept") => {
                         is_accepted = true;
@@ -345,16 +291,23 @@ impl<'a> Learner<'a> {
         Some(attributes)
     }
 
-    fn statements(&self, policy: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-        let mut policies = list(self.object, "/spec/policyDefinitions");
-        let policy = policies.find(|one| named(one) == Some(policy));
-        policy.into_iter().flat_map(|policy| list(policy, "/statements"))
+    fn statements(&self, policy: &str) -> impl Iterator<Item = &'a Field> + use<'a> {
+        let mut policies = self.object.list("spec.policyDefinitions").iter();
+        let policy = policies.find(|one| one.text("name") == Some(policy));
+        policy.into_iter().flat_map(|policy| policy.list("statements").iter())
     }
 
     /// How many of these routes a statement is for.
-    fn share(&self, name: &str, statement: &Value, routes: &[&RoutedPrefixes], draft: &mut Draft) -> Share {
-        let conditions = statement.get("conditions");
-        let unknown = others(conditions, &["afiSafiIn", "neighborSet", "prefixSet", "routeType"]);
+    fn share(&self, name: &str, statement: &Field, routes: &[&RoutedPrefixes], draft: &mut Draft) -> Share {
+        let Some(conditions) = statement.at("conditions") else {
+            return Share::All;
+        };
+        let is_known = |key: &str| ["afiSafiIn", "neighborSet", "prefixSet", "routeType"].contains(&key);
+        let unknown = conditions
+            .entries("")
+            .into_iter()
+            .filter(|(key, value)| !is_known(key) && !value.is_empty());
+        let unknown: Vec<&str> = unknown.map(|(key, _)| key).collect();
         if !unknown.is_empty() {
             draft.remark(
                 name,
@@ -362,9 +315,7 @@ impl<'a> Learner<'a> {
             );
             return Share::None;
         }
-        let Some(conditions) = conditions else {
-            return Share::All;
-        };
+
         let family = |net: IpNet| {
             if net.addr().is_ipv4() {
                 "ipv4-unicast"
@@ -372,22 +323,25 @@ impl<'a> Learner<'a> {
                 "ipv6-unicast"
             }
         };
-        let mut families = texts(conditions, "/afiSafiIn").peekable();
+        let mut families = conditions.texts("afiSafiIn").into_iter().peekable();
         let of_families: Vec<&str> = routes.iter().map(|one| family(one.net)).collect();
         let is_of_family = families.peek().is_none() || families.any(|family| of_families.contains(&family));
-        let is_local = text(conditions, "/routeType").is_none_or(|kind| kind.is_empty() || kind == "local");
-        let is_for_neighbor = conditions.get("neighborSet").is_none_or(|set| {
+        let is_local = conditions.text("routeType").is_none_or(|kind| kind == "local");
+        let is_for_neighbor = conditions.at("neighborSet").is_none_or(|set| {
             let has = self.set(set).is_some_and(|set| {
                 let single = |text: &str| text.parse::<IpAddr>().map(IpNet::from).ok();
-                let mut listed = texts(set, "/list").filter_map(|text| text.parse().ok().or_else(|| single(text)));
+                let mut listed = set
+                    .texts("list")
+                    .into_iter()
+                    .filter_map(|text| text.parse().ok().or_else(|| single(text)));
                 listed.any(|net: IpNet| self.address.is_some_and(|address| net.contains(&address)))
             });
-            has != (text(set, "/match") == Some("invert"))
+            has != (set.text("match") == Some("invert"))
         });
         if !is_of_family || !is_local || !is_for_neighbor {
             return Share::None;
         }
-        conditions.get("prefixSet").map_or(Share::All, |set| {
+        conditions.at("prefixSet").map_or(Share::All, |set| {
             let prefixes = self.set(set).map(prefixes).unwrap_or_default();
             let shares = routes.iter().map(|route| {
                 let shares = prefixes.iter().map(|prefix| prefix.share(route));
@@ -399,7 +353,7 @@ impl<'a> Learner<'a> {
             } else {
                 Share::Some
             };
-            match (share, text(set, "/match")) {
+            match (share, set.text("match")) {
                 (Share::All, Some("invert")) => Share::None,
                 (Share::None, Some("invert")) => Share::All,
                 (share, _) => share,
@@ -408,42 +362,35 @@ impl<'a> Learner<'a> {
     }
 
     /// The defined set that a condition refers to.
-    fn set(&self, condition: &Value) -> Option<&'a Value> {
-        let name = text(condition, "/name")?;
-        list(self.object, "/spec/definedSets").find(|set| named(set) == Some(name))
+    fn set(&self, condition: &Field) -> Option<&'a Field> {
+        let name = condition.text("name")?;
+        self.object
+            .list("spec.definedSets")
+            .iter()
+            .find(|set| set.text("name") == Some(name))
     }
 
     /// Changes attributes as a statement does.
-    fn act(&self, name: &str, statement: &Value, attributes: &mut RouteAttributes, draft: &mut Draft) {
-        let Some(actions) = statement.get("actions") else {
+    fn act(&self, name: &str, statement: &Field, attributes: &mut RouteAttributes, draft: &mut Draft) {
+        let Some(actions) = statement.at("actions") else {
             return;
         };
-        let known = [
-            "asPrepend",
-            "community",
-            "largeCommunity",
-            "localPref",
-            "med",
-            "routeAction",
-        ];
-        let mut lost = others(Some(actions), &known);
-        for action in [actions.get("community"), actions.get("largeCommunity")]
-            .into_iter()
-            .flatten()
-        {
+        let mut lost = Vec::new();
+        for (key, action) in ["community", "largeCommunity"].map(|key| (key, actions.at(key))) {
+            let Some(action) = action else { continue };
             let mut values = Vec::new();
-            for text in texts(action, "/communities") {
+            for text in action.texts("communities") {
                 match community(text) {
                     Some(value) => values.push(value),
                     None => lost.push(format!("community {text}")),
                 }
             }
             let of_routes = attributes.communities.get_or_insert_default();
-            match text(action, "/type") {
+            match action.text("type") {
                 Some("remove") => of_routes.retain(|known| !values.contains(known)),
                 Some("replace") => {
                     let is_large = |value: &str| value.matches(':').count() == 2;
-                    let is_of_action = |value: &str| is_large(value) == (actions.get("largeCommunity") == Some(action));
+                    let is_of_action = |value: &str| is_large(value) == (key == "largeCommunity");
                     of_routes.retain(|known| !is_of_action(known));
                     of_routes.extend(values);
                 }
@@ -454,9 +401,9 @@ impl<'a> Learner<'a> {
             }
             attributes.communities.take_if(|communities| communities.is_empty());
         }
-        if let Some(med) = actions.get("med") {
-            let value = med.get("value").and_then(Value::as_i64).unwrap_or_default();
-            let is_relative = text(med, "/type") == Some("mod");
+        if let Some(med) = actions.at("med") {
+            let value = med.number::<i64>("value").unwrap_or_default();
+            let is_relative = med.text("type") == Some("mod");
             let before = if is_relative {
                 attributes.med.unwrap_or_default()
             } else {
@@ -465,17 +412,17 @@ impl<'a> Learner<'a> {
             let value = i64::from(before).saturating_add(value).max(0);
             attributes.med = Some(u32::try_from(value).unwrap_or(u32::MAX));
         }
-        let preference = bgp::number(actions, "localPref").filter(|preference| *preference > 0);
-        let preference = preference.and_then(|preference| u32::try_from(preference).ok());
-        attributes.local_preference = preference.or(attributes.local_preference);
-        if let Some(prepend) = actions.get("asPrepend") {
-            let (number, own) = (bgp::number(prepend, "asn"), spec(self.object, "/global"));
-            let own = own.and_then(|global| bgp::number(global, "asn"));
+        attributes.local_preference = actions.positive("localPref").or(attributes.local_preference);
+        if let Some(prepend) = actions.at("asPrepend") {
+            let (number, own) = (prepend.number::<u32>("asn"), self.object.number("spec.global.asn"));
             if number.is_some_and(|number| number > 0 && Some(number) != own) {
                 lost.push(format!("the AS number of asPrepend: {}", number.unwrap_or_default()));
             }
-            let repeat = bgp::number(prepend, "repeat").unwrap_or(1).clamp(1, MOST_PREPENDED);
-            attributes.prepend = u8::try_from(repeat).ok();
+            let repeat = prepend.positive::<u64>("repeat").unwrap_or(1);
+            if repeat > MOST_PREPENDED {
+                lost.push(format!("more than {MOST_PREPENDED} repetitions of asPrepend"));
+            }
+            attributes.prepend = u8::try_from(repeat.min(MOST_PREPENDED)).ok();
         }
         if !lost.is_empty() {
             draft.remark(name, format!("not carried over: {}", lost.join(", ")));
@@ -486,10 +433,6 @@ impl<'a> Learner<'a> {
 /// Repetitions of an AS number that `spec.routes` allows.
 const MOST_PREPENDED: u64 = 10;
 
-fn named(object: &Value) -> Option<&str> {
-    text(object, "/name")
-}
-
 /// Routes in a net whose prefixes have some lengths.
 struct Prefix {
     net: IpNet,
@@ -497,11 +440,11 @@ struct Prefix {
 }
 
 /// The entries of a prefix set. Without lengths an entry is for its own prefix.
-fn prefixes(set: &Value) -> Vec<Prefix> {
-    let entries = list(set, "/prefixes").filter_map(|entry| {
-        let net: IpNet = text(entry, "/ipPrefix")?.parse().ok()?;
+fn prefixes(set: &Field) -> Vec<Prefix> {
+    let entries = set.list("prefixes").iter().filter_map(|entry| {
+        let net: IpNet = entry.parse("ipPrefix", "a CIDR", |text| text.parse().ok())?;
         let own = u64::from(net.prefix_len());
-        let of = |key: &str| bgp::number(entry, key).filter(|length| *length > 0);
+        let of = |key: &str| entry.positive::<u64>(key);
         let (least, most) = (of("maskLengthMin"), of("maskLengthMax"));
         let lengths = least.unwrap_or(own)..=most.or(least).unwrap_or(own);
         Some(Prefix { net, lengths })

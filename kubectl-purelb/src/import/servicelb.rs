@@ -1,16 +1,15 @@
 //! K3s' servicelb: no pools, the nodes' own addresses with a port of each.
 
-use serde_json::Value;
-
-use super::{Draft, Peer, called, name_of, of_kind, text};
+use super::field::of_kind;
+use super::{Draft, ImportInput};
 
 /// The label by which K3s confines it to some nodes.
 const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
 
-pub(super) fn read(objects: &[Value], draft: &mut Draft) {
-    let mut sets = of_kind(objects, "apps", "DaemonSet").filter(|set| name_of(set).starts_with("svclb-"));
+pub(super) fn read(input: &ImportInput, draft: &mut Draft) {
+    let sets = of_kind(&input.objects, "apps", "DaemonSet").into_iter();
+    let mut sets = sets.filter(|set| set.name().starts_with("svclb-"));
     let Some(set) = sets.next() else { return };
-    draft.peers.insert(Peer::Servicelb);
     let count = 1 + sets.count();
     draft.remark(
         "K3s' servicelb",
@@ -18,17 +17,18 @@ pub(super) fn read(objects: &[Value], draft: &mut Draft) {
             "it serves {count} Services (such as {}) on the nodes' own addresses, which a ServiceGroup cannot assign. Create the \
              ServiceGroup default with a range of the nodes' subnet that DHCP does not use. Then start K3s with --disable=servicelb. \
              These Services get new addresses",
-            called(set)
+            set.title()
         ),
     );
-    let nodes = of_kind(objects, "", "Node");
+    let nodes = of_kind(&input.objects, "", "Node").into_iter();
     let mut enabled = nodes.filter(|node| {
-        let labels = node.pointer("/metadata/labels");
-        labels.and_then(|labels| labels.get(ENABLED)).and_then(Value::as_str) == Some("true")
+        node.labels("metadata.labels")
+            .get(ENABLED)
+            .is_some_and(|value| value == "true")
     });
     if let Some(node) = enabled.next() {
         draft.remark(
-            format!("Node {}", text(node, "/metadata/name").unwrap_or_default()),
+            node.title(),
             format!(
                 "the label {ENABLED} confines servicelb to some nodes: nodeSelector: {{matchLabels: {{{ENABLED}: \"true\"}}}} of an LBNodeAgent \
                  does the same"

@@ -6,12 +6,15 @@ use std::net::IpAddr;
 use crds::annotations::{self, BRAND, FOREIGN, OURS};
 use crds::record::Granted;
 use crds::service::{ingress, is_load_balancer, is_traffic_local};
+use crds::servicegroup::Group;
 use crds::{ServiceKey, class};
 use decisions::allocation::lint;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
 
-use super::{Annotated, DEFAULT, Draft, Known, Options, Peer, Pool, Way, of_kind};
+use super::field::Field;
+use super::{Annotated, DEFAULT, Draft, Known, Options, Peer, Pool, Way, variable_hint};
+use crate::schema::KindSchema;
 
 /// How annotations of others begin.
 const PREFIXES: [&str; 5] = [
@@ -25,24 +28,31 @@ const PREFIXES: [&str; 5] = [
 const WRITTEN_BY_OTHERS: [&str; 4] = ["ip-allocated-from-pool", "vipHost", "requestedIP", "announced"];
 
 /// Computes the annotations for the Services of these load balancers.
-pub(super) fn annotate(
-    objects: &[Value],
+pub(super) fn annotate<'a>(
+    objects: impl Iterator<Item = (&'a Field, &'a Value)>,
     peers: &[Peer],
     draft: &mut Draft,
     known: &Known,
     options: &Options,
 ) -> Vec<Annotated> {
     let mut services: Vec<Service> = Vec::new();
-    for object in of_kind(objects, "", "Service") {
+    for (field, object) in objects {
         match serde_json::from_value(object.clone()) {
             Ok(service) if is_load_balancer(&service) => services.push(service),
-            Ok(_) => {}
-            Err(error) => draft.remark(
-                super::called(object),
-                format!("it is left out, because it cannot be parsed: {error}"),
-            ),
+            Err(error) if field.peek("spec.type") == Some("LoadBalancer") => {
+                let errors = KindSchema::of(object).map(|schema| schema.check_fields(object));
+                let cause = errors.filter(|errors| !errors.is_empty());
+                let cause = cause.map_or_else(|| error.to_string(), |errors| errors.join("; "));
+                draft.fail(
+                    field.title(),
+                    format!("it is left out, because it cannot be parsed: {cause}"),
+                );
+            }
+            _ => continue,
         }
+        field.mark_read();
     }
+
     let users = users(&services);
     let mut found = Vec::new();
     for service in &services {
@@ -52,6 +62,11 @@ pub(super) fn annotate(
         let annotations = one(service, peers, draft, known, options, &users);
         if !annotations.is_empty() {
             let metadata = &service.metadata;
+            if metadata.namespace.is_none() {
+                let message = "its file has no namespace, so its command uses that of your context. Add --namespace, or pass the output of \
+                               kustomize build";
+                draft.remark(title(service), message);
+            }
             found.push(Annotated {
                 namespace: metadata.namespace.clone(),
                 name: metadata.name.clone().unwrap_or_default(),
@@ -63,15 +78,82 @@ pub(super) fn annotate(
     found
 }
 
-/// The Services that have each address.
-fn users(services: &[Service]) -> BTreeMap<IpAddr, BTreeSet<ServiceKey>> {
-    let mut users: BTreeMap<IpAddr, BTreeSet<ServiceKey>> = BTreeMap::new();
+/// A Service as remarks name it.
+fn title(service: &Service) -> String {
+    match &service.metadata.namespace {
+        Some(_) => format!("Service {}", ServiceKey::of(service)),
+        None => format!("Service {}", service.metadata.name.as_deref().unwrap_or_default()),
+    }
+}
+
+/// The value of the first annotation of this other load balancer that stands for the annotation `ours`.
+fn foreign_value<'a>(service: &'a Service, peer: Peer, ours: &str) -> Option<&'a String> {
+    let mut keys = FOREIGN
+        .iter()
+        .filter(|(_, whose, meaning)| *whose == peer.name() && *meaning == ours);
+    keys.find_map(|(key, ..)| service.metadata.annotations.as_ref()?.get(*key))
+}
+
+/// The addresses that a Service requests by annotations of other load balancers, or by `spec.loadBalancerIP`.
+fn requested(service: &Service) -> Vec<IpAddr> {
+    let mut peers = Peer::ALL.into_iter();
+    let annotation = peers.find_map(|peer| foreign_value(service, peer, annotations::ADDRESSES));
+    let text = annotation.or_else(|| service.spec.as_ref()?.load_balancer_ip.as_ref());
+    let ips = text.into_iter().flat_map(|text| text.split(','));
+    let ips = ips.filter_map(|ip| ip.trim().parse::<IpAddr>().ok());
+    ips.filter(|ip| !ip.is_unspecified()).collect()
+}
+
+/// An address, with the key under which a Service shares it. Services that have an address share it whatever their keys are.
+type SharedAddress<'a> = (IpAddr, Option<&'a str>);
+
+/// The addresses that a Service has, or that it would share with other Services of the same request.
+///
+/// Services in files have no status. MetalLB shares a requested address across namespaces by key, and kube-vip without one. Cilium has
+/// its own annotation for this.
+fn shared_addresses(service: &Service) -> Vec<SharedAddress<'_>> {
+    let key = foreign_value(service, Peer::Metallb, annotations::ALLOW_SHARED_IP).map(String::as_str);
+    let key = key.or_else(|| foreign_value(service, Peer::KubeVip, annotations::ADDRESSES).map(|_| ""));
+
+    let has = ingress(service);
+    let used = if has.is_empty() {
+        requested(service)
+    } else {
+        has.clone()
+    };
+    let by_key = used.into_iter().filter_map(|ip| Some((ip, Some(key?))));
+    has.into_iter().map(|ip| (ip, None)).chain(by_key).collect()
+}
+
+/// The Services that use each address.
+type AddressUsers<'a> = BTreeMap<SharedAddress<'a>, BTreeSet<ServiceKey>>;
+
+fn users(services: &[Service]) -> AddressUsers<'_> {
+    let mut users = AddressUsers::new();
     for service in services {
-        for ip in ingress(service) {
-            users.entry(ip).or_default().insert(ServiceKey::of(service));
+        for address in shared_addresses(service) {
+            users.entry(address).or_default().insert(ServiceKey::of(service));
         }
     }
     users
+}
+
+/// Reports addresses that a Service without an address requests, and that no group contains.
+fn report_missing_group(service: &Service, known: &Known, draft: &mut Draft) {
+    let groups: Vec<_> = known
+        .groups
+        .iter()
+        .filter_map(|group| group.spec.parse().ok())
+        .collect();
+    let is_known = |ip: IpAddr| groups.iter().flat_map(Group::pools).any(|pool| pool.range.contains(ip));
+    for ip in requested(service) {
+        if pool_of(&draft.pools, ip).is_none() && !is_known(ip) {
+            let message = format!(
+                "it requests {ip}, which is in none of these pools. Add it to a ServiceGroup, or it gets no address"
+            );
+            draft.remark(title(service), message);
+        }
+    }
 }
 
 fn one(
@@ -80,14 +162,14 @@ fn one(
     draft: &mut Draft,
     known: &Known,
     options: &Options,
-    users: &BTreeMap<IpAddr, BTreeSet<ServiceKey>>,
+    users: &AddressUsers<'_>,
 ) -> BTreeMap<&'static str, String> {
     let key = ServiceKey::of(service);
-    let object = format!("Service {key}");
+    let object = title(service);
     let has = ingress(service);
     let empty = BTreeMap::new();
     let there = service.metadata.annotations.as_ref().unwrap_or(&empty);
-    let mut wanted = asked(&object, there, peers, draft);
+    let mut wanted = asked(&object, service, peers, draft);
     if let Some(class) = class::of(service).filter(|_| class::is_left_alone(service, &options.namespace)) {
         if !wanted.is_empty() || has.iter().any(|ip| pool_of(&draft.pools, *ip).is_some()) {
             draft.remark(
@@ -136,7 +218,6 @@ fn one(
                 .or_insert_with(|| names.join(","));
         }
         pin(&object, &has, draft, options, &mut wanted);
-        share(&key, &has, there, users, &mut wanted);
         if groups.iter().any(|(_, way)| *way == Way::Local) && is_traffic_local(service) {
             wanted.insert(annotations::ALLOW_LOCAL, String::new());
         }
@@ -147,6 +228,12 @@ fn one(
             &object,
             "spec.loadBalancerIP 0.0.0.0 requests an address from DHCP, which Bellwether does not support: remove the field",
         );
+    }
+    if has.is_empty() && (!wanted.is_empty() || !draft.pools.is_empty()) {
+        report_missing_group(service, known, draft);
+    }
+    if is_all || has.is_empty() && !wanted.is_empty() {
+        share(service, users, &mut wanted);
     }
     wanted.retain(|key, value| {
         there.get(*key) != Some(value) && (*key == annotations::ALLOCATED_BY || !there.contains_key(*key))
@@ -166,14 +253,9 @@ fn one(
 }
 
 /// Converts the requests in a Service's annotations.
-fn asked(
-    object: &str,
-    there: &BTreeMap<String, String>,
-    peers: &[Peer],
-    draft: &mut Draft,
-) -> BTreeMap<&'static str, String> {
+fn asked(object: &str, service: &Service, peers: &[Peer], draft: &mut Draft) -> BTreeMap<&'static str, String> {
     let mut wanted = BTreeMap::new();
-    for (key, value) in there {
+    for (key, value) in service.metadata.annotations.iter().flatten() {
         if !PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
             continue;
         }
@@ -184,6 +266,14 @@ fn asked(
             continue;
         };
         if !peers.iter().any(|peer| peer.name() == *whose) {
+            continue;
+        }
+        let first = peers.iter().find_map(|peer| foreign_value(service, *peer, ours));
+        if first != Some(value) {
+            draft.remark(
+                object,
+                format!("{key} is left out: another annotation has a different value for {ours}"),
+            );
             continue;
         }
         match *ours {
@@ -200,7 +290,10 @@ fn asked(
                 } else if ips.iter().all(|ip| ip.parse::<IpAddr>().is_ok()) {
                     wanted.insert(*ours, ips.join(","));
                 } else {
-                    draft.remark(object, format!("{key} is not a list of addresses: {value}"));
+                    draft.remark(
+                        object,
+                        format!("{key} is not a list of addresses: {value}{}", variable_hint(value)),
+                    );
                 }
             }
             annotations::SERVICE_GROUP => {
@@ -239,32 +332,23 @@ fn pin(
 }
 
 /// Sees to it that Services which have one address may go on sharing it.
-fn share(
-    key: &ServiceKey,
-    has: &[IpAddr],
-    there: &BTreeMap<String, String>,
-    users: &BTreeMap<IpAddr, BTreeSet<ServiceKey>>,
-    wanted: &mut BTreeMap<&'static str, String>,
-) {
-    let others: BTreeSet<&ServiceKey> = has
-        .iter()
-        .filter_map(|ip| users.get(ip))
-        .flatten()
-        .filter(|other| *other != key)
-        .collect();
-    let Some(ip) = has.first().filter(|_| !others.is_empty()) else {
+fn share(service: &Service, users: &AddressUsers<'_>, wanted: &mut BTreeMap<&'static str, String>) {
+    let key = ServiceKey::of(service);
+    let addresses = shared_addresses(service);
+    let others = addresses.iter().filter_map(|address| users.get(address)).flatten();
+    let others: BTreeSet<&ServiceKey> = others.filter(|other| **other != key).collect();
+    let Some((ip, _)) = addresses.first().filter(|_| !others.is_empty()) else {
         return;
     };
+
     // kube-vip asks for no key.
-    if !there.contains_key(annotations::ALLOW_SHARED_IP) {
-        wanted
-            .entry(annotations::ALLOW_SHARED_IP)
-            .or_insert_with(|| format!("shared-{ip}"));
-    }
+    wanted
+        .entry(annotations::ALLOW_SHARED_IP)
+        .or_insert_with(|| format!("shared-{ip}"));
     let elsewhere: BTreeSet<&str> = others
         .iter()
         .map(|other| other.namespace.as_str())
-        .filter(|namespace| *namespace != key.namespace)
+        .filter(|namespace| *namespace != key.namespace && !namespace.is_empty())
         .collect();
     if !elsewhere.is_empty() {
         let names: Vec<&str> = elsewhere.into_iter().collect();

@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use crate::cluster::Cluster;
+use crate::files::Files;
 use crate::finding::{self, Area, CODES, Finding, Severity};
 use crate::render::{Colour, Ink, Report, add_line, count};
 use crate::traffic::Traffic;
@@ -22,6 +23,18 @@ pub struct Check {
     #[serde(skip)]
     pub(crate) well: Vec<(Area, String)>,
     pub(crate) not_asked: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) files: Option<FileScope>,
+}
+
+/// The part of the files that `check -f` has checked.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct FileScope {
+    /// The number of checked objects.
+    checked: usize,
+    /// The kinds that were not checked.
+    other_kinds: Vec<String>,
 }
 
 impl Check {
@@ -34,6 +47,7 @@ impl Check {
             findings,
             well,
             not_asked: not_asked(cluster),
+            files: None,
         }
     }
 
@@ -93,12 +107,23 @@ pub fn before_install(view: &View<'_>) -> Check {
     Check::new(findings, well, view.cluster)
 }
 
-/// Problems that the files would add to a cluster.
-pub fn of_files(before: &View<'_>, after: &View<'_>) -> Check {
+/// Problems of the files, and those that they would add to a cluster. Objects without a namespace are in `namespace`.
+pub fn of_files(before: &View<'_>, files: &Files, namespace: &str) -> Check {
     let known = finding::findings(before);
-    let mut findings = finding::findings(after);
+    let after = files.applied(before.cluster, namespace);
+    let mut findings = finding::findings(&View::of(&after));
     findings.retain(|finding| !known.contains(finding));
-    Check::new(findings, Vec::new(), after.cluster)
+    findings.extend(files.findings.iter().cloned());
+    findings.sort();
+
+    let scope = FileScope {
+        checked: files.checked,
+        other_kinds: files.other_kinds.iter().cloned().collect(),
+    };
+    Check {
+        files: Some(scope),
+        ..Check::new(findings, Vec::new(), &after)
+    }
 }
 
 /// Checks that passed.
@@ -226,8 +251,16 @@ impl Report for Check {
         for what in &self.not_asked {
             add_line!(text, "{} not asked: {what}", ink.paint(Colour::Yellow, "?"));
         }
+        if let Some(files) = self.files.as_ref().filter(|files| !files.other_kinds.is_empty()) {
+            add_line!(text, "kinds that were not checked: {}", files.other_kinds.join(", "));
+        }
+
+        let scope = self
+            .files
+            .as_ref()
+            .map(|files| format!(" with {}", count(files.checked, "checked object")));
         let verdict = match (self.errors, self.warnings) {
-            (0, 0) => ink.paint(Colour::Green, "all is well"),
+            (0, 0) => ink.paint(Colour::Green, &format!("all is well{}", scope.unwrap_or_default())),
             (errors, warnings) => {
                 let errors = (errors > 0).then(|| ink.paint(Colour::Red, &count(errors, "error")));
                 let warnings = (warnings > 0).then(|| ink.paint(Colour::Yellow, &count(warnings, "warning")));

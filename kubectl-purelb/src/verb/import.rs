@@ -129,11 +129,11 @@ struct Changed {
     object: String,
     /// The object does not exist yet.
     is_new: bool,
-    fields: Vec<Field>,
+    fields: Vec<ChangedField>,
 }
 
 #[derive(Debug, Serialize)]
-struct Field {
+struct ChangedField {
     path: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     was: Option<String>,
@@ -168,7 +168,7 @@ pub fn difference(imported: &Imported, there: &[Value]) -> Difference {
     }
 }
 
-fn walk(path: &str, is: &Value, was: Option<&Value>, fields: &mut Vec<Field>) {
+fn walk(path: &str, is: &Value, was: Option<&Value>, fields: &mut Vec<ChangedField>) {
     let empty = Map::new();
     match is {
         Value::Object(entries) => {
@@ -183,7 +183,7 @@ fn walk(path: &str, is: &Value, was: Option<&Value>, fields: &mut Vec<Field>) {
             }
         }
         Value::Null => {}
-        is if Some(is) != was => fields.push(Field {
+        is if Some(is) != was => fields.push(ChangedField {
             path: path.to_owned(),
             was: was.filter(|was| !was.is_null()).map(ToString::to_string),
             is: is.to_string(),

@@ -1,0 +1,181 @@
+//! Reads the files of `-f` as YAML or JSON documents. Errors give the place and never quote the file, which can contain passwords.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, anyhow};
+use serde_json::Value;
+use serde_saphyr::Error;
+
+/// Extensions of the files that are read in a directory, as with kubectl.
+const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
+/// A file in a directory that is not valid YAML, such as a template, is only reported if it contains one of these words.
+const RELEVANT_WORDS: [&str; 6] = ["cilium", "kube-vip", "kubevip", "loadbalancer", "metallb", "purelb"];
+/// Signs of common causes of YAML errors, each with its advice.
+const HINTS: [(&str, &str); 3] = [
+    ("{{", ". If it is a template, render it first"),
+    ("```", ". Remove the Markdown fences"),
+    ("\u{a0}", ". Replace its no-break spaces with spaces"),
+];
+/// Limit of documents and of YAML nodes in a file. The parser's default is too low for the Services of a large cluster.
+const MAX_NODES: usize = 20_000_000;
+
+/// A document of a file.
+#[derive(Clone, Debug)]
+pub struct Document {
+    /// Its content, usually a Kubernetes object.
+    pub value: Value,
+    /// The path of its file.
+    pub file: String,
+    /// The file was found in a directory, where not every file is a manifest.
+    pub is_in_directory: bool,
+}
+
+/// The contents of files and directories.
+#[derive(Clone, Debug, Default)]
+pub struct Documents {
+    /// The documents, with the items of lists in the place of the lists.
+    pub documents: Vec<Document>,
+    /// Files in directories that cannot be read, each with the reason.
+    pub unreadable: Vec<(String, String)>,
+}
+
+impl Documents {
+    /// Reads files, and directories with their subdirectories; `-` is the standard input.
+    ///
+    /// # Errors
+    /// When one of `paths` cannot be read, or is a file that is not valid YAML.
+    pub fn read(paths: &[PathBuf]) -> Result<Self> {
+        let mut all = Self::default();
+        for path in paths {
+            if path.is_dir() {
+                all.add_directory(path)?;
+            } else {
+                let file = path.display().to_string();
+                let text = read_text(path).with_context(|| format!("reading {file}"))?;
+                all.add(&file, parse(&text).with_context(|| file.clone())?, false);
+            }
+        }
+        Ok(all)
+    }
+
+    /// The documents of a text, as if it were the standard input.
+    ///
+    /// # Errors
+    /// When it is not valid YAML.
+    pub fn from_text(text: &str) -> Result<Self> {
+        let mut all = Self::default();
+        all.add("-", parse(text)?, false);
+        Ok(all)
+    }
+
+    fn add(&mut self, file: &str, values: Vec<Value>, is_in_directory: bool) {
+        self.documents.extend(values.into_iter().map(|value| Document {
+            value,
+            file: file.to_owned(),
+            is_in_directory,
+        }));
+    }
+
+    fn add_directory(&mut self, directory: &Path) -> Result<()> {
+        let entries = std::fs::read_dir(directory).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
+        let mut entries = entries.with_context(|| format!("reading {}", directory.display()))?;
+        entries.retain(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
+        entries.sort_by_key(std::fs::DirEntry::file_name);
+
+        for entry in entries {
+            let path = entry.path();
+            let extension = path.extension().unwrap_or_default();
+            // Links to directories are not followed: they can form a circle.
+            if entry.file_type()?.is_dir() {
+                self.add_directory(&path)?;
+            } else if path.is_file() && EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known)) {
+                self.add_file_of_directory(&path);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_file_of_directory(&mut self, path: &Path) {
+        let file = path.display().to_string();
+        let text = match read_text(path) {
+            Ok(text) => text,
+            Err(error) => return self.unreadable.push((file, error.to_string())),
+        };
+        match parse(&text) {
+            Ok(values) => self.add(&file, values, true),
+            Err(error) => {
+                let text = text.to_lowercase();
+                if RELEVANT_WORDS.iter().any(|word| text.contains(word)) {
+                    self.unreadable.push((file, error.to_string()));
+                }
+            }
+        }
+    }
+}
+
+fn read_text(path: &Path) -> std::io::Result<String> {
+    let mut bytes = Vec::new();
+    if path.as_os_str() == "-" {
+        std::io::Read::read_to_end(&mut std::io::stdin(), &mut bytes)?;
+    } else {
+        bytes = std::fs::read(path)?;
+    }
+    Ok(decode(&bytes))
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark, which redirections of PowerShell write.
+fn decode(bytes: &[u8]) -> String {
+    let (units, from_bytes): (_, fn([u8; 2]) -> u16) = match bytes {
+        [0xff, 0xfe, rest @ ..] => (rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => (rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => return String::from_utf8_lossy(rest).into_owned(),
+    };
+    let units: Vec<u16> = units.as_chunks().0.iter().copied().map(from_bytes).collect();
+    String::from_utf16_lossy(&units)
+}
+
+/// The documents of a text, with the items of lists in the place of the lists.
+pub(crate) fn parse(text: &str) -> Result<Vec<Value>> {
+    // kubectl also accepts JSON objects without a separator, as jq prints them.
+    let json: serde_json::Result<Vec<Value>> = serde_json::Deserializer::from_str(text).into_iter().collect();
+    let documents = match json {
+        Ok(documents) if documents.len() > 1 && documents.iter().all(Value::is_object) => documents,
+        _ => parse_yaml(text)?,
+    };
+
+    let documents = documents.into_iter().filter(|document| !document.is_null());
+    let objects = documents.flat_map(|mut document| match document.get_mut("items") {
+        Some(Value::Array(items)) => std::mem::take(items),
+        _ => vec![document],
+    });
+    Ok(objects.collect())
+}
+
+fn parse_yaml(text: &str) -> Result<Vec<Value>> {
+    let options = serde_saphyr::options! {
+        with_snippet: false,
+        budget: serde_saphyr::budget! { max_documents: MAX_NODES, max_events: MAX_NODES, max_nodes: MAX_NODES },
+    };
+    serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
+        let place = error
+            .location()
+            .map(|at| format!(" at line {}, column {}", at.line(), at.column()));
+        let hint = HINTS.iter().find(|(sign, _)| text.contains(sign));
+        let hint = hint.map_or("", |(_, hint)| hint);
+        anyhow!("not valid YAML{}: {}{hint}", place.unwrap_or_default(), cause(&error))
+    })
+}
+
+/// The cause of an error. Other messages of the parser than those of its scanner can quote values.
+fn cause(error: &Error) -> String {
+    match error.without_snippet() {
+        Error::ExternalMessage { msg, .. } => msg.clone(),
+        Error::DuplicateMappingKey { key, .. } => format!(
+            "the key {} occurs twice. Remove one, or separate objects with ---",
+            key.as_deref().unwrap_or("here")
+        ),
+        Error::UnknownAnchor { .. } => "an alias has no anchor. Quote values that begin with *".to_owned(),
+        Error::Budget { .. } => "it is too large or too deeply nested".to_owned(),
+        _ => "unexpected content. Quote values with special characters".to_owned(),
+    }
+}

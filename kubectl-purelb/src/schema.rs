@@ -1,0 +1,268 @@
+//! Validates objects as the API server does, without one: against the definitions that this plugin was built with, and their rules.
+//!
+//! A dry run on the server would need the right to write, and installed definitions. Messages name fields and never quote values.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use kube_cel::{ErrorKind, Validator};
+use regex::Regex;
+use serde_json::{Map, Value, json};
+
+/// A version of a kind, with its `OpenAPI` schema.
+#[derive(Debug)]
+pub struct KindSchema {
+    /// Such as `purelb.io/v2`.
+    pub api_version: String,
+    /// Such as `ServiceGroup`.
+    pub kind: String,
+    schema: Value,
+}
+
+/// Result of a validation.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Violations {
+    /// Reasons why the API server rejects the object.
+    pub errors: Vec<String>,
+    /// Rules that could not be evaluated.
+    pub unchecked: Vec<String>,
+}
+
+/// The schemas of Services and of all served versions of the custom resources.
+pub static SCHEMAS: LazyLock<Vec<KindSchema>> = LazyLock::new(|| {
+    let embedded = |text| serde_saphyr::from_str::<Value>(text).unwrap_or_default();
+    let metadata = embedded(include_str!("schema/metadata.yaml"));
+
+    let mut of_service = metadata.clone();
+    if let Some(name) = of_service.pointer_mut("/properties/name") {
+        *name = json!({"type": "string", "maxLength": 63, "pattern": "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"});
+    }
+    let service = embedded(include_str!("schema/service.yaml"));
+    let mut schemas = vec![KindSchema::new("v1".to_owned(), "Service", service, of_service)];
+
+    for (_, definition) in crds::manifest::definitions() {
+        let spec = definition.spec;
+        for version in spec.versions {
+            let schema = json!(version.schema.and_then(|schema| schema.open_api_v3_schema));
+            let api_version = format!("{}/{}", spec.group, version.name);
+            schemas.push(KindSchema::new(api_version, &spec.names.kind, schema, metadata.clone()));
+        }
+    }
+    schemas
+});
+
+impl KindSchema {
+    fn new(api_version: String, kind: &str, mut schema: Value, metadata: Value) -> Self {
+        if let Some(properties) = schema.get_mut("properties").and_then(Value::as_object_mut) {
+            // The API server ignores the status in a manifest.
+            properties.extend(["apiVersion", "kind", "status"].map(|key| (key.to_owned(), json!({}))));
+            properties.insert("metadata".to_owned(), metadata);
+        }
+        Self {
+            api_version,
+            kind: kind.to_owned(),
+            schema,
+        }
+    }
+
+    /// The schema for the `apiVersion` and `kind` of an object.
+    pub fn of(object: &Value) -> Option<&'static Self> {
+        let (version, kind) = (object.get("apiVersion")?, object.get("kind")?);
+        SCHEMAS
+            .iter()
+            .find(|known| known.api_version == *version && known.kind == *kind)
+    }
+
+    /// The object as the API server stores it: without null fields and status, and with defaults.
+    pub fn stored(&self, object: &Value) -> Value {
+        let mut object = without_nulls(object);
+        if let Some(fields) = object.as_object_mut() {
+            fields.remove("status");
+            fields.entry("metadata").or_insert_with(|| json!({}));
+        }
+        kube_cel::apply_defaults(&self.schema, &object)
+    }
+
+    /// Checks names, types and limits of the fields.
+    pub fn check_fields(&self, object: &Value) -> Vec<String> {
+        let mut errors = Vec::new();
+        check_value(&self.schema, &self.stored(object), "", &mut errors);
+        errors
+    }
+
+    /// Checks the fields, and the rules if the fields are valid.
+    pub fn validate(&self, object: &Value) -> Violations {
+        let mut violations = Violations {
+            errors: self.check_fields(object),
+            unchecked: Vec::new(),
+        };
+        if !violations.errors.is_empty() {
+            return violations;
+        }
+
+        let failed = Validator::new().validate(&self.schema, &self.stored(object), None);
+        for rule in failed.err().iter().flat_map(|rules| rules.iter()) {
+            let path = if rule.field_path.is_empty() {
+                "the object"
+            } else {
+                &rule.field_path
+            };
+            if rule.kind == ErrorKind::ValidationFailure {
+                violations.errors.push(format!("{path}: {}", rule.message));
+            } else {
+                violations
+                    .unchecked
+                    .push(format!("{path}: the rule {} cannot be evaluated", rule.rule));
+            }
+        }
+        violations
+    }
+}
+
+/// Whether `written` is `name`, or differs from it by case, separators or one letter.
+pub(crate) fn is_misspelling(written: &str, name: &str) -> bool {
+    let letters = |text: &str| {
+        text.to_lowercase()
+            .replace(|letter: char| !letter.is_alphanumeric(), "")
+    };
+    strsim::damerau_levenshtein(&letters(written), &letters(name)) <= 1
+}
+
+fn without_nulls(value: &Value) -> Value {
+    match value {
+        Value::Object(fields) => {
+            let fields = fields.iter().filter(|(_, value)| !value.is_null());
+            fields.map(|(key, value)| (key.clone(), without_nulls(value))).collect()
+        }
+        Value::Array(items) => items.iter().map(without_nulls).collect(),
+        other => other.clone(),
+    }
+}
+
+fn check_value(schema: &Value, value: &Value, path: &str, errors: &mut Vec<String>) {
+    if let Some(expected) = wrong_type(schema, value).or_else(|| exceeded_limit(schema, value)) {
+        let is_variable = value.as_str().is_some_and(|text| text.contains("${"));
+        let hint = if is_variable { " (fill in variables first)" } else { "" };
+        errors.push(format!("{path} must {expected}{hint}"));
+        return;
+    }
+
+    match (value, schema.get("items")) {
+        (Value::Array(items), Some(schema)) => {
+            for (index, item) in items.iter().enumerate() {
+                check_value(schema, item, &format!("{path}[{index}]"), errors);
+            }
+        }
+        (Value::Object(fields), _) if schema.get("type").is_some() => check_object(schema, fields, path, errors),
+        _ => {}
+    }
+}
+
+fn check_object(schema: &Value, fields: &Map<String, Value>, path: &str, errors: &mut Vec<String>) {
+    let path_of = |key: &str| {
+        if path.is_empty() {
+            key.to_owned()
+        } else {
+            format!("{path}.{key}")
+        }
+    };
+    let properties = schema.get("properties").and_then(Value::as_object);
+    let is_open = schema.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(true));
+
+    for (key, value) in fields {
+        if let Some(names) = schema.get("propertyNames") {
+            check_value(
+                names,
+                &key.as_str().into(),
+                &format!("the key of {}", path_of(key)),
+                errors,
+            );
+        }
+        let known = properties.and_then(|properties| properties.get(key));
+        if let Some(schema) = known.or_else(|| schema.get("additionalProperties")) {
+            check_value(schema, value, &path_of(key), errors);
+        } else if !is_open {
+            let similar = properties.and_then(|known| known.keys().find(|known| is_misspelling(key, known)));
+            let hint = similar.map(|known| format!(": write {known}")).unwrap_or_default();
+            errors.push(format!("unknown field {}{hint}", path_of(key)));
+        }
+    }
+
+    let required = schema.get("required").and_then(Value::as_array).into_iter().flatten();
+    let missing = required
+        .filter_map(Value::as_str)
+        .filter(|key| !fields.contains_key(*key));
+    errors.extend(missing.map(|key| format!("{} is missing", path_of(key))));
+}
+
+/// The requirement that the type of a value does not meet, such as `be a list`.
+fn wrong_type(schema: &Value, value: &Value) -> Option<String> {
+    let is_integer = value.is_i64() || value.is_u64();
+    let (is_right, expected) = match schema.get("type").and_then(Value::as_str) {
+        Some("array") => (value.is_array(), "a list"),
+        Some("boolean") => (value.is_boolean(), "true or false, without quotes"),
+        Some("integer") => (is_integer, "a whole number, without quotes"),
+        Some("number") => (value.is_number(), "a number, without quotes"),
+        Some("object") => (value.is_object(), "a map"),
+        Some("string") => (value.is_string(), "a string; quote numbers and booleans"),
+        _ if schema.get("x-kubernetes-int-or-string").is_some() => {
+            (is_integer || value.is_string(), "a number or a string")
+        }
+        _ => return None,
+    };
+    (!is_right).then(|| format!("be {expected}"))
+}
+
+/// The first limit that a value of the right type exceeds, such as `be at most 255`.
+fn exceeded_limit(schema: &Value, value: &Value) -> Option<String> {
+    if let Some(allowed) = schema.get("enum").and_then(Value::as_array)
+        && !allowed.contains(value)
+    {
+        let words: Vec<&str> = allowed
+            .iter()
+            .filter_map(Value::as_str)
+            .filter(|word| !word.is_empty())
+            .collect();
+        return Some(format!("be one of {}", words.join(", ")));
+    }
+    if let (Some(text), Some(pattern)) = (value.as_str(), schema.get("pattern").and_then(Value::as_str))
+        && !matches_pattern(pattern, text)
+    {
+        return Some(format!("match {pattern}"));
+    }
+
+    let (size, [least, most], verb, unit) = match value {
+        Value::Number(_) => (value.clone(), ["minimum", "maximum"], "be", ""),
+        Value::String(text) => (
+            text.chars().count().into(),
+            ["minLength", "maxLength"],
+            "have",
+            " characters",
+        ),
+        Value::Array(items) => (items.len().into(), ["minItems", "maxItems"], "have", " entries"),
+        Value::Object(fields) => (
+            fields.len().into(),
+            ["minProperties", "maxProperties"],
+            "have",
+            " entries",
+        ),
+        Value::Null | Value::Bool(_) => return None,
+    };
+    let (size, limit) = (size.as_f64()?, |key| schema.get(key).and_then(Value::as_f64));
+    let too_small = limit(least).filter(|limit| size < *limit).map(|limit| ("least", limit));
+    let (bound, limit) = too_small.or_else(|| Some(("most", limit(most).filter(|limit| size > *limit)?)))?;
+    Some(format!("{verb} at {bound} {limit}{unit}"))
+}
+
+fn matches_pattern(pattern: &str, text: &str) -> bool {
+    thread_local! {
+        static COMPILED: RefCell<BTreeMap<String, Option<Regex>>> = RefCell::default();
+    }
+    COMPILED.with_borrow_mut(|compiled| {
+        let regex = compiled
+            .entry(pattern.to_owned())
+            .or_insert_with(|| Regex::new(pattern).ok());
+        regex.as_ref().is_some_and(|regex| regex.is_match(text))
+    })
+}
