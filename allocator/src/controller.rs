@@ -821,6 +821,7 @@ impl Controller {
         Context {
             namespace: &self.settings.namespace,
             nodes: &self.nodes,
+            ledger: &self.ledger,
             now: self.now.clock,
         }
     }

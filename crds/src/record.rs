@@ -1,24 +1,28 @@
 //! The record: what the allocator decided about a Service, kept where the Service's author cannot write.
 //!
 //! Annotations of a Service belong to its author, so nothing that the programs decided is read back from them. The record is
-//! two conditions in the Service's status, which only the holder of a right on `services/status` can write:
+//! conditions in the Service's status, which only the holder of a right on `services/status` can write:
 //!
 //! | type | status | message |
 //! |---|---|---|
 //! | [`GRANTED`] | `True`, reason `Local`, `Remote` or `Auto` | `10.0.0.1 from default, fd00::1 from default` |
 //! | [`ANNOUNCED`] | `True` or `False` | `10.0.0.1 by node1 (eth0); 10.9.0.1 routed; fd00::1 by nobody: no node has its subnet` |
+//! | [`NODE_SELECTOR`] | `True`, if a group has a `nodeSelector` | `{"default":{"matchLabels":{"edge":"true"}}}` |
 //!
-//! Both are written by the allocator alone and read by both programs. A reader takes what it can parse and drops the rest.
+//! All are written by the allocator alone and read by both programs. A reader takes what it can parse and drops the rest.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector, Time};
 use k8s_openapi::jiff::Timestamp;
+use kube::core::Selector;
 
 use crate::Announce;
+use crate::event::LONGEST;
 
 /// Type of the condition that says whether a Service has what it asked for.
 pub const ALLOCATED: &str = "purelb.io/Allocated";
@@ -26,6 +30,8 @@ pub const ALLOCATED: &str = "purelb.io/Allocated";
 pub const GRANTED: &str = "purelb.io/Granted";
 /// Type of the condition that says who announces them: an [`Announced`].
 pub const ANNOUNCED: &str = "purelb.io/Announced";
+/// Type of the condition that says which nodes may announce them: a [`NodeSelectors`].
+pub const NODE_SELECTOR: &str = "purelb.io/NodeSelector";
 
 /// The addresses that the allocator gave a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,6 +94,46 @@ impl Granted {
             };
         }
         replacing(conditions(service), GRANTED, true, reason, message, now)
+    }
+}
+
+/// The `nodeSelector` of each group of a Service's addresses. It outlasts the group, also for agents that start later.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct NodeSelectors(pub BTreeMap<String, LabelSelector>);
+
+impl NodeSelectors {
+    /// Reads a Service's status.
+    pub fn read(service: &Service) -> Self {
+        let message = condition(service, NODE_SELECTOR).map(|known| known.message.as_str());
+        let message = message.filter(|message| message.len() <= LONGEST);
+        Self(
+            message
+                .and_then(|text| serde_json::from_str(text).ok())
+                .unwrap_or_default(),
+        )
+    }
+
+    /// The selector of each address that has one.
+    pub fn by_address(self, granted: &Granted) -> Vec<(IpAddr, Arc<Selector>)> {
+        let mut selectors = Vec::new();
+        for (group, selector) in self.0 {
+            let Ok(selector) = Selector::try_from(selector).map(Arc::new) else {
+                continue;
+            };
+            let of_group = granted
+                .addresses
+                .iter()
+                .filter(|(_, origin)| origin.as_ref() == Some(&group));
+            selectors.extend(of_group.map(|(ip, _)| (*ip, selector.clone())));
+        }
+        selectors
+    }
+
+    /// The condition. `None` without a selector, or if the message would be longer than [`LONGEST`].
+    pub fn condition(&self, service: &Service, now: Timestamp) -> Option<Condition> {
+        let message = serde_json::to_string(&self.0).ok()?;
+        let is_recorded = !self.0.is_empty() && message.len() <= LONGEST;
+        is_recorded.then(|| replacing(conditions(service), NODE_SELECTOR, true, "Recorded", message, now))
     }
 }
 

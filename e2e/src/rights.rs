@@ -13,6 +13,9 @@ use crate::product::NAMESPACE;
 /// The `ServiceAccounts` of the product: its two workloads, and those that live as long as an errand of the chart.
 const ACCOUNTS: [&str; 4] = ["allocator", "lbnodeagent", "purelb-crds", "purelb-test"];
 
+/// The EndpointSlice of the API server, and the agents' DaemonSet.
+const FIXED_NAMES: [&str; 2] = ["kubernetes", "lbnodeagent"];
+
 /// One kind of request that a `ServiceAccount` of the product made.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Request {
@@ -106,8 +109,8 @@ fn request(event: &Value) -> Option<Request> {
         group: text(&object["apiGroup"]),
         resource,
         namespace: text(&object["namespace"]),
-        // Services and events have names without end. `kubernetes` is the EndpointSlice of the API server.
-        name: if name.starts_with("purelb") || name.ends_with("purelb.io") || name == "kubernetes" {
+        // Services and events have names without end.
+        name: if name.starts_with("purelb") || name.ends_with("purelb.io") || FIXED_NAMES.contains(&name.as_str()) {
             name
         } else {
             String::new()

@@ -319,7 +319,7 @@ fn an_address_of_a_node_or_of_the_api_server_is_announced_by_nobody() -> Result<
 fn an_address_that_a_node_lists_since_it_announces_it_stays_announced_and_fails_over() -> Result<()> {
     Lab::run(Options::default(), async |lab| {
         lab.install().await?;
-        lab.start_product().await?;
+        let product = lab.start_product().await?;
         lab.apply(TAKEN).await?;
         lab.held_by("10.31.188.64", Some("eth0"), &["w11"], SOON).await?;
         lab.kubectl([
@@ -345,6 +345,33 @@ fn an_address_that_a_node_lists_since_it_announces_it_stays_announced_and_fails_
             Ok(())
         })
         .await?;
+
+        // Programs that start have not seen that w11 announced the address when its Node began to list it.
+        for (node, agent) in &product.agents {
+            agent.stop().await?;
+            if node == "w11" {
+                let moved = format!("by {}", lab.node("w12")?.name);
+                wait_until("the Service names w12", SOON, async || {
+                    let status = lab
+                        .kubectl(["get", "service/honest", "-o", "jsonpath={.status}"])
+                        .await?;
+                    ensure!(status.contains(&moved), "{status}");
+                    Ok(())
+                })
+                .await?;
+            }
+            lab.start_agent(node).await?;
+        }
+        product.allocator.stop().await?;
+        lab.start_allocator().await?;
+        lab.held_by("10.31.188.64", Some("eth0"), &["w11"], SOON).await?;
+        stays("w11 announces it again", Duration::from_secs(4), async || {
+            let holders = lab.holders("10.31.188.64", Some("eth0")).await?;
+            ensure!(holders == ["w11"], "{holders:?}");
+            Ok(())
+        })
+        .await?;
+
         lab.cut("w11").await?;
         wait_until("w12 takes over", SOON, async || {
             let holders = lab.holders("10.31.188.64", Some("eth0")).await?;

@@ -36,6 +36,7 @@ mod ports;
 mod questions;
 mod resources;
 mod routing;
+mod small_clusters;
 mod strangers;
 mod subnets;
 mod takeover;

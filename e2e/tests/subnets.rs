@@ -1,10 +1,13 @@
 //! Local pools without a subnet, and pools that follow the nodes' IPv6 prefix.
 
+use std::cell::Cell;
+use std::net::{Ipv6Addr, SocketAddrV6};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use e2e::product::Version;
 use e2e::{Lab, Options, scene, stays, wait_until};
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use serde_json::{Value, json};
 
 const SOON: Duration = Duration::from_mins(1);
@@ -156,5 +159,66 @@ fn services_follow_a_new_prefix_while_the_old_address_answers() -> Result<()> {
         .await?;
         advertise(&lab, "b", 0).await?;
         lab.held_by("2001:db8:c::1:0", Some("eth0"), &["w12"], SOON / 2).await
+    })
+}
+
+/// Answers router solicitations with `2001:db8:NET::/64`, as the router. Sends nothing unsolicited, and never returns.
+async fn answer_solicitations(lab: &Lab, net: &Cell<u16>) -> Result<()> {
+    lab.exec("router", "ip address replace fe80::fe/64 dev eth0 nodad".split(' '))
+        .await?;
+    let (socket, link) = lab.in_network("router", || {
+        let socket = socket(
+            AddressFamily::Inet6,
+            SockType::Raw,
+            SockFlag::SOCK_NONBLOCK,
+            SockProtocol::IcmpV6,
+        )?;
+        anyhow::Ok((socket, nix::net::if_::if_nametoindex("eth0")?))
+    })??;
+    let socket = tokio::net::UdpSocket::from_std(socket.into())?;
+    let all_nodes = SocketAddrV6::new("ff02::1".parse()?, 0, 0, link);
+
+    loop {
+        let mut kind = [0];
+        socket.recv(&mut kind).await?;
+        if kind == [133] {
+            let option = [3, 4, 64, 0xc0, 0, 0, 28, 32, 0, 0, 14, 16, 0, 0, 0, 0];
+            let prefix = Ipv6Addr::new(0x2001, 0xdb8, net.get(), 0, 0, 0, 0, 0).octets();
+            let advertisement = [&[134][..], &[0; 15], &option, &prefix].concat();
+            socket.send_to(&advertisement, all_nodes).await?;
+        }
+    }
+}
+
+/// RFC 8978: the router restarts with a new prefix, and does not deprecate the old one.
+#[test]
+fn services_leave_a_prefix_that_no_router_advertises() -> Result<()> {
+    let options = Options {
+        nodes: 1,
+        ..Options::default()
+    };
+    Lab::run(options, async |lab| {
+        let add_prefix = async |net: &str| {
+            let command =
+                format!("ip address add 2001:db8:{net}::1/64 dev eth0 nodad valid_lft 7200 preferred_lft 3600");
+            lab.exec("m", command.split(' ')).await
+        };
+        let net = Cell::new(0xa);
+        let test = async {
+            lab.install().await?;
+            add_prefix("a").await?;
+            lab.start_product().await?;
+            add_group(&lab, "default", json!({"local": {"v6pool": {"pool": "::1:0/112"}}})).await?;
+            add_service(&lab, "web", &["IPv6"], json!({})).await?;
+            lab.held_by("2001:db8:a::1:0", Some("eth0"), &["m"], SOON).await?;
+
+            net.set(0xb);
+            add_prefix("b").await?;
+            lab.held_by("2001:db8:b::1:0", Some("eth0"), &["m"], SOON).await
+        };
+        tokio::select! {
+            result = test => result,
+            result = answer_solicitations(&lab, &net) => result,
+        }
     })
 }

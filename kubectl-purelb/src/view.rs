@@ -460,6 +460,7 @@ impl<'a> View<'a> {
                 orders: &orders,
                 heard: &Verdicts::default(),
                 let_go: &BTreeSet::new(),
+                uncontested: &BTreeSet::new(),
                 kernel: &kernel,
                 config: &config,
                 findings: &Findings::default(),

@@ -15,7 +15,9 @@ mod liveness;
 mod owners;
 mod participation;
 mod port_filter;
+mod prefixes;
 mod report;
+mod rivals;
 mod situation;
 mod status;
 mod vips;
@@ -42,6 +44,7 @@ pub use self::jobs::{Job, JobResult};
 use self::liveness::{Electorate, Liveness};
 use self::participation::Participation;
 use self::port_filter::VipPorts;
+use self::prefixes::StalePrefixes;
 use self::report::NodeReport;
 use self::situation::Situation;
 pub use self::situation::{Facts, Settings};
@@ -51,6 +54,7 @@ use crate::liveness::members::Meta;
 use crate::report::metrics::Metrics;
 use crate::vips::kernel::{KernelError, Snapshot};
 use crate::vips::neighbor::frame::Mac;
+use crate::vips::routers::LinkPrefix;
 
 /// Wait before a failed step is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -69,6 +73,10 @@ pub enum Input {
     Asked(Vec<Place>, io::Result<BTreeMap<IpAddr, Mac>>),
     /// A host told the neighbours on a link that an address lives there, though this node announces it.
     Claimed(Place, Mac),
+    /// The answer to an [`Effect::ProbeRivals`]: the host that answers for each address.
+    Rivals(BTreeMap<IpAddr, Mac>),
+    /// The answer to an [`Effect::SolicitRouters`]: the advertised prefixes.
+    Advertised(BTreeSet<LinkPrefix>),
     /// Another node considered this one dead, and has announced its VIPs meanwhile.
     TakenOver,
     /// A [`Job`] has ended.
@@ -96,6 +104,7 @@ pub struct Agent {
     basis: Option<Basis>,
     configuration: Configuration,
     participation: Participation,
+    prefixes: StalePrefixes,
     liveness: Liveness,
     vips: VipPlanner,
     ports: VipPorts,
@@ -113,6 +122,7 @@ impl Agent {
             basis: None,
             configuration: Configuration::default(),
             participation: Participation::new(generation),
+            prefixes: StalePrefixes::default(),
             liveness: Liveness::default(),
             vips: VipPlanner::default(),
             ports: VipPorts::default(),
@@ -141,6 +151,8 @@ impl Agent {
                 }
             }
             Input::Asked(places, answer) => self.vips.answered(known, &places, answer, agenda),
+            Input::Rivals(hosts) => self.vips.rivals().answered(now.at, &hosts, agenda),
+            Input::Advertised(prefixes) => self.prefixes.answered(now.at, &prefixes, agenda),
             Input::Claimed(place, mac) => {
                 if let Some(basis) = &self.basis {
                     self.vips.claimed(known, basis, place, mac, agenda);
@@ -233,6 +245,7 @@ impl Agent {
         known.metrics.looked("all");
         self.configuration.stand_in(known, &mut kernel);
         self.vips.claim_leftovers(known, &config, &mut kernel);
+        self.prefixes.check(known, &config, &mut kernel, agenda);
         self.liveness.calm(known, &mut kernel, agenda);
         let Some(this) = self.participation.introduce(known, &kernel, &config, agenda) else {
             let others = self.liveness.others(known, false);

@@ -5,6 +5,7 @@ pub mod candidates;
 pub mod isolation;
 pub mod link_damping;
 pub mod members;
+pub(crate) mod restart;
 mod sockets;
 pub mod standby;
 pub mod unanswered;

@@ -25,16 +25,16 @@ use crate::agent::{Agent, Effect, Facts, Host, Input, Job, JobResult, Now, SentO
 use crate::dataplane::port_filter::{self, FilterChange, Fingerprint};
 use crate::dataplane::{bypass, director, netfilter, proxy};
 use crate::liveness::allowlist::PeerAllowlist;
-use crate::liveness::isolation;
 use crate::liveness::members::{self, Keys, Living, Members, MembersError, Peers};
 use crate::liveness::standby::{self, Term, Verdict, Watcher, WatcherError};
+use crate::liveness::{isolation, restart};
 use crate::report::lbnode;
 use crate::report::metrics::Metrics;
 use crate::report::routing::DaemonState;
 use crate::vips::kernel::{Address, Applied, Change, DummyLink, IPVS_INTERFACE, Kernel, KernelError, Snapshot};
 use crate::vips::neighbor::Announcer;
 use crate::vips::refresh::Held;
-use crate::vips::{contest, probe};
+use crate::vips::{contest, probe, routers};
 
 /// How often it is looked whether other nodes still ask this one.
 const LOOK_ROUND: Duration = Duration::from_secs(5);
@@ -324,6 +324,10 @@ impl Host for Linux<'_> {
         self.kernel.apply(&changes).await
     }
 
+    async fn expects_restart(&mut self) -> bool {
+        restart::is_expected(&self.client, &self.settings.namespace).await
+    }
+
     async fn act(&mut self, effect: Effect) {
         match effect {
             Effect::RemoveDummy(name) => {
@@ -366,6 +370,13 @@ impl Host for Linux<'_> {
                     let _ = inputs.send(Input::Asked(places, answer));
                 });
             }
+            Effect::ProbeRivals(question) => {
+                let announcer = self.announcer.clone();
+                self.spawn_probe(async move { probe::ask(&announcer, &question).await }, Input::Rivals);
+            }
+            Effect::SolicitRouters(prefixes) => {
+                self.spawn_probe(async move { routers::solicit(&prefixes).await }, Input::Advertised);
+            }
             Effect::SetPeers(peers) => _ = self.peers.send_replace(peers),
             Effect::SetAllowlist(addresses) => self.known.set(addresses),
             Effect::UpdateMeta(meta) => match self.members.set_meta(&meta).await {
@@ -392,6 +403,21 @@ impl Linux<'_> {
         tokio::spawn(async move {
             let Err(error) = contest::keep_hearing(held, report).await;
             tracing::error!(%error, "cannot detect whether other hosts claim addresses of Services");
+        });
+    }
+
+    /// Runs a probe of the segment in a task of its own. A probe that fails counts as unanswered.
+    fn spawn_probe<T: Default + 'static>(
+        &self,
+        probe: impl Future<Output = io::Result<T>> + Send + 'static,
+        wrap: fn(T) -> Input,
+    ) {
+        let inputs = self.inputs.clone();
+        tokio::spawn(async move {
+            let answer = probe
+                .await
+                .inspect_err(|error| tracing::warn!(%error, "cannot probe the segment"));
+            let _ = inputs.send(wrap(answer.unwrap_or_default()));
         });
     }
 

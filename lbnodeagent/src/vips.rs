@@ -5,3 +5,4 @@ pub mod kernel;
 pub mod neighbor;
 pub mod probe;
 pub mod refresh;
+pub mod routers;

@@ -98,6 +98,7 @@ fn three_members_see_each_other_and_what_each_says_about_itself() {
             has_rules: true,
             is_proxy_healthy: true,
             reads_selectors: true,
+            reads_recorded_selectors: true,
             directs: true,
             given_back: 3,
             generation: 7,

@@ -1657,6 +1657,10 @@ impl Host for Model<'_> {
             .collect()
     }
 
+    async fn expects_restart(&mut self) -> bool {
+        true
+    }
+
     async fn act(&mut self, effect: Effect) {
         if let Some(steps) = self.last_steps() {
             return steps.push_back(Step::Act(effect));

@@ -45,6 +45,11 @@ rules:
   - apiGroups: [purelb.io]
     resources: [servicegroups, lbnodeagents]
     verbs: [list, watch]
+  # To tell an upgrade from an uninstallation when an agent stops. In an upgrade it leaves addresses that no other node takes over.
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [lbnodeagent]
+    verbs: [get]
   # Each agent reports in the LBNode of its node. The policy purelb-lbnodeagent keeps it from writing others.
   - apiGroups: [purelb.io]
     resources: [lbnodes]

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crds::record::{self, Granted};
+use crds::record::{self, Granted, NodeSelectors};
 use crds::service::{annotation, ingress, unserved};
 use crds::servicegroup::Announce;
 use crds::{Classes, annotations, class, conflict};
@@ -14,14 +14,16 @@ use serde_json::{Value, json};
 
 use crate::allocation::condition::{self, Saying};
 use crate::allocation::decide::Grant;
+use crate::allocation::ledger::Ledger;
 use crate::allocation::nodes::Nodes;
 use crate::allocation::record::foreign;
 
 /// The types of our conditions.
-const CONDITIONS: [&str; 5] = [
+const CONDITIONS: [&str; 6] = [
     condition::TYPE,
     record::GRANTED,
     record::ANNOUNCED,
+    record::NODE_SELECTOR,
     conflict::CONDITION,
     class::SERVED,
 ];
@@ -33,6 +35,8 @@ pub struct Context<'a> {
     pub namespace: &'a str,
     /// Reports of the nodes.
     pub nodes: &'a Nodes,
+    /// The ledger, for its groups.
+    pub ledger: &'a Ledger,
     /// Time of the decision.
     pub now: Timestamp,
 }
@@ -56,7 +60,12 @@ pub fn statement(
     re_evaluated: bool,
     context: Context<'_>,
 ) -> Option<Value> {
-    let Context { namespace, nodes, now } = context;
+    let Context {
+        namespace,
+        nodes,
+        ledger,
+        now,
+    } = context;
     let (mut conditions, mut gone) = (vec![saying.condition(service, now)], Vec::new());
     match class::condition(service, namespace, now) {
         Some(condition) => conditions.push(condition),
@@ -64,11 +73,20 @@ pub fn statement(
     }
     let mut wanted: BTreeMap<&str, Option<String>> = BTreeMap::new();
     if grant.addresses.is_empty() {
-        gone.extend([record::GRANTED, record::ANNOUNCED, conflict::CONDITION]);
+        gone.extend([
+            record::GRANTED,
+            record::ANNOUNCED,
+            record::NODE_SELECTOR,
+            conflict::CONDITION,
+        ]);
         wanted.extend(annotations::WRITTEN_BY_US.map(|mark| (mark, None)));
     } else {
         let granted = granted(service, grant);
         conditions.push(granted.condition(service, now));
+        match node_selectors(service, &granted, ledger).condition(service, now) {
+            Some(condition) => conditions.push(condition),
+            None => gone.push(record::NODE_SELECTOR),
+        }
         wanted.insert(annotations::ALLOCATED_BY, Some(annotations::BRAND.to_owned()));
         let groups = granted.groups();
         // Where no group is known any more, what is written stays.
@@ -134,6 +152,19 @@ pub fn granted(service: &Service, grant: &Grant) -> Granted {
             .map(|(ip, origin)| (*ip, origin.or_else(|| known(*ip))))
             .collect(),
     }
+}
+
+/// The selectors of a Service's groups. A group that is gone or invalid keeps the recorded one.
+fn node_selectors(service: &Service, granted: &Granted, ledger: &Ledger) -> NodeSelectors {
+    let NodeSelectors(mut recorded) = NodeSelectors::read(service);
+    let selectors = granted.groups().into_iter().filter_map(|name| {
+        let selector = match ledger.group(name) {
+            Some(group) => group.nodes.selector.clone()?.into(),
+            None => recorded.remove(name)?,
+        };
+        Some((name.to_owned(), selector))
+    });
+    NodeSelectors(selectors.collect())
 }
 
 /// `status.loadBalancer` with these addresses.
@@ -236,6 +267,7 @@ mod tests {
         Context {
             namespace: "purelb",
             nodes,
+            ledger: Box::leak(Box::default()),
             now: Timestamp::now(),
         }
     }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crds::mirror::{Change, Keep, Mirror};
-use crds::record::{self, Granted};
+use crds::record::{self, Granted, NodeSelectors};
 use crds::service::{annotation, ingress, is_load_balancer, is_of_another_class, is_traffic_local};
 use crds::servicegroup::Group;
 use crds::{Announce, LBNodeAgent, ServiceGroup, ServiceKey, annotations, class};
@@ -19,7 +19,7 @@ use kube::runtime::watcher;
 use kube::{Resource, ResourceExt};
 use smol_str::SmolStr;
 
-use crate::placement::plan::{Announced, Groups, Services, User};
+use crate::placement::plan::{self, Announced, Groups, Services, User};
 use crate::placement::scope::Scope;
 use crate::placement::{config, slice};
 
@@ -208,16 +208,19 @@ impl ApiCache {
             .clone()
     }
 
-    /// Addresses that no Service may have: those of nodes and of the API server, but for those that an agent has put there for a Service.
+    /// Addresses that no Service may have: those of nodes and of the API server.
+    ///
+    /// A kubelet without `--node-ip` may list an address of a Service, so these do not count. Only the allocator knows which of the two
+    /// had an address first. If the Node had, the allocator takes the address from the Service.
     pub fn reserved(&self) -> BTreeMap<IpAddr, User> {
-        let listed = self.listed().filter(|(node, ip)| !self.is_announced_by(node, *ip));
+        let listed = self.listed().filter(|(_, ip)| !self.announced.has(*ip));
         let listed = listed.map(|(_, ip)| (ip, User::Node));
         listed
             .chain(self.api_servers().map(|ip| (ip, User::ApiServer)))
             .collect()
     }
 
-    /// The addresses that each Node lists, the first few: a kubelet writes them, and may have been taken over.
+    /// The addresses that Nodes list, the first few of each: a kubelet writes them, and may have been taken over.
     pub fn listed(&self) -> impl Iterator<Item = (&str, IpAddr)> {
         self.nodes().flat_map(|(name, node)| {
             let ips = node.internal.iter().chain(&node.external).take(LISTED);
@@ -231,12 +234,6 @@ impl ApiCache {
         let slice = self.slices.get(&("default".into(), "kubernetes".into()));
         let ips = slice.into_iter().flat_map(|slice| slice.usable.addresses.iter());
         ips.copied().filter(|ip| !self.is_announced(*ip))
-    }
-
-    /// Whether the record of a Service says that this node announces an address.
-    pub fn is_announced_by(&self, node: &str, ip: IpAddr) -> bool {
-        let mut users = self.announced.users(ip);
-        users.any(|(_, service)| service.announcer(ip) == Some(node))
     }
 
     /// Whether the record of a Service says that a node of the cluster announces an address.
@@ -367,11 +364,12 @@ impl ApiCache {
         let groups = groups.filter_map(|group| Some((group.name_any(), group.spec.parse().ok()?)));
         let labels = self.nodes().map(|(name, node)| (name.to_owned(), node.labels.clone()));
         let groups = Groups::new(groups.collect(), labels.collect());
-        let has_affinity = self
-            .announced
-            .iter()
-            .any(|(_, service)| !service.preferred_labels.is_empty());
-        let is_news = has_affinity || !groups.ranks_like(&self.valid_groups);
+        let names_labels = |service: &Announced| {
+            let mut selectors = service.node_selectors.iter();
+            !service.preferred_labels.is_empty() || selectors.any(|(ip, _)| plan::is_ungrouped(&groups, service, *ip))
+        };
+        let is_news =
+            self.announced.iter().any(|(_, service)| names_labels(service)) || !groups.ranks_like(&self.valid_groups);
         self.valid_groups = groups;
         is_news
     }
@@ -574,6 +572,7 @@ fn announced(service: &Service, namespace: &str) -> Option<Announced> {
         is_traffic_local: is_traffic_local(service),
         is_drawn_to_endpoints: affinity == Some("service-endpoints"),
         preferred_labels: affinity.map(annotations::node_labels).unwrap_or_default().into(),
+        node_selectors: NodeSelectors::read(service).by_address(&granted).into(),
         needs_endpoints: annotation(service, annotations::ANNOUNCE_WITHOUT_ENDPOINTS) == Some("false"),
         has_endpoints: false,
         are_endpoints_nodeless: false,
@@ -909,7 +908,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_a_node_lists_is_reserved_unless_that_node_announces_it_for_a_service() {
+    fn address_that_a_node_lists_is_reserved_unless_a_service_has_it() {
         // 10.0.0.1 is announced by m, as the record of the Service says.
         let mut cluster = announced_on(&[]);
         let listing = |name: &str, ips: &[String]| {
@@ -925,9 +924,9 @@ mod tests {
         cluster.see(Seen::Slice(watcher::Event::Apply(serde_json::from_value(api).unwrap())));
         assert_eq!(cluster.reserved().get(&ip("10.0.0.1")), None);
         assert_eq!(cluster.reserved()[&ip("10.9.0.2")], User::ApiServer);
-        // Another node comes with it.
-        see_node(&mut cluster, listing("late", &both[1..]));
-        assert_eq!(cluster.reserved()[&ip("10.0.0.1")], User::Node);
+        // The node that announced it before still lists it.
+        see_node(&mut cluster, listing("former", &both[1..]));
+        assert_eq!(cluster.reserved().get(&ip("10.0.0.1")), None);
         // A kubelet that was taken over lists a whole pool.
         let pool: Vec<String> = (1..=100).map(|host| format!("10.7.0.{host}")).collect();
         see_node(&mut cluster, listing("evil", &pool));

@@ -12,6 +12,7 @@ mod vip;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use crds::servicegroup::Group;
 use crds::{Announce, Family, Pool};
@@ -19,6 +20,7 @@ pub use groups::{Groups, Ranking};
 use interfaces::Offers;
 pub use interfaces::{Usual, left_out, macs, offered, subnets};
 use ipnet::IpNet;
+use kube::core::Selector;
 pub use labels::LabelDigests;
 pub use services::Services;
 use smol_str::SmolStr;
@@ -27,7 +29,7 @@ use vip::Vip;
 use crate::placement::config::NodeConfig;
 use crate::placement::conflict::{Finding, Findings};
 use crate::placement::election::{self, Orders};
-use crate::placement::kernel::{Snapshot, VipAddress};
+use crate::placement::kernel::{Address, Snapshot, VipAddress};
 use crate::placement::neighbor::Target;
 use crate::placement::neighbor::frame::Mac;
 pub use crate::placement::scope::{Place, Scope};
@@ -50,6 +52,8 @@ pub struct Announced {
     pub is_drawn_to_endpoints: bool,
     /// `purelb.io/node-affinity: LABEL=VALUE`: nodes with all of these labels are preferred for its local addresses.
     pub preferred_labels: Box<[(SmolStr, SmolStr)]>,
+    /// The recorded `nodeSelector` of each address. It applies once no group contains the address.
+    pub node_selectors: Box<[(IpAddr, Arc<Selector>)]>,
     /// `purelb.io/announce-without-endpoints: false`: it is announced only while it has an endpoint.
     pub needs_endpoints: bool,
     /// The Service has an endpoint that is ready, or serving while it terminates.
@@ -86,6 +90,7 @@ impl Announced {
 
 /// Metadata of a node: the subnets it can announce, and whether it wants to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools)] // Independent flags.
 pub struct Candidate {
     /// Its addresses on its usable interfaces, with the length of their prefix: the subnets it can announce.
     pub addresses: BTreeSet<IpNet>,
@@ -95,6 +100,8 @@ pub struct Candidate {
     pub is_withdrawn: bool,
     /// Its agent is of a release that does not read which nodes ServiceGroups and Services select.
     pub ignores_selectors: bool,
+    /// Its agent is of a release that does not read the selectors that Services have recorded.
+    pub ignores_recorded_selectors: bool,
     /// This node and that one do not forward all packets to nodes with Pods.
     pub is_apart: bool,
     /// State in the gossip.
@@ -187,8 +194,10 @@ pub struct PlanInput<'a> {
     pub orders: &'a Orders,
     /// Results of the standby watch.
     pub heard: &'a Verdicts,
-    /// The families in which this node is cut off: it holds no local VIPs of them.
+    /// The families in which this node is cut off: of their local VIPs it holds only the `uncontested` ones.
     pub let_go: &'a BTreeSet<Family>,
+    /// VIPs of these families for which no other host answers.
+    pub uncontested: &'a BTreeSet<IpAddr>,
     /// Snapshot of the kernel.
     pub kernel: &'a Snapshot,
     /// How this node announces.
@@ -295,7 +304,7 @@ pub enum Reason {
     Withdrawn,
     /// The dummy interface is missing.
     NoDummy,
-    /// This node is cut off from everybody.
+    /// This node is cut off from everybody, and another host may have the address.
     Isolated,
     /// The VIP is local, and this node's interface there is down.
     LinkDown,
@@ -476,6 +485,45 @@ pub fn upcoming(picture: &PlanInput<'_>) -> BTreeSet<Place> {
     upcoming
 }
 
+/// The VIPs that this node would announce in the families in which it is cut off, each with its link.
+pub fn at_stake(picture: &PlanInput<'_>, plan: &Plan) -> Vec<Place> {
+    let offers = Offers::of(picture.kernel, picture.config);
+    let place = |(ip, verdict): (&IpAddr, &Verdict)| match verdict {
+        Verdict::Local(_) | Verdict::Unclear(_) | Verdict::Taken(..) | Verdict::Nobody(Reason::Isolated) => {
+            Some((offers.place(picture.config, *ip)?.address.link, *ip))
+        }
+        _ => None,
+    };
+    let verdicts = plan.verdicts.iter();
+    let isolated = verdicts.filter(|(ip, _)| picture.let_go.contains(&Family::of(**ip)));
+    isolated.filter_map(place).collect()
+}
+
+/// The VIPs among `held` that no other node announces when this one stops. The candidates must not include this node.
+pub fn without_successor(picture: &PlanInput<'_>, held: &[Address]) -> BTreeSet<IpAddr> {
+    let dummy = picture.kernel.link_named(&picture.config.dummy).map(|link| link.index);
+    let then = decide(picture, held.iter().map(|address| address.ip));
+
+    let is_routed_elsewhere = |ip: IpAddr| {
+        let vip = Vip {
+            ip,
+            users: picture.services.users(ip).map(|(_, service)| service).collect(),
+            heeds_labels: true,
+            is_directed: false,
+        };
+        let is_selected = selected_nodes(picture, &vip);
+        picture.candidates.iter().any(|(name, other)| {
+            let is_running = other.standing == Standing::Member && !other.is_withdrawn && !other.addresses.is_empty();
+            is_running && is_selected(name) && vip.is_routed_by(name)
+        })
+    };
+    let lacks_successor = |address: &&Address| match then.verdicts.get(&address.ip) {
+        None | Some(Verdict::Other(_)) => false,
+        Some(_) => dummy != Some(address.link) || !is_routed_elsewhere(address.ip),
+    };
+    held.iter().filter(lacks_successor).map(|address| address.ip).collect()
+}
+
 fn judge(picture: &PlanInput<'_>, offers: &Offers, of: &Vip<'_>, watches: &mut Watches) -> Verdict {
     let vip = of.ip;
     if of.is_unwanted() {
@@ -513,7 +561,7 @@ fn local(picture: &PlanInput<'_>, offers: &Offers, of: &Vip<'_>, watches: &mut W
     let placed = offers.place(picture.config, vip);
     let link = placed.as_ref().map(|placed| placed.address.link);
     let announcer = of.announcer();
-    let is_cut_off = picture.let_go.contains(&Family::of(vip));
+    let is_cut_off = picture.let_go.contains(&Family::of(vip)) && !picture.uncontested.contains(&vip);
     let (mut owner, mut is_here, mut is_anybody_selected) = (None, false, false);
     // Nodes that rank before this one, and the number of healthy ones.
     let (mut seniors, mut firm) = (Vec::new(), 0);
@@ -584,7 +632,12 @@ fn candidates<'a>(picture: &'a PlanInput<'_>, of: &Vip<'_>) -> Box<dyn Iterator<
         let needs_endpoints = service.is_traffic_local && !(is_directed && is_forwarded(picture.groups, service));
         needs_endpoints || (service.is_drawn_to_endpoints && is_alone)
     };
-    let is_near = move |(name, it): &(&str, &Candidate)| picture.is_near(name, it, vip);
+    // As with `heeds_labels`, all agents must elect among the same nodes.
+    let recorded = recorded_selector(picture, of);
+    let recorded = recorded.filter(|_| picture.others().all(|it| !it.ignores_recorded_selectors));
+    let is_near = move |(name, it): &(&str, &Candidate)| {
+        picture.is_near(name, it, vip) && recorded.is_none_or(|selector| picture.groups.selects(selector, name))
+    };
     let ranking = of.heeds_labels.then(|| ranking(picture, of)).flatten();
     let place = move |name: &str| ranking.map_or(Some(0), |ranking| ranking.place(name));
     let users = of.users.iter().filter(|_| is_alone && of.heeds_labels);
@@ -685,6 +738,34 @@ fn ranking<'a>(picture: &PlanInput<'a>, of: &Vip<'_>) -> Option<&'a Ranking> {
     }
 }
 
+/// Whether no group contains an address of a Service: its group was deleted, is invalid, or has other pools now.
+pub(crate) fn is_ungrouped(groups: &Groups, service: &Announced, ip: IpAddr) -> bool {
+    let mut named = service.groups.iter().filter_map(|name| groups.get(name.as_str()));
+    pool_of(groups, service, ip).is_none() && !named.any(Group::is_elsewhere)
+}
+
+/// The last `nodeSelector` of a VIP that no group contains.
+fn recorded_selector<'a>(picture: &PlanInput<'a>, of: &Vip<'_>) -> Option<&'a Selector> {
+    let mut recorded = picture
+        .services
+        .users(of.ip)
+        .flat_map(|(_, service)| &service.node_selectors);
+    let (_, selector) = recorded.find(|(ip, _)| *ip == of.ip)?;
+    let mut users = of.users.iter();
+    users
+        .all(|service| is_ungrouped(picture.groups, service, of.ip))
+        .then_some(selector)
+}
+
+/// Returns whether a node may route a VIP, by the `nodeSelector` of its group.
+fn selected_nodes<'a>(picture: &PlanInput<'a>, of: &Vip<'_>) -> impl Fn(&str) -> bool + use<'a> {
+    let (groups, ranking, recorded) = (picture.groups, ranking(picture, of), recorded_selector(picture, of));
+    move |name| {
+        ranking.is_none_or(|ranking| ranking.place(name).is_some())
+            && recorded.is_none_or(|selector| groups.selects(selector, name))
+    }
+}
+
 /// Explains to users that no node may announce an address.
 pub fn not_selected(ip: IpAddr, service: &Announced) -> String {
     let groups = service.groups.join(", ");
@@ -740,8 +821,7 @@ fn routed(picture: &PlanInput<'_>, of: &Vip<'_>, prefix_len: u8) -> Verdict {
     {
         return Verdict::Nobody(Reason::Withdrawn);
     }
-    let ranking = ranking(picture, of);
-    let is_selected = |name: &str| ranking.is_none_or(|ranking| ranking.place(name).is_some());
+    let is_selected = selected_nodes(picture, of);
     if !is_selected(picture.node) || !of.is_routed_by(picture.node) {
         let others = picture.candidates.iter().filter(|(_, other)| !other.is_withdrawn);
         let mut selected = others.filter(|(name, _)| is_selected(name)).peekable();
@@ -863,6 +943,7 @@ mod tests {
         config: NodeConfig,
         heard: Verdicts,
         let_go: BTreeSet<Family>,
+        uncontested: BTreeSet<IpAddr>,
         findings: Findings,
         reserved: BTreeMap<IpAddr, User>,
     }
@@ -909,6 +990,7 @@ mod tests {
                 orders: Orders::among(NODES.map(ToOwned::to_owned).iter()),
                 heard: Verdicts::new(),
                 let_go: BTreeSet::new(),
+                uncontested: BTreeSet::new(),
                 findings: Findings::default(),
                 reserved: BTreeMap::new(),
                 kernel: kernel(),
@@ -950,6 +1032,7 @@ mod tests {
                 orders: &self.orders,
                 heard: &self.heard,
                 let_go: &self.let_go,
+                uncontested: &self.uncontested,
                 kernel: &self.kernel,
                 config: &self.config,
                 findings: &self.findings,
@@ -1188,6 +1271,51 @@ mod tests {
             assert_eq!(now.into_iter().collect::<BTreeSet<_>>(), BTreeSet::from([w11]));
             let now = owners(|node| with_rules(node, rules), &service);
             assert_eq!(now.into_iter().collect::<BTreeSet<_>>(), expected);
+        }
+    }
+
+    /// A Service of a group that is gone, and selected the nodes of a zone.
+    fn of_deleted_group(vip: &str, zone: &'static str) -> Announced {
+        let vip = vip.parse().unwrap();
+        Announced {
+            vips: [vip].into(),
+            groups: ["deleted".into()].into(),
+            node_selectors: [(vip, Arc::new([("zone", zone)].into_iter().collect()))].into(),
+            announcers: [(vip, W11.into())].into(),
+            ..Announced::default()
+        }
+    }
+
+    #[test]
+    fn address_without_a_group_stays_on_the_recorded_nodes() {
+        let mut world = with_rules(W11, "disabled: false");
+        let owners = |world: &World| -> BTreeSet<String> {
+            let services = (1..40).map(|last| of_deleted_group(&format!("10.31.7.{last}"), "a"));
+            services.map(|service| shown(&world.judge_service(&service))).collect()
+        };
+        assert_eq!(owners(&world), [format!("other {}", NODES[0])].into());
+
+        let routed = |zone| shown(&world.judge_service(&of_deleted_group("198.18.0.1", zone)));
+        assert_eq!(routed("a"), "nobody EndpointElsewhere");
+        assert_eq!(routed("b"), "routed 198.18.0.1/32 kube-lb0");
+
+        world.candidates.get_mut(NODES[2]).unwrap().ignores_recorded_selectors = true;
+        assert!(owners(&world).len() > 1, "all elect as the old agent does");
+    }
+
+    #[test]
+    fn address_has_no_successor_if_no_other_node_is_selected() {
+        let mut world = with_rules(NODES[0], "disabled: false");
+        world.candidates.remove(NODES[0]);
+        for (vip, interface) in [("10.31.7.1", "eth0"), ("198.18.0.1", "kube-lb0")] {
+            let link = world.kernel.link_named(interface).unwrap().index;
+            let held = [Address::new(link, vip.parse().unwrap(), 32)];
+            for (zone, expected) in [("a", 1), ("b", 0)] {
+                let services = [(ServiceKey::new("default", "web"), of_deleted_group(vip, zone))];
+                let orphans = without_successor(&world.picture(&services.into_iter().collect()), &held);
+                assert_eq!(orphans.len(), expected, "{vip} in zone {zone}");
+            }
+            assert!(without_successor(&world.picture(&Services::default()), &held).is_empty());
         }
     }
 
@@ -1979,6 +2107,8 @@ mod tests {
         assert_eq!(shown(&world.judge("v1", "10.31.188.64")), "local 10.31.188.64/16 eth0");
         world.let_go = BTreeSet::from([Family::V4]);
         assert_eq!(shown(&world.judge("v1", "10.31.188.64")), "nobody Isolated");
+        world.uncontested.insert("10.31.188.64".parse().unwrap());
+        assert!(!matches!(world.judge("v1", "10.31.188.64"), Verdict::Nobody(_)));
         assert_eq!(shown(&world.judge("v1", "10.189.0.0")), "routed 10.189.0.0/32 kube-lb0");
     }
 

@@ -204,6 +204,10 @@ async fn uninstall(lab: &Lab) -> Result<()> {
     let kinds = "deploy,ds,sa,role,rolebinding,pdb,job,lbnodeagent";
     let left = lab.kubectl(["get", kinds, "-n", NAMESPACE, "-o", "name"]).await?;
     ensure!(left.trim() == "serviceaccount/default", "{left}");
+    for service in ["local", "routed"] {
+        let ip = address(lab, service).await?;
+        lab.held_by(&ip, None, &[], Duration::from_mins(1)).await?;
+    }
     // The users' objects stay, and so do the addresses of their Services.
     let groups = lab
         .kubectl(["get", "servicegroups", "-n", NAMESPACE, "-o", "name"])

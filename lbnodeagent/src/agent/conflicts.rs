@@ -155,11 +155,17 @@ fn ask(known: &Situation, due: Vec<Place>, claims: BTreeMap<IpAddr, Mac>, basis:
     let others = basis.electorate.candidates.iter();
     let others = others.filter(|(name, _)| *name != known.node());
     let others = others.flat_map(|(_, other)| other.addresses.iter().map(ipnet::IpNet::addr));
+    // A Node may list an address of a Service. Its former owner is no foreign host for that.
+    let listed = known
+        .peers
+        .values()
+        .flatten()
+        .filter(|ip| !known.cluster.announced().has(**ip));
     let question = Question {
         targets: targets.collect(),
         claims,
         own: kernel.links.iter().filter_map(|link| link.mac).collect(),
-        nodes: others.chain(known.peers.values().flatten().copied()).collect(),
+        nodes: others.chain(listed.copied()).collect(),
     };
     agenda.act(Effect::Ask(due, question));
 }

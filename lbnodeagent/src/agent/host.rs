@@ -18,6 +18,7 @@ use crate::vips::kernel::{Address, Applied, Change, DummyLink, KernelError, Snap
 use crate::vips::neighbor::{Repetition, Target};
 use crate::vips::probe::Question;
 use crate::vips::refresh::Held;
+use crate::vips::routers::LinkPrefix;
 
 /// The node on which an agent runs. A turn waits for each of these calls.
 #[expect(async_fn_in_trait, reason = "a turn stays on its thread")]
@@ -38,6 +39,8 @@ pub trait Host {
     async fn filter_ports(&mut self, change: FilterChange) -> io::Result<Fingerprint>;
     /// Changes addresses.
     async fn apply(&mut self, changes: Vec<Change>) -> Vec<Applied>;
+    /// Whether another agent follows on this node when this one has stopped.
+    async fn expects_restart(&mut self) -> bool;
     /// Carries out an effect.
     async fn act(&mut self, effect: Effect);
 }
@@ -81,6 +84,10 @@ pub enum Effect {
     AnnounceAgain(Vec<Target>),
     /// Probe whether other hosts have addresses. The result is an [`Input::Asked`](super::Input::Asked).
     Ask(Vec<Place>, Question),
+    /// Probe which hosts answer for the VIPs of this isolated node. The result is an [`Input::Rivals`](super::Input::Rivals).
+    ProbeRivals(Question),
+    /// Solicit the routers that may advertise these prefixes. The result is an [`Input::Advertised`](super::Input::Advertised).
+    SolicitRouters(BTreeSet<LinkPrefix>),
     /// Join the gossip of these Nodes.
     SetPeers(Peers),
     /// Accept packets only from these addresses.

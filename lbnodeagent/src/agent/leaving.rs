@@ -1,13 +1,18 @@
-//! The end of an agent, or of its work: it withdraws all addresses.
+//! The end of an agent, or of its work: it withdraws its addresses. Those that no other node takes over stay for the next agent.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crds::lbnodeagent::LocalConfig;
+use decisions::placement::config::NodeConfig;
+
 use super::{Agent, Effect, Host, Job};
-use crate::vips::kernel::{Change, Snapshot, difference};
+use crate::vips::kernel::{Address, Change, Lifetime, Snapshot, VipAddress, difference};
 
 /// How long a node that stops keeps its addresses after it has told the others.
 const HANDOVER: Duration = Duration::from_millis(500);
+/// Lifetime of the addresses that stay for the next agent. None may come, as when the DaemonSet stops selecting the node.
+const KEPT_LIFETIME: Lifetime = Lifetime::Seconds(15 * 60);
 
 impl Agent {
     /// Withdraws everything, as no LBNodeAgent applies to this node.
@@ -24,7 +29,7 @@ impl Agent {
         self.write_status(kernel, None);
     }
 
-    /// Leaves: informs the other nodes, gives them time to take over, and withdraws everything. No turn may follow.
+    /// Leaves: informs the other nodes, gives them time to take over, and withdraws its addresses. No turn may follow.
     pub async fn leave(&mut self, host: &mut impl Host, has_others: bool) {
         self.participation.leave(&mut self.agenda);
         // The successor informs the neighbours from now on: further announcements of this node would undo it.
@@ -47,21 +52,71 @@ impl Agent {
     /// routers the time to send these elsewhere: the node itself may be about to stop.
     async fn hand_over(&mut self, host: &mut impl Host, kernel: &Snapshot, has_others: bool) {
         let dummy = self.configuration.dummy(kernel).map(|link| link.index);
-        let (routed, local): (Vec<Change>, Vec<Change>) = difference(&BTreeSet::new(), kernel)
-            .into_iter()
-            .partition(|change| dummy == Some(change.key().0));
+        let (routed, local): (Vec<Address>, Vec<Address>) =
+            kernel.ours().partition(|address| dummy == Some(address.link));
         let mut routers_follow_in = self.known.settings.routers_follow_in;
-        let has_routed = has_others && !routed.is_empty();
-        self.remove(host, routed, "stopping").await;
+
+        let kept_routed = self.release(host, kernel, &routed, has_others).await;
         if has_others && !local.is_empty() {
             self.agenda.act(Effect::Pause(HANDOVER));
             routers_follow_in = routers_follow_in.saturating_sub(HANDOVER);
         }
-        self.remove(host, local, "stopping").await;
-        if has_routed {
+        self.release(host, kernel, &local, has_others).await;
+
+        if has_others && kept_routed < routed.len() {
             self.agenda.act(Effect::Pause(routers_follow_in));
         }
-        self.configuration.remove_dummy(&mut self.agenda);
+        if kept_routed == 0 {
+            self.configuration.remove_dummy(&mut self.agenda);
+        }
+    }
+
+    /// Removes addresses, except those that only the next agent of this node can announce. Returns how many stay.
+    async fn release(&mut self, host: &mut impl Host, kernel: &Snapshot, held: &[Address], has_others: bool) -> usize {
+        // Other agents may have begun to stop during the pause.
+        self.flush(host).await;
+        self.known.facts = host.facts();
+        let mut kept = self.without_successor(kernel, held, has_others);
+        if !kept.is_empty() && !host.expects_restart().await {
+            kept.clear();
+        }
+
+        if !kept.is_empty() {
+            tracing::info!(
+                addresses = kept.len(),
+                "addresses stay for the next agent: no other node takes them over"
+            );
+            let expire = |address| VipAddress {
+                valid: KEPT_LIFETIME,
+                ..VipAddress::held(address)
+            };
+            host.apply(kept.iter().map(expire).map(Change::Refresh).collect()).await;
+        }
+        let kept: BTreeSet<&Address> = kept.iter().collect();
+        let removals = held.iter().filter(|address| !kept.contains(address));
+        let removals = removals.map(
+            |&Address {
+                 link, ip, prefix_len, ..
+             }| Change::Remove { link, ip, prefix_len },
+        );
+        self.remove(host, removals.collect(), "stopping").await;
+        kept.len()
+    }
+
+    /// The addresses among `held` that no other node takes over.
+    fn without_successor(&mut self, kernel: &Snapshot, held: &[Address], has_others: bool) -> Vec<Address> {
+        // An agent that stops before its first election has the addresses that the agent before it left.
+        if !self.known.cluster.is_ready() {
+            return if has_others { Vec::new() } else { held.to_vec() };
+        }
+        let config = self.basis.as_ref().map(|basis| basis.config.clone());
+        let Some(config) = config.or_else(|| NodeConfig::read(&LocalConfig::default()).ok()) else {
+            return Vec::new();
+        };
+
+        let others = self.liveness.others(&self.known, false);
+        self.vips
+            .without_successor(&self.known, (kernel, &config), &others, held)
     }
 
     /// Removes the port filter, unless addresses stay on this node. The next agent may be of a version that does not maintain it.

@@ -50,7 +50,7 @@ pub(super) struct Liveness {
 pub(super) struct Electorate {
     /// All nodes that may announce VIPs, this one included.
     pub(super) candidates: BTreeMap<String, Candidate>,
-    /// Families in which this node is isolated and releases its local VIPs.
+    /// Families in which this node is isolated and yields its local VIPs to other hosts.
     pub(super) let_go: BTreeSet<Family>,
     /// Families in which nodes monitor each other all the time.
     pub(super) families: BTreeSet<Family>,
@@ -173,7 +173,7 @@ impl Liveness {
         }
     }
 
-    /// Families in which this node is isolated and has to release its local VIPs.
+    /// Families in which this node is isolated.
     fn let_go(&mut self, known: &Situation, families: &BTreeSet<Family>, agenda: &mut Agenda) -> BTreeSet<Family> {
         let mut let_go = BTreeSet::new();
         let mut is_alone = false;

@@ -50,11 +50,6 @@ impl Owners {
         self.all.contains_key(&ip)
     }
 
-    /// Whether a node owns an address.
-    pub(super) fn is_owner(&self, node: &str, ip: IpAddr) -> bool {
-        self.all.get(&ip).is_some_and(|owner| owner == node)
-    }
-
     /// Updates the owners of the VIPs in `scope`, and returns which of them this node takes over.
     pub(super) fn decided(
         &mut self,

@@ -184,6 +184,7 @@ impl Participation {
             has_rules: known.observed.has_rules == Some(true) && !proxy::is_replaced(answer, kernel),
             is_proxy_healthy: answer.is_some_and(ProxyAnswer::is_healthy),
             reads_selectors: true,
+            reads_recorded_selectors: true,
             ..self.meta.clone()
         };
         let is_new = if serves {

@@ -19,10 +19,12 @@ use super::announcements::Announcements;
 use super::conflicts::Conflicts;
 use super::liveness::Electorate;
 use super::owners::{Owners, Takeover};
+use super::rivals::Rivals;
 use super::situation::Situation;
 use super::{Basis, RETRY};
 use crate::report::lbnode::Memory;
 use crate::vips::kernel::{Added, Address, Applied, Change, Snapshot, VipAddress, difference, refresh_in};
+use crate::vips::neighbor::Target;
 use crate::vips::neighbor::frame::Mac;
 
 /// How long an address stays after another node has won its election: the winner adds it and tells the neighbours first, so that a planned
@@ -47,8 +49,7 @@ pub(super) struct VipPlanner {
     refused: BTreeMap<IpAddr, RefusedChange>,
     /// Addresses that another node has won, and until when they stay here.
     lingering: BTreeMap<Place, Duration>,
-    /// Addresses of Services that Nodes list as their own, since agents have put them there.
-    lent: BTreeSet<(IpAddr, String)>,
+    rivals: Rivals,
     announcements: Announcements,
 }
 
@@ -106,6 +107,10 @@ impl VipPlanner {
 
     pub(super) const fn conflicts(&self) -> &Conflicts {
         &self.conflicts
+    }
+
+    pub(super) const fn rivals(&mut self) -> &mut Rivals {
+        &mut self.rivals
     }
 
     pub(super) const fn announcements(&mut self) -> &mut Announcements {
@@ -193,6 +198,7 @@ impl VipPlanner {
             orders: &Orders::among(others.keys()),
             heard: &known.facts.heard,
             let_go: &BTreeSet::new(),
+            uncontested: &BTreeSet::new(),
             kernel,
             config,
             findings: self.conflicts.findings(),
@@ -204,8 +210,8 @@ impl VipPlanner {
 
     /// Prepares elections among these nodes. Returns the addresses that no Service may have, since nodes and API servers have them.
     ///
-    /// A kubelet without `--node-ip` may list an address that the agent of its node has put there for a Service, and nodes may reach the API
-    /// server through a Service. Such addresses stay announced, on the next node as well: all agents know who announced them.
+    /// A kubelet without `--node-ip` may list an address of a Service, and nodes may reach the API server through a Service. Such
+    /// addresses stay announced: see [`ApiCache::reserved`](decisions::placement::api_cache::ApiCache::reserved).
     pub(super) fn prepare(
         &mut self,
         known: &Situation,
@@ -213,33 +219,16 @@ impl VipPlanner {
         electorate: &Electorate,
     ) -> BTreeMap<IpAddr, User> {
         self.orders.keep(electorate.candidates.keys());
-        let let_go = &electorate.let_go;
-        if self.announcing.keys().any(|ip| let_go.contains(&Family::of(*ip))) {
-            tracing::warn!(
-                ?let_go,
-                "no contact to the API server and other nodes: withdrawing local addresses"
-            );
-        }
-        let (cluster, services) = (&known.cluster, known.cluster.announced());
-        let mut reserved: BTreeMap<IpAddr, User> = BTreeMap::new();
-        let mut lent = BTreeSet::new();
-        let members = known.facts.living.iter();
-        let members = members.map(|(name, member)| (name.as_str(), member.addr.ip()));
-        for (node, ip) in cluster.listed().chain(members) {
-            let key = (ip, node.to_owned());
-            let is_held_here = || node == known.node() && kernel.ours().any(|address| address.ip == ip);
-            let is_lent = services.has(ip)
-                && (self.lent.contains(&key)
-                    || self.owners.is_owner(node, ip)
-                    || cluster.is_announced_by(node, ip)
-                    || is_held_here());
-            if is_lent {
-                lent.insert(key);
-            } else {
-                reserved.insert(ip, User::Node);
-            }
-        }
-        self.lent = lent;
+        self.rivals
+            .isolate(&electorate.let_go, &self.plan, &electorate.candidates);
+
+        let cluster = &known.cluster;
+        let own = kernel.foreign_addresses();
+        let members = known.facts.living.values().map(|member| member.addr.ip());
+        let of_nodes = cluster.listed().map(|(_, ip)| ip).chain(members);
+        let of_nodes = of_nodes.filter(|ip| !cluster.announced().has(*ip) || own.contains(ip));
+        let mut reserved: BTreeMap<IpAddr, User> = of_nodes.map(|ip| (ip, User::Node)).collect();
+
         let configured = known.settings.api_server.filter(|ip| !cluster.is_announced(*ip));
         let api_servers = cluster.api_servers().chain(configured);
         reserved.extend(api_servers.map(|ip| (ip, User::ApiServer)));
@@ -258,6 +247,7 @@ impl VipPlanner {
             orders: &self.orders,
             heard: &known.facts.heard,
             let_go: &basis.electorate.let_go,
+            uncontested: self.rivals.kept(),
             kernel: &basis.kernel,
             config: &basis.config,
             findings: self.conflicts.findings(),
@@ -282,6 +272,10 @@ impl VipPlanner {
             Scope::Vips(vips) => plan::decide(&picture, vips.iter().copied()),
         };
         let out_of_reach = plan::out_of_reach(&picture, &plan);
+        if scope == Scope::All && !basis.electorate.let_go.is_empty() {
+            let places = plan::at_stake(&picture, &plan);
+            self.probe_rivals(now, &places, basis, agenda);
+        }
         self.conflicts.probe(known, &plan, basis, &scope, agenda);
         let candidates = &basis.electorate.candidates;
         let owners = &mut self.owners;
@@ -310,6 +304,17 @@ impl VipPlanner {
             lingered,
         };
         (decided, changes)
+    }
+
+    /// Probes whether other hosts answer for the VIPs that this isolated node would announce.
+    fn probe_rivals(&mut self, now: Duration, places: &[Place], basis: &Basis, agenda: &mut Agenda) {
+        let Basis { kernel, config, .. } = basis;
+        let targets = places
+            .iter()
+            .filter_map(|(link, ip)| Target::new(kernel.link(*link)?, *ip));
+        let own = kernel.links.iter().filter_map(|link| link.mac).collect();
+        self.rivals
+            .probe(now, targets.collect(), own, config.detects_conflicts, agenda);
     }
 
     /// Keeps addresses that another node has won for [`LINGER`], until it has told the neighbours.
@@ -546,6 +551,35 @@ impl VipPlanner {
     }
 
     // ---- the end --------------------------------------------------------------------------------
+
+    /// The addresses among `held` that none of the `others` takes over when this agent stops.
+    pub(super) fn without_successor(
+        &self,
+        known: &Situation,
+        (kernel, config): (&Snapshot, &NodeConfig),
+        others: &BTreeMap<String, Candidate>,
+        held: &[Address],
+    ) -> Vec<Address> {
+        let picture = PlanInput {
+            node: known.node(),
+            services: known.cluster.announced(),
+            groups: known.cluster.groups(),
+            candidates: others,
+            orders: &Orders::among(others.keys()),
+            heard: &known.facts.heard,
+            let_go: &BTreeSet::new(),
+            uncontested: &BTreeSet::new(),
+            kernel,
+            config,
+            findings: self.conflicts.findings(),
+            reserved: &BTreeMap::new(),
+        };
+        let orphans = plan::without_successor(&picture, held);
+        held.iter()
+            .filter(|address| orphans.contains(&address.ip))
+            .copied()
+            .collect()
+    }
 
     /// Forgets all VIPs, as no LBNodeAgent applies to this node.
     pub(super) fn withdraw(&mut self, known: &Situation, agenda: &mut Agenda) {

@@ -80,6 +80,7 @@ impl Presence {
                 macs: known.meta.macs.clone(),
                 is_withdrawn: known.meta.is_leaving || known.meta.is_drained,
                 ignores_selectors: !known.meta.reads_selectors,
+                ignores_recorded_selectors: !known.meta.reads_recorded_selectors,
                 is_apart: !(this_directs && directs(&known.meta)),
                 standing: known.missed.map_or(Standing::Member, |at| {
                     Standing::Departed(match now.saturating_sub(at) {

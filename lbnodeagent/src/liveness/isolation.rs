@@ -1,6 +1,6 @@
-//! Isolation: when a node without contact to others releases its local VIPs, for each family separately.
+//! Isolation: when a node without contact to others yields its local VIPs to other hosts, for each family separately.
 //!
-//! A node that reaches neither the API server nor any other node is most likely the broken one, and the others have taken over its
+//! A node that reaches neither the API server nor any other node may be the broken one, and the others have taken over its
 //! VIPs. It must not compete with them if its segment works again in part. [`Isolation`] decides, on injected time; [`ask_api_server`]
 //! probes the API server.
 
@@ -54,7 +54,7 @@ pub enum Stand {
     Hold,
     /// They stay, unless the node is still isolated after this time.
     HoldFor(Duration),
-    /// The node releases them.
+    /// The node releases those for which another host answers.
     LetGo,
 }
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::ops::Deref;
 
 use crds::servicegroup::{Group, NodeRules};
+use kube::core::Selector;
 
 use super::labels::LabelDigests;
 use crate::placement::election::Orders;
@@ -83,6 +84,13 @@ impl Groups {
                 .collect()
         };
         places(self) == places(other)
+    }
+
+    /// Whether a selector selects a node.
+    pub(crate) fn selects(&self, selector: &Selector, node: &str) -> bool {
+        self.labels
+            .get(node)
+            .is_some_and(|labels| labels.match_selector(selector))
     }
 
     /// Whether a node has all of these labels.

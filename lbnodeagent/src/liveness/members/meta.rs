@@ -42,6 +42,8 @@ const HAS_RULES: u8 = 0x01;
 const READS_SELECTORS: u8 = 0x02;
 const DIRECTS: u8 = 0x04;
 const PROXY_HEALTHY: u8 = 0x80;
+/// The agent reads the selectors that Services have recorded.
+const READS_RECORDED_SELECTORS: u8 = 0x40;
 /// First byte of an Ethernet address as agents write it that know no extensions.
 const OLD_MAC: u8 = 255;
 
@@ -78,6 +80,8 @@ pub struct Meta {
     /// The agent reads `nodeSelector` and `preferredNodes` of ServiceGroups, and labels in `purelb.io/node-affinity`. While one does not,
     /// no agent elects by them, or two nodes would announce an address, or none.
     pub reads_selectors: bool,
+    /// The same for the condition `purelb.io/NodeSelector` of Services.
+    pub reads_recorded_selectors: bool,
     /// Packets to all ports of addresses reach a node with a Pod, whichever node receives them: this node forwards them, and serves those that
     /// others forward. While one does not, Services with policy Local need a Pod on the node that has their address.
     pub directs: bool,
@@ -203,6 +207,7 @@ impl Meta {
             (self.has_rules, HAS_RULES),
             (self.is_proxy_healthy, PROXY_HEALTHY),
             (self.reads_selectors, READS_SELECTORS),
+            (self.reads_recorded_selectors, READS_RECORDED_SELECTORS),
             (self.directs, DIRECTS),
         ];
         let more = more.into_iter().filter(|(is_set, _)| *is_set);
@@ -273,6 +278,7 @@ impl Meta {
             has_rules: more & HAS_RULES != 0,
             is_proxy_healthy: more & PROXY_HEALTHY != 0,
             reads_selectors: more & READS_SELECTORS != 0,
+            reads_recorded_selectors: more & READS_RECORDED_SELECTORS != 0,
             directs: more & DIRECTS != 0,
             given_back: flags >> GIVEN_BACK_SHIFT,
             generation: u64::from_be_bytes(generation),
@@ -583,6 +589,7 @@ mod tests {
             has_rules: bool,
             is_proxy_healthy: bool,
             reads_selectors: bool,
+            reads_recorded_selectors: bool,
             directs: bool,
             with_old_macs: bool,
             given_back in 0..Meta::GIVEN_BACK,
@@ -593,7 +600,7 @@ mod tests {
             let mac = |(subnet, index): (&IpNet, u8)| (subnet.addr(), [2, 0, 0, 0, 0, index % links]);
             let macs = subnets.iter().zip(0..).map(mac).collect();
             let moved_to = subnets.first().map(IpNet::addr);
-            let meta = Meta { is_leaving, is_drained, is_starting, is_answering, has_rules, is_proxy_healthy, reads_selectors, directs, given_back, generation, subnets, macs, moved_to };
+            let meta = Meta { is_leaving, is_drained, is_starting, is_answering, has_rules, is_proxy_healthy, reads_selectors, reads_recorded_selectors, directs, given_back, generation, subnets, macs, moved_to };
             let encoded = meta.encode(with_old_macs);
             prop_assert!(encoded.bytes.len() <= MAX_META_LEN);
             let read = Meta::decode(&encoded.bytes).unwrap();

@@ -1,0 +1,154 @@
+//! Addresses that only one node can announce.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use e2e::product::NAMESPACE;
+use e2e::{Lab, Options, stays, wait_until};
+
+const SOON: Duration = Duration::from_mins(1);
+/// Without a selector, m wins the election for some of the local addresses.
+const LOCAL: [&str; 4] = ["10.31.200.1", "10.31.200.2", "10.31.200.3", "fd00:10:31::c8:1"];
+const ROUTED: &str = "198.18.7.1";
+
+/// Groups that select the node w11, and a Pod there.
+const OBJECTS: &str = "
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: local, namespace: purelb}
+spec:
+  nodeSelector: {matchLabels: {edge: 'yes'}}
+  local:
+    v4pool: {pool: 10.31.200.1-10.31.200.9, subnet: 10.31.0.0/16}
+    v6pool: {pool: 'fd00:10:31::c8:1', subnet: 'fd00:10:31::/64'}
+---
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: routed, namespace: purelb}
+spec:
+  nodeSelector: {matchLabels: {edge: 'yes'}}
+  remote: {v4pool: {pool: 198.18.7.1, subnet: 198.18.7.0/24}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web, namespace: default}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec: {nodeName: tiny-cilium-worker-188-11.k8s.tcinternal, containers: [{name: web, image: web}]}
+";
+
+fn addresses() -> impl Iterator<Item = &'static str> {
+    LOCAL.into_iter().chain([ROUTED])
+}
+
+async fn add_services(lab: &Lab) -> Result<()> {
+    for (number, ip) in addresses().enumerate() {
+        let service = serde_json::json!({
+            "apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": format!("web-{number}"), "annotations": {"purelb.io/addresses": ip}},
+            "spec": {
+                "type": "LoadBalancer", "ipFamilies": [if ip.contains(':') { "IPv6" } else { "IPv4" }],
+                "selector": {"app": "web"}, "ports": [{"port": 80}],
+            },
+        });
+        lab.apply(&service.to_string()).await?;
+    }
+    Ok(())
+}
+
+/// Checks that only w11 has the addresses.
+async fn held_by_w11(lab: &Lab) -> Result<()> {
+    for ip in addresses() {
+        let holders = lab.holders(ip, None).await?;
+        ensure!(holders == ["w11"], "{ip} is on {holders:?}");
+    }
+    Ok(())
+}
+
+/// Waits until the local addresses answer a client that has to resolve them again.
+async fn local_addresses_answer(lab: &Lab) -> Result<()> {
+    lab.exec("client", "ip neighbour flush all".split(' ')).await?;
+    for ip in LOCAL {
+        let url = format!("http://{}/", std::net::SocketAddr::new(ip.parse()?, 80));
+        wait_until(&format!("{ip} answers"), SOON, async || lab.get("client", &url).await).await?;
+    }
+    Ok(())
+}
+
+/// Number of addresses on w11 that expire.
+async fn expiring(lab: &Lab) -> Result<usize> {
+    let shown = lab.exec("w11", "ip -oneline address show".split(' ')).await?;
+    Ok(shown.lines().filter(|line| !line.contains("valid_lft forever")).count())
+}
+
+/// Takes a minute: a node is isolated after half of one.
+#[test]
+fn only_node_keeps_its_addresses_until_the_uninstallation() -> Result<()> {
+    let options = Options {
+        nodes: 2,
+        ..Options::default()
+    };
+    Lab::run(options, async |lab| {
+        lab.install().await?;
+        lab.kubectl(["label", "node", &lab.node("w11")?.name, "edge=yes"])
+            .await?;
+        let product = lab.start_product().await?;
+        wait_until("the groups are accepted", SOON, async || lab.apply(OBJECTS).await).await?;
+        add_services(&lab).await?;
+        wait_until("w11 has the addresses", SOON, async || held_by_w11(&lab).await).await?;
+        local_addresses_answer(&lab).await?;
+
+        // The selector outlasts its group.
+        lab.kubectl(["delete", "servicegroups", "--all", "-n", NAMESPACE])
+            .await?;
+        stays("the groups are deleted", Duration::from_secs(2), async || {
+            held_by_w11(&lab).await
+        })
+        .await?;
+
+        // An upgrade. The new agents never see the groups.
+        for node in ["m", "w11"] {
+            product.agents.get(node).context("no agent")?.stop().await?;
+        }
+        held_by_w11(&lab).await?;
+        local_addresses_answer(&lab).await?;
+        ensure!(expiring(&lab).await? == addresses().count(), "no agent may follow");
+        lab.start_agent("m").await?;
+        let agent = lab.start_agent("w11").await?;
+        wait_until("the new agent keeps the addresses for good", SOON, async || {
+            ensure!(expiring(&lab).await? == 0);
+            Ok(())
+        })
+        .await?;
+        stays("the agents are new", Duration::from_secs(2), async || {
+            held_by_w11(&lab).await
+        })
+        .await?;
+
+        // The node with the API server dies.
+        lab.cut("m").await?;
+        let is_isolated = async || {
+            held_by_w11(&lab).await?;
+            ensure!(agent.log().contains("no contact to the API server and other nodes"));
+            Ok(())
+        };
+        wait_until("w11 is isolated", 2 * SOON, is_isolated).await?;
+        stays("w11 is alone", Duration::from_secs(8), async || held_by_w11(&lab).await).await?;
+        local_addresses_answer(&lab).await?;
+        lab.uncut("m").await?;
+
+        let uninstall = ["delete", "daemonset/lbnodeagent", "--ignore-not-found", "-n", NAMESPACE];
+        wait_until("the DaemonSet is deleted", SOON, async || lab.kubectl(uninstall).await).await?;
+        wait_until("w11 reaches the API server", SOON, async || {
+            lab.exec("w11", ["bash", "-c", "echo >/dev/tcp/10.31.188.1/6443"]).await
+        })
+        .await?;
+        agent.stop().await?;
+        for ip in addresses() {
+            lab.held_by(ip, None, &[], SOON).await?;
+        }
+        Ok(())
+    })
+}

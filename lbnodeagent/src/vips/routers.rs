@@ -1,0 +1,141 @@
+//! Solicits the IPv6 routers of links, and reads the prefixes that they advertise (RFC 4861 section 6.3.7).
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::time::Duration;
+
+use ipnet::Ipv6Net;
+use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, timeout_at};
+
+/// A prefix, and the index of its link.
+pub type LinkPrefix = (u32, Ipv6Net);
+
+/// Constants of RFC 4861 section 10.
+const MAX_RTR_SOLICITATIONS: usize = 3;
+const RTR_SOLICITATION_INTERVAL: Duration = Duration::from_secs(4);
+/// Most prefixes that are read. Any host of a link can send advertisements.
+const MAX_PREFIXES: usize = 256;
+
+const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
+/// Type 133 without options. The kernel fills in the checksum.
+const SOLICITATION: [u8; 8] = [133, 0, 0, 0, 0, 0, 0, 0];
+const ND_ROUTER_ADVERT: u8 = 134;
+/// Length of an advertisement before its options.
+const ADVERTISEMENT_LEN: usize = 16;
+const ND_OPT_PREFIX_INFORMATION: u8 = 3;
+
+/// Classic BPF: load the type, compare it, and accept only advertisements.
+const ADVERTISEMENTS: [SockFilter; 4] = [
+    SockFilter::new(0x30, 0, 0, 0),
+    SockFilter::new(0x15, 0, 1, ND_ROUTER_ADVERT as u32),
+    SockFilter::new(0x06, 0, 0, u32::MAX),
+    SockFilter::new(0x06, 0, 0, 0),
+];
+
+/// The preferred prefixes that routers advertise. Returns when all `expected` ones were advertised, or after 12 s.
+///
+/// # Errors
+/// Without `NET_RAW` or IPv6.
+pub async fn solicit(expected: &BTreeSet<LinkPrefix>) -> io::Result<BTreeSet<LinkPrefix>> {
+    let socket = open()?;
+    let links: BTreeSet<u32> = expected.iter().map(|(link, _)| *link).collect();
+    let mut advertised = BTreeSet::new();
+    let mut buffer = vec![0; 1 << 14];
+
+    for _ in 0..MAX_RTR_SOLICITATIONS {
+        for link in &links {
+            if let Err(error) = socket
+                .send_to(&SOLICITATION, SocketAddrV6::new(ALL_ROUTERS, 0, 0, *link))
+                .await
+            {
+                tracing::debug!(link, %error, "router solicitation not sent");
+            }
+        }
+
+        let deadline = Instant::now() + RTR_SOLICITATION_INTERVAL;
+        while Instant::now() < deadline
+            && let Ok(received) = timeout_at(deadline, socket.recv_from(&mut buffer)).await
+        {
+            // Only link-local senders have a scope, and no router forwards their packets.
+            let (length, SocketAddr::V6(sender)) = received? else {
+                continue;
+            };
+            let link = sender.scope_id();
+            for prefix in preferred_prefixes(buffer.get(..length).unwrap_or_default()) {
+                if expected.contains(&(link, prefix)) || (links.contains(&link) && advertised.len() < MAX_PREFIXES) {
+                    advertised.insert((link, prefix));
+                }
+            }
+            if expected.is_subset(&advertised) {
+                return Ok(advertised);
+            }
+        }
+    }
+    Ok(advertised)
+}
+
+/// Opens a raw socket. Tokio has no type for one, and it takes the calls of a UDP socket.
+fn open() -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::IPV6, Type::RAW.nonblocking(), Some(Protocol::ICMPV6))?;
+    socket.attach_filter(&ADVERTISEMENTS)?;
+    // Routers drop solicitations with another hop limit.
+    socket.set_multicast_hops_v6(255)?;
+    socket.set_multicast_loop_v6(false)?;
+    UdpSocket::from_std(socket.into())
+}
+
+/// The prefixes of an advertisement whose preferred lifetime is not 0 (RFC 4861 section 4.6.2).
+fn preferred_prefixes(advertisement: &[u8]) -> Vec<Ipv6Net> {
+    let mut prefixes = Vec::new();
+    let mut options = advertisement.get(ADVERTISEMENT_LEN..).unwrap_or_default();
+    while let [_, units @ 1..=u8::MAX, ..] = options
+        && let Some((option, rest)) = options.split_at_checked(usize::from(*units) * 8)
+    {
+        if let [ND_OPT_PREFIX_INFORMATION, 4, length, ..] = option
+            && option.get(8..12) != Some(&[0; 4])
+            && let Some(address) = option.last_chunk::<16>()
+            && let Ok(prefix) = Ipv6Net::new((*address).into(), *length)
+        {
+            prefixes.push(prefix.trunc());
+        }
+        options = rest;
+    }
+    prefixes
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn prefix_option(prefix: &str, preferred: u32) -> Vec<u8> {
+        let prefix: Ipv6Net = prefix.parse().unwrap();
+        let head = [ND_OPT_PREFIX_INFORMATION, 4, prefix.prefix_len(), 0xc0, 0, 0, 28, 32];
+        [&head[..], &preferred.to_be_bytes(), &[0; 4], &prefix.addr().octets()].concat()
+    }
+
+    #[test]
+    fn advertisement_yields_its_preferred_prefixes() {
+        let advertisement = [
+            vec![0; ADVERTISEMENT_LEN],
+            vec![1, 1, 2, 0, 0, 0, 0, 1],
+            prefix_option("2001:db8:a::/64", 0),
+            prefix_option("2001:db8:b::1/64", 3600),
+            vec![5, 0],
+            prefix_option("2001:db8:c::/64", 3600),
+        ];
+        let expected: Ipv6Net = "2001:db8:b::/64".parse().unwrap();
+        assert_eq!(preferred_prefixes(&advertisement.concat()), [expected]);
+    }
+
+    proptest! {
+        #[test]
+        fn no_advertisement_makes_the_parser_panic(bytes in prop::collection::vec(0..6_u8, 0..200)) {
+            prop_assert!(preferred_prefixes(&bytes).len() <= bytes.len() / 32);
+        }
+    }
+}
