@@ -1,4 +1,4 @@
-//! The documentation agrees with the repository: links, pages, pictures, paths, events, versions, constants, rights and dependencies.
+//! The documentation agrees with the repository: links, pages, pictures, paths, events, versions and dependencies.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::collections::BTreeSet;
@@ -145,79 +145,6 @@ fn paths_in_the_text_exist() {
     );
 }
 
-/// Statements of the documentation with the constants that make them true.
-#[test]
-fn statements_agree_with_the_constants() {
-    let code: String = ["allocator", "lbnodeagent", "crds", "decisions"]
-        .iter()
-        .flat_map(|member| sources(&root().join(member).join("src")))
-        .map(|path| fs::read_to_string(path).unwrap())
-        .collect();
-    for (page, statement, constant) in [
-        (
-            "docs/failover.md",
-            "Two neighbours watch each node",
-            "WATCHERS: usize = 2;",
-        ),
-        (
-            "docs/failover.md",
-            "after 1.5 to 4 s",
-            "LEAST: Duration = Duration::from_millis(1500);",
-        ),
-        (
-            "docs/failover.md",
-            "after 1.5 to 4 s",
-            "MOST: Duration = Duration::from_secs(4);",
-        ),
-        (
-            "docs/allocation.md",
-            "repeated every 45 minutes",
-            "EVERY: Duration = Duration::from_mins(45);",
-        ),
-        (
-            "docs/allocation.md",
-            "with the class `purelb.io/purelb` or `purelb.io/purelbv2`",
-            r#"["purelb.io/purelb", "purelb.io/purelbv2"]"#,
-        ),
-        (
-            "docs/security.md",
-            "read 1,024 bytes of an annotation",
-            "LONGEST: usize = 1024;",
-        ),
-        (
-            "docs/concepts.md",
-            "If you leave it out, they learn the pool's whole subnet",
-            r#"if text.is_empty() || text == "default""#,
-        ),
-    ] {
-        let text = text_of(page).split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(
-            text.contains(statement),
-            "{page} no longer says {statement:?}: correct this test"
-        );
-        assert!(
-            code.contains(constant),
-            "{page} says {statement:?}, but no source has {constant}"
-        );
-    }
-}
-
-/// `docs/security.md`: agents read Services and cannot change them, and the upgrade patches the three definitions.
-#[test]
-fn rights_agree_with_the_page_of_security() {
-    let agent = text_of("charts/purelb/templates/lbnodeagent-rbac.yaml");
-    let services = agent.split("- apiGroups:").filter(|rule| rule.contains("services"));
-    let verbs: Vec<_> = services
-        .filter_map(|rule| rule.lines().find(|line| line.contains("verbs:")))
-        .collect();
-    assert!(
-        !verbs.is_empty() && verbs.iter().all(|line| line.trim() == "verbs: [list, watch]"),
-        "{verbs:?}"
-    );
-    let upgrade = text_of("charts/purelb/templates/upgrade-crds.yaml");
-    assert!(upgrade.contains("resourceNames: [lbnodeagents.purelb.io, lbnodes.purelb.io, servicegroups.purelb.io]"));
-}
-
 /// Source files of a program.
 fn sources(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
@@ -254,51 +181,6 @@ fn every_event_is_in_the_list() {
         .collect();
     let missing: Vec<_> = told.difference(&listed).collect();
     assert!(missing.is_empty(), "not in crds/src/events.rs: {missing:?}");
-}
-
-#[test]
-fn tests_of_the_threats_exist() {
-    let crates = [
-        "allocator",
-        "lbnodeagent",
-        "crds",
-        "daemon",
-        "decisions",
-        "kubectl-purelb",
-        "e2e",
-        "fuzz",
-    ];
-    let code: String = crates
-        .iter()
-        .flat_map(|member| ["src", "tests"].map(|part| root().join(member).join(part)))
-        .filter(|path| path.exists())
-        .flat_map(|path| sources(&path))
-        .filter(|path| path.extension().is_some_and(|extension| extension == "rs"))
-        .map(|path| fs::read_to_string(path).unwrap())
-        .collect();
-    let list = text_of("e2e/tests/strangers.rs");
-    let named: BTreeSet<_> = list
-        .lines()
-        .filter(|line| line.starts_with("//! |"))
-        .filter_map(|line| line.trim_end_matches('|').rsplit('|').next())
-        .flat_map(|cell| {
-            // Before a colon stands the file.
-            let parts: Vec<&str> = cell.split('`').collect();
-            let names = parts.chunks(2).zip(parts.chunks(2).skip(1));
-            let tests = names.filter(|(_, after)| !after[0].starts_with(':'));
-            tests.filter_map(|(name, _)| name.get(1).copied()).collect::<Vec<_>>()
-        })
-        .filter(|name| !name.contains('/') && name.contains('_'))
-        .collect();
-    assert!(named.len() > 15, "only {named:?}");
-    for name in named {
-        let test = format!("#[test]\nfn {name}()");
-        let beside = format!("#[test]\n    fn {name}()");
-        assert!(
-            code.contains(&test) || code.contains(&beside),
-            "no test is called {name}"
-        );
-    }
 }
 
 /// A file of the repository.

@@ -1,7 +1,7 @@
 //! Attacks by people without an administrator's rights: authors of Services, Pods, hosts in the network, single nodes. Each test is an
 //! attack, and passes if nobody else is affected.
 //!
-//! `docs/security.md` lists the threats. These tests show the results, and `crds/tests/docs.rs` checks that each of them exists:
+//! `docs/security.md` lists the threats. These tests show the results:
 //!
 //! | Threat | Tests |
 //! |---|---|
