@@ -182,7 +182,8 @@ const SERVICE: EventSection = EventSection {
 
 const GROUP: EventSection = EventSection {
     title: "ServiceGroup",
-    introduction: "Conditions of the same names last as long as the problem.",
+    introduction: "While a problem lasts, the group has a condition of the same name; that of `AddressConflict` is `ForeignHosts`.\n\
+                   `Parsed`, `ParseFailed` and `ServiceGroupOutOfScope` have no condition.",
     events: &[
         normal(Reason::Parsed, EventSource::Allocator, "The group is valid."),
         warning(
