@@ -77,6 +77,7 @@ fetch-images:
 
 fetch-helm:
 	@charts/helm/build >/dev/null
+	@charts/helm/build4 >/dev/null
 
 fetch-promtool:
 	@charts/monitoring/promtool >/dev/null
@@ -176,6 +177,7 @@ chart: needs-chart ## Test the chart, and check that install.yaml matches it
 
 e2e: needs-test kubernetes ## Test on real clusters in network namespaces, as root (KUBERNETES=1.31: the oldest version)
 	@e2e/kubernetes/build --all >/dev/null
+	@charts/helm/build4 >/dev/null
 	@images/routing --lab >/dev/null
 	@e2e/released/build >/dev/null
 	rm -rf target/e2e-rights

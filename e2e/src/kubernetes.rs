@@ -34,6 +34,11 @@ pub(crate) fn helm() -> Result<String> {
     cached("../charts/helm/build", &[])
 }
 
+/// The path of Helm 4.
+pub(crate) fn helm4() -> Result<String> {
+    cached("../charts/helm/build4", &[])
+}
+
 /// The directory of a release's programs and its install.yaml; `None` in a clone without history. Without a commit: the last release.
 pub(crate) fn released(commit: Option<&str>) -> Result<Option<PathBuf>> {
     let directory = cached("released/build", commit.as_slice())?;

@@ -98,7 +98,16 @@ impl Lab {
 
     /// Runs Helm as the administrator, whatever comes of it.
     pub async fn try_helm<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> Result<Output> {
-        let mut argv = vec![kubernetes::helm()?];
+        self.run_helm(kubernetes::helm()?, arguments).await
+    }
+
+    /// Runs Helm 4 as the administrator and returns what it printed.
+    pub async fn helm4<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> Result<String> {
+        self.run_helm(kubernetes::helm4()?, arguments).await?.success()
+    }
+
+    async fn run_helm<S: AsRef<str>>(&self, helm: String, arguments: impl IntoIterator<Item = S>) -> Result<Output> {
+        let mut argv = vec![helm];
         argv.extend(arguments.into_iter().map(|argument| argument.as_ref().to_owned()));
         let program = Program::new(argv)
             .env("KUBECONFIG", self.admin_kubeconfig())

@@ -1,4 +1,5 @@
-//! The Helm commands of `docs/install.md` that change the gossip key. `membership` shows that agents lose nothing in these steps.
+//! The Helm commands of the manual that take objects over from another manager, with Helm 3 and Helm 4: the take-over of an installation
+//! from a manifest, and the change of the gossip key. `membership` shows that agents lose nothing in these steps.
 
 use anyhow::{Context, Result, ensure};
 use e2e::product::{CHART, NAMESPACE};
@@ -7,43 +8,63 @@ use e2e::{Lab, Options};
 const PAGE: &str = include_str!("../../../docs/install.md");
 const OLD: &str = "old-key-16-bytes";
 const NEW: &str = "new-key-16-bytes";
+/// The flag that the manual adds for Helm 4.
+const HELM4_FLAG: &str = "--force-conflicts";
 
 #[test]
-fn the_documented_commands_change_the_gossip_key_in_three_rollouts() -> Result<()> {
+fn helm_3_takes_over_a_manifest_and_changes_the_gossip_key() -> Result<()> {
+    Lab::run(Options::one_node(), async |lab| {
+        take_over_and_change_key(&lab, async |command| lab.helm(command.split_whitespace()).await).await
+    })
+}
+
+#[test]
+fn helm_4_takes_over_a_manifest_and_changes_the_gossip_key() -> Result<()> {
+    ensure!(PAGE.contains(&format!("With Helm 4, add `{HELM4_FLAG}`")));
+    Lab::run(Options::one_node(), async |lab| {
+        let helm = async |command: &str| lab.helm4(command.split_whitespace().chain([HELM4_FLAG])).await;
+        take_over_and_change_key(&lab, helm).await
+    })
+}
+
+async fn take_over_and_change_key(lab: &Lab, helm: impl AsyncFn(&str) -> Result<String>) -> Result<()> {
+    let get = async |object: &str, output: &str| lab.kubectl(["get", object, "-n", NAMESPACE, "-o", output]).await;
+    let pods = async || get("daemonset/lbnodeagent", "jsonpath={.spec.template}").await;
+
+    // A definition and a DaemonSet differ from the chart's, as those of another version do.
+    lab.install().await?;
+    let column = r#"[{"op": "replace", "path": "/spec/versions/1/additionalPrinterColumns/0/name", "value": "Old"}]"#;
+    lab.kubectl(["patch", "crd", "servicegroups.purelb.io", "--type=json", "-p", column])
+        .await?;
+    lab.kubectl(["set", "image", "daemonset/lbnodeagent", "-n", NAMESPACE, "*=old-image"])
+        .await?;
+    // Hooks need a kubelet.
+    helm(&format!(
+        "install purelb {CHART} -n {NAMESPACE} --take-ownership --no-hooks"
+    ))
+    .await?;
+    ensure!(!pods().await?.contains("old-image"), "the agents are not replaced");
+
+    // Like the allocator's Secret, this one does not belong to Helm.
+    let create = format!("create secret generic purelb-memberlist -n {NAMESPACE} --from-literal secretkey={OLD}");
+    lab.kubectl(create.split(' ')).await?;
+
     let page = PAGE.replace("\\\n", "").replace("charts/purelb", CHART);
     let commands = page.lines().filter_map(|line| line.strip_prefix("    helm "));
     let commands: Vec<&str> = commands.filter(|line| line.contains("memberlistSecretKey")).collect();
     let commands: [&str; 3] = commands.try_into().ok().context("the page lacks three steps")?;
-    Lab::run(Options::one_node(), async |lab| {
-        // Hooks need a kubelet.
-        lab.helm([
-            "install",
-            "purelb",
-            CHART,
-            "-n",
-            NAMESPACE,
-            "--create-namespace",
-            "--no-hooks",
-        ])
-        .await?;
-        // Like the allocator's Secret, this one does not belong to Helm.
-        let create = format!("create secret generic purelb-memberlist -n {NAMESPACE} --from-literal secretkey={OLD}");
-        lab.kubectl(create.split(' ')).await?;
-        let get = async |object: &str, output: &str| lab.kubectl(["get", object, "-n", NAMESPACE, "-o", output]).await;
-        let steps = [
-            format!("secondarykey={NEW};secretkey={OLD};"),
-            format!("secondarykey={OLD};secretkey={NEW};"),
-            format!("secretkey={NEW};"),
-        ];
-        let pods = async || get("daemonset/lbnodeagent", "jsonpath={.spec.template}").await;
-        for (command, expected) in commands.iter().zip(steps) {
-            let before = pods().await?;
-            lab.helm(command.split_whitespace().chain(["--no-hooks"])).await?;
-            let all = "go-template={{range $name, $key := .data}}{{$name}}={{base64decode $key}};{{end}}";
-            let keys = get("secret/purelb-memberlist", all).await?;
-            ensure!(keys == expected, "{command}: the Secret has {keys}");
-            ensure!(pods().await? != before, "{command} replaces no agent");
-        }
-        Ok(())
-    })
+    let steps = [
+        format!("secondarykey={NEW};secretkey={OLD};"),
+        format!("secondarykey={OLD};secretkey={NEW};"),
+        format!("secretkey={NEW};"),
+    ];
+    for (command, expected) in commands.iter().zip(steps) {
+        let before = pods().await?;
+        helm(&format!("{command} --no-hooks")).await?;
+        let all = "go-template={{range $name, $key := .data}}{{$name}}={{base64decode $key}};{{end}}";
+        let keys = get("secret/purelb-memberlist", all).await?;
+        ensure!(keys == expected, "{command}: the Secret has {keys}");
+        ensure!(pods().await? != before, "{command} replaces no agent");
+    }
+    Ok(())
 }
