@@ -1,15 +1,26 @@
 # All commands are targets of the Makefile, which do the same anywhere.
 #
-# BUILDER, a variable of the project's settings, is an image of Debian bookworm with make, git, Rust 1.95 and Go 1.26. The runner is
-# privileged: labs make network namespaces and mount file systems.
+# BUILDER, a variable of the project's settings, is an image of Debian bookworm with make, git, Go 1.26, and Rust 1.95 with rustfmt and
+# clippy or with rustup. The runner is privileged: labs make network namespaces and mount file systems.
+#
+# Each job has its own timeout: one under `default` has no effect.
 default:
   image: $BUILDER
-  timeout: 3h
 
 variables:
   PURELB_CACHE: $CI_PROJECT_DIR/.cache/purelb
 
+check:
+  timeout: 45m
+  rules:
+    - if: $CI_PIPELINE_SOURCE == "merge_request_event"
+    - if: $CI_COMMIT_BRANCH == $CI_DEFAULT_BRANCH
+  script:
+    - make shellcheck check
+
 test:
+  needs: [check]
+  timeout: 2h
   # The last release is built from its commit, to test upgrades.
   variables: {GIT_DEPTH: 0}
   rules:
@@ -20,9 +31,11 @@ test:
       files: [e2e/kubernetes/build, images/routing.packages]
     paths: [.cache/purelb]
   script:
+    - make cgroups
     - make test
 
 book:
+  timeout: 30m
   rules:
     - if: $CI_PIPELINE_SOURCE == "merge_request_event"
     - if: $CI_COMMIT_BRANCH == $CI_DEFAULT_BRANCH
@@ -30,15 +43,18 @@ book:
     - make docs
 
 release-test:
+  timeout: 3h
   rules:
     - if: $CI_COMMIT_TAG =~ /^v[0-9]/
   script:
+    - make cgroups
     - make release-test
 
 # Publishes a tag like v1.2.3: images and chart in the project's container registry, the plugin and install.yaml in its package registry. It
 # is unsigned. Whoever has the key builds the same files from the same commit, and adds the signatures with make release and make publish.
 publish:
   needs: [release-test]
+  timeout: 3h
   rules:
     - if: $CI_COMMIT_TAG =~ /^v[0-9]/
   variables:

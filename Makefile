@@ -10,7 +10,7 @@ images := $(compile) jq
 cluster := $(compile) curl iproute2 iptables nftables procps
 demo := $(cluster) bird2 frr
 unit := $(images) conntrack curl iproute2 iptables nftables openssl procps
-test := $(unit) bird2 chromium containerd containernetworking-plugins frr gobgpd iputils-arping iputils-ping python3-pip runc tcpdump
+test := $(unit) bird2 chromium containerd containernetworking-plugins frr gobgpd iputils-arping iputils-ping python3-pip runc shellcheck tcpdump
 failover := $(cluster) keepalived
 vm := $(cluster) busybox-static iputils-arping kmod qemu-system-x86
 # The packages of `make setup`.
@@ -18,6 +18,11 @@ PACKAGES := $(test)
 
 # Errors list their causes, which a backtrace would hide. RUST_LIB_BACKTRACE=1 shows it.
 export RUST_LIB_BACKTRACE ?= 0
+
+# These two report all failures, and not only the first.
+ifneq ($(filter test check,$(MAKECMDGOALS)),)
+MAKEFLAGS += --keep-going
+endif
 
 # Number of labs that run at a time. Labs mostly wait, so two cores are enough for four.
 THREADS ?= 4
@@ -44,7 +49,7 @@ VIPS ?=
 # Aggregation of the pool in `make bench-scale`.
 AGGREGATION ?=
 
-.PHONY: help setup fetch images images-routing images-test release release-test publish build kubernetes demo lab test lint format unit fuzz e2e versions chart bench bench-failover bench-scale bench-service bench-watch soak bench-routing calico vm docs plugin crds manifest protocol deny clean
+.PHONY: check shellcheck cgroups needs-rust help setup fetch images images-routing images-test release release-test publish build kubernetes demo lab test lint format unit fuzz e2e versions chart bench bench-failover bench-scale bench-service bench-watch soak bench-routing calico vm docs plugin crds manifest protocol deny clean
 
 help: ## List the targets
 	@grep -hE '^[a-z][a-z0-9-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -58,6 +63,11 @@ NEEDS := $(addprefix needs-,compile chart images cluster demo unit test failover
 $(NEEDS): needs-%:
 	@.ci/packages $($*)
 	@command -v cargo >/dev/null || { echo "make: cargo is missing: install Rust 1.95 (rustup.rs)" >&2; exit 1; }
+
+# Images of Rust for containers lack these two components.
+needs-rust:
+	@command -v cargo >/dev/null || { echo "make: cargo is missing: install Rust 1.95 (rustup.rs)" >&2; exit 1; }
+	@{ cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1 || rustup component add rustfmt clippy
 
 # Labs have no way to the Internet: everything that they take from the cache (PURELB_CACHE, else ~/.cache/purelb) is there before one starts.
 # Two jobs run at a time. Kubernetes starts beside the jobs without Go: two Go builds would both compile the standard library.
@@ -147,7 +157,10 @@ demo-programs:
 	cargo build --locked --workspace --bin allocator --bin lbnodeagent --bin e2e-backend --bin demo 2>&1 | \
 	  e2e/progress "crates compiled" "$$crates"
 
-test: fetch format deny unit chart e2e versions ## Run all tests
+check: lint ## Check format and lints, and run the tests that need only Rust: no root, no cluster
+	cargo test --quiet --locked --workspace --no-fail-fast
+
+test: fetch format shellcheck deny unit chart e2e versions ## Run all tests
 # Clippy runs while the tests are compiled: a separate run would check all dependencies again.
 test: export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/.cargo/lint
 test: export CARGO_INCREMENTAL := 0
@@ -157,8 +170,15 @@ test: LABS := --test labs
 lint: format ## Check formatting and run clippy
 	cargo clippy --quiet --locked --workspace --all-targets -- -D warnings
 
-format: needs-compile
+format: needs-rust
 	cargo fmt --all --check
+
+shellcheck: ## Check the shell scripts
+	@.ci/packages shellcheck
+	git grep -l -E '^#!(/usr/bin/env |/bin/)(ba)?sh' -- ':!*.rs' ':!*.md' ':!*.yaml' | xargs shellcheck --severity warning
+
+cgroups: ## Prepare the control groups of a forge's container for the labs
+	@.ci/cgroups
 
 # The selected targets decide the features of dependencies, so e2e/labs selects the same ones. The tests of labs are one program,
 # e2e/tests/labs.rs. Two programs contain tests.
@@ -166,8 +186,10 @@ UNITS := --lib --bin crds --bin demo $(patsubst %,--test %,$(notdir $(basename $
 
 unit: needs-unit ## Run unit and property tests, and test the node agent against the kernel
 	cargo test --quiet --locked --workspace $(UNITS) $(LABS) --bench decisions --no-run
-	cargo test --quiet --locked --workspace $(UNITS)
-	cargo test --quiet --locked --workspace --doc
+	status=0; \
+	cargo test --quiet --locked --no-fail-fast --workspace $(UNITS) || status=1; \
+	cargo test --quiet --locked --no-fail-fast --workspace --doc || status=1; \
+	exit $$status
 
 fuzz: needs-compile ## Fuzz the parsers of untrusted input (SECONDS=20 for each, TARGET=pool for one)
 	fuzz/run $(SECONDS) $(TARGET)
@@ -175,15 +197,20 @@ fuzz: needs-compile ## Fuzz the parsers of untrusted input (SECONDS=20 for each,
 chart: needs-chart ## Test the chart, and check that install.yaml matches it
 	charts/test
 
+# Labs that need the commit of the last release.
+RELEASE_TESTS := upgrade::a_rollout the_last_release
+
 e2e: needs-test kubernetes ## Test on real clusters in network namespaces, as root (KUBERNETES=1.31: the oldest version)
 	@e2e/kubernetes/build --all >/dev/null
 	@charts/helm/build4 >/dev/null
 	@images/routing --lab >/dev/null
-	@e2e/released/build >/dev/null
 	rm -rf target/e2e-rights
-	e2e/labs --test-threads $(THREADS)
-	target/debug/e2e-rights
-	KEEP= target/debug/demo | tail -n 20
+	@released=$$(e2e/released/build | tail -n 1); skipped=; status=0; \
+	[[ $$released ]] || skipped='$(RELEASE_TESTS:%=--skip %)'; \
+	e2e/labs --test-threads $(THREADS) $$skipped && target/debug/e2e-rights || status=1; \
+	KEEP= target/debug/demo | tail -n 20 || status=1; \
+	[[ $$released ]] || echo "NOT RUN, because this clone lacks the last release (git fetch --unshallow): $(RELEASE_TESTS)" >&2; \
+	exit $$status
 
 versions: needs-test kubernetes ## Test the API and the walkthrough on the oldest supported Kubernetes
 	for version in $(VERSIONS); do KUBERNETES=$$version e2e/kubernetes/build >/dev/null; done

@@ -10,7 +10,15 @@ env:
   GIT_CONFIG_KEY_0: safe.directory
   GIT_CONFIG_VALUE_0: "*"
 jobs:
+  check:
+    runs-on: ubuntu-24.04
+    container: {image: "rust:1.95-bookworm"}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - run: make shellcheck check
   test:
+    needs: check
     runs-on: ubuntu-24.04
     # Labs make network namespaces and mount file systems.
     container: {image: "rust:1.95-bookworm", options: --privileged}
@@ -26,6 +34,7 @@ jobs:
         with:
           path: ~/.cache/purelb
           key: fetched-${{ hashFiles('e2e/kubernetes/**', 'e2e/released/**', 'charts/helm/**', 'charts/monitoring/**', 'images/routing*', '.ci/deny') }}
+      - run: make cgroups
       - run: make test
   book:
     runs-on: ubuntu-24.04

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::net::{Ipv6Addr, SocketAddrV6};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use e2e::product::Version;
 use e2e::{Lab, Options, scene, stays, wait_until};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
@@ -60,8 +60,8 @@ fn a_local_pool_needs_no_subnet() -> Result<()> {
 
 #[test]
 fn a_pool_without_a_subnet_does_not_stop_the_last_release() -> Result<()> {
-    // A clone without history has no last release.
-    Version::released(None)?.map_or(Ok(()), |released| without_subnet(Some(&released)))
+    let released = Version::released(None)?.context("this clone lacks the release: git fetch --unshallow")?;
+    without_subnet(Some(&released))
 }
 
 /// Serves a Service from pools without a subnet. Then replaces the programs by those of a release, if one is given.

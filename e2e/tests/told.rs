@@ -523,8 +523,7 @@ const MASQUERADING: &str = "table ip kube-proxy { chain masquerading { counter; 
 fn a_table_of_legacy_iptables_is_no_dead_kube_proxy() -> Result<()> {
     Lab::run(Options::one_node(), async |lab| {
         if let Err(error) = lab.exec("m", ["iptables-legacy", "-t", "nat", "-L"]).await {
-            println!("left out: this kernel has no legacy iptables: {error:#}");
-            return Ok(());
+            println!("this kernel has no legacy iptables, so the node is tested without their table: {error:#}");
         }
         lab.install().await?;
         let _allocator = lab.start_allocator().await?;

@@ -291,10 +291,7 @@ fn a_rollout_from_the_first_release_keeps_addresses_and_connections() -> Result<
 
 /// Upgrades, goes back to the release, and upgrades again in another order.
 fn roll_back_and_forth(release: Option<&str>, second: [&'static str; 4]) -> Result<()> {
-    let Some(released) = Version::released(release)? else {
-        println!("left out: this clone does not have the release (git fetch --unshallow)");
-        return Ok(());
-    };
+    let released = Version::released(release)?.context("this clone lacks the release: git fetch --unshallow")?;
     Lab::run(Options::default(), async |lab| {
         let current = Version::current()?;
         let mut rollout = Rollout::start(&lab, &released).await?;

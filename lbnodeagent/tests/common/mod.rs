@@ -13,14 +13,10 @@ use nix::sys::socket::{AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType
 use serde_json::Value;
 
 /// Runs a test on a thread in a network namespace of its own, with loopback up and a tokio runtime. Sockets and child
-/// processes made there stay there. Where the right to make namespaces is missing the test says so and passes.
+/// processes made there stay there. Without the right to make namespaces the test fails.
 pub(crate) fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {
     let thread = std::thread::spawn(move || {
-        match unshare(CloneFlags::CLONE_NEWNET) {
-            Ok(()) => {}
-            Err(Errno::EPERM) => return eprintln!("skipped: making a network namespace takes root"),
-            Err(error) => panic!("unshare: {error}"),
-        }
+        unshare(CloneFlags::CLONE_NEWNET).expect("this test creates a network namespace: run it as root");
         ip("link set lo up");
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
