@@ -94,7 +94,7 @@ pub struct ServiceGroupSpec {
     /// Assign no more addresses of this group. Services keep those that they have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disabled: Option<bool>,
-    /// Let the node's own ports, such as SSH, and NodePorts answer on this group's addresses. Default: false, so that an address opens
+    /// Let the node's own ports, such as SSH, and node ports answer on this group's addresses. Default: false, so that an address opens
     /// only the ports of its Services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub open_node_ports: Option<bool>,

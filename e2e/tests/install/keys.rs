@@ -11,9 +11,17 @@ const NEW: &str = "new-key-16-bytes";
 /// The flag that the manual adds for Helm 4.
 const HELM4_FLAG: &str = "--force-conflicts";
 
+/// The tests change a definition, which a shared API server would pass on to the next lab.
+fn options() -> Options {
+    Options {
+        is_api_server_its_own: true,
+        ..Options::one_node()
+    }
+}
+
 #[test]
 fn helm_3_takes_over_a_manifest_and_changes_the_gossip_key() -> Result<()> {
-    Lab::run(Options::one_node(), async |lab| {
+    Lab::run(options(), async |lab| {
         take_over_and_change_key(&lab, async |command| lab.helm(command.split_whitespace()).await).await
     })
 }
@@ -21,7 +29,7 @@ fn helm_3_takes_over_a_manifest_and_changes_the_gossip_key() -> Result<()> {
 #[test]
 fn helm_4_takes_over_a_manifest_and_changes_the_gossip_key() -> Result<()> {
     ensure!(PAGE.contains(&format!("With Helm 4, add `{HELM4_FLAG}`")));
-    Lab::run(Options::one_node(), async |lab| {
+    Lab::run(options(), async |lab| {
         let helm = async |command: &str| lab.helm4(command.split_whitespace().chain([HELM4_FLAG])).await;
         take_over_and_change_key(&lab, helm).await
     })
@@ -31,19 +39,24 @@ async fn take_over_and_change_key(lab: &Lab, helm: impl AsyncFn(&str) -> Result<
     let get = async |object: &str, output: &str| lab.kubectl(["get", object, "-n", NAMESPACE, "-o", output]).await;
     let pods = async || get("daemonset/lbnodeagent", "jsonpath={.spec.template}").await;
 
-    // A definition and a DaemonSet differ from the chart's, as those of another version do.
+    // A definition and a Role differ from the chart's, as those of another version do.
     lab.install().await?;
     let column = r#"[{"op": "replace", "path": "/spec/versions/1/additionalPrinterColumns/0/name", "value": "Old"}]"#;
     lab.kubectl(["patch", "crd", "servicegroups.purelb.io", "--type=json", "-p", column])
         .await?;
-    lab.kubectl(["set", "image", "daemonset/lbnodeagent", "-n", NAMESPACE, "*=old-image"])
+    let rules = r#"{"rules": [{"apiGroups": [""], "resources": ["endpoints"], "verbs": ["get"]}]}"#;
+    lab.kubectl(["patch", "role", "purelb:lbnodeagent", "-n", NAMESPACE, "-p", rules])
         .await?;
+
+    let delete = format!("delete deployment/allocator daemonset/lbnodeagent -n {NAMESPACE}");
+    lab.kubectl(delete.split(' ')).await?;
     // Hooks need a kubelet.
     helm(&format!(
         "install purelb {CHART} -n {NAMESPACE} --take-ownership --no-hooks"
     ))
     .await?;
-    ensure!(!pods().await?.contains("old-image"), "the agents are not replaced");
+    let rules = get("role/purelb:lbnodeagent", "jsonpath={.rules}").await?;
+    ensure!(rules.contains("lbnodes"), "the Role is not replaced: {rules}");
 
     // Like the allocator's Secret, this one does not belong to Helm.
     let create = format!("create secret generic purelb-memberlist -n {NAMESPACE} --from-literal secretkey={OLD}");
