@@ -79,8 +79,8 @@ pub(super) struct Participation {
     lack: Option<(Lack, Duration)>,
     /// Whether this node could pass connections on at any time since this process started, or before.
     has_served: bool,
-    /// Whether the last healthy proxy of this node was a replacement of kube-proxy, which needs no rules.
-    has_replacement: bool,
+    /// The last healthy answer of this node's proxy. A replacement of kube-proxy needs no rules, also while it restarts.
+    healthy_answer: Option<ProxyAnswer>,
     /// When this node began to take part, while it does.
     introduced: Option<Duration>,
     /// The metadata that the members have.
@@ -235,9 +235,8 @@ impl Participation {
     /// Whether this node can pass connections on to Pods, as far as is known. If no other node can either, nothing is missing here: with
     /// eBPF in kube-proxy's place there are no rules anywhere.
     fn serves(&mut self, known: &Situation, kernel: &Snapshot, agenda: &mut Agenda) -> bool {
-        if let Some(answer) = known.observed.proxy_answer.filter(|answer| answer.is_healthy()) {
-            self.has_replacement = answer == ProxyAnswer::Replacement;
-        }
+        let healthy_answer = known.observed.proxy_answer.filter(|answer| answer.is_healthy());
+        self.healthy_answer = healthy_answer.or(self.healthy_answer);
         let has_served = self.has_served || kernel.ours().next().is_some();
         let lack = self.find_lack(known, has_served);
 
@@ -263,7 +262,7 @@ impl Participation {
     /// The first thing that this node lacks, and another node has.
     fn find_lack(&self, known: &Situation, has_served: bool) -> Option<Lack> {
         let observed = &known.observed;
-        let lacks_rules = observed.has_rules == Some(false) && !self.has_replacement;
+        let lacks_rules = observed.has_rules == Some(false) && self.healthy_answer != Some(ProxyAnswer::Replacement);
         if lacks_rules && known.others().any(|other| other.meta.has_rules) {
             return Some(Lack::Rules);
         }
