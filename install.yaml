@@ -1417,7 +1417,7 @@ spec:
                 type: object
               openNodePorts:
                 description: |-
-                  Let the node's own ports, such as SSH, and NodePorts answer on this group's addresses. Default: false, so that an address opens
+                  Let the node's own ports, such as SSH, and node ports answer on this group's addresses. Default: false, so that an address opens
                   only the ports of its Services.
                 type: boolean
               order:
@@ -2393,7 +2393,7 @@ spec:
                 type: object
               openNodePorts:
                 description: |-
-                  Let the node's own ports, such as SSH, and NodePorts answer on this group's addresses. Default: false, so that an address opens
+                  Let the node's own ports, such as SSH, and node ports answer on this group's addresses. Default: false, so that an address opens
                   only the ports of its Services.
                 type: boolean
               order:

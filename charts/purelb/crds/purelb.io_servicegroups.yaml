@@ -414,7 +414,7 @@ spec:
                 type: object
               openNodePorts:
                 description: |-
-                  Let the node's own ports, such as SSH, and NodePorts answer on this group's addresses. Default: false, so that an address opens
+                  Let the node's own ports, such as SSH, and node ports answer on this group's addresses. Default: false, so that an address opens
                   only the ports of its Services.
                 type: boolean
               order:
@@ -1390,7 +1390,7 @@ spec:
                 type: object
               openNodePorts:
                 description: |-
-                  Let the node's own ports, such as SSH, and NodePorts answer on this group's addresses. Default: false, so that an address opens
+                  Let the node's own ports, such as SSH, and node ports answer on this group's addresses. Default: false, so that an address opens
                   only the ports of its Services.
                 type: boolean
               order:
