@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use e2e::{Lab, Options, ProxyMode, own_binaries, scene, wait_until};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -115,7 +115,7 @@ fn address_opens_only_the_ports_of_its_services() -> Result<()> {
     };
     Lab::run(options, async |lab| {
         lab.install().await?;
-        lab.start_product().await?;
+        let product = lab.start_product().await?;
         lab.apply(&format!("{}---{OBJECTS}", scene::web("default", 1))).await?;
         let backend = own_binaries()?.join("e2e-backend");
         let daemon = [&backend.to_string_lossy(), "host/daemon", "m", "22", "8080"];
@@ -167,6 +167,10 @@ fn address_opens_only_the_ports_of_its_services() -> Result<()> {
         // An address that the node has for itself is not filtered, even if a Service has it too.
         lab.exec("m", ["ip", "address", "add", ROUTED[0], "dev", "lo"]).await?;
         expect_open(&lab, &ROUTED[..1], &[22], &[22]).await?;
+
+        // The only node keeps its addresses for the next agent, and their filter with them.
+        product.agents.get("m").context("no agent")?.stop().await?;
+        expect_open(&lab, &ROUTED[1..], &[22, 8080], &[8080]).await?;
         Ok(())
     })
 }

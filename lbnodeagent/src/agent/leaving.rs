@@ -39,7 +39,7 @@ impl Agent {
             Ok(kernel) => self.hand_over(host, &kernel, has_others).await,
             Err(error) => tracing::warn!(%error, "some addresses may still be on this node"),
         }
-        self.remove_port_filter(host).await;
+        self.release_port_filter(host).await;
         if let Some(status) = self.report.farewell() {
             self.agenda.act(Effect::Start(Job::write(&self.known, status)));
         }
@@ -119,12 +119,18 @@ impl Agent {
             .without_successor(&self.known, (kernel, &config), &others, held)
     }
 
-    /// Removes the port filter, unless addresses stay on this node. The next agent may be of a version that does not maintain it.
-    async fn remove_port_filter(&mut self, host: &mut impl Host) {
-        if self.ports.fingerprint().is_some() && host.look().await.is_ok_and(|kernel| kernel.ours().next().is_none()) {
-            self.ports.clear();
-            self.filter_ports(host).await;
+    /// Removes the port filter, because the next agent may be of a version that does not maintain it. If addresses stay on this node, it
+    /// is renewed instead, and lasts as long as they do.
+    async fn release_port_filter(&mut self, host: &mut impl Host) {
+        if self.ports.fingerprint().is_none() {
+            return;
         }
+        if host.look().await.is_ok_and(|kernel| kernel.ours().next().is_none()) {
+            self.ports.clear();
+        } else {
+            self.ports.renew();
+        }
+        self.filter_ports(host).await;
     }
 
     /// Removes addresses, after the effects so far.

@@ -99,6 +99,11 @@ impl VipPorts {
         self.has_decided = true;
     }
 
+    /// Has the table replaced, which restarts the lifetime of its VIPs.
+    pub(super) fn renew(&mut self) {
+        self.filter.invalidate();
+    }
+
     /// Writes the kernel's table, if that is due. Returns whether the [problem](Self::problem) has changed.
     pub(super) async fn write_table(&mut self, known: &mut Situation, host: &mut impl Host) -> bool {
         if !self.has_decided {

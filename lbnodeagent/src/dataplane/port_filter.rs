@@ -203,7 +203,7 @@ impl PortFilter {
         }
     }
 
-    /// Has the table replaced, because another program has changed it.
+    /// Has the table replaced by the next change.
     pub fn invalidate(&mut self) {
         self.table = TableState::Unknown;
     }
