@@ -239,17 +239,7 @@ pub async fn read(client: &Client, install: Option<&str>, wanted: Wanted) -> Res
         .into_iter()
         .filter(|pod| pod.namespace().as_deref() == Some(&namespace))
         .collect();
-    let lease: Api<Parsed<Lease>> = Api::namespaced(client.clone(), &cluster.namespace);
-    match lease.get_opt(crds::LEASE).await {
-        Ok(lease) => cluster.lease = lease.map(|lease| lease.object),
-        Err(error) => cluster.unasked.push(unasked("leases", &error)),
-    }
-    if wanted.history {
-        match history(client, &cluster.namespace).await {
-            Ok(entries) => cluster.history = entries,
-            Err(error) => cluster.unasked.push(unasked("history", &error)),
-        }
-    }
+    read_allocator_state(client, &mut cluster, wanted.history).await;
     match events {
         Some(Ok(events)) => cluster.events = events,
         Some(Err(error)) => cluster.unasked.push(unasked("events", &error)),
@@ -262,6 +252,21 @@ pub async fn read(client: &Client, install: Option<&str>, wanted: Wanted) -> Res
         cluster.programs = programs::ask(client, &cluster.pods).await;
     }
     Ok(cluster)
+}
+
+/// Reads the allocator's Lease, and its address history if that is wanted.
+async fn read_allocator_state(client: &Client, cluster: &mut Cluster, wants_history: bool) {
+    let lease: Api<Parsed<Lease>> = Api::namespaced(client.clone(), &cluster.namespace);
+    match lease.get_opt(crds::LEASE).await {
+        Ok(lease) => cluster.lease = lease.map(|lease| lease.object),
+        Err(error) => cluster.unasked.push(unasked("leases", &error)),
+    }
+    if wants_history {
+        match history(client, &cluster.namespace).await {
+            Ok(entries) => cluster.history = entries,
+            Err(error) => cluster.unasked.push(unasked("history", &error)),
+        }
+    }
 }
 
 /// Does it where it is wanted.
