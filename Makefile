@@ -49,7 +49,7 @@ VIPS ?=
 # Aggregation of the pool in `make bench-scale`.
 AGGREGATION ?=
 
-.PHONY: check shellcheck cgroups needs-rust help setup fetch images images-routing images-test release release-test publish build kubernetes demo lab test lint format unit fuzz e2e versions chart bench bench-failover bench-scale bench-service bench-watch soak bench-routing calico vm docs plugin crds manifest protocol deny clean
+.PHONY: check check-tests shellcheck cgroups needs-rust help setup fetch images images-routing images-test release release-test publish build kubernetes demo lab test lint format unit fuzz e2e versions chart bench bench-failover bench-scale bench-service bench-watch soak bench-routing calico vm docs plugin crds manifest protocol deny clean
 
 help: ## List the targets
 	@grep -hE '^[a-z][a-z0-9-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -157,7 +157,9 @@ demo-programs:
 	cargo build --locked --workspace --bin allocator --bin lbnodeagent --bin e2e-backend --bin demo 2>&1 | \
 	  e2e/progress "crates compiled" "$$crates"
 
-check: lint ## Check format and lints, and run the tests that need only Rust: no root, no cluster
+check: lint check-tests ## Check format and lints, and run the tests that need only Rust: no root, no cluster
+
+check-tests: needs-rust
 	cargo test --quiet --locked --workspace --no-fail-fast
 
 test: fetch format shellcheck deny unit chart e2e versions ## Run all tests
