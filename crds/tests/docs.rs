@@ -230,7 +230,7 @@ fn named_dependencies() -> BTreeSet<String> {
             continue;
         };
         let mut wanted = false;
-        for line in text.lines() {
+        for line in text.lines().filter(|line| !line.starts_with('#')) {
             if line.starts_with('[') {
                 wanted = line.ends_with("dependencies]");
             } else if let Some((name, from)) = line.split_once(['.', ' ']).filter(|_| wanted) {
