@@ -154,7 +154,7 @@ impl<'a> Rollout<'a> {
         .await?;
         rollout.is_well("at first").await?;
         for (name, addresses) in &rollout.expected {
-            if let Some(address) = addresses.first().filter(|_| name.starts_with("open")) {
+            for address in addresses.iter().filter(|_| name.starts_with("open") || name == "both") {
                 let vip = address.to_string();
                 let flows = wait_until("connections are open", SOON, async || {
                     Flows::open(lab, &vip, CONNECTIONS, CONNECTIONS)
