@@ -319,7 +319,8 @@ async fn send(target: Target, record: &Arc<Mutex<Record>>, mut stopped: oneshot:
 type Session = Arc<tokio::sync::Mutex<Option<http::Connection>>>;
 
 async fn session(server: SocketAddr) -> Result<http::Connection> {
-    let stream = tokio::time::timeout(PATIENCE, TcpStream::connect(server)).await??;
+    // A lost SYN is repeated after a second. It must not count as a connection that has broken.
+    let stream = tokio::time::timeout(5 * PATIENCE, TcpStream::connect(server)).await??;
     http::Connection::begin(stream).await
 }
 
