@@ -234,7 +234,8 @@ bench-scale: kubernetes ## Measure processor time and memory with many Services 
 
 bench-service: needs-test kubernetes ## Count failed connections when the node of a Pod or of the address dies (ROUNDS=10)
 	@e2e/released/build >/dev/null
-	ROUNDS=$(if $(filter command line,$(origin ROUNDS)),$(ROUNDS),10) e2e/labs --ignored --nocapture --test-threads 1 dead_nodes::measured director::measured
+	ROUNDS=$(if $(filter command line,$(origin ROUNDS)),$(ROUNDS),10) e2e/labs --ignored --nocapture --test-threads 1 dead_nodes::measured forwarding::measured
+	cargo test --quiet --locked --workspace --test forwarding -- --ignored measured_tenfold
 
 bench-watch: needs-test kubernetes ## Measure monitoring cost and failover time with many nodes (NODES=60 VIPS=100 MINUTES=1)
 	cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent
@@ -246,7 +247,7 @@ soak: kubernetes ## Check for false failovers while all processors are busy (MIN
 
 bench-routing: needs-test kubernetes ## Measure outages and broken connections when next hops fail, leave or join
 	e2e/labs --ignored --nocapture --test-threads 1 routing::measured
-	cargo test --quiet --locked --workspace --test director -- --ignored --nocapture measured
+	cargo test --quiet --locked --workspace --test forwarding -- --ignored --nocapture measured_a_packet
 
 calico: needs-test kubernetes ## Test moves and failures with Calico's routing: direct, VXLAN and IP-in-IP (needs an idle machine)
 	e2e/labs --ignored --nocapture --test-threads 1 routing::pods::

@@ -762,6 +762,11 @@ spec:
       jsonPath: .status.routingDaemon.established
       name: BGP
       type: string
+    - description: On, or why the node does not forward connections
+      jsonPath: .status.forwarding.reason
+      name: Forwarding
+      priority: 1
+      type: string
     - description: Problems of the node
       jsonPath: .status.problem
       name: Problem
@@ -846,6 +851,21 @@ spec:
                 items:
                   type: string
                 type: array
+              forwarding:
+                description: Whether the node forwards new connections to other nodes, and why not.
+                properties:
+                  active:
+                    description: The node forwards new connections.
+                    type: boolean
+                  message:
+                    description: The cause, and what to change.
+                    type: string
+                  reason:
+                    description: >-
+                      On, Disabled, Idle, NoKubeProxy, KernelRefused, TableFull, PacketsDropped,
+                      StatefulFirewall, DscpRewritten or ConnectionsFail.
+                    type: string
+                type: object
               interfaces:
                 description: Interfaces on which the node can announce addresses.
                 items:
@@ -1037,8 +1057,8 @@ spec:
                 type: string
               directServerReturn:
                 description: |-
-                  Let all nodes of a subnet serve the addresses and answer clients directly. Default: true. Set it to false if the network or clients
-                  accept an address from one Ethernet address only: then the node that receives a connection serves it.
+                  Forward connections to the nodes with Pods, which answer clients directly. Absent: while probes and real connections show that this
+                  works. `true`: always. `false`: never, so the node that receives a connection serves it.
                 type: boolean
               disabled:
                 description: Assign no more addresses of this group. Services keep those that they have.
@@ -2013,8 +2033,8 @@ spec:
                 type: string
               directServerReturn:
                 description: |-
-                  Let all nodes of a subnet serve the addresses and answer clients directly. Default: true. Set it to false if the network or clients
-                  accept an address from one Ethernet address only: then the node that receives a connection serves it.
+                  Forward connections to the nodes with Pods, which answer clients directly. Absent: while probes and real connections show that this
+                  works. `true`: always. `false`: never, so the node that receives a connection serves it.
                 type: boolean
               disabled:
                 description: Assign no more addresses of this group. Services keep those that they have.
@@ -2996,13 +3016,7 @@ data:
     recover=
     if [ -e /run/bgp/started ] && grep -q 'graceful restart on' /run/bgp/bird.conf; then recover=-R; fi
     touch /run/bgp/started
-    # If BIRD refuses the file, it starts without sessions and is not ready. The container "bgp" then reports the reason.
-    config=/run/bgp/bird.conf
-    if ! bird -p -c $config; then
-      config=/run/bgp/empty.conf
-      echo 'log stderr all; router id 0.0.0.1; protocol static refused { ipv4; }' >$config
-    fi
-    exec bird -f $recover -c $config -s /run/bird/bird.ctl
+    exec bird -f $recover -c /run/bgp/bird.conf -s /run/bird/bird.ctl
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -3316,7 +3330,7 @@ spec:
         component: purelb-bird
         app.kubernetes.io/component: purelb-bird
       annotations:
-        checksum/start: 1eac5d71ab48361dedd9b9c2137abdff20b665a5a396f50fd3579082df31a6c2
+        checksum/start: 60c36290a3b5526eafd2bfacdc4ca857b80d647b5ed8907d70d5a7613bf90c7b
     spec:
       serviceAccountName: lbnodeagent
       # Only the container "bgp" gets a token.
@@ -3336,7 +3350,7 @@ spec:
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
             exec:
-              command: [/bin/sh, -c, "birdc -r -s /run/bird/bird.ctl show protocols | awk '$2 == \"BGP\" { all++ } $1 == \"refused\" { all++ } /Established/ { up++ } END { exit !NR || all && !up }'"]
+              command: [/bin/sh, -c, "birdc -r -s /run/bird/bird.ctl show protocols | awk '$2 == \"BGP\" { all++ } /Established/ { up++ } END { exit !NR || all && !up }'"]
             periodSeconds: 2
           resources:
             limits:

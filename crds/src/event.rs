@@ -108,6 +108,8 @@ reasons! {
     BGPSessionsUp
     RoutingDaemonSilent
     RoutingDaemonAnswers
+    ForwardingOff
+    ForwardingOn
     FieldUnreadable
 }
 

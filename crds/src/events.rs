@@ -298,6 +298,12 @@ const NODE: EventSection = EventSection {
         ),
         normal(Reason::NodeRight, EventSource::Allocator, "All problems are resolved."),
         warning(
+            Reason::ForwardingOff,
+            EventSource::Allocator,
+            "The host or the network prevents [forwarding](failover.md#when-forwarding-is-off). The message has the cause.",
+        ),
+        normal(Reason::ForwardingOn, EventSource::Allocator, "The node forwards again."),
+        warning(
             Reason::BGPSessionDown,
             EventSource::Allocator,
             "BGP sessions of the node's routing daemon are down. The message lists them.",

@@ -68,6 +68,13 @@ pub const RENEW_SECONDS: u64 = 60;
         description = "BGP sessions of its routing daemon that are established, of how many"
     ),
     printcolumn(
+        name = "Forwarding",
+        type_ = "string",
+        json_path = ".status.forwarding.reason",
+        description = "On, or why the node does not forward connections",
+        priority = 1
+    ),
+    printcolumn(
         name = "Problem",
         type_ = "string",
         json_path = ".status.problem",
@@ -135,6 +142,9 @@ pub struct LBNodeStatus {
     /// Routing daemon of the node, if the agent can query it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub routing_daemon: Option<RoutingDaemon>,
+    /// Whether the node forwards new connections to other nodes, and why not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forwarding: Option<ForwardingStatus>,
     /// The last moves to this node, the latest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<Move>,
@@ -150,6 +160,74 @@ pub fn join_problems(problems: impl IntoIterator<Item = String>) -> Option<Strin
 /// The single things that are wrong, in such a text.
 pub fn split_problems(problem: &str) -> impl Iterator<Item = &str> {
     problem.split(ALSO)
+}
+
+/// Whether a node forwards new connections to other nodes.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ForwardingStatus {
+    /// The node forwards new connections.
+    pub active: bool,
+    /// On, Disabled, Idle, NoKubeProxy, KernelRefused, TableFull, PacketsDropped, StatefulFirewall, DscpRewritten or ConnectionsFail.
+    pub reason: String,
+    /// The cause, and what to change.
+    pub message: String,
+}
+
+/// Why a node forwards no new connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForwardingReason {
+    /// A setting turns it off.
+    Disabled,
+    /// There is no address, or no other node.
+    Idle,
+    /// The kernel has no rules of kube-proxy.
+    NoKubeProxy,
+    /// The kernel refuses the table.
+    KernelRefused,
+    /// The table has no room for all nodes and ports.
+    TableFull,
+    /// Probes do not come back.
+    PacketsDropped,
+    /// Only the SYN of a probe comes back.
+    StatefulFirewall,
+    /// Probes come back with another DSCP.
+    DscpRewritten,
+    /// Forwarded connections complete less often than others.
+    ConnectionsFail,
+}
+
+impl ForwardingStatus {
+    /// The status of a node that forwards.
+    pub fn active() -> Self {
+        Self {
+            active: true,
+            reason: "On".to_owned(),
+            message: "forwarding is on".to_owned(),
+        }
+    }
+
+    /// The status of a node that does not.
+    pub fn inactive(reason: ForwardingReason, cause: &str) -> Self {
+        Self {
+            active: false,
+            reason: format!("{reason:?}"),
+            message: crate::event::cut(&format!("forwarding is off: {cause}"), MOST_TEXT),
+        }
+    }
+
+    /// Whether forwarding is off only for groups without `directServerReturn: true`.
+    pub fn needs_evidence(&self) -> bool {
+        matches!(
+            self.reason.as_str(),
+            "PacketsDropped" | "StatefulFirewall" | "DscpRewritten" | "ConnectionsFail"
+        )
+    }
+
+    /// Whether the host or the network prevents forwarding, though the cluster is set up for it.
+    pub fn is_fault(&self) -> bool {
+        !self.active && !matches!(self.reason.as_str(), "Disabled" | "Idle" | "NoKubeProxy")
+    }
 }
 
 /// An interface whose subnets the node can announce.

@@ -103,8 +103,8 @@ pub struct ServiceGroupSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub routes: Option<Vec<RouteAttributes>>,
-    /// Let all nodes of a subnet serve the addresses and answer clients directly. Default: true. Set it to false if the network or clients
-    /// accept an address from one Ethernet address only: then the node that receives a connection serves it.
+    /// Forward connections to the nodes with Pods, which answer clients directly. Absent: while probes and real connections show that this
+    /// works. `true`: always. `false`: never, so the node that receives a connection serves it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direct_server_return: Option<bool>,
     /// Labels of the nodes that may announce its addresses. Absent or empty: all nodes.
@@ -453,6 +453,8 @@ pub struct Group {
     pub is_disabled: bool,
     /// Whether all nodes serve its addresses.
     pub returns_directly: bool,
+    /// Whether they do so without evidence that forwarding works.
+    pub forces_forwarding: bool,
     /// Nodes that announce its addresses.
     pub nodes: NodeRules,
     /// Its pools of host parts. [`Group::resolve`] adds them to the source.
@@ -586,6 +588,7 @@ impl ServiceGroupSpec {
             opens_node_ports: self.open_node_ports.unwrap_or(false),
             is_disabled: self.disabled.unwrap_or(false),
             returns_directly: self.direct_server_return.unwrap_or(true),
+            forces_forwarding: self.direct_server_return == Some(true),
             nodes: NodeRules::read(self)?,
             ..self.parse_source()?
         })
@@ -689,6 +692,7 @@ impl Group {
             opens_node_ports: false,
             is_disabled: false,
             returns_directly: true,
+            forces_forwarding: false,
             nodes: NodeRules::default(),
             following: Following::default(),
         }

@@ -51,17 +51,6 @@ const ITS_OWN: [&str; 3] = [
     "/registry/leases/kube-system/apiserver-",
     "/registry/masterleases/",
 ];
-/// Objects that own Pods, in the order in which they are deleted before all others. A controller that loses its Pods first creates new
-/// ones, which a busy machine may store only when the next lab has begun.
-const OWNERS: [&[&str]; 2] = [
-    &[
-        "/registry/daemonsets/",
-        "/registry/deployments/",
-        "/registry/jobs/",
-        "/registry/statefulsets/",
-    ],
-    &["/registry/replicasets/"],
-];
 
 pub(crate) struct ApiServer {
     anchor: Anchor,
@@ -201,15 +190,6 @@ impl ApiServer {
     /// Changes that restore etcd, and the keys that have their old values again then.
     fn changes(&self) -> Result<(Vec<Value>, Vec<Vec<u8>>)> {
         let now = entries(&self.ask("range", &keys(ALL, true))?)?;
-        let delete = |key: &Vec<u8>| json!({"request_delete_range": {"key": ByteString(key.clone())}});
-        for prefixes in OWNERS {
-            let is_owner = |key: &&Vec<u8>| prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()));
-            let owners: Vec<Value> = now.keys().filter(is_owner).map(delete).collect();
-            if !owners.is_empty() {
-                return Ok((owners, Vec::new()));
-            }
-        }
-
         let mut stay = BTreeSet::new();
         for (key, (value, _)) in entries(&self.ask("range", &keys(DEFINITIONS, false))?)? {
             let ByteString(definition) = serde_json::from_value(value)?;
@@ -221,7 +201,7 @@ impl ApiServer {
         let added = now
             .keys()
             .filter(|key| !self.empty.contains_key(*key) && !stay.contains(*key) && !is_its_own(key));
-        let added = added.map(delete);
+        let added = added.map(|key| json!({"request_delete_range": {"key": ByteString(key.clone())}}));
         let changed = self.empty.iter().filter(|(key, (_, revision))| {
             let is_same = now.get(*key).is_some_and(|(_, now)| now == revision);
             !is_same && !is_its_own(key)

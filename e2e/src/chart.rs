@@ -1,7 +1,7 @@
 //! The chart's routing daemons: rendered, applied, and their Pods run as a kubelet would.
 //!
-//! The real controller makes Pods of `DaemonSet`s. Their containers run here with the command, environment and files of each, in a mount
-//! namespace of its own on the Pod's node. BIRD and FRR run in the files of their images.
+//! The real controller makes Pods of `DaemonSet`s. Their containers run here with the machine's own programs: the command, environment and
+//! files of each, in a mount namespace of its own on the Pod's node.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -33,37 +33,6 @@ while [ "$1" != -- ]; do
 done
 shift
 exec "$@""#;
-
-/// The same in the files of an image, whose directory is the first argument. The lab's `/run` stays visible.
-const ENTER_IMAGE: &str = r#"set -e
-mount -t tmpfs tmpfs /mnt
-mkdir /mnt/upper /mnt/work /mnt/root
-mount -t overlay -o "lowerdir=$1,upperdir=/mnt/upper,workdir=/mnt/work" overlay /mnt/root
-for shared in dev proc run; do mount --rbind /$shared /mnt/root/$shared; done
-shift
-while [ "$1" != -- ]; do
-  mkdir -p "$1" "/mnt/root$2"
-  mount --bind "$1" "/mnt/root$2"
-  shift 2
-done
-shift
-PATH=/usr/sbin:/usr/bin exec chroot /mnt/root "$@""#;
-
-/// The start of a command that runs in the chart's image `bird` or `frr`. Mounts, `--` and the program follow.
-pub(crate) fn enter_image(image: &str) -> Result<Vec<String>> {
-    let [archive, _] = kubernetes::routing_images()?;
-    let files = archive.with_file_name(image);
-    let argv = [
-        "unshare",
-        "--mount",
-        "sh",
-        "-c",
-        ENTER_IMAGE,
-        "sh",
-        &files.to_string_lossy(),
-    ];
-    Ok(argv.map(ToOwned::to_owned).into())
-}
 
 /// Renders templates of the chart for the product's namespace with the values in these files.
 pub fn render(templates: &[&str], values: &[&Path]) -> Result<String> {
@@ -105,32 +74,8 @@ impl Lab {
 
     /// The same for the Pod on one node alone.
     pub async fn run_daemon_pod(&self, name: &str, node: &str) -> Result<BTreeMap<String, Process>> {
-        self.run_pod(name, &self.pod_on(name, node).await?).await
-    }
-
-    /// Starts one container of that Pod again, after its process has ended.
-    pub async fn restart_container(&self, name: &str, node: &str, container: &str) -> Result<Process> {
-        let spec = self.pod_on(name, node).await?.spec.context("a Pod without a spec")?;
-        let title = format!("{name}-{node}-{container}");
-        let container = spec.containers.iter().find(|other| other.name == container);
-        let container = container.context("no such container")?;
-        self.run_container(&title, &spec, container, self.node(node)?).await
-    }
-
-    /// Runs a program of the chart's image `bird` or `frr` to its end, and returns what it printed.
-    pub async fn exec_in_image<'a>(
-        &self,
-        ns: &str,
-        image: &str,
-        argv: impl IntoIterator<Item = &'a str>,
-    ) -> Result<String> {
-        let argv = std::iter::once("--").chain(argv).map(ToOwned::to_owned);
-        self.exec(ns, enter_image(image)?.into_iter().chain(argv)).await
-    }
-
-    async fn pod_on(&self, name: &str, node: &str) -> Result<Pod> {
         let node = &self.node(node)?.name;
-        wait_until(
+        let pod = wait_until(
             &format!("{name} has a Pod on {node}"),
             Duration::from_secs(20),
             async || {
@@ -138,7 +83,8 @@ impl Lab {
                 pods.find(|pod| meant_for(pod) == Some(node)).context("no such Pod")
             },
         )
-        .await
+        .await?;
+        self.run_pod(name, &pod).await
     }
 
     async fn run_pod(&self, name: &str, pod: &Pod) -> Result<BTreeMap<String, Process>> {
@@ -177,12 +123,9 @@ impl Lab {
     }
 
     async fn run_container(&self, title: &str, spec: &PodSpec, container: &Container, node: &Node) -> Result<Process> {
-        let mut argv = match container.name.as_str() {
-            image @ ("bird" | "frr") => enter_image(image)?,
-            _ => ["unshare", "--mount", "sh", "-c", ENTER, "sh"]
-                .map(ToOwned::to_owned)
-                .into(),
-        };
+        let mut argv: Vec<String> = ["unshare", "--mount", "sh", "-c", ENTER, "sh"]
+            .map(ToOwned::to_owned)
+            .into();
         for mount in container.volume_mounts.iter().flatten() {
             let mut volumes = spec.volumes.iter().flatten();
             let volume = volumes

@@ -428,12 +428,7 @@ impl Lab {
         wait_until(&what, Duration::from_secs(30), async || {
             let pods = api.list(&parameters).await?.items;
             let ready = pods.iter().filter(|pod| is_ready(pod)).count();
-            ensure!(
-                pods.len() == count && ready == count,
-                "{ready} of {} are: {:#?}",
-                pods.len(),
-                pods.iter().map(origin).collect::<Vec<_>>()
-            );
+            ensure!(pods.len() == count && ready == count, "{ready} of {} are", pods.len());
             Ok(pods)
         })
         .await
@@ -451,16 +446,6 @@ impl Lab {
             .map(drop)
             .context("setting a Pod's readiness")
     }
-}
-
-/// A Pod's name, owners and times, which show whether an earlier lab has left it behind.
-fn origin(pod: &Pod) -> String {
-    let owners: Vec<&str> = pod.owner_references().iter().map(|owner| owner.uid.as_str()).collect();
-    let (created, deleted) = (pod.creation_timestamp(), &pod.metadata.deletion_timestamp);
-    format!(
-        "{} of {owners:?}, created {created:?}, deleted {deleted:?}",
-        pod.name_any()
-    )
 }
 
 fn is_ready(pod: &Pod) -> bool {

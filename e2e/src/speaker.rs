@@ -1,7 +1,5 @@
 //! Routing daemons with configurations of a test's own, on nodes, routers and any other host of the lab.
 //!
-//! Nodes run BIRD and FRR of the chart's images. Other hosts run those of the machine, so sessions are between different versions.
-//!
 //! The configurations are the files under `topologies/`, in the daemons' own languages, so that they can be read and copied.
 //! Two things are filled in: `$NAME` becomes a value, and lines with `$PEER` are repeated for each peer.
 
@@ -11,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::chart::enter_image;
 use crate::lab::Lab;
 use crate::net::Node;
 use crate::process::Process;
@@ -34,13 +31,11 @@ pub struct Speaker {
     lab: Lab,
     daemon: Daemon,
     ns: String,
-    /// The start of each command: what enters the image on a node.
-    prefix: Vec<String>,
     processes: Vec<Process>,
 }
 
 /// A configuration of `topologies/`, filled in.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct Config(String);
 
 impl Config {
@@ -142,17 +137,7 @@ impl Config {
 impl Lab {
     /// Starts a routing daemon in a namespace and returns when it answers.
     pub async fn start_speaker(&self, daemon: Daemon, ns: &str, config: &Config) -> Result<Speaker> {
-        let mut prefix = match daemon {
-            Daemon::Bird if self.node(ns).is_ok() => enter_image("bird")?,
-            Daemon::Frr if self.node(ns).is_ok() => enter_image("frr")?,
-            _ => Vec::new(),
-        };
-        if !prefix.is_empty() {
-            prefix.push("--".to_owned());
-        }
-
         let mut speaker = Speaker {
-            prefix,
             lab: self.clone(),
             daemon,
             ns: ns.to_owned(),
@@ -160,7 +145,7 @@ impl Lab {
         };
         match daemon {
             Daemon::Bird => speaker.start_bird(config).await,
-            Daemon::Frr => speaker.start_frr(config).await,
+            Daemon::Frr => speaker.start_frr(&["zebra", "bgpd", "bfdd"], config).await,
             Daemon::GoBgp => speaker.start_gobgp(config).await,
         }
         .with_context(|| format!("starting {daemon:?} in {ns}"))?;
@@ -176,24 +161,14 @@ impl Speaker {
             Daemon::Bird => {
                 let socket = self.bird_socket();
                 let argv = ["birdc", "-s", &socket].into_iter().chain(words);
-                self.exec(argv).await
+                self.lab.exec(&self.ns, argv).await
             }
             Daemon::Frr => {
-                let directory = self.frr_directory();
-                let argv = ["vtysh", "--vty_socket", &directory, "-c", command];
-                self.exec(argv).await
+                let argv = ["vtysh", "--vty_socket", &self.frr_directory(), "-c", command].map(ToOwned::to_owned);
+                self.lab.exec(&self.ns, argv).await
             }
-            Daemon::GoBgp => self.exec(["gobgp"].into_iter().chain(words)).await,
+            Daemon::GoBgp => self.lab.exec(&self.ns, ["gobgp"].into_iter().chain(words)).await,
         }
-    }
-
-    /// Runs a program beside the daemon: on a node, one of its image.
-    async fn exec<'a>(&'a self, argv: impl IntoIterator<Item = &'a str>) -> Result<String> {
-        self.lab.exec(&self.ns, self.command(argv)).await
-    }
-
-    fn command<'a>(&'a self, argv: impl IntoIterator<Item = &'a str>) -> Vec<&'a str> {
-        self.prefix.iter().map(String::as_str).chain(argv).collect()
     }
 
     /// Where it can be asked, as the node agent is told. `GoBGP` has no such socket.
@@ -233,9 +208,7 @@ impl Speaker {
 
     fn start(&mut self, name: &str, argv: &[&str]) -> Result<()> {
         let name = format!("{name}-{}", self.ns);
-        let process = self
-            .lab
-            .start_process(&self.ns, &name, self.command(argv.iter().copied()), &[])?;
+        let process = self.lab.start_process(&self.ns, &name, argv.iter().copied(), &[])?;
         self.processes.push(process);
         Ok(())
     }
@@ -244,10 +217,10 @@ impl Speaker {
     async fn answers(&self, argv: &[&str]) -> Result<()> {
         wait_until(
             &format!("`{}` succeeds", argv.join(" ")),
-            Duration::from_secs(30),
+            Duration::from_secs(10),
             async || {
                 self.processes.iter().try_for_each(Process::check)?;
-                self.exec(argv.iter().copied()).await.map(drop)
+                self.lab.exec(&self.ns, argv.iter().copied()).await.map(drop)
             },
         )
         .await
@@ -261,28 +234,22 @@ impl Speaker {
     }
 
     /// Starts FRR's daemons empty and configures them with vtysh, as FRR's own start script does.
-    async fn start_frr(&mut self, config: &Config) -> Result<()> {
+    async fn start_frr(&mut self, daemons: &[&str], config: &Config) -> Result<()> {
         let directory = self.frr_directory();
-        std::fs::create_dir_all(self.lab.outside(&directory))?;
-        self.exec(["chown", "frr:frr", &directory]).await?;
-
-        // Since FRR 10, mgmtd configures zebra.
-        let has_mgmtd = self.exec(["test", "-x", "/usr/lib/frr/mgmtd"]).await.is_ok();
-        for daemon in has_mgmtd
-            .then_some("mgmtd")
-            .into_iter()
-            .chain(["zebra", "bgpd", "bfdd"])
-        {
+        self.lab
+            .exec(
+                &self.ns,
+                ["install", "-d", "-o", "frr", "-g", "frr", "/run/frr", &directory],
+            )
+            .await?;
+        for daemon in daemons {
             let pid_file = format!("{directory}/{daemon}.pid");
             let program = format!("/usr/lib/frr/{daemon}");
             let bfd = format!("{directory}/bfdd.sock");
             let mut argv = vec![&program as &str, "-N", &self.ns, "-u", "frr", "-g", "frr"];
-            argv.extend(["--vty_socket", &directory, "-i", &pid_file, "--log", "stdout"]);
-            if daemon != "mgmtd" {
-                argv.extend(["-f", "/dev/null"]);
-            }
-            // FRR 10 has no such socket.
-            if daemon == "bfdd" && self.prefix.is_empty() {
+            argv.extend(["--vty_socket", &directory, "-f", "/dev/null", "-i", &pid_file]);
+            argv.extend(["--log", "stdout"]);
+            if *daemon == "bfdd" {
                 argv.extend(["--bfdctl", &bfd]);
             }
             let argv: Vec<String> = argv.into_iter().map(ToOwned::to_owned).collect();
@@ -295,7 +262,7 @@ impl Speaker {
         let path = self.path("conf");
         std::fs::write(self.lab.outside(&path), &config.0)?;
         let argv = ["vtysh", "--vty_socket", &directory, "-f", &path];
-        self.exec(argv).await.map(drop)
+        self.lab.exec(&self.ns, argv).await.map(drop)
     }
 
     async fn start_gobgp(&mut self, config: &Config) -> Result<()> {

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use e2e::product::NAMESPACE;
 use e2e::{Config, Daemon, Lab, Options, Process, Speaker, chart, wait_until};
 
@@ -62,21 +62,13 @@ fn has_bfd_with_every_kind_of_neighbor(daemon: &str) -> Result<()> {
             shows(router, "show bfd peers brief", "up", 2).await?;
         }
         shows(&routers.with_bird, "show protocols", "Established", 2).await?;
-        shows(&routers.with_bird, "show bfd sessions", "Up", 1).await?;
-
-        // A router that restarts has no BFD for its IPv6 neighbor until the session is open again.
-        let router = routers.with_frr.first().context("no router")?;
-        router.stop().await?;
-        let router = lab.start_speaker(Daemon::Frr, "router", &routers.first_config).await?;
-        shows(&router, "show bfd peers brief", "up", 2).await
+        shows(&routers.with_bird, "show bfd sessions", "Up", 1).await
     })
 }
 
 struct Routers {
     /// A router of another AS, a switch of the node's AS, and a route reflector that is two hops away. Each has BFD by IPv4 and IPv6.
     with_frr: Vec<Speaker>,
-    /// The configuration of the first of them.
-    first_config: Config,
     /// A router on port 1179, with BFD by IPv6 as for several hops.
     with_bird: Speaker,
 }
@@ -90,7 +82,6 @@ async fn start_routers(lab: &Lab) -> Result<Routers> {
         lab.add_host(ns, Ipv4Addr::new(10, 31, 254, host), ipv6).await?;
     }
     let mut with_frr = Vec::new();
-    let mut first_config = Config::default();
     for (ns, autonomous_system, ipv4) in [
         ("router", "64512", "10.31.254.251"),
         ("switch", "64515", "10.31.254.252"),
@@ -103,15 +94,10 @@ async fn start_routers(lab: &Lab) -> Result<Routers> {
             let remote = format!(" neighbor {} remote-as 64515\n", node.ipv4);
             let password = format!(" neighbor {} password {PASSWORD}\n", node.ipv4);
             config = config.edited(&remote, &format!("{remote}{password}"));
-            first_config = config.clone();
         }
         with_frr.push(lab.start_speaker(Daemon::Frr, ns, &config).await?);
     }
     let config = Config::read("bfd/other-port.conf")?.of(node);
     let with_bird = lab.start_speaker(Daemon::Bird, "other", &config).await?;
-    Ok(Routers {
-        with_frr,
-        first_config,
-        with_bird,
-    })
+    Ok(Routers { with_frr, with_bird })
 }

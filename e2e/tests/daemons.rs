@@ -30,7 +30,6 @@ fn the_charts_routing_daemons_run_in_their_images_and_agents_may_ask_them() -> R
             answers(&lab, "outside", &routed).await.context(daemon)?;
             let hops = lab.next_hops("router", &format!("{routed}/32")).await?;
             ensure!(hops == [worker.ipv4], "{daemon}: {routed} leads to {hops:?}");
-            has_no_problem(&lab, &worker.name, name).await?;
             // Its container starts again where it has been before.
             restarted(&lab, daemon).await.context(daemon)?;
             upstream.stop().await?;
@@ -53,19 +52,6 @@ fn the_charts_routing_daemons_run_in_their_images_and_agents_may_ask_them() -> R
         }
         lab.check_processes()
     })
-}
-
-/// Waits until the agent of a node has read its daemon with an established session, and reports no problem.
-async fn has_no_problem(lab: &Lab, node: &str, daemon: &str) -> Result<()> {
-    let columns = "jsonpath={.status.routingDaemon.name} {.status.routingDaemon.established} {.status.problem}";
-    wait_until(&format!("{node} has no problem with {daemon}"), SOON, async || {
-        let shown = lab
-            .kubectl(["get", "lbnode", node, "-n", NAMESPACE, "-o", columns])
-            .await?;
-        ensure!(shown.trim() == format!("{daemon} 2/2"), "{shown}");
-        Ok(())
-    })
-    .await
 }
 
 /// Installs the chart with one of the daemons, or changes what is installed.

@@ -4,10 +4,8 @@
 
 mod advertised;
 mod calico;
-mod changes;
 mod docs;
 pub(crate) mod flows;
-mod generated;
 mod handover;
 mod leaving;
 mod measured;
@@ -71,14 +69,6 @@ async fn start_switches(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Lists the workers in `frr-bfd/router.conf`, so that the router starts BFD before BGP. A plain FRR 10.3 needs that.
-fn with_listed_workers(config: Config, lab: &Lab) -> Config {
-    let range = " bgp listen range 10.31.0.0/16";
-    let listed = format!(" neighbor $PEER_IPV4 peer-group NODES\n neighbor $PEER_IPV6 peer-group NODES\n{range}");
-    let workers = lab.nodes().iter().filter(|node| node.ns != "m");
-    config.edited(range, &listed).with_nodes(workers)
-}
-
 /// Stops daemons, and with them what they announced.
 async fn stop_all(speakers: Vec<Speaker>) -> Result<()> {
     for speaker in speakers {
@@ -138,7 +128,7 @@ fn frr_on_the_nodes_with_two_routers_and_bfd() -> Result<()> {
         lab.start_product().await?;
         apply_services(&lab).await?;
         lab.add_router().await?;
-        let config = with_listed_workers(Config::read("frr-bfd/router.conf")?, &lab);
+        let config = Config::read("frr-bfd/router.conf")?;
         lab.start_speaker(Daemon::Frr, "router2", &config.clone().with("IPV4", "10.31.254.252"))
             .await?;
         let frr = lab

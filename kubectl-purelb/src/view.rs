@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crds::lbnode::{LBNodeStatus, MOST_VIPS};
+use crds::lbnode::{ForwardingStatus, LBNodeStatus, MOST_VIPS};
 use crds::lbnodeagent::LocalConfig;
 use crds::record::{self, Granted};
 use crds::service::{ingress, is_load_balancer};
@@ -55,7 +55,7 @@ pub struct View<'a> {
     pub holdings: BTreeMap<ServiceKey, Holding<'a>>,
     /// Nodes, and agents that speak for nodes that are gone.
     pub agents: BTreeMap<String, Agent<'a>>,
-    picture: api_cache::ApiCache,
+    pub(crate) picture: api_cache::ApiCache,
 }
 
 /// Addresses and pending requests of a Service.
@@ -416,6 +416,25 @@ impl<'a> View<'a> {
         order
     }
 
+    /// The nodes with running agents by their state of forwarding. Nodes with the same reason have the status of the first.
+    pub(crate) fn forwarding(&self) -> Vec<(&ForwardingStatus, Vec<&str>)> {
+        let mut by_reason: BTreeMap<&str, (&ForwardingStatus, Vec<&str>)> = BTreeMap::new();
+        for (name, agent) in self
+            .agents
+            .iter()
+            .filter(|(_, agent)| agent.presence == Presence::Speaking)
+        {
+            if let Some(status) = agent.said.and_then(|said| said.forwarding.as_ref()) {
+                by_reason
+                    .entry(&status.reason)
+                    .or_insert((status, Vec::new()))
+                    .1
+                    .push(name);
+            }
+        }
+        by_reason.into_values().collect()
+    }
+
     /// Runs the elections without these nodes: for all addresses, or for those in `only`.
     pub fn elect(&self, without: &BTreeSet<&str>, only: Option<&BTreeSet<IpAddr>>) -> BTreeMap<IpAddr, Elected> {
         let is_left = |name: &str| !without.contains(name);
@@ -427,6 +446,10 @@ impl<'a> View<'a> {
             .map(|(name, agent)| {
                 let candidate = Candidate {
                     addresses: agent.subnets().iter().map(|(_, net)| *net).collect(),
+                    lacks_evidence: agent
+                        .said
+                        .and_then(|said| said.forwarding.as_ref())
+                        .is_some_and(ForwardingStatus::is_fault),
                     ..Candidate::default()
                 };
                 (name.clone(), candidate)

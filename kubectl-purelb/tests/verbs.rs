@@ -627,7 +627,7 @@ fn objects_that_are_wrong_are_named_with_the_way_out() {
 #[expect(clippy::too_many_lines, reason = "a table")]
 fn what_agents_and_the_allocator_do_not_do_is_named() {
     type Change = fn(&mut Cluster);
-    let cases: [(&str, Change, &str, &str); 19] = [
+    let cases: [(&str, Change, &str, &str); 20] = [
         (
             "no definitions",
             |cluster| cluster.has_kinds = false,
@@ -746,6 +746,15 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
             },
             "PLB214",
             "kube-proxy of this node no longer answers on port 10256",
+        ),
+        (
+            "a switch that prevents forwarding",
+            |cluster| {
+                let reason = crds::lbnode::ForwardingReason::DscpRewritten;
+                said(cluster, 0).forwarding = Some(crds::lbnode::ForwardingStatus::inactive(reason, "another DSCP"));
+            },
+            "PLB215",
+            "forwarding is off: another DSCP",
         ),
         (
             "a session that is down",

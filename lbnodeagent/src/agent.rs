@@ -8,6 +8,7 @@ mod announcements;
 mod configuration;
 mod conflicts;
 mod dataplane;
+mod forwarding;
 mod host;
 mod jobs;
 mod leaving;
@@ -38,6 +39,7 @@ use kube::runtime::watcher;
 use self::agenda::Agenda;
 use self::configuration::Configuration;
 use self::dataplane::DataPlane;
+use self::forwarding::Forwarding;
 pub use self::host::{Effect, HeldChange, Host, SentOn};
 use self::jobs::{Demand, Jobs};
 pub use self::jobs::{Job, JobResult};
@@ -107,6 +109,7 @@ pub struct Agent {
     prefixes: StalePrefixes,
     liveness: Liveness,
     vips: VipPlanner,
+    forwarding: Forwarding,
     ports: VipPorts,
     dataplane: DataPlane,
     report: NodeReport,
@@ -125,6 +128,7 @@ impl Agent {
             prefixes: StalePrefixes::default(),
             liveness: Liveness::default(),
             vips: VipPlanner::default(),
+            forwarding: Forwarding::default(),
             ports: VipPorts::default(),
             dataplane: DataPlane::default(),
             report: NodeReport::default(),
@@ -146,6 +150,9 @@ impl Agent {
             Input::OtherService(event) => self.ports.see_other(known, &event, agenda),
             Input::TakenOver => agenda.announce_again(),
             Input::Done(result) => {
+                if let JobResult::Forwarding(check) = &result {
+                    self.forwarding.finish_check(known, check);
+                }
                 if self.jobs.done(known, result) {
                     agenda.look_at_all(now.at);
                 }
@@ -214,7 +221,7 @@ impl Agent {
     async fn fail_over(&mut self, host: &mut impl Host, mut basis: Basis, died: &BTreeSet<String>) {
         self.look_at(host, &mut basis, self.vips.of(died)).await;
         self.dataplane.suspect(&self.known);
-        self.dataplane.give_up(&self.known);
+        self.mark_dead_peers();
         self.forward(host).await;
     }
 
@@ -254,7 +261,7 @@ impl Agent {
         };
         let families = self.vips.families(known);
         let electorate = self.liveness.judge(known, &kernel, &config, &this, families, agenda);
-        self.dataplane.meet(known, &kernel, &config, &this);
+        self.forwarding.update_peers(known, &kernel, &config, &this);
         let reserved = self.vips.prepare(known, &kernel, &electorate);
         let mut basis = Basis {
             config,
@@ -267,10 +274,8 @@ impl Agent {
         // The members come last: they release the addresses that have moved here.
         let meta = Meta {
             is_starting: false,
-            is_answering: self.dataplane.is_answering(),
-            directs: self.dataplane.directs(&self.known),
             given_back: self.vips.given_back(),
-            ..this.meta
+            ..this.meta.with_forwarding(self.forwarding.flags(&self.known))
         };
         self.participation.tell(meta, &mut self.agenda);
         self.agenda.look_at_all(self.known.now.at + LOOK_AT_ALL);
@@ -307,7 +312,7 @@ impl Agent {
         self.liveness
             .watch(&decided.plan, &decided.scope, &basis.electorate, agenda);
         // Open connections need their rules before the first packet arrives.
-        self.dataplane.prepare(known, &decided);
+        self.forwarding.prepare(known, &decided);
         self.forward(host).await;
         if self.ports.decide(&self.known, &basis.kernel, &decided.scope) {
             self.filter_ports(host).await;
@@ -339,7 +344,7 @@ impl Agent {
             ..
         } = self;
         let moved = known.cluster.moved();
-        dataplane.follow_pods(known, &moved, &self.vips.plan().verdicts);
+        self.forwarding.follow_pods(known, &moved, &self.vips.plan().verdicts);
         let is_settled = self.participation.is_settled();
         if is_about_all && is_settled {
             dataplane.suspect(known);
@@ -350,12 +355,17 @@ impl Agent {
             self.report.write_soon(known.now.at);
         }
         if is_about_all {
-            dataplane.give_up(known);
+            self.mark_dead_peers();
         }
         self.forward(host).await;
-        let directs = self.dataplane.report(&self.known);
-        self.participation
-            .answers(self.dataplane.is_answering(), directs, &mut self.agenda);
+        self.forwarding.report(&self.known, &mut self.agenda);
+        let flags = self.forwarding.flags(&self.known);
+        self.participation.update_forwarding(flags, &mut self.agenda);
+    }
+
+    fn mark_dead_peers(&mut self) {
+        let is_dead = |node: &str| self.dataplane.seems_dead(&self.known, node);
+        self.forwarding.mark_dead(&self.known, is_dead);
     }
 
     /// Updates the kernel's table that closes other ports of VIPs.
@@ -377,10 +387,13 @@ impl Agent {
             suspects: self.dataplane.suspects(),
             bypassed: self.dataplane.bypassed(),
             routed: self.vips.announcements().routed(),
-            is_forwarding: self.dataplane.is_answering(),
             is_alone: self.liveness.is_alone(),
             port_filter: self.ports.fingerprint(),
         };
+        let has_table = self.forwarding.flags(known).has_table;
+        if self.jobs.start_forwarding_check(known.now.at, has_table) {
+            agenda.act(Effect::Start(Job::CheckForwarding(self.forwarding.begin_check(known))));
+        }
         for job in self.jobs.start(known, &demand) {
             agenda.act(Effect::Start(job));
         }
@@ -389,10 +402,10 @@ impl Agent {
     /// Carries out the effects so far, and updates the nodes to which the kernel forwards packets.
     async fn forward(&mut self, host: &mut impl Host) {
         self.flush(host).await;
-        if let Some(news) = self.dataplane.direct(&self.known, &mut self.agenda) {
-            let result = host.forward(news).await;
+        if let Some(update) = self.forwarding.next_update(&self.known, &mut self.agenda) {
+            let result = host.forward(update).await;
             self.known.now = host.now();
-            self.dataplane.sent_on(&self.known, result, &mut self.agenda);
+            self.forwarding.finish_update(&self.known, result, &mut self.agenda);
         }
     }
 

@@ -5,26 +5,22 @@
 
 mod bird;
 mod frr;
-mod loader;
 mod network;
-mod routes;
 pub mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
+use std::str::FromStr;
 
-use crds::bgp::{As, BgpConfig, BgpNeighbor, SecretKey};
+use crds::bgp::{As, BgpConfig, BgpNeighbor, RoutedPrefixes, SecretKey, route_conflicts, routed_prefixes};
 use crds::lbnodeagent::DUMMY_INTERFACE;
-use crds::{Family, LBNodeAgent};
+use crds::servicegroup::Group;
+use crds::{Family, LBNodeAgent, ServiceGroup};
 use decisions::placement::config;
-use ipnet::IpNet;
 use kube::ResourceExt;
 use kube::core::SelectorExt;
-pub use loader::{ApiObjects, Loader};
-pub use network::NodeRoutes;
-use routes::{Community, GroupRoutes};
-use serde::{Deserialize, Serialize};
+use network::NodeRoutes;
 use sha2::{Digest, Sha256};
 
 use crate::report::routing::Kind;
@@ -33,8 +29,6 @@ use crate::report::routing::Kind;
 const HOLD_TIME: u16 = 9;
 /// Milliseconds between two packets of BFD, and how many may be missing, unless configured.
 const BFD: (u16, u8) = (300, 3);
-/// The shortest interval of BFD that FRR accepts, in milliseconds.
-const MIN_FRR_BFD_INTERVAL: u16 = 10;
 /// Seconds that a router keeps the routes of a daemon that starts again.
 const RESTART_TIME: u16 = 30;
 /// The longest password that Linux takes for TCP MD5.
@@ -45,29 +39,15 @@ const LONGEST_PASSWORD: usize = 80;
 struct BgpNode {
     name: String,
     labels: BTreeMap<String, String>,
-    /// Its InternalIPs.
     addresses: Vec<IpAddr>,
-    /// The addresses of its interfaces without those of Services, the preferred ones first.
-    host_addresses: Vec<IpAddr>,
     network: NodeRoutes,
 }
 
 impl BgpNode {
-    /// All its addresses, the InternalIPs first.
-    fn own_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.addresses.iter().chain(&self.host_addresses).copied()
-    }
-
-    /// Its address in a session with `peer`. `None`: the daemon takes that of the link, and accepts connections to all others too.
-    fn source_for(&self, peer: IpAddr, is_required: bool) -> Option<IpAddr> {
-        let has_family = |own: &IpAddr| own.is_ipv4() == peer.is_ipv4();
-        let source = match self.network.subnet_of(peer) {
-            // Of several IPv6 addresses of a link, the daemons could choose a temporary one or that of a Service.
-            Some(subnet) if is_required || peer.is_ipv6() => self.own_addresses().find(|own| subnet.contains(own)),
-            Some(subnet) => self.addresses.iter().copied().find(|own| subnet.contains(own)),
-            None => self.addresses.iter().copied().find(has_family),
-        };
-        source.or_else(|| self.own_addresses().find(has_family).filter(|_| is_required))
+    /// Its first address of the family of `ip`.
+    fn address_like(&self, ip: IpAddr) -> Option<IpAddr> {
+        let mut addresses = self.addresses.iter();
+        addresses.find(|own| own.is_ipv4() == ip.is_ipv4()).copied()
     }
 
     /// Its IPv4 address, or a hash of its name.
@@ -89,24 +69,71 @@ struct Means<'a> {
     kind: Kind,
     /// Reads a password, or says why there is none.
     password: &'a dyn Fn(&SecretKey) -> Result<String, String>,
+    groups: &'a [GroupRoutes],
 }
 
-/// Everything that the configuration of a routing daemon depends on.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct DaemonConfig {
-    settings: DaemonSettings,
-    /// The first group with a route's prefix counts. Other routes only get the communities of all.
-    groups: Vec<GroupRoutes>,
-    /// Prefixes of the interface that the daemon would lose or miss if it only read the interface.
-    prefixes: BTreeSet<IpNet>,
+/// Reads the routes of all ServiceGroups that have any, and what is wrong with them.
+fn read_groups(groups: &[&ServiceGroup]) -> (Vec<GroupRoutes>, Vec<String>) {
+    let mut problems = Vec::new();
+    let mut read = Vec::new();
+    // The allocator reports groups that do not parse.
+    let parsed = groups.iter().filter(|group| group.spec.remote.is_some());
+    let parsed: Vec<(String, &ServiceGroup, Group)> = parsed
+        .filter_map(|group| Some((group.name_any(), *group, group.spec.parse().ok()?)))
+        .collect();
+    let routes = parsed
+        .iter()
+        .map(|(name, object, group)| (name.as_str(), group.pools(), object.spec.routes.as_deref()));
+    problems.extend(route_conflicts(routes).iter().map(ToString::to_string));
+    for (name, object, group) in &parsed {
+        let Some(routes) = &object.spec.routes else { continue };
+        let mut entries = Vec::new();
+        for (index, route) in routes.iter().enumerate() {
+            let mut attributes = Attributes {
+                local_preference: route.local_preference,
+                med: route.med,
+                prepend: route.prepend.unwrap_or_default(),
+                ..Attributes::default()
+            };
+            for text in route.communities.iter().flatten() {
+                match text.parse() {
+                    Ok(community) => attributes.communities.push(community),
+                    Err(why) => problems.push(format!("ServiceGroup {name}: routes[{index}].communities: {why}")),
+                }
+            }
+            entries.push(RouteEntry {
+                neighbors: route.neighbors.clone(),
+                attributes,
+            });
+        }
+        read.push(GroupRoutes {
+            prefixes: group.pools().iter().flat_map(routed_prefixes).collect(),
+            entries,
+        });
+    }
+    (read, problems)
+}
+
+/// The rules for a neighbour of this name.
+fn rules(groups: &[GroupRoutes], neighbor: &str) -> Vec<Rule> {
+    let rule = |group: &GroupRoutes| {
+        let mut entries = group.entries.iter();
+        let entry = entries.find(|entry| {
+            let mut names = entry.neighbors.iter().flatten();
+            entry.neighbors.is_none() || names.any(|name| name == neighbor)
+        });
+        Rule {
+            prefixes: group.prefixes.clone(),
+            attributes: entry.map(|entry| entry.attributes.clone()),
+        }
+    };
+    groups.iter().map(rule).collect()
 }
 
 /// Settings of the routing daemon of a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct DaemonSettings {
     router_id: Ipv4Addr,
-    /// `bgp.as`.
-    asn: Option<u32>,
     /// The interface whose addresses are announced.
     interface: String,
     /// Milliseconds between two packets, and how many may be missing.
@@ -116,8 +143,39 @@ struct DaemonSettings {
     sessions: Vec<BgpSession>,
 }
 
+/// Routes of a ServiceGroup that has attributes for them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct GroupRoutes {
+    prefixes: BTreeSet<RoutedPrefixes>,
+    entries: Vec<RouteEntry>,
+}
+
+/// An entry of `routes`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct RouteEntry {
+    /// `None`: all.
+    neighbors: Option<Vec<String>>,
+    attributes: Attributes,
+}
+
+/// Attributes that are added to routes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Attributes {
+    communities: Vec<Community>,
+    local_preference: Option<u32>,
+    med: Option<u32>,
+    prepend: u8,
+}
+
+/// Rule for some routes in one session: their attributes, or `None` to send none of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Rule {
+    prefixes: BTreeSet<RoutedPrefixes>,
+    attributes: Option<Attributes>,
+}
+
 /// The other end of a session.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum RemoteEnd {
     /// An address. A link-local one needs its interface.
     Address(IpAddr, Option<String>),
@@ -136,10 +194,8 @@ impl fmt::Display for RemoteEnd {
 }
 
 /// A BGP session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct BgpSession {
-    /// The neighbour's name in the `routes` of groups.
-    name: String,
     peer: RemoteEnd,
     asn: As,
     local_as: u32,
@@ -153,6 +209,8 @@ struct BgpSession {
     graceful_restart: bool,
     /// The neighbour is in a subnet of the node.
     is_on_link: bool,
+    /// The first rule with a route's prefix counts. Other routes only get the communities of all.
+    rules: Vec<Rule>,
 }
 
 impl BgpSession {
@@ -161,17 +219,16 @@ impl BgpSession {
         self.asn == As::Number(self.local_as)
     }
 
-    /// The session is one of several hops for BGP and BFD.
-    fn is_multihop(&self) -> bool {
-        self.multihop.is_some() || self.is_internal() && !self.is_on_link
-    }
-
-    /// The address families that the session carries.
-    fn families(&self) -> Vec<Family> {
-        match self.peer {
-            RemoteEnd::Address(ip, _) => vec![Family::of(ip)],
-            RemoteEnd::Interface(_) => vec![Family::V4, Family::V6],
-        }
+    /// The rules for routes of a family, without those that change nothing.
+    fn rules_of(&self, family: Family) -> impl Iterator<Item = (Vec<RoutedPrefixes>, Option<&Attributes>)> {
+        self.rules.iter().filter_map(move |rule| {
+            let prefixes = rule
+                .prefixes
+                .iter()
+                .filter(|prefixes| Family::of(prefixes.net.addr()) == family);
+            let prefixes: Vec<RoutedPrefixes> = prefixes.copied().collect();
+            (!prefixes.is_empty()).then_some((prefixes, rule.attributes.as_ref()))
+        })
     }
 
     /// Seconds between two messages.
@@ -184,14 +241,51 @@ impl BgpSession {
     }
 }
 
+/// Well-known communities (RFC 1997, 3765, 7999 and 8326): their names, and their values behind 65535.
+const WELL_KNOWN: [(&str, u16); 6] = [
+    ("no-export", 65281),
+    ("no-advertise", 65282),
+    ("no-export-subconfed", 65283),
+    ("no-peer", 65284),
+    ("graceful-shutdown", 0),
+    ("blackhole", 666),
+];
+
+/// A community: RFC 1997, or RFC 8092 for a large one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Community {
+    Standard(u16, u16),
+    Large(u32, u32, u32),
+}
+
+impl FromStr for Community {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let known = WELL_KNOWN.iter().find(|(name, _)| *name == text);
+        if let Some((_, value)) = known {
+            return Ok(Self::Standard(u16::MAX, *value));
+        }
+        let parts: Vec<&str> = text.split(':').collect();
+        let read = match parts[..] {
+            [a, b] => a.parse().ok().zip(b.parse().ok()).map(|(a, b)| Self::Standard(a, b)),
+            [a, b, c] => {
+                let rest = b.parse().ok().zip(c.parse().ok());
+                a.parse().ok().zip(rest).map(|(a, (b, c))| Self::Large(a, b, c))
+            }
+            _ => None,
+        };
+        read.ok_or_else(|| {
+            format!("{text:?} is not a community: write \"64512:100\" (numbers up to 65535), \"64512:1:100\" for a large one, or a name such as no-export")
+        })
+    }
+}
+
 /// The sessions of a node and what is wrong with its LBNodeAgent. Invalid neighbours are left out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SessionPlan {
     settings: DaemonSettings,
-    /// With any of these, the node keeps its last valid settings.
     problems: Vec<String>,
-    /// These concern one neighbour and hold nothing else up.
-    warnings: Vec<String>,
 }
 
 /// Decides which sessions a node has.
@@ -200,7 +294,6 @@ fn decide(agents: &[&LBNodeAgent], node: &BgpNode, means: Means<'_>) -> SessionP
     let local = local.and_then(|agent| agent.spec.local.as_ref());
     let mut settings = DaemonSettings {
         router_id: node.router_id(),
-        asn: None,
         interface: local
             .map_or(DUMMY_INTERFACE, |local| local.dummy_interface())
             .to_owned(),
@@ -226,16 +319,11 @@ fn decide(agents: &[&LBNodeAgent], node: &BgpNode, means: Means<'_>) -> SessionP
         ));
         DUMMY_INTERFACE.clone_into(&mut settings.interface);
     }
-
-    let mut warnings = Vec::new();
     match choose(agents, &node.labels) {
         Some((agent, bgp)) => {
             let title = config::title(agent);
-            let found = fill(&mut settings, bgp, node, means, &mut warnings);
+            let found = fill(&mut settings, bgp, node, means);
             problems.extend(found.into_iter().map(|why| format!("LBNodeAgent {title}: {why}")));
-            for warning in &mut warnings {
-                *warning = format!("LBNodeAgent {title}: {warning}");
-            }
         }
         None => problems.push(format!(
             "no LBNodeAgent with spec.bgp applies to node {}, so its routing daemon has no sessions: add spec.bgp, or bgp: {{neighbors: []}} if \
@@ -243,11 +331,7 @@ fn decide(agents: &[&LBNodeAgent], node: &BgpNode, means: Means<'_>) -> SessionP
             node.name
         )),
     }
-    SessionPlan {
-        settings,
-        problems,
-        warnings,
-    }
+    SessionPlan { settings, problems }
 }
 
 /// The LBNodeAgent whose `bgp` counts on a node: one that selects the node before one for all nodes, then by name.
@@ -267,81 +351,40 @@ fn choose<'a>(
 }
 
 /// Adds what `bgp` says, and returns what is wrong with it.
-fn fill(
-    settings: &mut DaemonSettings,
-    bgp: &BgpConfig,
-    node: &BgpNode,
-    means: Means<'_>,
-    warnings: &mut Vec<String>,
-) -> Vec<String> {
+fn fill(settings: &mut DaemonSettings, bgp: &BgpConfig, node: &BgpNode, means: Means<'_>) -> Vec<String> {
     let mut problems = Vec::new();
-    settings.asn = bgp.asn;
-
     let timers = bgp.bfd.clone().unwrap_or_default();
-    let interval = timers.interval.unwrap_or(BFD.0);
-    if means.kind == Kind::Frr && interval < MIN_FRR_BFD_INTERVAL {
-        problems.push(format!(
-            "bgp.bfd.interval is {interval}: FRR needs {MIN_FRR_BFD_INTERVAL} or more"
-        ));
-    } else {
-        settings.bfd = (interval, timers.multiplier.unwrap_or(BFD.1));
-    }
-
+    settings.bfd = (timers.interval.unwrap_or(BFD.0), timers.multiplier.unwrap_or(BFD.1));
     for text in bgp.communities.iter().flatten() {
         match text.parse() {
             Ok(community) => settings.communities.push(community),
             Err(why) => problems.push(format!("bgp.communities: {why}")),
         }
     }
-
     let mut peers = BTreeSet::new();
     for (index, neighbor) in bgp.neighbors.iter().flatten().enumerate() {
-        let name = neighbor.address.as_deref().or(neighbor.interface.as_deref());
-        let about = |why: String| format!("bgp.neighbors[{index}] ({}): {why}", name.unwrap_or_default());
-        let sessions = sessions(bgp, neighbor, node, means).unwrap_or_else(|why| {
-            problems.push(about(why));
-            Vec::new()
-        });
-        for mut session in sessions {
-            if let Some(why) = obstacle(&session.peer, node) {
-                warnings.push(about(why));
-                continue;
+        let mut report = |why: String| {
+            let name = neighbor.address.as_ref().or(neighbor.interface.as_ref());
+            let name = name.map(String::as_str).unwrap_or_default();
+            problems.push(format!("bgp.neighbors[{index}] ({name}): {why}"));
+        };
+        match sessions(bgp, neighbor, node, means) {
+            Ok(sessions) => {
+                for session in sessions {
+                    if peers.insert(session.peer.clone()) {
+                        settings.sessions.push(session);
+                    } else {
+                        report(format!("node {} has this neighbor twice", node.name));
+                    }
+                }
             }
-            if !matches!(session.peer, RemoteEnd::Address(_, None)) && session.multihop.take().is_some() {
-                let peer = &session.peer;
-                warnings.push(about(format!(
-                    "multihop is ignored for {peer}, which is reached by an interface"
-                )));
-            }
-            if peers.insert(session.peer.clone()) {
-                settings.sessions.push(session);
-            } else {
-                problems.push(about(format!("node {} has this neighbor twice", node.name)));
-            }
+            Err(why) => report(why),
         }
     }
     problems
 }
 
-/// Why a node cannot reach a neighbour.
-fn obstacle(peer: &RemoteEnd, node: &BgpNode) -> Option<String> {
-    let RemoteEnd::Address(ip, None) = *peer else {
-        return None;
-    };
-    if is_link_local(ip) {
-        return Some("a link-local address gets no session: use interface, or the address gateway".to_owned());
-    }
-    let family = Family::of(ip);
-    let has_family = node.own_addresses().any(|own| Family::of(own) == family);
-    (!has_family).then(|| {
-        format!(
-            "node {} has no {family} address for this session: add one, or give the neighbor a nodeSelector",
-            node.name
-        )
-    })
-}
-
-/// The sessions of a node with a neighbour: none if the neighbour is for other nodes, or is the node itself.
+/// The sessions of a node with a neighbour: none if the neighbour is for other nodes, is the node itself, or has another address family.
 fn sessions(
     bgp: &BgpConfig,
     neighbor: &BgpNeighbor,
@@ -355,11 +398,11 @@ fn sessions(
     if peers.is_empty() {
         return Ok(Vec::new());
     }
-
     let hold_time = neighbor.hold_time.or(bgp.hold_time).unwrap_or(HOLD_TIME);
     if matches!(hold_time, 1 | 2) {
         return Err(format!("holdTime is {hold_time}: BGP allows 0, or 3 and more"));
     }
+    let local_as = neighbor.local_as.or(bgp.asn).filter(|number| *number > 0);
     let password = neighbor.password_secret.as_ref().map(|secret| {
         let password = (means.password)(secret)?;
         check_password(&password, means.kind).map(|()| password)
@@ -368,31 +411,29 @@ fn sessions(
         let secret = neighbor.password_secret.clone().unwrap_or_default();
         format!("the password (key {} of Secret {}) {why}", secret.key, secret.name)
     })?;
-    let local_as = neighbor.local_as.or(bgp.asn).filter(|number| *number > 0);
-    let local_as = local_as.ok_or("bgp.as is missing: set it to the AS number of the nodes")?;
-
     let session = |peer: RemoteEnd| {
-        let mut session = BgpSession {
-            name: neighbor.name().to_owned(),
+        let address = match &peer {
+            RemoteEnd::Address(ip, None) => Some(*ip),
+            _ => None,
+        };
+        BgpSession {
             peer,
             asn: neighbor.asn,
-            local_as,
-            source: None,
+            local_as: local_as.unwrap_or_default(),
+            source: address.and_then(|ip| node.address_like(ip)),
             port: neighbor.port,
             multihop: neighbor.multihop,
             bfd: neighbor.bfd.unwrap_or_default(),
             password: password.clone(),
             hold_time,
             graceful_restart: neighbor.graceful_restart.unwrap_or_default(),
-            is_on_link: true,
-        };
-        if let RemoteEnd::Address(ip, None) = session.peer {
-            session.is_on_link = node.network.subnet_of(ip).is_some();
-            // Multihop BFD needs both addresses before the session is up.
-            session.source = node.source_for(ip, session.bfd && session.is_multihop());
+            is_on_link: address.is_none_or(|ip| node.network.is_on_link(ip)),
+            rules: rules(means.groups, neighbor.name()),
         }
-        session
     };
+    if local_as.is_none() {
+        return Err("bgp.as is missing: set it to the AS number of the nodes".to_owned());
+    }
     Ok(peers.into_iter().map(session).collect())
 }
 
@@ -409,18 +450,11 @@ fn selects(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<bool, String> {
 fn peers(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<Vec<RemoteEnd>, String> {
     match (neighbor.address.as_deref(), neighbor.interface.as_deref()) {
         (Some("gateway"), None) => {
-            let gateways = node
-                .network
-                .gateways
-                .iter()
-                .map(|(ip, interface)| match is_link_local(*ip) {
-                    true if is_name(interface) => Ok(RemoteEnd::Address(*ip, Some(interface.clone()))),
-                    true => Err(format!(
-                        "the gateway's interface {interface:?} has a name that cannot be configured"
-                    )),
-                    false => Ok(RemoteEnd::Address(*ip, None)),
-                });
-            let gateways = gateways.collect::<Result<Vec<_>, _>>()?;
+            let gateways = node.network.gateways.iter().map(|(ip, interface)| {
+                let needs_interface = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+                RemoteEnd::Address(*ip, needs_interface.then(|| interface.clone()))
+            });
+            let gateways: Vec<RemoteEnd> = gateways.collect();
             if gateways.is_empty() {
                 return Err(format!("node {} has no default gateway", node.name));
             }
@@ -428,29 +462,15 @@ fn peers(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<Vec<RemoteEnd>, Strin
         }
         (Some(text), None) => {
             let ip: IpAddr = text.parse().map_err(|_| format!("{text:?} is not an IP address"))?;
-            let ip = ip.to_canonical();
-            if ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() || ip == Ipv4Addr::BROADCAST {
+            if ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() {
                 return Err(format!("{ip} is not the address of a router"));
             }
-            let is_peer = node.own_addresses().all(|own| own != ip);
+            let is_peer = !node.addresses.contains(&ip) && node.address_like(ip).is_some();
             Ok(is_peer.then_some(RemoteEnd::Address(ip, None)).into_iter().collect())
         }
         (None, Some(name)) if is_name(name) => Ok(vec![RemoteEnd::Interface(name.to_owned())]),
         (None, Some(name)) => Err(format!("{name:?} is not the name of an interface")),
         _ => Err("it needs either an address or an interface".to_owned()),
-    }
-}
-
-/// Whether an address is unique on its link only, so that daemons need the interface with it.
-const fn is_link_local(ip: IpAddr) -> bool {
-    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
-}
-
-/// A family as both daemons write it.
-const fn word(family: Family) -> &'static str {
-    match family {
-        Family::V4 => "ipv4",
-        Family::V6 => "ipv6",
     }
 }
 
@@ -464,9 +484,7 @@ fn digest(text: &str) -> String {
 /// Whether a name of an interface can be in a configuration.
 fn is_name(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    let is_word = name.bytes().all(is_plain) && name.starts_with(|first: char| first.is_ascii_alphanumeric());
-    // FRR would take it for the address of a neighbour.
-    name.len() <= 15 && is_word && name.parse::<IpAddr>().is_err()
+    name.len() <= 15 && name.bytes().all(is_plain) && name.starts_with(|first: char| first.is_ascii_alphanumeric())
 }
 
 /// BIRD's texts have no way to write a double quote, and FRR's commands none to write a blank.
@@ -487,11 +505,9 @@ fn check_password(password: &str, kind: Kind) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use crds::ServiceGroup;
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
-    use super::routes::RouteTable;
     use super::*;
 
     fn agent(name: &str, spec: &Value) -> LBNodeAgent {
@@ -505,14 +521,9 @@ mod tests {
             name: "n1".into(),
             labels: BTreeMap::from([("rack".into(), "1".into())]),
             addresses: ["10.0.0.11", "fd00::11"].map(|ip| ip.parse().unwrap()).into(),
-            host_addresses: ["10.0.0.10", "192.168.56.11", "fd56::11"]
-                .map(|ip| ip.parse().unwrap())
-                .into(),
             network: NodeRoutes::parse(
-                "eth0 00000000 0100000A 3 0 0 100 00000000\neth0 0000000A 00000000 1 0 0 0 00FFFFFF\n\
-                 eth1 0038A8C0 00000000 1 0 0 0 00FFFFFF\n",
-                "00000000000000000000000000000000 00 0 0 fe800000000000000000000000000001 00000400 0 0 0 eth0\n\
-                 fd560000000000000000000000000000 40 0 0 00000000000000000000000000000000 00000100 0 0 0 eth1\n",
+                "eth0 00000000 0100000A 3 0 0 100 00000000\neth0 0000000A 00000000 1 0 0 0 00FFFFFF\n",
+                "00000000000000000000000000000000 00 0 0 fe800000000000000000000000000001 00000400 0 0 0 eth0\n",
             ),
         }
     }
@@ -525,10 +536,10 @@ mod tests {
 
     /// Decides for this node, whose Secret `bgp` has a password for each key.
     fn decided(kind: Kind, agents: &[LBNodeAgent]) -> SessionPlan {
-        decided_for(&node(), kind, agents)
+        decided_with(kind, agents, &[])
     }
 
-    fn decided_for(node: &BgpNode, kind: Kind, agents: &[LBNodeAgent]) -> SessionPlan {
+    fn decided_with(kind: Kind, agents: &[LBNodeAgent], groups: &[GroupRoutes]) -> SessionPlan {
         let password = |secret: &SecretKey| match secret.key.as_str() {
             "none" => Err("is missing".to_owned()),
             key => Ok(key.to_owned()),
@@ -536,27 +547,20 @@ mod tests {
         let means = Means {
             kind,
             password: &password,
+            groups,
         };
-        decide(&agents.iter().collect::<Vec<_>>(), node, means)
+        decide(&agents.iter().collect::<Vec<_>>(), &node(), means)
     }
 
-    fn plain(settings: DaemonSettings) -> DaemonConfig {
-        DaemonConfig {
-            settings,
-            groups: Vec::new(),
-            prefixes: BTreeSet::new(),
-        }
-    }
-
-    fn settings(bgp: &Value) -> DaemonConfig {
+    fn settings(bgp: &Value) -> DaemonSettings {
         let decision = decided(Kind::Bird, &[agent("default", &json!({"bgp": bgp}))]);
-        assert_eq!((decision.problems, decision.warnings), (Vec::new(), Vec::new()));
-        plain(decision.settings)
+        assert_eq!(decision.problems, [""; 0]);
+        decision.settings
     }
 
     /// Commands for a bgpd that has just started.
-    fn bgpd(config: &DaemonConfig) -> Vec<String> {
-        frr::FrrConfig::new(config, None).unwrap().commands(None).bgpd
+    fn bgpd(settings: &DaemonSettings) -> Vec<String> {
+        frr::FrrConfig::new(settings).unwrap().commands(None).bgpd
     }
 
     /// A neighbor with these fields besides its address and AS number.
@@ -655,7 +659,7 @@ mod tests {
             ),
             (
                 &router(&json!({})),
-                "ipv4 { next hop self; import none;",
+                "ipv4 { import none;",
                 "neighbor 10.0.0.1 route-map NOTHING in",
             ),
             (
@@ -663,7 +667,7 @@ mod tests {
                 "local fd00::11 as 64515;\n  neighbor fd00::1 as 64512;",
                 "neighbor fd00::1 update-source fd00::11",
             ),
-            (&v6, "ipv6 { next hop self; import none;", "neighbor fd00::1 activate"),
+            (&v6, "ipv6 { import none;", "neighbor fd00::1 activate"),
             (
                 &gateway,
                 "neighbor 10.0.0.1 as 64512;",
@@ -681,7 +685,7 @@ mod tests {
             ),
             (
                 &interface,
-                "ipv4 { extended next hop; next hop self; import none;",
+                "ipv4 { extended next hop; import none;",
                 "neighbor eth1 activate",
             ),
         ] {
@@ -710,7 +714,6 @@ mod tests {
         let neighbors = json!([
             {"address": "10.0.0.11", "as": 64515},
             {"address": "fd00::11", "as": 64515},
-            {"address": "192.168.56.11", "as": 64515},
             {"address": "10.0.0.12", "as": 64515},
             {"address": "10.1.0.1", "as": 64601, "nodeSelector": {"matchLabels": {"rack": "1"}}},
             {"address": "10.2.0.1", "as": 64602, "nodeSelector": {"matchLabels": {"rack": "2"}}},
@@ -720,7 +723,7 @@ mod tests {
             peers.collect::<Vec<_>>()
         };
         assert_eq!(
-            peers(&settings(&json!({"as": 64515, "neighbors": neighbors})).settings),
+            peers(&settings(&json!({"as": 64515, "neighbors": neighbors}))),
             ["10.0.0.12", "10.1.0.1"]
         );
         // Each node uses one object: of those with bgp, that which selects it.
@@ -818,142 +821,12 @@ mod tests {
         assert_eq!((closed.problems.len(), closed.settings.sessions.len()), (0, 0));
     }
 
-    #[test]
-    fn source_address_is_in_the_subnet_of_the_neighbor() {
-        for (address, more, expected) in [
-            ("10.0.0.1", json!({}), Some("10.0.0.11")),
-            ("192.168.56.1", json!({}), None),
-            ("192.168.56.1", json!({"as": 64515, "bfd": true}), None),
-            (
-                "192.168.56.1",
-                json!({"multihop": 2, "bfd": true}),
-                Some("192.168.56.11"),
-            ),
-            ("fd56::1", json!({}), Some("fd56::11")),
-            ("172.16.0.1", json!({"multihop": 2}), Some("10.0.0.11")),
-        ] {
-            let mut neighbor = router(&more);
-            neighbor["address"] = json!(address);
-            let config = settings(&json!({"as": 64515, "neighbors": [neighbor]}));
-            let expected = expected.map(|ip| ip.parse().unwrap());
-            assert_eq!(config.settings.sessions[0].source, expected, "{neighbor}");
-        }
-    }
-
-    #[test]
-    fn neighbor_needs_an_address_of_its_family_but_no_internal_ip() {
-        let neighbors = json!([{"address": "fd56::1", "as": 1}, {"address": "fd77::1", "as": 64515, "bfd": true}]);
-        let agents = [agent("default", &json!({"bgp": {"as": 64515, "neighbors": neighbors}}))];
-        let mut node = node();
-        node.addresses.retain(IpAddr::is_ipv4);
-        let sessions = decided_for(&node, Kind::Bird, &agents).settings.sessions;
-        let sources: Vec<_> = sessions.iter().map(|session| session.source).collect();
-        assert_eq!(sources, ["fd56::11".parse().ok(); 2]);
-
-        node.host_addresses.clear();
-        let plan = decided_for(&node, Kind::Bird, &agents);
-        assert!(plan.problems.is_empty() && plan.settings.sessions.is_empty());
-        assert!(
-            plan.warnings[1].contains("(fd77::1): node n1 has no IPv6 address"),
-            "{plan:?}"
-        );
-    }
-
-    #[test]
-    fn sessions_by_an_interface_are_direct() {
-        for (neighbor, sessions, warning) in [
-            (json!({"address": "gateway", "as": 64515}), 2, None),
-            (json!({"interface": "eth1", "as": 64515}), 1, None),
-            (
-                json!({"address": "gateway", "as": 64515, "multihop": 2}),
-                2,
-                Some("multihop is ignored for fe80::1%eth0"),
-            ),
-            (
-                json!({"interface": "eth1", "as": 64515, "multihop": 2}),
-                1,
-                Some("multihop is ignored for eth1"),
-            ),
-            (
-                json!({"address": "fe80::1", "as": 64515}),
-                0,
-                Some("(fe80::1): a link-local address gets no session"),
-            ),
-        ] {
-            let bgp = json!({"as": 64515, "neighbors": [neighbor]});
-            let plan = decided(Kind::Bird, &[agent("default", &json!({"bgp": bgp}))]);
-            assert_eq!(
-                (plan.problems.len(), plan.settings.sessions.len()),
-                (0, sessions),
-                "{plan:?}"
-            );
-            assert_eq!(plan.warnings.len(), usize::from(warning.is_some()), "{plan:?}");
-            assert!(plan.warnings.concat().contains(warning.unwrap_or_default()), "{plan:?}");
-            let text = bird::text(&plain(plan.settings));
-            assert_eq!(text.matches("\n  direct;").count(), sessions.min(1), "{text}");
-        }
-    }
-
-    #[test]
-    fn bfd_timers_that_frr_refuses_are_not_sent() {
-        let bgp = json!({"bfd": {"interval": 5, "multiplier": 5}});
-        let agents = [agent("default", &json!({"bgp": bgp}))];
-        let plan = decided(Kind::Frr, &agents);
-        assert!(
-            plan.problems[0].ends_with("bgp.bfd.interval is 5: FRR needs 10 or more"),
-            "{plan:?}"
-        );
-        assert_eq!(plan.settings.bfd, BFD);
-        assert_eq!(decided(Kind::Bird, &agents).settings.bfd, (5, 5));
-    }
-
-    #[test]
-    fn neighbor_with_its_own_as_reopens_no_other_session_of_frr() {
-        let first = json!({"address": "10.0.0.1", "as": 64512, "localAS": 64515});
-        let other = json!({"address": "10.0.0.9", "as": 64513, "localAS": 64601});
-        for asn in [json!(64515), json!(64999), Value::Null] {
-            let mut running: Option<frr::FrrConfig> = None;
-            for neighbors in [
-                json!([first]),
-                json!([other, first]),
-                json!([first, other]),
-                json!([other]),
-            ] {
-                let config = settings(&json!({"as": asn, "neighbors": neighbors}));
-                let config = frr::FrrConfig::new(&config, running.as_ref()).unwrap();
-                let commands = config.commands(running.as_ref()).bgpd.join("\n");
-                let reopens = commands.contains("no router bgp") || commands.contains("10.0.0.1 remote-as");
-                assert!(running.is_none() || !reopens, "{asn}, {neighbors}: {commands}");
-                running = Some(config);
-            }
-        }
-    }
-
-    #[test]
-    fn idle_session_of_frr_starts_without_bfd_and_gets_it_back() {
-        let bgp = json!({"as": 64515, "neighbors": [router(&json!({"bfd": true})), {"address": "10.0.0.2", "as": 1}]});
-        let config = frr::FrrConfig::new(&settings(&bgp), None).unwrap();
-        for (state, bfd, may_restart, expected) in [
-            ("Idle", Some("Down"), true, Some("no neighbor 10.0.0.1 bfd")),
-            ("Idle", Some("Down"), false, None),
-            ("Idle", Some("Up"), true, None),
-            ("Established", Some("Down"), true, None),
-            ("Established", None, false, Some("neighbor 10.0.0.1 bfd profile node")),
-            ("Idle", None, true, Some("neighbor 10.0.0.1 bfd profile node")),
-        ] {
-            let shown = json!({"10.0.0.1": {"bgpState": state, "peerBfdInfo": {"status": bfd}}, "10.0.0.2": {"bgpState": "Idle"}});
-            let commands = config.bfd_commands(&shown, may_restart);
-            assert_eq!(commands.get(1).map(String::as_str), expected, "{shown}");
-            assert!(!commands.concat().contains("10.0.0.2"), "{commands:?}");
-        }
-    }
-
     /// Sessions go down only if their own options change.
     #[test]
     fn frr_gets_only_what_changes() {
         let config = |communities: Value, neighbors: Value| {
             let bgp = json!({"as": 64515, "communities": communities, "neighbors": neighbors});
-            frr::FrrConfig::new(&settings(&bgp), None).unwrap()
+            frr::FrrConfig::new(&settings(&bgp)).unwrap()
         };
         let (one, two) = (
             json!({"address": "10.0.0.1", "as": 1}),
@@ -997,7 +870,7 @@ mod tests {
     #[test]
     fn frr_has_internal_sessions_in_one_as_only() {
         let neighbor = |ip: &str, asn: u32, local: u32| json!({"address": ip, "as": asn, "localAS": local});
-        let of = |neighbors: Value| frr::FrrConfig::new(&settings(&json!({"neighbors": neighbors})), None);
+        let of = |neighbors: Value| frr::FrrConfig::new(&settings(&json!({"neighbors": neighbors})));
         let mixed = of(json!([neighbor("10.0.0.1", 1, 2), neighbor("10.0.0.2", 3, 3)]))
             .unwrap()
             .commands(None)
@@ -1028,17 +901,14 @@ mod tests {
             "usual",
             &json!({"remote": {"v4pool": {"subnet": "10.201.0.0/24", "pool": "10.201.0.0/24"}}}),
         );
-        let (table, problems) = RouteTable::default().updated(&[&edge, &usual]);
+        let (groups, problems) = read_groups(&[&edge, &usual]);
         assert_eq!(problems, [""; 0]);
         let neighbors = json!([
             {"name": "tor", "address": "10.0.0.1", "as": 1}, {"name": "tor", "address": "fd00::1", "as": 64515},
             {"address": "10.0.0.2", "as": 2}, {"address": "10.0.0.3", "as": 3},
         ]);
         let bgp = json!({"as": 64515, "communities": ["9:9"], "neighbors": neighbors});
-        let settings = DaemonConfig {
-            groups: table.groups(),
-            ..settings(&bgp)
-        };
+        let settings = decided_with(Kind::Bird, &[agent("default", &json!({"bgp": bgp}))], &groups).settings;
         let text = bird::text(&settings);
         let attributes = "bgp_community.add((1, 2)); bgp_large_community.add((1, 2, 3)); bgp_community.add((65535, 65281)); bgp_local_pref = 200; \
                           bgp_med = 5;";
@@ -1085,7 +955,7 @@ mod tests {
             "bad",
             &json!({"remote": {"v4pool": {"subnet": "10.9.0.0/24", "pool": "10.9.0.0/24"}}, "routes": [{"communities": ["x"]}]}),
         );
-        let (_, problems) = RouteTable::default().updated(&[&one, &two, &bad]);
+        let (_, problems) = read_groups(&[&one, &two, &bad]);
         assert_eq!(problems.len(), 2, "{problems:?}");
         assert!(
             problems[0].starts_with("ServiceGroups one and two have different routes for 10.200.0.0/24"),
@@ -1115,10 +985,9 @@ mod tests {
                 }
                 spec["bgp"] = bgp;
                 let decision = decided(Kind::Bird, &[agent("default", &spec)]);
-                let config = plain(decision.settings);
-                let text = bird::text(&config);
+                let text = bird::text(&decision.settings);
                 let quotes = text.matches('"').count();
-                (decision.problems.is_empty(), text.lines().count(), quotes, bgpd(&config).len())
+                (decision.problems.is_empty(), text.lines().count(), quotes, bgpd(&decision.settings).len())
             };
             let (is_valid, lines, quotes, commands) = shape(&text);
             if is_valid {

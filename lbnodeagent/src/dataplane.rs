@@ -1,7 +1,7 @@
 //! Packets of connections: rules in `nf_tables`, and the state of kube-proxy.
 
 pub mod bypass;
-pub mod director;
+pub mod forwarding;
 pub(crate) mod netfilter;
 pub mod port_filter;
 pub mod proxy;

@@ -96,7 +96,7 @@ async fn run() -> anyhow::Result<()> {
         routers_follow_in: Duration::from_secs(flags.routers_follow_seconds.into()),
         routing_daemon: Some(flags.routing_daemon),
         bypasses: flags.bypass_dead_nodes,
-        sends_flows_on: flags.send_flows_on,
+        forwards: flags.send_flows_on,
         reset_after: (flags.reset_after_seconds > 0).then(|| Duration::from_secs(flags.reset_after_seconds.into())),
         proxy_port: Some(flags.kube_proxy_health_port).filter(|port| *port > 0),
     };

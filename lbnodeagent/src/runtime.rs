@@ -22,8 +22,10 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::agent::{Agent, Effect, Facts, Host, Input, Job, JobResult, Now, SentOn, Settings};
+use crate::dataplane::forwarding::evidence::Probe;
+use crate::dataplane::forwarding::{self, Check, TableUpdate};
 use crate::dataplane::port_filter::{self, FilterChange, Fingerprint};
-use crate::dataplane::{bypass, director, netfilter, proxy};
+use crate::dataplane::{bypass, netfilter, proxy};
 use crate::liveness::allowlist::PeerAllowlist;
 use crate::liveness::members::{self, Keys, Living, Members, MembersError, Peers};
 use crate::liveness::standby::{self, Term, Verdict, Watcher, WatcherError};
@@ -308,12 +310,12 @@ impl Host for Linux<'_> {
         self.kernel.ensure_dummy(name).await
     }
 
-    async fn forward(&mut self, news: director::News) -> SentOn {
-        if !news.families.is_empty() && !netfilter::is_tracking() {
+    async fn forward(&mut self, update: TableUpdate) -> SentOn {
+        if !update.families.is_empty() && !netfilter::is_tracking() {
             return SentOn::NotNow;
         }
-        let tell = move || director::nft::tell(&news, bypass::nft::masquerade, director::TIMEOUT);
-        beside(tell).await.map_or_else(SentOn::Refused, |()| SentOn::Done)
+        let apply = move || forwarding::nft::apply(&update, bypass::nft::masquerade, forwarding::ELEMENT_TIMEOUT);
+        beside(apply).await.map_or_else(SentOn::Refused, |()| SentOn::Done)
     }
 
     async fn filter_ports(&mut self, change: FilterChange) -> io::Result<Fingerprint> {
@@ -424,6 +426,7 @@ impl Linux<'_> {
     /// Runs a job in a task of its own.
     fn start(&mut self, job: Job) {
         let (client, settings, inputs) = (self.client.clone(), self.settings.clone(), self.inputs.clone());
+        let announcer = self.announcer.clone();
         let is_write = matches!(job, Job::WriteLbNode(..));
         // The last status of an agent that leaves must not overtake the one before it.
         let before = self.writing.take_if(|_| is_write);
@@ -431,7 +434,7 @@ impl Linux<'_> {
             if let Some(before) = before {
                 let _ = before.await;
             }
-            let _ = inputs.send(Input::Done(work(job, &client, &settings).await));
+            let _ = inputs.send(Input::Done(work(job, &client, &settings, &announcer).await));
         });
         if is_write {
             self.writing = Some(task);
@@ -440,7 +443,7 @@ impl Linux<'_> {
 }
 
 /// Does a job.
-async fn work(job: Job, client: &Client, settings: &Settings) -> JobResult {
+async fn work(job: Job, client: &Client, settings: &Settings, announcer: &Announcer) -> JobResult {
     match job {
         Job::WriteLbNode(owner, status) => {
             JobResult::LbNode(lbnode::write(client, &settings.namespace, &settings.node, owner, &status).await)
@@ -449,7 +452,7 @@ async fn work(job: Job, client: &Client, settings: &Settings) -> JobResult {
             JobResult::Suspect(name, suspect, bypass::jobs::answers_at(suspect.address).await)
         }
         Job::Bypass(change) => JobResult::Bypass(beside(|| change.apply()).await),
-        Job::ReadCounters => JobResult::Counters(beside(|| Ok(director::nft::counted())).await.unwrap_or_default()),
+        Job::CheckForwarding(probes) => JobResult::Forwarding(check_forwarding(announcer, &probes).await),
         Job::CheckPortFilter(expected) => {
             let found = beside(port_filter::nft::read_fingerprint).await;
             JobResult::PortFilter(found.is_ok_and(|found| found != expected).then_some(expected))
@@ -459,6 +462,15 @@ async fn work(job: Job, client: &Client, settings: &Settings) -> JobResult {
         Job::ReadProxyRules => JobResult::ProxyRules(proxy::rules_in_kernel(settings.host).await),
         Job::ReadRoutes(daemon, vips) => JobResult::Routes(DaemonState::read(&daemon, &vips).await),
     }
+}
+
+async fn check_forwarding(announcer: &Announcer, probes: &[Probe]) -> Check {
+    let probes = forwarding::probe::run(announcer, probes).await.unwrap_or_else(|error| {
+        tracing::debug!(%error, "forwarding was not probed");
+        Vec::new()
+    });
+    let tables = forwarding::nft::read();
+    Check { tables, probes }
 }
 
 /// Runs blocking work on a thread of its own, so that gossip goes on.

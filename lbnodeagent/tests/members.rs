@@ -100,6 +100,8 @@ fn three_members_see_each_other_and_what_each_says_about_itself() {
             reads_selectors: true,
             reads_recorded_selectors: true,
             directs: true,
+            answers_probes: true,
+            lacks_evidence: true,
             given_back: 3,
             generation: 7,
             subnets: ["10.31.0.0/16", "2001:db8::/64"]

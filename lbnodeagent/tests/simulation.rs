@@ -27,7 +27,8 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::watcher::Event as Watched;
 use lbnodeagent::agent::{Agent, Effect, Facts, Host, Input, Job, JobResult, Now, SentOn, Settings};
-use lbnodeagent::dataplane::director;
+use lbnodeagent::dataplane::forwarding::nft::Counts;
+use lbnodeagent::dataplane::forwarding::{Check, TableUpdate};
 use lbnodeagent::dataplane::port_filter::{FilterChange, Fingerprint};
 use lbnodeagent::liveness::members::{Living, Member, Meta};
 use lbnodeagent::liveness::standby::packet::node_id;
@@ -985,7 +986,7 @@ impl World {
             routers_follow_in: Duration::ZERO,
             routing_daemon: None,
             bypasses: true,
-            sends_flows_on: true,
+            forwards: true,
             reset_after: None,
             proxy_port: None,
         };
@@ -1206,7 +1207,12 @@ impl World {
                 JobResult::Suspect(name, suspect, self.are_connected(node, other, Family::V4))
             }
             Job::Bypass(_) => JobResult::Bypass(Ok(())),
-            Job::ReadCounters => JobResult::Counters(BTreeMap::new()),
+            Job::CheckForwarding(probes) => JobResult::Forwarding(Check {
+                tables: [Family::V4, Family::V6]
+                    .map(|family| (family, Counts::default()))
+                    .into(),
+                probes: probes.into_iter().map(|probe| (probe, Ok(()))).collect(),
+            }),
             Job::ProbeApiServer => JobResult::ApiServer(self.nodes[node].is_reached_by(Family::V4)),
             Job::ReadProxyRules => JobResult::ProxyRules(Some(self.nodes[node].has_rules)),
             Job::CheckPortFilter(_) | Job::ProbeProxy(_) | Job::ReadRoutes(..) => panic!("{job:?} is not configured"),
@@ -1624,8 +1630,8 @@ impl Host for Model<'_> {
         })
     }
 
-    async fn forward(&mut self, news: director::News) -> SentOn {
-        if news.new.values().any(|vip| vip.former.is_some()) {
+    async fn forward(&mut self, update: TableUpdate) -> SentOn {
+        if update.added.values().any(|vip| vip.former.is_some()) {
             self.reach(1);
         }
         if self.world.nodes[self.node].lacks_dup {

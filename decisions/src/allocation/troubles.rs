@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crds::event::{Notice, Reason, cut};
-use crds::lbnode::{ESTABLISHED, LBNodeStatus, MOST_PROBLEM, RENEW_SECONDS, RoutingDaemon, Session};
+use crds::lbnode::{ESTABLISHED, ForwardingStatus, LBNodeStatus, MOST_PROBLEM, RENEW_SECONDS, RoutingDaemon, Session};
 
 use crate::allocation::sentence::{self, sentence};
 
@@ -19,6 +19,7 @@ pub struct Health {
     is_withdrawn: bool,
     problem: Option<String>,
     daemon: Option<RoutingDaemon>,
+    forwarding: Option<ForwardingStatus>,
 }
 
 impl Health {
@@ -29,6 +30,11 @@ impl Health {
             is_withdrawn: status.withdrawn,
             problem: status.problem.as_deref().map(|problem| cut(problem, MOST_PROBLEM)),
             daemon: status.routing_daemon.as_ref().map(bounded),
+            forwarding: status.forwarding.as_ref().map(|forwarding| ForwardingStatus {
+                active: forwarding.active,
+                reason: sentence(&forwarding.reason),
+                message: cut(&forwarding.message, MOST_PROBLEM),
+            }),
         }
     }
 }
@@ -66,10 +72,18 @@ enum Kind {
     Problem,
     Daemon,
     Session,
+    Forwarding,
 }
 
 impl Kind {
-    const ALL: [Self; 5] = [Self::Alone, Self::Silent, Self::Problem, Self::Daemon, Self::Session];
+    const ALL: [Self; 6] = [
+        Self::Alone,
+        Self::Silent,
+        Self::Problem,
+        Self::Daemon,
+        Self::Session,
+        Self::Forwarding,
+    ];
 
     const fn reasons(self) -> (Reason, Reason) {
         match self {
@@ -78,6 +92,7 @@ impl Kind {
             Self::Problem => (Reason::NodeProblem, Reason::NodeRight),
             Self::Daemon => (Reason::RoutingDaemonSilent, Reason::RoutingDaemonAnswers),
             Self::Session => (Reason::BGPSessionDown, Reason::BGPSessionsUp),
+            Self::Forwarding => (Reason::ForwardingOff, Reason::ForwardingOn),
         }
     }
 
@@ -87,7 +102,7 @@ impl Kind {
         match self {
             Self::Alone => Duration::from_secs(5),
             Self::Silent => Duration::from_mins(1),
-            Self::Problem | Self::Daemon | Self::Session => Duration::from_secs(10),
+            Self::Problem | Self::Daemon | Self::Session | Self::Forwarding => Duration::from_secs(10),
         }
     }
 
@@ -96,7 +111,7 @@ impl Kind {
         match self {
             Self::Alone => Duration::from_secs(20),
             Self::Silent => Duration::ZERO,
-            Self::Problem | Self::Daemon | Self::Session => Duration::from_secs(10),
+            Self::Problem | Self::Daemon | Self::Session | Self::Forwarding => Duration::from_secs(10),
         }
     }
 }
@@ -248,6 +263,7 @@ impl Troubles {
                     Kind::Problem => problem(node),
                     Kind::Daemon => daemon(name, node),
                     Kind::Session => sessions(name, node),
+                    Kind::Forwarding => forwarding(name, node),
                 };
                 let is_trouble = matches!(finding, Finding::Trouble(_));
                 if is_trouble || states.is_some_and(|states| states.contains_key(&kind)) {
@@ -321,6 +337,17 @@ fn problem(node: &Node) -> Finding {
     }
 }
 
+fn forwarding(name: &str, node: &Node) -> Finding {
+    match &node.health.forwarding {
+        Some(status) if status.active => Finding::Well,
+        Some(status) if status.is_fault() => Finding::Trouble(format!(
+            "On node {name}, {}. Services still answer, but open connections break if the node with their address dies",
+            status.message
+        )),
+        _ => Finding::Unknown,
+    }
+}
+
 fn daemon(name: &str, node: &Node) -> Finding {
     match &node.health.daemon {
         None => Finding::Unknown,
@@ -376,6 +403,7 @@ fn over_in_words(kind: Kind, node: &str, health: &Health) -> String {
         Kind::Silent => format!("The agent of node {node} writes its LBNode again"),
         Kind::Problem => format!("All problems of node {node} are resolved"),
         Kind::Daemon => format!("{daemon} on node {node} answers again"),
+        Kind::Forwarding => format!("Forwarding is on again on node {node}"),
         Kind::Session => format!("All BGP sessions of {daemon} on node {node} are established"),
     }
 }

@@ -4,6 +4,7 @@
 //! interface, one of them announces it; if none has, every eligible node binds it to the dummy interface.
 //! All agents decide alike, since each says in its gossip metadata which subnets it has.
 
+mod forwarding;
 mod groups;
 mod interfaces;
 mod labels;
@@ -16,6 +17,8 @@ use std::sync::Arc;
 
 use crds::servicegroup::Group;
 use crds::{Announce, Family, Pool};
+use forwarding::ClusterForwarding;
+pub use forwarding::ForwardingMode;
 pub use groups::{Groups, Ranking};
 use interfaces::Offers;
 pub use interfaces::{Usual, left_out, macs, offered, subnets};
@@ -104,6 +107,10 @@ pub struct Candidate {
     pub ignores_recorded_selectors: bool,
     /// This node and that one do not forward all packets to nodes with Pods.
     pub is_apart: bool,
+    /// Its agent is of a release that forwards without evidence.
+    pub ignores_evidence: bool,
+    /// This node or that one has evidence that forwarding fails.
+    pub lacks_evidence: bool,
     /// State in the gossip.
     pub standing: Standing,
 }
@@ -221,14 +228,12 @@ impl PlanInput<'_> {
         self.others().all(|it| !it.ignores_selectors)
     }
 
-    /// Whether packets reach a Pod whichever node receives them. If not, an address with traffic policy Local follows its Pods, as it does in
-    /// older releases.
-    fn all_direct(&self) -> bool {
-        self.others().all(|it| !it.is_apart)
+    fn forwarding(&self) -> ClusterForwarding {
+        ClusterForwarding::of(self.others())
     }
 
     /// The other nodes that may have VIPs.
-    fn others(&self) -> impl Iterator<Item = &Candidate> {
+    fn others(&self) -> impl Iterator<Item = &Candidate> + Clone {
         let others = self.candidates.iter().filter(|(name, _)| *name != self.node);
         others.map(|(_, it)| it).filter(|it| {
             !it.is_withdrawn && !it.addresses.is_empty() && it.standing != Standing::Departed(Since::LongAgo)
@@ -423,7 +428,7 @@ pub fn plan(picture: &PlanInput<'_>) -> Plan {
 pub fn decide(picture: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) -> Plan {
     let offers = Offers::of(picture.kernel, picture.config);
     let in_use = picture.in_use();
-    let (heeds_labels, is_directed) = (picture.all_read_selectors(), picture.all_direct());
+    let (heeds_labels, forwarding) = (picture.all_read_selectors(), picture.forwarding());
     let cluster_ip = User::ClusterIp;
     let mut plan = Plan::default();
     for ip in vips {
@@ -431,7 +436,7 @@ pub fn decide(picture: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) -
             ip,
             users: picture.services.users(ip).map(|(_, service)| service).collect(),
             heeds_labels,
-            is_directed,
+            forwarding,
         };
         if vip.users.is_empty() {
             continue;
@@ -453,7 +458,7 @@ pub fn decide(picture: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) -
 pub fn upcoming(picture: &PlanInput<'_>) -> BTreeSet<Place> {
     let offers = Offers::of(picture.kernel, picture.config);
     let in_use = picture.in_use();
-    let (heeds_labels, is_directed) = (picture.all_read_selectors(), picture.all_direct());
+    let (heeds_labels, forwarding) = (picture.all_read_selectors(), picture.forwarding());
     let mut upcoming = BTreeSet::new();
     let local = picture
         .groups
@@ -474,7 +479,7 @@ pub fn upcoming(picture: &PlanInput<'_>) -> BTreeSet<Place> {
                 ip,
                 users: vec![&service],
                 heeds_labels,
-                is_directed,
+                forwarding,
             };
             let verdict = judge(picture, &offers, &vip, &mut Watches::new());
             if let Verdict::Unclear(placed) | Verdict::Taken(placed, _) | Verdict::Local(placed) = verdict {
@@ -509,7 +514,7 @@ pub fn without_successor(picture: &PlanInput<'_>, held: &[Address]) -> BTreeSet<
             ip,
             users: picture.services.users(ip).map(|(_, service)| service).collect(),
             heeds_labels: true,
-            is_directed: false,
+            forwarding: ClusterForwarding::Incomplete,
         };
         let is_selected = selected_nodes(picture, &vip);
         picture.candidates.iter().any(|(name, other)| {
@@ -627,9 +632,10 @@ fn candidates<'a>(picture: &'a PlanInput<'_>, of: &Vip<'_>) -> Box<dyn Iterator<
     let vip = of.ip;
     // An affinity says nothing where the address is shared.
     let is_alone = of.users.len() == 1;
-    let is_directed = of.is_directed && has_room(&of.users);
+    let has_room = has_room(&of.users);
     let asks = |service: &Announced| {
-        let needs_endpoints = service.is_traffic_local && !(is_directed && is_forwarded(picture.groups, service));
+        let needs_endpoints =
+            service.is_traffic_local && !(has_room && of.forwarding.is_reliable(picture.groups, service));
         needs_endpoints || (service.is_drawn_to_endpoints && is_alone)
     };
     // As with `heeds_labels`, all agents must elect among the same nodes.
@@ -670,13 +676,6 @@ fn candidates<'a>(picture: &'a PlanInput<'_>, of: &Vip<'_>) -> Box<dyn Iterator<
     Box::new(all.filter_map(with_candidate).filter(is_near))
 }
 
-/// Whether nodes forward the packets of a Service to those with Pods, as far as its group and its ports allow it.
-fn is_forwarded(groups: &Groups, service: &Announced) -> bool {
-    let mut own = service.groups.iter().filter_map(|name| groups.get(name.as_str()));
-    let mut ports = service.ports.iter();
-    own.all(|group| group.returns_directly) && ports.all(|port| matches!(port.protocol, slice::TCP | slice::UDP))
-}
-
 /// Whether the kernel's table has room for all ports of the Services that share a VIP.
 fn has_room(users: &[&Announced]) -> bool {
     users.iter().map(|service| service.ports.len()).sum::<usize>() <= crds::slim::MOST_PORTS
@@ -704,14 +703,14 @@ pub fn out_of_reach(picture: &PlanInput<'_>, plan: &Plan) -> BTreeMap<(IpAddr, c
         };
         let users: Vec<_> = picture.services.users(*ip).map(|(_, service)| service).collect();
         let is_shared = users.len() > 1;
-        let is_directed = is_shared && has_room(&users) && picture.all_direct();
+        let is_forwarded = |service| has_room(&users) && picture.forwarding().forwards(picture.groups, service);
         for (key, service) in picture.services.users(*ip) {
             if !service.is_traffic_local || service.endpoint_nodes.is_empty() || service.has_endpoint_on(picture.node) {
                 continue;
             }
             if matches!(verdict, Verdict::Local(_)) && service.endpoint_nodes.iter().all(is_far) {
                 found.insert((*ip, key.clone()), OutOfReach::OtherSubnet);
-            } else if is_shared && !(is_directed && is_forwarded(picture.groups, service)) {
+            } else if is_shared && !is_forwarded(service) {
                 found.insert((*ip, key.clone()), OutOfReach::NoCommonNode);
             }
         }
@@ -764,6 +763,18 @@ fn selected_nodes<'a>(picture: &PlanInput<'a>, of: &Vip<'_>) -> impl Fn(&str) ->
         ranking.is_none_or(|ranking| ranking.place(name).is_some())
             && recorded.is_none_or(|selector| groups.selects(selector, name))
     }
+}
+
+/// The last `nodeSelector` of a VIP of a Service, if no group contains it.
+pub fn selector_of<'a>(groups: &Groups, service: &'a Announced, vip: IpAddr) -> Option<&'a Selector> {
+    let (_, selector) = service.node_selectors.iter().find(|(ip, _)| *ip == vip)?;
+    is_ungrouped(groups, service, vip).then_some(selector)
+}
+
+/// The name of the group that selects the nodes for a VIP of a Service.
+pub fn group_of<'a>(groups: &'a Groups, service: &'a Announced, vip: IpAddr) -> Option<&'a str> {
+    let pooled = pool_of(groups, service, vip).map(|(name, ..)| name);
+    pooled.or_else(|| service.groups.first().map(SmolStr::as_str))
 }
 
 /// Explains to users that no node may announce an address.
@@ -1496,7 +1507,7 @@ mod tests {
             protocol,
             port: 80,
         };
-        for (protocol, expected) in [(slice::TCP, mine), (slice::UDP, mine), (132, &*its)] {
+        for (protocol, expected) in [(slice::TCP, mine), (slice::UDP, &*its), (132, &*its)] {
             let service = Announced {
                 ports: [port(slice::TCP), port(protocol)].into(),
                 ..service.clone()

@@ -14,7 +14,7 @@ use crds::mirror::Keep;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
-use serde::de::{SeqAccess, Visitor};
+use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use smol_str::SmolStr;
 
@@ -205,6 +205,8 @@ pub struct Usable {
     pub ports: Box<[Port]>,
     /// These are all.
     pub is_whole: bool,
+    /// Whether endpoints have topology hints, as with `trafficDistribution`.
+    pub has_hints: bool,
 }
 
 /// Where an endpoint is.
@@ -229,6 +231,13 @@ pub struct Port {
     pub port: u16,
 }
 
+impl Port {
+    /// Whether it is the port of FTP or TFTP. Their data arrives at other ports, and only the node with the first connection expects it.
+    pub const fn needs_helper(&self) -> bool {
+        matches!((self.protocol, self.port), (TCP, 21) | (UDP, 69))
+    }
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Endpoint {
@@ -237,6 +246,7 @@ struct Endpoint {
     node_name: Option<NodeId>,
     #[serde(default)]
     addresses: Option<Vec<String>>,
+    hints: Option<IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
@@ -278,12 +288,13 @@ fn usable<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Usable, D::Error
             let mut is_any = false;
             let mut addresses = Vec::new();
             let mut places = Vec::new();
-            let mut is_whole = true;
+            let (mut is_whole, mut has_hints) = (true, false);
             while let Some(endpoint) = endpoints.next_element::<Endpoint>()? {
                 if addresses.len() < MOST {
                     let texts = endpoint.addresses.iter().flatten();
                     addresses.extend(texts.take(MOST).filter_map(|text| text.parse::<IpAddr>().ok()));
                 }
+                has_hints |= endpoint.hints.is_some();
                 let conditions = endpoint.conditions.unwrap_or_default();
                 let is_ready = conditions.is_ready();
                 let nodes = if is_ready {
@@ -319,6 +330,7 @@ fn usable<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Usable, D::Error
                 endpoints: places.into(),
                 ports: Box::default(),
                 is_whole,
+                has_hints,
             })
         }
     }

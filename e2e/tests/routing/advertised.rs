@@ -78,10 +78,15 @@ fn a_node_says_which_addresses_its_daemon_advertises_to_nobody() -> Result<()> {
         }
 
         // A prefix around it will do.
-        let aggregated = filtered.edited(
-            "protocol device",
-            "protocol static { ipv4; route 10.200.0.0/24 blackhole; }\nprotocol device",
-        );
+        let aggregated = filtered
+            .edited(
+                "protocol device",
+                "protocol static { ipv4; route 10.200.0.0/24 blackhole; }\nprotocol device",
+            )
+            .edited(
+                "export where source = RTS_DEVICE",
+                "export where source ~ [ RTS_DEVICE, RTS_STATIC ]",
+            );
         bird.reconfigure(&aggregated).await?;
         frr.shell(
             "configure terminal\nrouter bgp 64515\nno bgp network import-check\naddress-family ipv4 unicast\nnetwork 10.200.0.0/24",

@@ -52,7 +52,7 @@ fn node_death(daemon: Daemon, node: &str, router_file: &str) -> Result<Duration>
         apply_services(&lab).await?;
         one_pod_on_the_first_node(&lab).await?;
         let neighbours = lab.nodes().iter().filter(|node| node.ns != "m");
-        let config = super::with_listed_workers(Config::read(router_file)?, &lab)
+        let config = Config::read(router_file)?
             .with_nodes(neighbours)
             .with("IPV4", "10.31.254.251");
         lab.start_speaker(Daemon::Frr, "router", &config).await?;

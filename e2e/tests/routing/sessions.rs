@@ -12,7 +12,7 @@ use super::flows::Flows;
 use super::stage::{SOON, Stage, VIP, VIP6, apply_services, router};
 
 /// The nodes, with the `DaemonSet` on each and the socket of its daemon.
-pub(super) const DAEMONS: [(&str, &str, &str); 2] = [
+const DAEMONS: [(&str, &str, &str); 2] = [
     ("w11", "purelb-bird", "bird=/run/purelb/bird/bird.ctl"),
     ("w12", "frr", "frr=/run/purelb/frr/bgpd.vty"),
 ];
@@ -24,7 +24,7 @@ fn socket(lab: &Lab, node: &str, daemon: &str) -> Result<String> {
 }
 
 /// Sets `bgp` of the LBNodeAgent `default`, in place of what it was.
-pub(super) async fn configure(lab: &Lab, bgp: &Value) -> Result<()> {
+async fn configure(lab: &Lab, bgp: &Value) -> Result<()> {
     let patch = json!([{"op": "add", "path": "/spec/bgp", "value": bgp}]).to_string();
     let patch = [
         "patch",
@@ -40,16 +40,8 @@ pub(super) async fn configure(lab: &Lab, bgp: &Value) -> Result<()> {
     Ok(())
 }
 
-/// An object with one more field.
-pub(super) fn with_field(mut object: Value, name: &str, value: Value) -> Value {
-    if let Some(fields) = object.as_object_mut() {
-        fields.insert(name.to_owned(), value);
-    }
-    object
-}
-
 /// Makes both daemons run on their nodes, and returns their processes.
-pub(super) async fn run_daemons(lab: &Lab) -> Result<BTreeMap<String, Process>> {
+async fn run_daemons(lab: &Lab) -> Result<BTreeMap<String, Process>> {
     lab.kubectl(["label", "node", &lab.node("w11")?.name, "purelb.io/bgp=true"])
         .await?;
     lab.kubectl(["label", "node", &lab.node("w12")?.name, "daemon=frr"])
@@ -67,7 +59,7 @@ pub(super) async fn run_daemons(lab: &Lab) -> Result<BTreeMap<String, Process>> 
     Ok(processes)
 }
 
-pub(super) async fn start_agents(lab: &Lab) -> Result<()> {
+async fn start_agents(lab: &Lab) -> Result<()> {
     lab.start_agent("m").await?;
     for (node, _, daemon) in DAEMONS {
         let daemon = socket(lab, node, daemon)?;
@@ -92,7 +84,7 @@ fn are_same(now: &BTreeMap<String, u64>, before: &BTreeMap<String, u64>) -> bool
     now.len() == before.len() && pairs.all(|(one, other)| one.0 == other.0 && one.1.abs_diff(*other.1) <= 1)
 }
 
-/// Waits until the router learns an address from these nodes and no others.
+/// Waits until the router learns an address from these nodes and no others. It prefers the routes of BIRD, whose origin is another.
 async fn learns_from(lab: &Lab, router: &Speaker, nodes: &[&str]) -> Result<()> {
     let expected = nodes.iter().map(|node| Ok(lab.node(node)?.ipv4.to_string()));
     let expected = expected.collect::<Result<BTreeSet<_>>>()?;
@@ -151,9 +143,6 @@ fn sessions_and_connections_outlive_ten_changes_and_an_invalid_one() -> Result<(
         let stage = Stage::new(&lab, &["w11", "w12"], vec![router("router")], &[]).await?;
         learns_from(&lab, &upstream, &["w11", "w12"]).await?;
         hears(&upstream, VIP, 2, &["64515:99"]).await?;
-        stage
-            .routes_are("BIRD and FRR are equal next hops", &stage.usual())
-            .await?;
         let opened = established(&upstream).await?;
         ensure!(opened.len() == 4, "{opened:?}");
         for vip in [VIP, VIP6] {
@@ -295,7 +284,7 @@ fn graceful_restart_is_for_crashes_only() -> Result<()> {
 /// Ends a routing daemon without a word to its neighbours, and the program beside it.
 async fn crash(lab: &Lab, node: &str, processes: &BTreeMap<String, Process>) -> Result<()> {
     let own = "readlink /proc/$pid/ns/net | grep -Fqx \"$(readlink /proc/self/ns/net)\"";
-    let kill = format!("for pid in $(pgrep -x 'bird|bgpd|zebra|bfdd|mgmtd'); do {own} && kill -9 $pid; done; true");
+    let kill = format!("for pid in $(pgrep -x 'bird|bgpd|zebra|bfdd'); do {own} && kill -9 $pid; done; true");
     lab.exec(node, ["sh", "-c", &kill]).await?;
     for name in [node.to_owned(), format!("{node} bgp")] {
         processes.get(&name).context("no such process")?.kill().await?;
@@ -411,7 +400,7 @@ fn each_router_learns_what_the_routes_of_a_group_say() -> Result<()> {
     })
 }
 
-pub(super) async fn set_routes(lab: &Lab, group: &str, routes: &Value) -> Result<()> {
+async fn set_routes(lab: &Lab, group: &str, routes: &Value) -> Result<()> {
     let patch = json!({"spec": {"routes": routes}}).to_string();
     let patch = [
         "patch",

@@ -136,6 +136,12 @@ codes! {
          of this node can fail."
         "`kubectl get pods -n kube-system -o wide --field-selector spec.nodeName=NODE`"
         "Read the log of kube-proxy on that node and restart it.";
+    PLB215 Warning "the host or the network prevents forwarding"
+        "The node serves the connections that it receives, as with plain layer 2. Services answer, but their open connections break if the node \
+         with their address dies."
+        "`kubectl get lbnodes -n purelb -o wide`"
+        "Change what the message names; [Failover](failover.md#when-forwarding-is-off) lists all causes. To accept it, set \
+         `directServerReturn: false` in the ServiceGroups.";
     PLB219 Warning "addresses of Services open the ports of a node"
         "The node's agent cannot close other ports than those of the Services. So daemons of the node, such as SSH, and NodePorts answer \
          on these addresses. The Services work."

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crds::lbnode::split_problems;
+use crds::lbnode::{ForwardingStatus, split_problems};
 use decisions::placement::config::{ConfigError, title};
 use decisions::placement::problem::{CLOSED_PORT, KUBE_PROXY, OPEN_PORTS};
 use kube::ResourceExt;
 
 use super::{
     Finding, PLB201, PLB202, PLB203, PLB204, PLB205, PLB206, PLB207, PLB208, PLB209, PLB210, PLB211, PLB212, PLB213,
-    PLB214, PLB219,
+    PLB214, PLB215, PLB219,
 };
 use crate::render::some;
 use crate::view::{Agent, Presence, View};
@@ -21,6 +21,7 @@ pub(super) fn findings(view: &View<'_>) -> Vec<Finding> {
     let mut found = of_gossip(view);
     found.extend(of_configuration(view));
     found.extend(of_problems(view));
+    found.extend(of_forwarding(view));
     found.extend(of_sessions(view));
     found.extend(of_proxy(view));
     found
@@ -184,6 +185,19 @@ fn of_problems(view: &View<'_>) -> Vec<Finding> {
         found.push(Finding::new(&PLB208, "Nodes", message));
     }
     found
+}
+
+/// One finding for each cause, with the message of its first node.
+fn of_forwarding(view: &View<'_>) -> Vec<Finding> {
+    let faults = view.forwarding().into_iter().filter(|(status, _)| status.is_fault());
+    let finding = |(status, nodes): (&ForwardingStatus, Vec<&str>)| {
+        Finding::new(
+            &PLB215,
+            format!("Node {}", some(nodes, NAMED, ", ")),
+            status.message.as_str(),
+        )
+    };
+    faults.map(finding).collect()
 }
 
 fn of_sessions(view: &View<'_>) -> Vec<Finding> {

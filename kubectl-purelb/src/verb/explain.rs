@@ -11,6 +11,7 @@ use crds::{Announce, Family, ServiceKey, annotations};
 use decisions::allocation::decide::decide;
 use decisions::allocation::record::Standing;
 use decisions::allocation::request::Reading;
+use decisions::placement::plan::ForwardingMode;
 use ipnet::IpNet;
 use serde::Serialize;
 
@@ -143,6 +144,7 @@ fn service(view: &View<'_>, key: &ServiceKey) -> Explained {
         announced(&mut facts, view, vip);
     }
     traffic(&mut facts, view, key, holding);
+    forwarding(&mut facts, view, key, holding);
     moved(&mut facts, view, holding);
     explained.facts = facts.0;
     explained.steps = steps(view, key, holding);
@@ -511,6 +513,33 @@ fn traffic(facts: &mut Facts, view: &View<'_>, key: &ServiceKey, holding: &Holdi
         format!("ready endpoints on {}", some(&announced.endpoint_nodes, 4, ", "))
     };
     facts.add("traffic", format!("{endpoints}; policy {policy}: {sees}"));
+}
+
+/// Whether the nodes that receive the Service's packets forward new connections.
+fn forwarding(facts: &mut Facts, view: &View<'_>, key: &ServiceKey, holding: &Holding<'_>) {
+    let Some(service) = view.announced(key) else { return };
+    let receives = |node: &&str| {
+        holding.vips.iter().any(|vip| match &vip.voice {
+            Voice::Local { node: owner, .. } => owner == node,
+            Voice::Routed { .. } => true,
+            Voice::Nobody { .. } | Voice::Unsaid => false,
+        })
+    };
+
+    for (status, mut nodes) in view.forwarding() {
+        nodes.retain(receives);
+        let state = match ForwardingMode::of(view.picture.groups(), service) {
+            ForwardingMode::Never => "off: its group has directServerReturn: false",
+            ForwardingMode::Always if status.needs_evidence() => "on: its group has directServerReturn: true",
+            ForwardingMode::Auto if service.is_sticky => {
+                "off: session affinity needs directServerReturn: true in its group"
+            }
+            _ => status.message.trim_start_matches("forwarding is "),
+        };
+        if !nodes.is_empty() {
+            facts.add("forwarding", format!("{}: {state}", some(nodes, 4, ", ")));
+        }
+    }
 }
 
 fn moved(facts: &mut Facts, view: &View<'_>, holding: &Holding<'_>) {

@@ -1,7 +1,8 @@
-//! `status`: a cluster on seven lines.
+//! `status`: a cluster on a few lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crds::lbnode::ForwardingStatus;
 use decisions::allocation::record::Standing;
 use decisions::allocation::request::Reading;
 use k8s_openapi::api::core::v1::Pod;
@@ -26,6 +27,7 @@ pub struct Status {
     pub(crate) addresses: Addresses,
     pub(crate) groups: Vec<Group>,
     pub(crate) routing: Routing,
+    pub(crate) forwarding: Vec<Forwarding>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_move: Option<events::Line>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -87,6 +89,14 @@ pub(crate) struct Routing {
     addresses: usize,
 }
 
+/// The nodes with one state of forwarding.
+#[derive(Debug, Serialize)]
+pub(crate) struct Forwarding {
+    #[serde(flatten)]
+    status: ForwardingStatus,
+    nodes: usize,
+}
+
 /// Sums a cluster up.
 pub fn status(view: &View<'_>) -> Status {
     let found = finding::findings(view);
@@ -138,6 +148,7 @@ pub fn status(view: &View<'_>) -> Status {
         addresses: addresses(view),
         groups: groups(view),
         routing: routing(view),
+        forwarding: forwarding(view),
         last_move: last,
         last_move_age: last_move_age.unwrap_or_default(),
         not_asked: super::check::not_asked(view.cluster),
@@ -191,6 +202,14 @@ fn groups(view: &View<'_>) -> Vec<Group> {
             refused,
         })
         .collect()
+}
+
+fn forwarding(view: &View<'_>) -> Vec<Forwarding> {
+    let states = view.forwarding().into_iter().map(|(status, nodes)| Forwarding {
+        status: status.clone(),
+        nodes: nodes.len(),
+    });
+    states.collect()
 }
 
 fn routing(view: &View<'_>) -> Routing {
@@ -373,6 +392,15 @@ impl Report for Status {
         );
         add_line!(text, "  groups      {}", self.groups_line(ink));
         text.push_str(&self.routing_line());
+        for Forwarding { status, nodes } in &self.forwarding {
+            let state = status.message.trim_start_matches("forwarding is ");
+            let state = if status.is_fault() {
+                ink.paint(Colour::Yellow, state)
+            } else {
+                state.to_owned()
+            };
+            add_line!(text, "  forwarding  {}: {state}", count(*nodes, "node"));
+        }
         if let Some(last) = &self.last_move {
             add_line!(
                 text,

@@ -10,7 +10,7 @@ use decisions::placement::scope::Place;
 use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::{Facts, Job, Now};
-use crate::dataplane::director;
+use crate::dataplane::forwarding::TableUpdate;
 use crate::dataplane::port_filter::{FilterChange, Fingerprint};
 use crate::liveness::members::{Meta, Peers};
 use crate::liveness::standby::{Assignment, Watched};
@@ -34,7 +34,7 @@ pub trait Host {
     /// Creates a dummy interface unless it exists, and sets it up.
     async fn ensure_dummy(&mut self, name: &str) -> Result<DummyLink, KernelError>;
     /// Changes to which nodes the kernel forwards the packets of connections.
-    async fn forward(&mut self, news: director::News) -> SentOn;
+    async fn forward(&mut self, update: TableUpdate) -> SentOn;
     /// Changes which ports of VIPs are open.
     async fn filter_ports(&mut self, change: FilterChange) -> io::Result<Fingerprint>;
     /// Changes addresses.

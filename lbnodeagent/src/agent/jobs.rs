@@ -1,18 +1,19 @@
 //! Work that takes too long for a turn. The agent decides when a job is due, its host runs it, and the result is an input.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crds::Family;
 use crds::lbnode::LBNodeStatus;
 use daemon::WriteError;
 
 use super::situation::Situation;
 use crate::dataplane::bypass::jobs::{SuspectProbes, TableChange, TableWriter};
 use crate::dataplane::bypass::{Suspect, Suspects, Wanted};
+use crate::dataplane::forwarding::evidence::Probe;
+use crate::dataplane::forwarding::{CHECK_INTERVAL, Check};
 use crate::dataplane::port_filter::Fingerprint;
 use crate::dataplane::proxy::{ProxyAnswer, ProxyHealth, ProxyRules};
 use crate::report::lbnode::{Owner, StatusWriter};
@@ -23,11 +24,6 @@ use crate::timer::Timer;
 const API_SERVER: Duration = Duration::from_secs(5);
 /// Time between checks of the port filter's table.
 const PORT_FILTER_INTERVAL: Duration = Duration::from_secs(2);
-/// Time between reads of the kernel's counters.
-const COUNTERS: Duration = Duration::from_secs(10);
-
-/// Packets that the kernel has forwarded, by kind and family.
-type Counted = BTreeMap<(String, Family), u64>;
 
 /// Work that runs beside the turns.
 #[derive(Debug)]
@@ -38,8 +34,8 @@ pub enum Job {
     ProbeSuspect(String, Suspect),
     /// Have new connections bypass Pods of dead nodes.
     Bypass(TableChange),
-    /// Read the counters of forwarded packets.
-    ReadCounters,
+    /// Run these probes, and read the table that forwards packets.
+    CheckForwarding(Vec<Probe>),
     /// Check whether the table of the port filter still has this fingerprint.
     CheckPortFilter(Fingerprint),
     /// Probe the API server.
@@ -72,8 +68,8 @@ pub enum JobResult {
     Suspect(String, Suspect, bool),
     /// Whether the kernel bypasses the dead Pods.
     Bypass(io::Result<()>),
-    /// The counters of forwarded packets.
-    Counters(Counted),
+    /// The state of the table that forwards packets.
+    Forwarding(Check),
     /// The expected fingerprint of the port filter, if the kernel has another one.
     PortFilter(Option<Fingerprint>),
     /// Whether the API server has answered.
@@ -92,7 +88,6 @@ pub(super) struct Demand<'a> {
     pub(super) suspects: &'a Suspects,
     pub(super) bypassed: Option<&'a Arc<Wanted>>,
     pub(super) routed: &'a BTreeSet<IpAddr>,
-    pub(super) is_forwarding: bool,
     pub(super) is_alone: bool,
     pub(super) port_filter: Option<Fingerprint>,
 }
@@ -106,8 +101,7 @@ pub(super) struct Jobs {
     routes: DaemonMonitor,
     port_filter: Timer,
     api_server: Timer,
-    counters: Timer,
-    counted: Counted,
+    forwarding: Timer,
     proxy_probe: Timer,
     proxy_health: Option<ProxyHealth>,
     rules_read: Timer,
@@ -136,7 +130,6 @@ impl Jobs {
         for (timer, job) in [
             (&mut self.port_filter, demand.port_filter.map(Job::CheckPortFilter)),
             (&mut self.api_server, demand.is_alone.then_some(Job::ProbeApiServer)),
-            (&mut self.counters, demand.is_forwarding.then_some(Job::ReadCounters)),
             (&mut self.proxy_probe, known.settings.proxy_port.map(Job::ProbeProxy)),
             (&mut self.rules_read, Some(Job::ReadProxyRules)),
         ] {
@@ -147,9 +140,14 @@ impl Jobs {
         jobs
     }
 
+    /// Whether a [`Job::CheckForwarding`] is due.
+    pub(super) fn start_forwarding_check(&mut self, now: Duration, has_table: bool) -> bool {
+        self.forwarding.start(now, has_table.then_some(now))
+    }
+
     /// When the next job is due.
     pub(super) fn due(&self) -> Option<Duration> {
-        let timers = [&self.api_server, &self.counters, &self.proxy_probe, &self.rules_read].map(Timer::due);
+        let timers = [&self.api_server, &self.forwarding, &self.proxy_probe, &self.rules_read].map(Timer::due);
         let others = [
             self.lbnode.due(),
             self.suspects.due(),
@@ -176,14 +174,8 @@ impl Jobs {
                 self.bypass.done(now, result);
                 false
             }
-            JobResult::Counters(counted) => {
-                self.counters.done(now + COUNTERS);
-                for (key, packets) in &counted {
-                    // A new table counts from 0.
-                    let before = self.counted.get(key).filter(|before| *before <= packets);
-                    metrics.flow_segments(&key.0, packets - before.unwrap_or(&0));
-                }
-                self.counted = counted;
+            JobResult::Forwarding(_) => {
+                self.forwarding.done(now + CHECK_INTERVAL);
                 false
             }
             JobResult::PortFilter(lost) => {

@@ -21,7 +21,7 @@ impl Agent {
         self.vips.withdraw(&self.known, &mut self.agenda);
         self.remove(host, difference(&BTreeSet::new(), kernel), "no LBNodeAgent applies")
             .await;
-        self.dataplane.clear();
+        self.forwarding.clear();
         self.ports.clear();
         self.report.forget_routes();
         self.configuration.remove_dummy(&mut self.agenda);

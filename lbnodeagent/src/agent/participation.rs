@@ -14,7 +14,7 @@ use super::agenda::Agenda;
 use super::situation::Situation;
 use super::{Effect, RETRY};
 use crate::dataplane::proxy::{self, PATIENCE, ProxyAnswer};
-use crate::liveness::members::{Meta, Refusal};
+use crate::liveness::members::{ForwardingFlags, Meta, Refusal};
 use crate::vips::kernel::Snapshot;
 
 /// Wait after a node has announced that it takes part in elections, for other nodes that start at the same time.
@@ -184,6 +184,7 @@ impl Participation {
             has_rules: known.observed.has_rules == Some(true) && !proxy::is_replaced(answer, kernel),
             is_proxy_healthy: answer.is_some_and(ProxyAnswer::is_healthy),
             reads_selectors: true,
+            answers_probes: true,
             reads_recorded_selectors: true,
             ..self.meta.clone()
         };
@@ -293,18 +294,10 @@ impl Participation {
         lasts.then(|| (lack.problem(), lack.text(known.node())))
     }
 
-    /// Tells the members when this node's kernel begins or stops to take packets from peers, and to forward all of them to Pods.
-    pub(super) fn answers(&mut self, is_answering: bool, directs: bool, agenda: &mut Agenda) {
+    /// Sends the state of forwarding to the members, if it has changed.
+    pub(super) fn update_forwarding(&mut self, flags: ForwardingFlags, agenda: &mut Agenda) {
         if self.introduced.is_some() && !self.meta.is_starting {
-            let meta = self.meta.clone();
-            self.tell(
-                Meta {
-                    is_answering,
-                    directs,
-                    ..meta
-                },
-                agenda,
-            );
+            self.tell(self.meta.clone().with_forwarding(flags), agenda);
         }
     }
 
@@ -381,7 +374,7 @@ mod tests {
             routers_follow_in: Duration::ZERO,
             routing_daemon: None,
             bypasses: false,
-            sends_flows_on: false,
+            forwards: false,
             reset_after: None,
             proxy_port: None,
         };

@@ -35,7 +35,7 @@ pub struct Settings {
     /// Whether new connections bypass Pods of dead nodes.
     pub bypasses: bool,
     /// Whether packets are forwarded to the nodes that serve their connections.
-    pub sends_flows_on: bool,
+    pub forwards: bool,
     /// How long a node has to be dead until connections that are open to its Pods are reset; `None`: they never are.
     pub reset_after: Option<Duration>,
     /// The health port of this node's kube-proxy; `None`: it is not asked.

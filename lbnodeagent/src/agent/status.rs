@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
-use crds::lbnode::{MOST_TEXT, MOST_VIPS, split_problems};
+use crds::lbnode::{LBNodeStatus, MOST_TEXT, MOST_VIPS, split_problems};
 use crds::state::{AgentState, Interface, MOST, Member, VERSION, Vip, Watch};
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan::{self, PlanInput, Verdict};
@@ -55,7 +55,10 @@ impl Agent {
         };
         let problems = lbnode::problems(&state);
         known.metrics.problems(&problems);
-        let status = lbnode::status(&state, problems);
+        let status = LBNodeStatus {
+            forwarding: Some(self.forwarding.status(known)),
+            ..lbnode::status(&state, problems)
+        };
         self.report.write(known.now.at, status);
     }
 

@@ -1,18 +1,15 @@
 //! The configuration of BIRD 2 and 3.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use crds::Family;
 use crds::bgp::{As, RoutedPrefixes};
-use ipnet::IpNet;
 
-use super::routes::{Community, rules};
-use super::{BgpSession, DaemonConfig, DaemonSettings, RESTART_TIME, RemoteEnd, digest, word};
+use super::{BgpSession, Community, DaemonSettings, RESTART_TIME, RemoteEnd, digest};
 
 /// The whole configuration.
-pub(super) fn text(config: &DaemonConfig) -> String {
-    let settings = &config.settings;
+pub(super) fn text(settings: &DaemonSettings) -> String {
     let DaemonSettings {
         router_id,
         interface,
@@ -34,14 +31,12 @@ pub(super) fn text(config: &DaemonConfig) -> String {
            multihop {{ interval {interval} ms; multiplier {multiplier}; }};\n\
          }}\n"
     );
-    keep_prefixes(&mut text, &config.prefixes);
     advertise_nodes(&mut text, &settings.sessions);
-
     let mut filters = BTreeMap::new();
     let mut protocols = String::new();
     for session in &settings.sessions {
         protocols.push('\n');
-        protocols.push_str(&protocol(session, config, &mut filters));
+        protocols.push_str(&protocol(session, &settings.communities, &mut filters));
     }
     for (name, lines) in filters {
         let _ = write!(text, "\nfilter {name} {{\n{lines}}}\n");
@@ -49,31 +44,18 @@ pub(super) fn text(config: &DaemonConfig) -> String {
     text + &protocols
 }
 
-/// Adds a static route for each prefix. Its next hop is in the prefix, so BIRD itself withdraws it together with the last address.
-fn keep_prefixes(text: &mut String, prefixes: &BTreeSet<IpNet>) {
-    for family in [Family::V4, Family::V6] {
-        let _ = write!(text, "\nprotocol static prefixes_{0} {{\n  {0};\n", word(family));
-        for prefix in prefixes.iter().filter(|prefix| Family::of(prefix.addr()) == family) {
-            // The first address of a subnet is no next hop.
-            let hop = prefix.hosts().find(|host| *host != prefix.network());
-            let _ = writeln!(text, "  route {prefix} via {};", hop.unwrap_or(prefix.network()));
-        }
-        text.push_str("}\n");
-    }
-}
-
 /// Adds the filter for the routes of a family in a session, and returns its name.
 fn filter(
     session: &BgpSession,
     family: Family,
-    config: &DaemonConfig,
+    common: &[Community],
     filters: &mut BTreeMap<String, String>,
 ) -> String {
-    let mut lines = String::from("  if source != RTS_DEVICE && source != RTS_STATIC then reject;\n");
-    for community in &config.settings.communities {
+    let mut lines = String::from("  if source != RTS_DEVICE then reject;\n");
+    for community in common {
         let _ = writeln!(lines, "  {}", add(community));
     }
-    for (prefixes, attributes) in rules(&config.groups, &session.name, family) {
+    for (prefixes, attributes) in session.rules_of(family) {
         let sets = prefixes
             .iter()
             .map(|RoutedPrefixes { net, length }| format!("{net}{{{length},{length}}}"));
@@ -130,7 +112,7 @@ fn advertise_nodes(text: &mut String, sessions: &[BgpSession]) {
 }
 
 /// A session. BIRD keeps it open as long as the protocol's name and options stay the same.
-fn protocol(session: &BgpSession, config: &DaemonConfig, filters: &mut BTreeMap<String, String>) -> String {
+fn protocol(session: &BgpSession, common: &[Community], filters: &mut BTreeMap<String, String>) -> String {
     let mut lines = Vec::new();
     let source = session.source.map_or_else(String::new, |ip| format!("{ip} "));
     lines.push(format!("local {source}as {}", session.local_as));
@@ -152,11 +134,10 @@ fn protocol(session: &BgpSession, config: &DaemonConfig, filters: &mut BTreeMap<
         }
     }
     // BIRD takes a neighbour of its own AS for one that is several hops away, and sends BFD to port 4784. FRR and most switches expect it on
-    // port 3784 from a neighbour in their subnet. It refuses several hops for a session with an interface.
-    let has_interface = !matches!(session.peer, RemoteEnd::Address(_, None));
+    // port 3784 from a neighbour in their subnet.
     if let Some(hops) = session.multihop {
         lines.push(format!("multihop {hops}"));
-    } else if session.is_internal() && (has_interface || session.bfd && session.is_on_link) {
+    } else if session.bfd && session.is_internal() && session.is_on_link {
         lines.push("direct".to_owned());
     }
     lines.push(format!("hold time {}", session.hold_time));
@@ -173,15 +154,17 @@ fn protocol(session: &BgpSession, config: &DaemonConfig, filters: &mut BTreeMap<
         lines.push("graceful restart on".to_owned());
         lines.push(format!("graceful restart time {RESTART_TIME}"));
     }
-    for family in session.families() {
-        let filter = filter(session, family, config, filters);
-        let is_extended = family == Family::V4 && matches!(session.peer, RemoteEnd::Interface(_));
-        let extended = if is_extended { "extended next hop; " } else { "" };
-        // Internal neighbours would otherwise get the next hops of the static routes.
-        lines.push(format!(
-            "{} {{ {extended}next hop self; import none; export filter {filter}; }}",
-            word(family)
-        ));
+    let mut channel = |family: Family, option: &str| {
+        let filter = filter(session, family, common, filters);
+        let name = if family == Family::V4 { "ipv4" } else { "ipv6" };
+        lines.push(format!("{name} {{ {option}import none; export filter {filter}; }}"));
+    };
+    match session.peer {
+        RemoteEnd::Address(ip, _) => channel(Family::of(ip), ""),
+        RemoteEnd::Interface(_) => {
+            channel(Family::V4, "extended next hop; ");
+            channel(Family::V6, "");
+        }
     }
     format!(
         "protocol bgp '{}' {{\n  {};\n}}\n",

@@ -3,26 +3,20 @@
 //! FRR has no way to load a whole configuration into a running daemon. So the difference to the last one is sent: a session stays open unless
 //! its own options change. Route maps are named after their content and never change.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use crds::Family;
-use crds::bgp::{As, RoutedPrefixes};
-use ipnet::IpNet;
+use crds::bgp::RoutedPrefixes;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-use super::routes::{Community, rules};
-use super::{BgpSession, DaemonConfig, RESTART_TIME, RemoteEnd, digest, word};
+use super::{BgpSession, Community, DaemonSettings, RESTART_TIME, RemoteEnd, digest};
 
 /// A configuration that bgpd and bfdd can have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FrrConfig {
     /// The AS of `router bgp`.
     asn: u32,
-    /// The AS numbers that the node has in its sessions.
-    #[serde(default)]
-    local_asns: BTreeSet<u32>,
     /// Its options. If one changes, bgpd begins anew.
     options: Vec<String>,
     /// Lines of bfdd.
@@ -33,9 +27,6 @@ pub(super) struct FrrConfig {
     lists: BTreeMap<String, Vec<String>>,
     /// The map that selects the addresses to announce.
     source: String,
-    /// Prefixes to announce that have no connected route.
-    #[serde(default)]
-    networks: BTreeSet<IpNet>,
     neighbors: BTreeMap<String, FrrNeighbor>,
 }
 
@@ -51,7 +42,6 @@ struct FrrNeighbor {
 /// Commands for one configuration session of each daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Commands {
-    /// FRR 10 refuses these, and has their settings by default.
     pub(super) zebra: Vec<String>,
     pub(super) bgpd: Vec<String>,
     pub(super) bfdd: Vec<String>,
@@ -59,27 +49,15 @@ pub(super) struct Commands {
 
 /// Name of the map that refuses every route from routers.
 const NOTHING: &str = "NOTHING";
-/// The option of a neighbour with BFD.
-const BFD_OPTION: &str = "bfd profile node";
 
 impl FrrConfig {
-    /// The configuration for these settings, in place of the `running` one.
+    /// The configuration for these settings.
     ///
     /// # Errors
     /// If FRR cannot have sessions like these side by side.
-    pub(super) fn new(wanted: &DaemonConfig, running: Option<&Self>) -> Result<Self, String> {
-        let settings = &wanted.settings;
-        let local_asns: BTreeSet<u32> = settings.sessions.iter().map(|session| session.local_as).collect();
-        // If the node has another AS in all sessions, none of them can stay open.
-        let running = running.filter(|running| !running.local_asns.is_disjoint(&local_asns));
-        let usual = settings.asn.filter(|asn| local_asns.contains(asn));
-        let preferred = running.map(|running| running.asn).into_iter().chain(usual);
-        let candidates: Vec<u32> = preferred.chain(local_asns.iter().copied()).collect();
-
+    pub(super) fn new(settings: &DaemonSettings) -> Result<Self, String> {
         let mut config = Self {
-            asn: router_as(&settings.sessions, &candidates)?,
-            local_asns,
-            networks: wanted.prefixes.clone(),
+            asn: router_as(&settings.sessions)?,
             ..Self::default()
         };
         let (interval, multiplier) = settings.bfd;
@@ -97,7 +75,6 @@ impl FrrConfig {
             "bgp log-neighbor-changes".to_owned(),
             "no bgp ebgp-requires-policy".to_owned(),
             "no bgp default ipv4-unicast".to_owned(),
-            "no bgp network import-check".to_owned(),
             format!("bgp graceful-restart restart-time {RESTART_TIME}"),
             "bgp graceful-restart preserve-fw-state".to_owned(),
         ];
@@ -105,18 +82,18 @@ impl FrrConfig {
         config.source = config.map(vec![
             "permit 10".to_owned(),
             format!("match interface {}", settings.interface),
-            // The metric that marks an address on old kernels would become its MED.
-            "set metric 0".to_owned(),
-            // As with BIRD, so that routers use nodes with both daemons together.
-            "set origin igp".to_owned(),
         ]);
         for session in &settings.sessions {
+            let families = match session.peer {
+                RemoteEnd::Address(ip, _) => vec![Family::of(ip)],
+                RemoteEnd::Interface(_) => vec![Family::V4, Family::V6],
+            };
             let mut neighbor = FrrNeighbor {
                 options: options(session, config.asn),
                 families: BTreeMap::new(),
             };
-            for family in session.families() {
-                let map = config.announced(session, family, wanted);
+            for family in families {
+                let map = config.announced(session, family, &settings.communities);
                 neighbor.families.insert(word(family).to_owned(), map);
             }
             config.neighbors.insert(name(&session.peer), neighbor);
@@ -132,11 +109,10 @@ impl FrrConfig {
     }
 
     /// Adds the route map for what a session sends of a family, and returns its name.
-    fn announced(&mut self, session: &BgpSession, family: Family, wanted: &DaemonConfig) -> String {
-        let common = &wanted.settings.communities;
+    fn announced(&mut self, session: &BgpSession, family: Family, common: &[Community]) -> String {
         let mut entries = Vec::new();
         let mut number = 10;
-        for (prefixes, attributes) in rules(&wanted.groups, &session.name, family) {
+        for (prefixes, attributes) in session.rules_of(family) {
             let ip = if family == Family::V4 { "ip" } else { "ipv6" };
             let lines = prefixes.iter().map(|RoutedPrefixes { net, length }| {
                 let exact = format!(" ge {length} le {length}");
@@ -199,7 +175,7 @@ impl FrrConfig {
             }
             bgpd.push("exit".to_owned());
         }
-        if self.asn > 0 && (begins_anew || known.neighbors != self.neighbors || known.networks != self.networks) {
+        if self.asn > 0 && (begins_anew || known.neighbors != self.neighbors) {
             self.router(known, begins_anew, bgpd);
         }
         let unused = before.maps.keys().filter(|name| !self.maps.contains_key(*name));
@@ -212,36 +188,6 @@ impl FrrConfig {
             bgpd.push(format!("no {ip} prefix-list {name}"));
         }
         commands
-    }
-
-    /// The commands that open sessions which wait for BFD, given the answer to `show bgp neighbors json`.
-    ///
-    /// FRR 10.3 opens no session while BFD is down, and many routers start BFD only for an open session. So such a session is started
-    /// without BFD if `may_restart`, and gets it back with the next call.
-    pub(super) fn bfd_commands(&self, shown: &Value, may_restart: bool) -> Vec<String> {
-        let mut lines = Vec::new();
-        for (name, neighbor) in &self.neighbors {
-            let Some(shown) = shown
-                .get(name)
-                .filter(|_| neighbor.options.iter().any(|option| option == BFD_OPTION))
-            else {
-                continue;
-            };
-            let text = |pointer: &str| shown.pointer(pointer).and_then(Value::as_str);
-            match (text("/bgpState"), text("/peerBfdInfo/status")) {
-                (_, None) => lines.push(format!("neighbor {name} {BFD_OPTION}")),
-                (Some("Idle"), Some(status)) if may_restart && status.ends_with("Down") => lines.extend([
-                    format!("no neighbor {name} bfd"),
-                    format!("neighbor {name} shutdown"),
-                    format!("no neighbor {name} shutdown"),
-                ]),
-                _ => {}
-            }
-        }
-        if !lines.is_empty() {
-            lines.insert(0, format!("router bgp {}", self.asn));
-        }
-        lines
     }
 
     /// The commands below `router bgp`.
@@ -276,14 +222,8 @@ impl FrrConfig {
                 }
             }
         }
-        for family in [Family::V4, Family::V6] {
+        for family in [Family::V4, Family::V6].map(word) {
             let mut lines = Vec::new();
-            for (now, before, command) in [(self, known, "network"), (known, self, "no network")] {
-                let networks = now.networks.difference(&before.networks);
-                let networks = networks.filter(|net| Family::of(net.addr()) == family);
-                lines.extend(networks.map(|net| format!("{command} {net}")));
-            }
-            let family = word(family);
             if begins_anew {
                 lines.push(format!("redistribute connected route-map {}", self.source));
             }
@@ -339,28 +279,27 @@ fn communities<'a>(all: impl Iterator<Item = &'a Community>) -> Vec<String> {
     lines
 }
 
-/// The AS of `router bgp`: that of the internal sessions, or else the first candidate that fits. 0: no session. All sessions are reopened
-/// if it changes.
-fn router_as(sessions: &[BgpSession], candidates: &[u32]) -> Result<u32, String> {
-    let mut internal = sessions.iter().filter(|session| session.is_internal());
-    if let Some(first) = internal.next() {
-        return match internal.find(|other| other.local_as != first.local_as) {
-            Some(other) => Err(format!(
-                "FRR cannot have internal sessions in two autonomous systems on one node ({} and {}): use BIRD, or one AS",
-                first.local_as, other.local_as
-            )),
-            None => Ok(first.local_as),
-        };
+const fn word(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "ipv4",
+        Family::V6 => "ipv6",
     }
+}
 
-    // FRR 8 would take a neighbour in this AS for an internal one.
-    let fits = |asn: &&u32| sessions.iter().all(|session| session.asn != As::Number(**asn));
-    Ok(candidates
-        .iter()
-        .find(fits)
-        .or(candidates.first())
-        .copied()
-        .unwrap_or_default())
+/// The AS of `router bgp`: that of the internal sessions, since FRR cannot have any in another AS, or else of the first session. 0: no session.
+fn router_as(sessions: &[BgpSession]) -> Result<u32, String> {
+    let mut internal = sessions.iter().filter(|session| session.is_internal());
+    let asn = internal
+        .next()
+        .or(sessions.first())
+        .map_or(0, |session| session.local_as);
+    match internal.find(|session| session.local_as != asn) {
+        Some(other) => Err(format!(
+            "FRR cannot have internal sessions in two autonomous systems on one node ({asn} and {}): use BIRD, or one AS",
+            other.local_as
+        )),
+        None => Ok(asn),
+    }
 }
 
 fn name(peer: &RemoteEnd) -> String {
@@ -392,7 +331,7 @@ fn options(session: &BgpSession, router_as: u32) -> Vec<String> {
         lines.push(format!("ebgp-multihop {hops}"));
     }
     if session.bfd {
-        lines.push(BFD_OPTION.to_owned());
+        lines.push("bfd profile node".to_owned());
     }
     if session.graceful_restart {
         lines.push("graceful-restart".to_owned());

@@ -1,18 +1,12 @@
-//! The gateways and subnets of this node, from the kernel's routing tables in `/proc/net`, and its addresses.
+//! The gateways and subnets of this node, from the kernel's routing tables in `/proc/net`.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crds::Family;
-use decisions::placement::kernel::{Address, IPVS_INTERFACE, Snapshot};
 use ipnet::IpNet;
-
-use super::is_link_local;
-use crate::report::routing::Kind;
 
 /// The routes of a node that matter for its neighbours.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeRoutes {
+pub(super) struct NodeRoutes {
     /// The default gateway of each family, and the interface that leads to it.
     pub(super) gateways: Vec<(IpAddr, String)>,
     /// The subnets that the node is in.
@@ -34,8 +28,7 @@ impl NodeRoutes {
         Self::parse(&read("route"), &read("ipv6_route"))
     }
 
-    /// Reads the contents of `/proc/net/route` and `/proc/net/ipv6_route`.
-    pub fn parse(ipv4: &str, ipv6: &str) -> Self {
+    pub(super) fn parse(ipv4: &str, ipv6: &str) -> Self {
         let mut network = Self::default();
         for routes in [
             ipv4.lines().filter_map(ipv4_route).collect::<Vec<_>>(),
@@ -56,47 +49,10 @@ impl NodeRoutes {
         network
     }
 
-    /// The narrowest subnet of the node that has this address.
-    pub(super) fn subnet_of(&self, ip: IpAddr) -> Option<IpNet> {
-        let subnets = self.subnets.iter().filter(|subnet| subnet.contains(&ip));
-        subnets.copied().max_by_key(IpNet::prefix_len)
+    /// Whether the node is in a subnet with this address.
+    pub(super) fn is_on_link(&self, ip: IpAddr) -> bool {
+        self.subnets.iter().any(|subnet| subnet.contains(&ip))
     }
-}
-
-/// The addresses that a session can start from. Those of the default interface are first, and permanent ones before others.
-pub(super) fn host_addresses(kernel: &Snapshot) -> Vec<IpAddr> {
-    let ipvs = kernel.link_named(IPVS_INTERFACE).map(|link| link.index);
-    let is_usable = |address: &&Address| {
-        let is_passing = address.is_secondary || address.is_deprecated || address.is_tentative || address.is_dad_failed;
-        let is_of_service = address.is_ours || Some(address.link) == ipvs;
-        !(is_of_service || address.ip.is_loopback() || is_link_local(address.ip) || address.ip.is_ipv6() && is_passing)
-    };
-    let mut addresses: Vec<&Address> = kernel.addresses.iter().filter(is_usable).collect();
-    addresses.sort_by_cached_key(|address| {
-        let default = kernel.default_interface(Family::of(address.ip));
-        let is_elsewhere = default.is_none_or(|link| link.index != address.link);
-        (
-            is_elsewhere,
-            address.is_secondary,
-            address.expires_in.is_some(),
-            address.ip,
-        )
-    });
-    addresses.into_iter().map(|address| address.ip).collect()
-}
-
-/// The prefixes of an interface that have to be in the daemon's configuration.
-pub(super) fn explicit_prefixes(kernel: &Snapshot, interface: &str, kind: Kind) -> BTreeSet<IpNet> {
-    let link = kernel.link_named(interface).filter(|link| link.is_up);
-    let addresses = link.into_iter().flat_map(|link| kernel.addresses_on(link.index));
-    let needed = addresses.filter(|address| match kind {
-        _ if is_link_local(address.ip) => false,
-        // BIRD withdraws a prefix when any of its addresses goes, even if others stay.
-        Kind::Bird => address.prefix_len < Family::of(address.ip).bits(),
-        // FRR 10 makes no connected route for these.
-        Kind::Frr => address.has_no_prefix_route,
-    });
-    needed.filter_map(Address::subnet).collect()
 }
 
 /// A line of `/proc/net/route`: interface, destination, gateway, flags, …, metric, mask. Numbers have the lowest byte first.
@@ -156,7 +112,7 @@ fd000010003100000000000001880011 80 00000000000000000000000000000000 00 00000000
             ("fd00:10:31::254:251", true),
             ("fd00:10:31:1::1", false),
         ] {
-            assert_eq!(network.subnet_of(ip.parse().unwrap()).is_some(), expected, "{ip}");
+            assert_eq!(network.is_on_link(ip.parse().unwrap()), expected, "{ip}");
         }
         assert_eq!(NodeRoutes::parse("", "nonsense 1 2\n"), NodeRoutes::default());
     }

@@ -29,6 +29,7 @@ pub(crate) const GET_RULE: u16 = (NF_TABLES << 8) | 0x7;
 pub(crate) const DELETE_RULE: u16 = (NF_TABLES << 8) | 0x8;
 pub(crate) const NEW_SET: u16 = (NF_TABLES << 8) | 0x9;
 pub(crate) const NEW_ELEMENTS: u16 = (NF_TABLES << 8) | 0xc;
+pub(crate) const GET_ELEMENTS: u16 = (NF_TABLES << 8) | 0xd;
 pub(crate) const DELETE_ELEMENTS: u16 = (NF_TABLES << 8) | 0xe;
 pub(crate) const NEW_OBJECT: u16 = (NF_TABLES << 8) | 0x12;
 pub(crate) const GET_OBJECT: u16 = (NF_TABLES << 8) | 0x13;

@@ -74,6 +74,7 @@ impl Presence {
         // An agent that starts finds out whether its kernel forwards packets, and tells all others at once if not.
         let directs = |meta: &Meta| meta.directs || meta.generation == 0 || (meta.is_starting && meta.reads_selectors);
         let this_directs = living.get(this).is_none_or(|this| directs(&this.meta));
+        let this_lacks_evidence = living.get(this).is_some_and(|this| this.meta.lacks_evidence);
         let candidates = self.known.iter().map(|(name, known)| {
             let candidate = Candidate {
                 addresses: known.meta.subnets.clone(),
@@ -82,6 +83,8 @@ impl Presence {
                 ignores_selectors: !known.meta.reads_selectors,
                 ignores_recorded_selectors: !known.meta.reads_recorded_selectors,
                 is_apart: !(this_directs && directs(&known.meta)),
+                ignores_evidence: !known.meta.answers_probes,
+                lacks_evidence: this_lacks_evidence || known.meta.lacks_evidence,
                 standing: known.missed.map_or(Standing::Member, |at| {
                     Standing::Departed(match now.saturating_sub(at) {
                         age if age < IN_ABEYANCE => Since::Now,

@@ -27,6 +27,7 @@ use memberlist::delegate::{CompositeDelegate, EventDelegate, NodeDelegate, VoidD
 use memberlist::error::Error;
 use memberlist::proto::{EncryptionAlgorithm, MaybeResolvedAddress, Meta as RawMeta, NodeState};
 use memberlist::{Memberlist, Options};
+pub(crate) use meta::ForwardingFlags;
 pub use meta::{EncodedMeta, MAX_META_LEN, Meta, MetaError};
 use prometheus_client::metrics::counter::Counter;
 use smol_str::SmolStr;

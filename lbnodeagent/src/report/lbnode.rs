@@ -172,6 +172,7 @@ pub fn status(state: &State<'_>, problems: BTreeMap<Problem, Option<String>>) ->
         deprecated_prefixes: deprecated.map(|net| net.to_string()).collect(),
         version: env!("CARGO_PKG_VERSION").into(),
         renewed: None,
+        forwarding: None,
         members: u32::try_from(state.members.len()).unwrap_or(u32::MAX),
         dead_nodes: state
             .dead

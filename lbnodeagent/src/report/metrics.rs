@@ -288,7 +288,7 @@ impl Metrics {
         );
         agent.register(
             "flow_segments",
-            "Packets of connections that other nodes serve, by action of the kernel: asked, answered, learned, sent, given, limited",
+            "Packets that forwarding has handled, by action of the kernel",
             self.flow_segments.clone(),
         );
         agent.register(
@@ -366,12 +366,9 @@ impl Metrics {
             .observe(time.as_secs_f64());
     }
 
-    /// The kernel did this to so many segments of connections that are another node's.
-    pub(crate) fn flow_segments(&self, kind: &str, count: u64) {
-        const KINDS: [&str; 6] = ["asked", "answered", "learned", "sent", "given", "limited"];
-        if let Some(kind) = KINDS.into_iter().find(|known| *known == kind) {
-            self.flow_segments.get_or_create(&OfKind { kind }).inc_by(count);
-        }
+    /// Adds to a counter of the table that forwards packets.
+    pub(crate) fn flow_segments(&self, kind: &'static str, count: u64) {
+        self.flow_segments.get_or_create(&OfKind { kind }).inc_by(count);
     }
 
     /// The kernel had lost an address (`restored`), or had one nobody wanted (`leftover`).

@@ -87,7 +87,7 @@ impl Groups {
     }
 
     /// Whether a selector selects a node.
-    pub(crate) fn selects(&self, selector: &Selector, node: &str) -> bool {
+    pub fn selects(&self, selector: &Selector, node: &str) -> bool {
         self.labels
             .get(node)
             .is_some_and(|labels| labels.match_selector(selector))

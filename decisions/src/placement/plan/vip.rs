@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use smol_str::SmolStr;
 
-use super::Announced;
+use super::{Announced, ClusterForwarding};
 
 /// A VIP and the Services that share it: one verdict for all, since they have one address.
 pub(super) struct Vip<'a> {
@@ -12,8 +12,7 @@ pub(super) struct Vip<'a> {
     pub(super) users: Vec<&'a Announced>,
     /// Whether it is elected by the labels of nodes.
     pub(super) heeds_labels: bool,
-    /// Whether its packets reach a node with a Pod, whichever node receives them.
-    pub(super) is_directed: bool,
+    pub(super) forwarding: ClusterForwarding,
 }
 
 impl Vip<'_> {

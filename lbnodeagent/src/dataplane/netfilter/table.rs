@@ -108,6 +108,11 @@ impl Table {
         batch.add(NEW_RULE, CREATE | APPEND, protocol(self.family), &parts);
     }
 
+    /// Removes the rules of all chains.
+    pub(crate) fn clear_rules(self, batch: &mut Batch) {
+        batch.add(DELETE_RULE, 0, protocol(self.family), &[self.attribute()]);
+    }
+
     /// Removes all rules of a chain.
     pub(crate) fn clear_chain(self, batch: &mut Batch, chain: &[u8]) {
         let parts = [self.attribute(), attribute(2, chain)];
@@ -354,6 +359,37 @@ pub(crate) fn has_state(bits: u32) -> Vec<u8> {
     .concat()
 }
 
+/// Goes on if connection tracking has seen an earlier packet of the connection.
+pub(crate) fn is_confirmed() -> Vec<u8> {
+    const IPS_CONFIRMED: u32 = 1 << 3;
+    has_status(IPS_CONFIRMED)
+}
+
+/// Goes on if a rule has given the connection a helper, such as that for FTP.
+pub(crate) fn has_helper() -> Vec<u8> {
+    const IPS_HELPER: u32 = 1 << 13;
+    has_status(IPS_HELPER)
+}
+
+fn has_status(bits: u32) -> Vec<u8> {
+    const NFT_CT_STATUS: u32 = 2;
+    let at = register(15);
+    [
+        expression(b"ct\0", &[be32(1, at), be32(2, NFT_CT_STATUS)]),
+        bitwise(at, &bits.to_ne_bytes(), &[0; 4]),
+        compare(at, OTHER, &[0; 4]),
+    ]
+    .concat()
+}
+
+/// Goes on for one of so many packets, at random.
+pub(crate) fn one_in(count: u32) -> Vec<u8> {
+    const NFT_NG_RANDOM: u32 = 1;
+    let at = register(15);
+    let number = expression(b"numgen\0", &[be32(1, at), be32(2, count), be32(3, NFT_NG_RANDOM)]);
+    [number, compare(at, EQUAL, &[0; 4])].concat()
+}
+
 /// Goes on if connection tracking will keep the connection for more (`MORE`), or at most (`AT_MOST`), so many milliseconds.
 pub(crate) fn is_kept_for(how: u32, milliseconds: u32) -> Vec<u8> {
     let at = register(15);
@@ -475,6 +511,16 @@ pub(crate) fn drop_it() -> Vec<u8> {
 
 pub(crate) fn accept() -> Vec<u8> {
     verdict(&[be32(1, 1)])
+}
+
+/// Runs another chain, and continues with the next rule if that has no verdict.
+pub(crate) fn jump(chain: &[u8]) -> Vec<u8> {
+    verdict(&[attribute(1, &(-3_i32).to_be_bytes()), attribute(2, chain)])
+}
+
+/// Continues after the last [`jump`].
+pub(crate) fn return_to_caller() -> Vec<u8> {
+    verdict(&[attribute(1, &(-5_i32).to_be_bytes())])
 }
 
 /// Continues in another chain and does not return.

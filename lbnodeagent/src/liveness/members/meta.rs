@@ -36,11 +36,13 @@ const MAC: u8 = 1;
 /// Extension: the number of the subnet, counted from 0, in which this node receives gossip now (1).
 const MOVED: u8 = 2;
 /// Extension: more flags (1). Bit 0: kube-proxy's rules are in the kernel. Bit 1: the agent reads which nodes ServiceGroups select. Bit 2: packets
-/// reach a node with a Pod.
+/// reach a node with a Pod. Bit 3: the agent forwards by evidence. Bit 4: it has evidence that forwarding fails.
 const FLAGS: u8 = 3;
 const HAS_RULES: u8 = 0x01;
 const READS_SELECTORS: u8 = 0x02;
 const DIRECTS: u8 = 0x04;
+const ANSWERS_PROBES: u8 = 0x08;
+const LACKS_EVIDENCE: u8 = 0x10;
 const PROXY_HEALTHY: u8 = 0x80;
 /// The agent reads the selectors that Services have recorded.
 const READS_RECORDED_SELECTORS: u8 = 0x40;
@@ -85,6 +87,10 @@ pub struct Meta {
     /// Packets to all ports of addresses reach a node with a Pod, whichever node receives them: this node forwards them, and serves those that
     /// others forward. While one does not, Services with policy Local need a Pod on the node that has their address.
     pub directs: bool,
+    /// The node's table answers probes, and its agent elects by `lacks_evidence`. While one does not, no agent does.
+    pub answers_probes: bool,
+    /// Forwarding fails on this node, or has failed not long ago. Without a setting, addresses with the policy Local follow their Pods.
+    pub lacks_evidence: bool,
     /// Counts how often the node has given up VIPs that another node may have held all the time, modulo [`Meta::GIVEN_BACK`]: it had wrongly
     /// considered that node dead, or saw one change of an object later than the next one.
     /// Neighbours may send to the wrong node until the right one announces itself again.
@@ -97,6 +103,14 @@ pub struct Meta {
     pub macs: BTreeMap<IpAddr, Mac>,
     /// The address at which the node receives gossip, if its address has changed since its agent started. One of `subnets`.
     pub moved_to: Option<IpAddr>,
+}
+
+/// The part of [`Meta`] that changes with the state of forwarding.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ForwardingFlags {
+    pub(crate) has_table: bool,
+    pub(crate) reaches_pods: bool,
+    pub(crate) lacks_evidence: bool,
 }
 
 /// Metadata as it goes over the wire.
@@ -174,6 +188,16 @@ impl Meta {
     /// [`Meta::given_back`] is less than this.
     pub(crate) const GIVEN_BACK: u8 = 16;
 
+    /// The same with this state of forwarding.
+    pub(crate) fn with_forwarding(self, flags: ForwardingFlags) -> Self {
+        Self {
+            is_answering: flags.has_table,
+            directs: flags.reaches_pods,
+            lacks_evidence: flags.lacks_evidence,
+            ..self
+        }
+    }
+
     /// Encodes this for gossip. Subnets that do not fit are left out, the same ones every time. `with_old_macs` repeats Ethernet
     /// addresses in their old form.
     pub fn encode(&self, with_old_macs: bool) -> EncodedMeta {
@@ -209,6 +233,8 @@ impl Meta {
             (self.reads_selectors, READS_SELECTORS),
             (self.reads_recorded_selectors, READS_RECORDED_SELECTORS),
             (self.directs, DIRECTS),
+            (self.answers_probes, ANSWERS_PROBES),
+            (self.lacks_evidence, LACKS_EVIDENCE),
         ];
         let more = more.into_iter().filter(|(is_set, _)| *is_set);
         let more = more.fold(0, |all, (_, flag)| all | flag);
@@ -280,6 +306,8 @@ impl Meta {
             reads_selectors: more & READS_SELECTORS != 0,
             reads_recorded_selectors: more & READS_RECORDED_SELECTORS != 0,
             directs: more & DIRECTS != 0,
+            answers_probes: more & ANSWERS_PROBES != 0,
+            lacks_evidence: more & LACKS_EVIDENCE != 0,
             given_back: flags >> GIVEN_BACK_SHIFT,
             generation: u64::from_be_bytes(generation),
             subnets: subnets.into_iter().collect(),
@@ -591,6 +619,8 @@ mod tests {
             reads_selectors: bool,
             reads_recorded_selectors: bool,
             directs: bool,
+            answers_probes: bool,
+            lacks_evidence: bool,
             with_old_macs: bool,
             given_back in 0..Meta::GIVEN_BACK,
             generation: u64,
@@ -600,7 +630,7 @@ mod tests {
             let mac = |(subnet, index): (&IpNet, u8)| (subnet.addr(), [2, 0, 0, 0, 0, index % links]);
             let macs = subnets.iter().zip(0..).map(mac).collect();
             let moved_to = subnets.first().map(IpNet::addr);
-            let meta = Meta { is_leaving, is_drained, is_starting, is_answering, has_rules, is_proxy_healthy, reads_selectors, reads_recorded_selectors, directs, given_back, generation, subnets, macs, moved_to };
+            let meta = Meta { is_leaving, is_drained, is_starting, is_answering, has_rules, is_proxy_healthy, reads_selectors, reads_recorded_selectors, directs, answers_probes, lacks_evidence, given_back, generation, subnets, macs, moved_to };
             let encoded = meta.encode(with_old_macs);
             prop_assert!(encoded.bytes.len() <= MAX_META_LEN);
             let read = Meta::decode(&encoded.bytes).unwrap();

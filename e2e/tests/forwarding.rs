@@ -1,6 +1,9 @@
 //! All nodes serve the connections of an address, and outlive the one that receives their packets.
 
+mod changes;
 mod measured;
+mod networks;
+mod site;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,0 +1,120 @@
+//! Whether an address with the policy Local may be on a node without its Pods, because that node forwards its packets.
+
+use super::{Announced, Candidate, Groups};
+use crate::placement::slice::{Port, TCP, UDP};
+
+/// The setting `directServerReturn` for the addresses of a Service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ForwardingMode {
+    /// `false`.
+    Never,
+    /// Not set: evidence decides.
+    Auto,
+    /// `true`.
+    Always,
+}
+
+impl ForwardingMode {
+    /// The most cautious setting among the groups of a Service.
+    pub fn of(groups: &Groups, service: &Announced) -> Self {
+        let own = service.groups.iter().filter_map(|name| groups.get(name.as_str()));
+        let modes = own.map(|group| match (group.returns_directly, group.forces_forwarding) {
+            (false, _) => Self::Never,
+            (true, false) => Self::Auto,
+            (true, true) => Self::Always,
+        });
+        modes.min().unwrap_or(Self::Auto)
+    }
+}
+
+/// The state of forwarding on all nodes. Every agent derives the same from the gossip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClusterForwarding {
+    /// A node does not forward all packets to nodes with Pods.
+    Incomplete,
+    /// All do, and an agent of an earlier release elects without regard to evidence. The others do the same, or an address would be on two
+    /// nodes, or on none.
+    Unconditional,
+    /// All can, and one has evidence that it fails.
+    Doubted,
+    /// All can, and nothing shows that it fails.
+    Working,
+}
+
+impl ClusterForwarding {
+    /// The state, from the other nodes that may have VIPs.
+    pub(super) fn of<'a>(others: impl Iterator<Item = &'a Candidate> + Clone) -> Self {
+        let any = |is_so: fn(&Candidate) -> bool| others.clone().any(is_so);
+        if any(|node| node.is_apart) {
+            Self::Incomplete
+        } else if any(|node| node.ignores_evidence) {
+            Self::Unconditional
+        } else if any(|node| node.lacks_evidence) {
+            Self::Doubted
+        } else {
+            Self::Working
+        }
+    }
+
+    /// Whether a node without Pods of a Service forwards its packets.
+    pub(super) fn forwards(self, groups: &Groups, service: &Announced) -> bool {
+        self != Self::Incomplete
+            && ForwardingMode::of(groups, service) != ForwardingMode::Never
+            && service.ports.iter().all(|port| matches!(port.protocol, TCP | UDP))
+    }
+
+    /// Whether elections rely on that. Without a setting they do so only for traffic whose failure agents would notice.
+    pub(super) fn is_reliable(self, groups: &Groups, service: &Announced) -> bool {
+        let is_noticed = !service.is_sticky && service.ports.iter().all(|port| port.protocol == TCP);
+        let is_trusted = match ForwardingMode::of(groups, service) {
+            ForwardingMode::Always => true,
+            ForwardingMode::Auto | ForwardingMode::Never => self == Self::Working && is_noticed,
+        };
+        let needs_helper = service.ports.iter().any(Port::needs_helper);
+
+        self.forwards(groups, service) && (self == Self::Unconditional || (is_trusted && !needs_helper))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use crds::servicegroup::ServiceGroupSpec;
+    use serde_json::json;
+
+    use super::ClusterForwarding::{Doubted, Incomplete, Unconditional, Working};
+    use super::*;
+
+    #[test]
+    fn local_address_leaves_its_pods_only_with_evidence_or_a_setting() {
+        // (directServerReturn, the port, sticky, the states in which elections rely on forwarding)
+        let rows: [(_, _, _, &[ClusterForwarding]); 8] = [
+            (None, (TCP, 80), false, &[Unconditional, Working]),
+            (None, (UDP, 53), false, &[Unconditional]),
+            (None, (TCP, 80), true, &[Unconditional]),
+            (None, (132, 80), false, &[]),
+            (Some(true), (UDP, 53), true, &[Unconditional, Doubted, Working]),
+            (Some(true), (TCP, 21), false, &[Unconditional]),
+            (Some(true), (UDP, 69), false, &[Unconditional]),
+            (Some(false), (TCP, 80), false, &[]),
+        ];
+        for (setting, (protocol, port), is_sticky, expected) in rows {
+            let pool = json!({"v4pool": {"pool": "10.0.0.0/28", "subnet": "10.0.0.0/24"}});
+            let spec: ServiceGroupSpec =
+                serde_json::from_value(json!({"local": pool, "directServerReturn": setting})).unwrap();
+            let groups = Groups::new([("group".to_owned(), spec.parse().unwrap())].into(), BTreeMap::new());
+            let name = "".into();
+            let service = Announced {
+                groups: ["group".into()].into(),
+                ports: [Port { name, protocol, port }].into(),
+                is_sticky,
+                ..Announced::default()
+            };
+
+            let mut states = vec![Incomplete, Unconditional, Doubted, Working];
+            states.retain(|state| state.is_reliable(&groups, &service));
+            assert_eq!(states, expected, "{setting:?}, port {port}");
+        }
+    }
+}

@@ -1,0 +1,417 @@
+//! Whether forwarding works on this network, from probes and from real connections. Time is a parameter.
+//!
+//! The kernel protects single connections by itself, as `rules` describes. This module decides when the whole node stops forwarding, and
+//! when it tries again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crds::Family;
+
+use super::nft::{Counter, Counts};
+use super::peers::Peer;
+
+/// Time between probes of hops that work, and how many of them are probed each time.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+const PROBES_PER_ROUND: usize = 4;
+/// Failed probes in a row after which a hop has failed. A peer may need a moment to write its table.
+const MAX_MISSES: u32 = 3;
+/// The longest time between probes of a hop that has failed.
+const MAX_PROBE_BACKOFF: Duration = Duration::from_mins(1);
+/// How long addresses with the policy Local still follow their Pods after a probe has failed.
+const PROBE_HOLD_DOWN: Duration = Duration::from_secs(30);
+/// The same after real connections have failed, counted from the next attempt to forward.
+const CONNECTION_HOLD_DOWN: Duration = Duration::from_mins(10);
+/// Pause of forwarding after real connections have failed. It doubles with each failure.
+const MIN_PAUSE: Duration = Duration::from_mins(5);
+const MAX_PAUSE: Duration = Duration::from_hours(6);
+/// Completed connections that outweigh one failed connection.
+const FAILURE_WEIGHT: i64 = 8;
+/// The limits of a [`FailureScore`]: earlier successes excuse five failures, and three more end forwarding.
+const MIN_SCORE: i64 = -5 * FAILURE_WEIGHT;
+const MAX_SCORE: i64 = 3 * FAILURE_WEIGHT;
+/// Sampled connections that should have completed before the samples count.
+const MIN_EXPECTED: u64 = 5;
+/// Time after which samples are discarded.
+const SAMPLE_WINDOW: Duration = Duration::from_mins(10);
+
+/// The way to a peer over one link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Hop {
+    /// The index of the link.
+    pub link: u32,
+    /// The peer's number.
+    pub peer: u32,
+    /// The family of the packets.
+    pub family: Family,
+}
+
+impl Hop {
+    /// The way to this peer.
+    pub const fn new(link: u32, peer: &Peer, family: Family) -> Self {
+        let peer = peer.number;
+        Self { link, peer, family }
+    }
+}
+
+/// A probe of a hop with packets for a port of a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Probe {
+    /// The hop.
+    pub hop: Hop,
+    /// The port of the VIP.
+    pub target: SocketAddr,
+}
+
+/// Why a probe has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeFault {
+    /// No packet came back.
+    Dropped,
+    /// The first packet of a connection came back, and the second did not.
+    StatefulFirewall,
+    /// The packets came back with another DSCP.
+    DscpRewritten,
+}
+
+/// Why a node does not forward new connections without a setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// Probes fail.
+    Probe(Probe, ProbeFault),
+    /// Forwarded connections complete clearly less often than those that this node serves.
+    Connections,
+}
+
+#[derive(Debug, Default)]
+struct HopState {
+    /// Failed probes in a row, and the last of them.
+    misses: u32,
+    last_miss: Option<(SocketAddr, ProbeFault)>,
+    /// When it was last probed. None if it is to be probed at once.
+    probed_at: Option<Duration>,
+    has_passed: bool,
+}
+
+impl HopState {
+    fn fault(&self) -> Option<(SocketAddr, ProbeFault)> {
+        self.last_miss.filter(|_| self.misses >= MAX_MISSES)
+    }
+
+    /// Whether a hop that is new or has missed a probe is due.
+    fn is_urgent(&self, now: Duration) -> bool {
+        let backoff = match self.misses.checked_sub(MAX_MISSES) {
+            Some(failures) => Duration::from_secs(2 << failures.min(8)).min(MAX_PROBE_BACKOFF),
+            None => Duration::ZERO,
+        };
+        self.probed_at.is_none_or(|at| !self.has_passed && now >= at + backoff)
+    }
+}
+
+/// A cumulative sum of failures against successes, which finds a lasting rise of their share at any rate of connections.
+#[derive(Debug, Default)]
+struct FailureScore(i64);
+
+impl FailureScore {
+    /// Returns whether there are too many failures, and then starts anew.
+    fn add(&mut self, failures: u64, successes: u64) -> bool {
+        let count = |count: u64| i64::from(u32::try_from(count).unwrap_or(u32::MAX));
+        self.0 = (self.0 + FAILURE_WEIGHT * count(failures) - count(successes)).max(MIN_SCORE);
+
+        let is_exceeded = self.0 >= MAX_SCORE;
+        if is_exceeded {
+            self.0 = 0;
+        }
+        is_exceeded
+    }
+}
+
+/// Connections for hops without a recent success. The kernel forwards a random sample of them, and holds the others back. A SYN flood
+/// lowers the share of completed ones in both groups alike.
+#[derive(Debug, Default)]
+struct Samples {
+    since: Duration,
+    sampled: u64,
+    sampled_completed: u64,
+    held: u64,
+    held_completed: u64,
+}
+
+impl Samples {
+    /// Returns whether the forwarded ones complete clearly less often, and then starts anew.
+    fn add(&mut self, now: Duration, counts: &Counts) -> bool {
+        // Connections of the last interval may still complete, so they are judged with the next one.
+        let expected = self.sampled.saturating_mul(self.held_completed) / self.held.max(1);
+        self.sampled += counts.get(Counter::Sampled);
+        self.sampled_completed += counts.get(Counter::SampledCompleted);
+        self.held += counts.get(Counter::Held);
+        self.held_completed += counts.get(Counter::HeldCompleted);
+
+        let is_failing = expected >= MIN_EXPECTED && self.sampled_completed <= expected / 4;
+        let is_working = expected >= MIN_EXPECTED && self.sampled_completed >= expected / 2;
+        if is_failing || is_working || now >= self.since + SAMPLE_WINDOW {
+            *self = Self {
+                since: now,
+                ..Self::default()
+            };
+        }
+        is_failing
+    }
+}
+
+/// The evidence of one node.
+#[derive(Debug, Default)]
+pub struct Evidence {
+    hops: BTreeMap<Hop, HopState>,
+    next_round: Duration,
+    /// Connections that completed on this node after their forwarded SYN got no answer.
+    rescued: FailureScore,
+    /// Repeated SYNs that this node cannot serve. A client can cause them at will, so they only move the address to its Pods.
+    unanswered: FailureScore,
+    samples: Samples,
+    /// The last pause after failed connections: its length, and its end while it lasts.
+    pause: Duration,
+    paused_until: Option<Duration>,
+    /// Until when addresses with the policy Local follow their Pods.
+    held_down_until: Option<Duration>,
+}
+
+impl Evidence {
+    /// Forgets all hops but these.
+    pub(super) fn retain(&mut self, hops: &BTreeSet<Hop>) {
+        self.hops.retain(|hop, _| hops.contains(hop));
+    }
+
+    /// The hops among `candidates` to probe now. A hop that has failed comes with the target of that probe: the fault may concern it alone.
+    pub(super) fn due(&mut self, now: Duration, candidates: &BTreeSet<Hop>) -> Vec<(Hop, Option<SocketAddr>)> {
+        for hop in candidates {
+            self.hops.entry(*hop).or_default();
+        }
+        let all = || self.hops.iter().filter(|(hop, _)| candidates.contains(hop));
+        let (mut due, mut others): (Vec<_>, Vec<_>) = all().partition(|(_, state)| state.is_urgent(now));
+
+        if now >= self.next_round {
+            self.next_round = now + PROBE_INTERVAL;
+            others.retain(|(_, state)| state.has_passed);
+            others.sort_by_key(|(_, state)| state.probed_at);
+            due.extend(others.into_iter().take(PROBES_PER_ROUND));
+        }
+        let with_target = |(hop, state): (&Hop, &HopState)| (*hop, state.last_miss.map(|(target, _)| target));
+        due.into_iter().map(with_target).collect()
+    }
+
+    /// Records the result of a probe.
+    pub(super) fn record_probe(&mut self, now: Duration, probe: Probe, result: Result<(), ProbeFault>) {
+        let Some(state) = self.hops.get_mut(&probe.hop) else {
+            return;
+        };
+        let (had_passed, had_failed) = (state.has_passed, state.fault().is_some());
+        *state = HopState {
+            misses: result.map_or(state.misses.saturating_add(1), |()| 0),
+            last_miss: result.err().map(|fault| (probe.target, fault)),
+            probed_at: Some(now),
+            has_passed: result.is_ok(),
+        };
+
+        if had_failed && result.is_ok() {
+            self.hold_down(now + PROBE_HOLD_DOWN);
+        }
+        // The cause of a change usually concerns all hops.
+        if (had_passed && result.is_err()) || (had_failed && result.is_ok()) {
+            let unchanged = self
+                .hops
+                .values_mut()
+                .filter(|state| state.has_passed != result.is_ok());
+            unchanged.for_each(|state| state.probed_at = None);
+        }
+    }
+
+    /// Records what the kernel has counted since the last call, and ends pauses that are over.
+    pub(super) fn record_counts(&mut self, now: Duration, counts: &Counts) {
+        self.paused_until.take_if(|until| *until <= now);
+        if self.held_down_until.take_if(|until| *until <= now).is_some() {
+            self.pause = Duration::ZERO;
+        }
+
+        let completed = counts.get(Counter::Completed);
+        if self.unanswered.add(counts.get(Counter::Unanswered), completed) {
+            self.hold_down(now + CONNECTION_HOLD_DOWN);
+        }
+
+        let are_rescued = self.rescued.add(counts.get(Counter::Rescued), completed);
+        let do_samples_fail = self.samples.add(now, counts);
+        if (are_rescued || do_samples_fail) && self.paused_until.is_none() {
+            self.pause = (2 * self.pause).clamp(MIN_PAUSE, MAX_PAUSE);
+            self.paused_until = Some(now + self.pause);
+            self.hold_down(now + self.pause + CONNECTION_HOLD_DOWN);
+        }
+    }
+
+    fn hold_down(&mut self, until: Duration) {
+        self.held_down_until = self.held_down_until.max(Some(until));
+    }
+
+    /// Why this node does not forward without a setting. Only the hops that `counts` accepts count.
+    pub(super) fn failure(&self, counts: impl Fn(&Hop) -> bool) -> Option<Failure> {
+        let mut faults = self.faults().filter(|(probe, _)| counts(&probe.hop));
+        let of_probe = faults.next().map(|(probe, fault)| Failure::Probe(probe, fault));
+        of_probe.or(self.paused_until.map(|_| Failure::Connections))
+    }
+
+    /// Whether addresses with the policy Local follow their Pods, because forwarding has failed not long ago.
+    pub(super) const fn is_held_down(&self) -> bool {
+        self.held_down_until.is_some()
+    }
+
+    /// The hops that have passed their last probe.
+    pub(super) fn passed(&self) -> impl Iterator<Item = Hop> {
+        self.hops
+            .iter()
+            .filter(|(_, state)| state.has_passed)
+            .map(|(hop, _)| *hop)
+    }
+
+    /// The last probes of the hops that have failed.
+    pub(super) fn faults(&self) -> impl Iterator<Item = (Probe, ProbeFault)> {
+        self.hops.iter().filter_map(|(hop, state)| {
+            let (target, fault) = state.fault()?;
+            Some((Probe { hop: *hop, target }, fault))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn hops(count: u32) -> BTreeSet<Hop> {
+        let family = Family::V4;
+        (1..=count).map(|peer| Hop { link: 2, peer, family }).collect()
+    }
+
+    /// Evidence in virtual time, with one check a second.
+    #[derive(Default)]
+    struct Bench {
+        evidence: Evidence,
+        now: Duration,
+        probes: usize,
+    }
+
+    impl Bench {
+        fn probe(&mut self, seconds: u32, hops: &BTreeSet<Hop>, result: Result<(), ProbeFault>) {
+            for _ in 0..seconds {
+                for (hop, _) in self.evidence.due(self.now, hops) {
+                    let target = ([10, 0, 0, 9], 80).into();
+                    self.evidence.record_probe(self.now, Probe { hop, target }, result);
+                    self.probes += 1;
+                }
+                self.count(1, &[]);
+            }
+        }
+
+        fn count(&mut self, seconds: u32, each_second: &[(Counter, u64)]) {
+            for _ in 0..seconds {
+                self.now += SECOND;
+                self.evidence
+                    .record_counts(self.now, &each_second.iter().copied().collect());
+            }
+        }
+
+        fn is_on(&self) -> bool {
+            self.evidence.failure(|_| true).is_none()
+        }
+    }
+
+    #[test]
+    fn new_filter_stops_a_hundred_hops_within_ten_seconds_at_a_constant_cost() {
+        let (mut bench, hops) = (Bench::default(), hops(100));
+        bench.probe(1, &hops, Ok(()));
+        assert_eq!(bench.evidence.passed().count(), 100);
+        bench.probe(60, &hops, Ok(()));
+        assert!(bench.probes <= 100 + 20 * PROBES_PER_ROUND, "{}", bench.probes);
+
+        bench.probe(6, &hops, Err(ProbeFault::Dropped));
+        assert!(!bench.is_on() && bench.evidence.passed().count() == 0);
+
+        bench.probe(600, &hops, Err(ProbeFault::Dropped));
+        bench.probes = 0;
+        bench.probe(600, &hops, Err(ProbeFault::Dropped));
+        assert!(bench.probes <= 100 * 11, "{}", bench.probes);
+
+        bench.probe(62, &hops, Ok(()));
+        assert!(bench.is_on() && bench.evidence.passed().count() == 100);
+    }
+
+    #[test]
+    fn single_lost_probe_pauses_only_its_hop() {
+        let (mut bench, hops) = (Bench::default(), hops(1));
+        bench.probe(3, &hops, Ok(()));
+        bench.probe(1, &hops, Err(ProbeFault::Dropped));
+        assert!(bench.is_on() && bench.evidence.passed().count() == 0);
+
+        bench.probe(1, &hops, Ok(()));
+        assert!(bench.evidence.passed().count() == 1 && !bench.evidence.is_held_down());
+    }
+
+    #[test]
+    fn only_connections_that_do_better_on_this_node_stop_forwarding() {
+        use Counter::{Completed, Held, HeldCompleted, Rescued, Sampled, SampledCompleted, Unanswered};
+
+        let rows: [(&str, &[(Counter, u64)], bool); 7] = [
+            (
+                "clients lose 5 % of their packets",
+                &[(Completed, 95), (Rescued, 5)],
+                true,
+            ),
+            ("a SYN flood", &[(Held, 70_000), (Sampled, 10_000)], true),
+            (
+                "a SYN flood beside real clients",
+                &[
+                    (Held, 70_000),
+                    (HeldCompleted, 7),
+                    (Sampled, 10_000),
+                    (SampledCompleted, 1),
+                ],
+                true,
+            ),
+            ("a flood of repeated SYNs", &[(Unanswered, 10_000)], true),
+            (
+                "one of three peers gets no SYN",
+                &[(Completed, 20), (Rescued, 10)],
+                false,
+            ),
+            ("a quiet Service whose peers get no SYN", &[(Rescued, 1)], false),
+            (
+                "a firewall drops the client's ACK",
+                &[(Held, 14), (HeldCompleted, 14), (Sampled, 2)],
+                false,
+            ),
+        ];
+        for (name, each_second, expected) in rows {
+            let mut bench = Bench::default();
+            bench.count(60, &[(Completed, 100)]);
+            bench.count(if expected { 3_600 } else { 9 }, each_second);
+            assert_eq!(bench.is_on(), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn pauses_double_and_local_addresses_follow_their_pods_until_forwarding_has_worked() {
+        let mut bench = Bench::default();
+        for minutes in [5, 10, 20] {
+            bench.count(1, &[(Counter::Rescued, 10)]);
+            bench.count(minutes * 60 - 1, &[]);
+            assert!(!bench.is_on());
+            bench.count(1, &[]);
+            assert!(bench.is_on() && bench.evidence.is_held_down());
+        }
+
+        bench.count(600, &[(Counter::Completed, 1)]);
+        assert!(!bench.evidence.is_held_down());
+        bench.count(1, &[(Counter::Unanswered, 10)]);
+        assert!(bench.is_on() && bench.evidence.is_held_down());
+    }
+}
