@@ -131,9 +131,9 @@ spec:
                     description: The cause, and what to change.
                     type: string
                   reason:
-                    description: >-
-                      On, Disabled, Idle, NoKubeProxy, KernelRefused, TableFull, PacketsDropped,
-                      StatefulFirewall, DscpRewritten or ConnectionsFail.
+                    description: |-
+                      `On`, `Disabled`, `Idle`, `NoKubeProxy`, `KernelRefused`, `TableFull`, `PacketsDropped`, `StatefulFirewall`, `DscpRewritten` or
+                      `ConnectionsFail`.
                     type: string
                 type: object
               interfaces:

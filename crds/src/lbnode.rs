@@ -168,7 +168,8 @@ pub fn split_problems(problem: &str) -> impl Iterator<Item = &str> {
 pub struct ForwardingStatus {
     /// The node forwards new connections.
     pub active: bool,
-    /// On, Disabled, Idle, NoKubeProxy, KernelRefused, TableFull, PacketsDropped, StatefulFirewall, DscpRewritten or ConnectionsFail.
+    /// `On`, `Disabled`, `Idle`, `NoKubeProxy`, `KernelRefused`, `TableFull`, `PacketsDropped`, `StatefulFirewall`, `DscpRewritten` or
+    /// `ConnectionsFail`.
     pub reason: String,
     /// The cause, and what to change.
     pub message: String,

@@ -29,11 +29,11 @@
 //! | repeat a recorded query of the watch | `standby`: `a_question_that_was_overheard_is_answered_once_and_only_to_a_node` |
 //! | answer for every new address | `strangers/claims`: `a_host_that_has_every_address_moves_no_more_services_than_its_share_of_the_pool` |
 //! | take the address of a dead node | `partitions`: `a_host_with_the_address_of_a_dead_node_does_not_keep_its_vips` |
-//! | flood nodes with queries for connections | `lbnodeagent/director`: `a_flood_of_packets_without_a_connection_is_returned_so_often` |
-//! | send queries for connections as a stranger | `lbnodeagent/director`: `packets_of_peers_are_served_or_returned` |
-//! | return packets in a node's name | `lbnodeagent/director`: `a_returned_packet_goes_to_the_next_node_and_those_after_it_directly` |
-//! | send packets of connections that do not exist | `lbnodeagent/director`: `a_flood_of_packets_without_a_connection_is_returned_so_often` |
-//! | send large packets of such connections | `lbnodeagent/director`: `a_flood_of_packets_without_a_connection_is_returned_so_often` |
+//! | flood nodes with queries for connections | `lbnodeagent/forwarding`: `flood_of_packets_without_a_connection_is_returned_at_a_limited_rate` |
+//! | send queries for connections as a stranger | `lbnodeagent/forwarding`: `packets_of_peers_are_served_or_returned` |
+//! | return packets in a node's name | `lbnodeagent/forwarding`: `returned_packet_is_searched_at_all_peers_and_its_node_remembered` |
+//! | send packets of connections that do not exist | `lbnodeagent/forwarding`: `flood_of_packets_without_a_connection_is_returned_at_a_limited_rate` |
+//! | send large packets of such connections | `lbnodeagent/forwarding`: `flood_of_packets_without_a_connection_is_returned_at_a_limited_rate` |
 //! | list Pods of others in an `EndpointSlice` | `bypass`: `endpoints_of_one_port_say_nothing_about_another_port_of_the_vip` |
 //! | write Services or LBNodes of others from a node | `strangers/admission`: `an_agent_writes_the_lbnode_of_its_own_node_only_and_no_service` |
 //! | report living nodes as missing | `lbnodeagent/standby`: `false_calls_cost_some_questions_a_second_however_many_there_are`, `one_that_was_called_missing_is_judged_by_what_it_answers_itself` |

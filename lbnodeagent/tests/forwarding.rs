@@ -1052,7 +1052,7 @@ fn probe_names_what_happened_to_its_packets() {
 fn kernel_takes_all_peers_and_a_thousand_ports_of_a_service() {
     in_namespace(async || {
         let most = u8::try_from(MAX_PEERS).unwrap();
-        let all = with_peers(most, &Vec::from_iter(0..=most)).with_vips(|vip| {
+        let all = with_peers(most, &(0..=most).collect::<Vec<_>>()).with_vips(|vip| {
             vip.ports = (1..=1_000)
                 .map(|port| Port {
                     port,

@@ -32,6 +32,11 @@ spec:
       jsonPath: .status.routingDaemon.established
       name: BGP
       type: string
+    - description: On, or why the node does not forward connections
+      jsonPath: .status.forwarding.reason
+      name: Forwarding
+      priority: 1
+      type: string
     - description: Problems of the node
       jsonPath: .status.problem
       name: Problem
@@ -116,6 +121,21 @@ spec:
                 items:
                   type: string
                 type: array
+              forwarding:
+                description: Whether the node forwards new connections to other nodes, and why not.
+                properties:
+                  active:
+                    description: The node forwards new connections.
+                    type: boolean
+                  message:
+                    description: The cause, and what to change.
+                    type: string
+                  reason:
+                    description: |-
+                      `On`, `Disabled`, `Idle`, `NoKubeProxy`, `KernelRefused`, `TableFull`, `PacketsDropped`, `StatefulFirewall`, `DscpRewritten` or
+                      `ConnectionsFail`.
+                    type: string
+                type: object
               interfaces:
                 description: Interfaces on which the node can announce addresses.
                 items:

@@ -34,8 +34,8 @@ spec:
                 type: string
               directServerReturn:
                 description: |-
-                  Let all nodes of a subnet serve the addresses and answer clients directly. Default: true. Set it to false if the network or clients
-                  accept an address from one Ethernet address only: then the node that receives a connection serves it.
+                  Forward connections to the nodes with Pods, which answer clients directly. Absent: while probes and real connections show that this
+                  works. `true`: always. `false`: never, so the node that receives a connection serves it.
                 type: boolean
               disabled:
                 description: Assign no more addresses of this group. Services keep those that they have.
@@ -1010,8 +1010,8 @@ spec:
                 type: string
               directServerReturn:
                 description: |-
-                  Let all nodes of a subnet serve the addresses and answer clients directly. Default: true. Set it to false if the network or clients
-                  accept an address from one Ethernet address only: then the node that receives a connection serves it.
+                  Forward connections to the nodes with Pods, which answer clients directly. Absent: while probes and real connections show that this
+                  works. `true`: always. `false`: never, so the node that receives a connection serves it.
                 type: boolean
               disabled:
                 description: Assign no more addresses of this group. Services keep those that they have.

@@ -157,8 +157,8 @@ lbnodeagent:
   # (docs/failover.md).
   bypassDeadNodes: true
 
-  # Let all nodes of a subnet serve an address: the node that receives a packet forwards it to the node that serves the connection, so open
-  # connections continue when an address or its next hops change (docs/failover.md).
+  # Forwarding: the node that receives a packet passes it to the node that serves the connection, so open connections continue when an
+  # address or its next hops change. Agents check that the network allows it (docs/failover.md).
   sendFlowsOn: true
 
   # Seconds after which open connections to Pods on a dead node are reset, so that clients do not wait for an answer. Choose more than your

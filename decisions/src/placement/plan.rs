@@ -229,7 +229,7 @@ impl PlanInput<'_> {
     }
 
     fn forwarding(&self) -> ClusterForwarding {
-        ClusterForwarding::of(self.others())
+        ClusterForwarding::of(&self.others())
     }
 
     /// The other nodes that may have VIPs.

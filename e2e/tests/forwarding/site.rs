@@ -32,7 +32,7 @@ impl Site<'_> {
             "preferredNodes": [{"weight": 1, "preference": w11}],
         });
         if let Some(setting) = setting {
-            spec["directServerReturn"] = setting.into();
+            merge(&mut spec, json!({"directServerReturn": setting}));
         }
 
         let metadata = json!({"name": "default", "namespace": "purelb"});
@@ -65,9 +65,7 @@ impl Site<'_> {
             "ipFamilies": [if address.is_ipv4() { "IPv4" } else { "IPv6" }],
             "ports": [{"name": "tcp", "port": 80}],
         });
-        for (field, value) in more.as_object().context("no object")? {
-            spec[field] = value.clone();
-        }
+        merge(&mut spec, more);
 
         let metadata = json!({"name": name, "annotations": {"purelb.io/addresses": ip}});
         self.apply(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}))
@@ -145,6 +143,13 @@ impl Site<'_> {
         };
         self.lab
             .in_network(self.clients, || (0..BURST).map(|_| open()).collect())?
+    }
+}
+
+/// Sets the fields of `more` in an object.
+fn merge(object: &mut Value, more: Value) {
+    if let (Value::Object(object), Value::Object(more)) = (object, more) {
+        object.extend(more);
     }
 }
 

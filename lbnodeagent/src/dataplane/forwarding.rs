@@ -133,7 +133,8 @@ pub struct Forwarder {
     are_peers_stale: bool,
     written: Option<Written>,
     has_table: bool,
-    is_repairing: bool,
+    /// The time until the next renewal, if it is not the usual one.
+    early_renewal: Option<Duration>,
     /// Why the kernel has refused the last update.
     error: Option<String>,
     paused_until: Option<Duration>,
@@ -256,7 +257,7 @@ impl Forwarder {
     pub(crate) fn finish_check(&mut self, now: Duration, check: &Check) -> Counts {
         if self.expected.iter().any(|family| !check.tables.contains_key(family)) && self.written.take().is_some() {
             tracing::warn!("another program has removed the table purelb-flows: writing it again");
-            self.is_repairing = true;
+            self.early_renewal = Some(RENEW_AFTER_REPAIR);
             self.counts = Some(BTreeMap::new());
             return Counts::default();
         }
@@ -329,11 +330,7 @@ impl Forwarder {
             ..self.vips.take_changes(is_complete, rewrites_slots)
         };
 
-        let interval = if std::mem::take(&mut self.is_repairing) {
-            RENEW_AFTER_REPAIR
-        } else {
-            RENEW_INTERVAL
-        };
+        let interval = self.early_renewal.take().unwrap_or(RENEW_INTERVAL);
         let renewed = before.filter(|before| !is_complete && !before.families.is_empty());
         self.written = Some(Written {
             renew_at: renewed.map_or(now + interval, |before| before.renew_at),

@@ -43,7 +43,7 @@ pub(super) enum ClusterForwarding {
 
 impl ClusterForwarding {
     /// The state, from the other nodes that may have VIPs.
-    pub(super) fn of<'a>(others: impl Iterator<Item = &'a Candidate> + Clone) -> Self {
+    pub(super) fn of<'a>(others: &(impl Iterator<Item = &'a Candidate> + Clone)) -> Self {
         let any = |is_so: fn(&Candidate) -> bool| others.clone().any(is_so);
         if any(|node| node.is_apart) {
             Self::Incomplete

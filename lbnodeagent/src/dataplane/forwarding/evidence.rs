@@ -360,7 +360,7 @@ mod tests {
     fn only_connections_that_do_better_on_this_node_stop_forwarding() {
         use Counter::{Completed, Held, HeldCompleted, Rescued, Sampled, SampledCompleted, Unanswered};
 
-        let rows: [(&str, &[(Counter, u64)], bool); 7] = [
+        let rows: [(&str, &[_], bool); 7] = [
             (
                 "clients lose 5 % of their packets",
                 &[(Completed, 95), (Rescued, 5)],

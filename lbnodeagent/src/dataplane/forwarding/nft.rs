@@ -390,7 +390,9 @@ impl TableWriter<'_> {
     fn fill(&self, batch: &mut Batch, is_all: bool) {
         let (table, update) = (self.table, self.update);
         if is_all {
-            VIP_SETS.iter().for_each(|set| table.clear_set(batch, set));
+            for set in VIP_SETS {
+                table.clear_set(batch, set);
+            }
         } else {
             for (set, elements) in self.vip_elements(&update.removed) {
                 table.remove(batch, set, elements);

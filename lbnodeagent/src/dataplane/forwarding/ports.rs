@@ -335,7 +335,9 @@ mod tests {
         ];
         for (row, (changes, expected)) in rows.into_iter().enumerate() {
             let mut case = Case::new();
-            changes.iter().for_each(|change| change(&mut case));
+            for change in changes {
+                change(&mut case);
+            }
             assert_eq!(case.outcome(), expected, "row {row}");
         }
     }

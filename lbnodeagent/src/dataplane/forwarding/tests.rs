@@ -180,7 +180,7 @@ fn peers_share_a_subnet_and_have_an_address_on_each_shared_link() {
         member("wider", 4, &["10.0.0.4/16"]),
         changed(member("without-mac", 5, &["10.0.0.5/24"]), |meta| meta.macs.clear()),
         changed(member("without-table", 6, &["10.0.0.6/24"]), |meta| {
-            meta.is_answering = false
+            meta.is_answering = false;
         }),
     ]);
     assert_eq!(
@@ -190,7 +190,7 @@ fn peers_share_a_subnet_and_have_an_address_on_each_shared_link() {
 
     let peer = bench.forwarder.peers.get("beside").unwrap();
     assert_eq!(
-        Vec::from_iter(peer.hops(Family::V4)),
+        peer.hops(Family::V4).collect::<Vec<_>>(),
         [(2, ip("10.0.0.2")), (3, ip("192.168.0.2"))]
     );
     assert_eq!(peer.number, Bench::new().forwarder.peers.get("beside").unwrap().number);
@@ -281,9 +281,9 @@ fn update_has_only_the_addresses_that_have_changed() {
     );
     bench.decide("10.200.0.4", Verdict::Nobody(Reason::InUse(User::Node)), &http());
     let update = bench.apply().unwrap();
-    assert_eq!(Vec::from_iter(update.added.keys().copied()), [ip(LOCAL)]);
+    assert_eq!(update.added.keys().copied().collect::<Vec<_>>(), [ip(LOCAL)]);
     let is_quic = update.added[&ip(LOCAL)].ports.iter().map(|port| port.is_quic);
-    assert_eq!(Vec::from_iter(is_quic), [false, true, true, false]);
+    assert_eq!(is_quic.collect::<Vec<_>>(), [false, true, true, false]);
     assert!(update.removed.is_empty() && update.backends.is_empty() && !update.is_complete && !update.are_peers_new);
 
     // Gone, and back before the next update.
@@ -292,7 +292,10 @@ fn update_has_only_the_addresses_that_have_changed() {
     assert_eq!(bench.apply(), None);
 
     bench.decide(ROUTED, Verdict::Routed(placed()), &[]);
-    assert_eq!(Vec::from_iter(bench.apply().unwrap().removed.into_keys()), [ip(ROUTED)]);
+    assert_eq!(
+        bench.apply().unwrap().removed.into_keys().collect::<Vec<_>>(),
+        [ip(ROUTED)]
+    );
 }
 
 #[test]
@@ -422,7 +425,12 @@ fn probes_use_the_link_of_an_address_and_spare_groups_without_forwarding() {
         mode: ForwardingMode::Never,
         ..served(&HTTP, Backends::default())
     }];
-    let links = |probes: Vec<Probe>| Vec::from_iter(probes.iter().map(|probe| (probe.hop.link, probe.target.ip())));
+    let links = |probes: Vec<Probe>| {
+        probes
+            .iter()
+            .map(|probe| (probe.hop.link, probe.target.ip()))
+            .collect::<Vec<_>>()
+    };
     let mut bench = Bench::new();
     assert_eq!(links(bench.check(Ok(()), &[])), [(2, ip(ROUTED)), (3, ip(ROUTED))]);
     assert_eq!(bench.apply().unwrap().paths.verified.len(), 2);
