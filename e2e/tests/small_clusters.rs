@@ -145,7 +145,7 @@ fn only_node_keeps_its_addresses_until_the_uninstallation() -> Result<()> {
             lab.exec("w11", ["bash", "-c", "echo >/dev/tcp/10.31.188.1/6443"]).await
         })
         .await?;
-        agent.stop().await?;
+        ensure!(agent.stop().await?.success(), "{}", agent.log());
         for ip in addresses() {
             lab.held_by(ip, None, &[], SOON).await?;
         }

@@ -389,6 +389,9 @@ fn options(keys: &Keys) -> Options {
         .with_push_pull_interval(Duration::from_secs(10))
         // A node that comes back with another address is let in.
         .with_dead_node_reclaim_time(Duration::from_secs(1))
+        // memberlist 0.8.5 forgets a dead member after this time, and can keep a wrong index of another one then. The
+        // last member panics at its next update. An hour outlasts a reboot, and still limits the state that joins exchange.
+        .with_gossip_to_the_dead_time(Duration::from_hours(1))
         .with_encryption_algo(EncryptionAlgorithm::NoPadding)
         .with_gossip_verify_incoming(true)
         .with_gossip_verify_outgoing(true)
