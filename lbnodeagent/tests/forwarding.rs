@@ -1170,6 +1170,9 @@ fn flood_of_packets_without_a_connection_is_returned_at_a_limited_rate() {
             );
         }
 
+        let queries = nft("list chain ip purelb-flows ask");
+        assert!(queries.contains(&format!("over {}/second", 5 * PACKETS)), "{queries}");
+
         tokio::time::sleep(Duration::from_secs(1)).await;
         node.sent().await;
         let packet = segment(Family::V4, 1_000).by(PEERS[0], 0);

@@ -57,6 +57,8 @@ const OWN: &[u8] = b"own\0";
 /// is dropped.
 const MAX_RETURNED: u32 = 20_000;
 const MAX_RETURNED_BYTES: u64 = 10_000_000;
+/// A node queries as often as so many peers answer at most. Otherwise a flood would cost it a query for each peer and packet.
+const MAX_BUSY_PEERS: u32 = 5;
 /// The largest packet that the kernel joins from segments: it passes a limit by bytes at least once.
 const MAX_JOINED_PACKET: u32 = 1 << 16;
 /// Datagrams of unknown flows a second for which peers are queried. Further ones begin new flows.
@@ -365,6 +367,7 @@ impl<'a> Rules<'a> {
             priority_from(priority(KEY), NEXT), go_to(ASK);
             go_to(NOT_FOUND);
         }
+        self.limit(ASK, MAX_BUSY_PEERS);
         // Peers that seem dead are last, and may never answer. A new flow must not wait for them, nor a port that is not forwarded.
         rules! { self, ASK;
             self.signal(Signal::Query);
@@ -423,7 +426,7 @@ impl<'a> Rules<'a> {
             go_to(HERE);
         }
 
-        self.limit(RETURN);
+        self.limit(RETURN, 1);
         rules! { self, RETURN; tally(Counter::Answered), self.signal(Signal::Return), load_sender(), go_to(SEND); }
 
         // A peer returns a new flow if its last Pod has gone. The flow gets one more chance.
@@ -437,7 +440,7 @@ impl<'a> Rules<'a> {
         }
 
         // A closed connection is not claimed: the client may have used its port again.
-        self.limit(QUERIES);
+        self.limit(QUERIES, 1);
         rules! { self, QUERIES;
             tally(Counter::Answered), load_sender();
             is_protocol(UDP), is_confirmed(), go_to(AFFIRM);
@@ -462,6 +465,7 @@ impl<'a> Rules<'a> {
             to_first_peer, self.set_ttl(SEARCH_TTL), tally(Counter::Asked), jump(COPY);
             go_to(HERE);
         }
+        self.limit(ERRORS_FROM_PEERS, MAX_BUSY_PEERS);
         rules! { self, ERRORS_FROM_PEERS;
             has_state(RELATED), go_to(SERVE);
             self.has_signal(Signal::Return), load_sender(), priority_from(priority(KEY), NEXT), self.signal(Signal::None), go_to(SEND);
@@ -494,7 +498,7 @@ impl<'a> Rules<'a> {
             priority(VALUE),
         ]
         .concat();
-        self.limit(PROBES_FROM_PEERS);
+        self.limit(PROBES_FROM_PEERS, 1);
         rules! { self, PROBES_FROM_PEERS;
             is_question.clone(), self.has_signal(Signal::Query), self.signal(Signal::NotHere), load_sender(), go_to(SEND);
             is_question, self.signal(Signal::None), load_sender(), go_to(SEND);
@@ -521,11 +525,12 @@ impl<'a> Rules<'a> {
         rules! { self, HERE; set_priority(0), accept(); }
     }
 
-    /// Drops packets beyond what is returned to peers.
-    fn limit(&mut self, chain: &[u8]) {
+    /// Drops packets beyond what so many peers return.
+    fn limit(&mut self, chain: &[u8], peers: u32) {
+        let (packets, bytes) = (peers * MAX_RETURNED, u64::from(peers) * MAX_RETURNED_BYTES);
         rules! { self, chain;
-            exceeds(MAX_RETURNED.into(), MAX_RETURNED), tally(Counter::Limited), drop_it();
-            exceeds_bytes(MAX_RETURNED_BYTES, MAX_JOINED_PACKET), tally(Counter::Limited), drop_it();
+            exceeds(packets.into(), packets), tally(Counter::Limited), drop_it();
+            exceeds_bytes(bytes, MAX_JOINED_PACKET), tally(Counter::Limited), drop_it();
         }
     }
 }
