@@ -587,6 +587,9 @@ fn announced(service: &Service, namespace: &str) -> Option<Announced> {
             .collect(),
         ports: ports(service),
         is_sticky: service.spec.as_ref().and_then(|spec| spec.session_affinity.as_deref()) == Some("ClientIP"),
+        has_other_proxy: service
+            .labels()
+            .contains_key("service.kubernetes.io/service-proxy-name"),
         is_restricted: service
             .spec
             .as_ref()

@@ -75,6 +75,8 @@ pub struct Announced {
     pub is_sticky: bool,
     /// `loadBalancerSourceRanges`: not everybody may connect.
     pub is_restricted: bool,
+    /// The label `service.kubernetes.io/service-proxy-name`: another program than kube-proxy handles its packets.
+    pub has_other_proxy: bool,
 }
 
 impl Announced {

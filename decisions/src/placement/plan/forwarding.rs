@@ -70,9 +70,9 @@ impl ClusterForwarding {
             ForwardingMode::Always => true,
             ForwardingMode::Auto | ForwardingMode::Never => self == Self::Working && is_noticed,
         };
-        let needs_helper = service.ports.iter().any(Port::needs_helper);
+        let is_plain = service.has_other_proxy || service.ports.iter().any(Port::needs_helper);
 
-        self.forwards(groups, service) && (self == Self::Unconditional || (is_trusted && !needs_helper))
+        self.forwards(groups, service) && (self == Self::Unconditional || (is_trusted && !is_plain))
     }
 }
 

@@ -130,6 +130,7 @@ fn find_pods<'a>(service: &Announced, slices: Vec<&'a Usable>, context: &VipCont
     let forwards = match context.mode {
         ForwardingMode::Never => false,
         _ if has_hints || !slices.iter().any(|slice| slice.is_any) => false,
+        _ if service.has_other_proxy => is_remote_only,
         ForwardingMode::Always => true,
         // The fallback to this node would move a sticky client to another Pod.
         ForwardingMode::Auto => is_remote_only || (context.has_evidence && !service.is_sticky),
@@ -305,7 +306,7 @@ mod tests {
 
     #[test]
     fn setting_policy_and_pods_decide_which_nodes_serve() {
-        let rows: [(&[Change], &str); 26] = [
+        let rows: [(&[Change], &str); 27] = [
             (&[], "aab++"),
             (&[LOCAL], "aab"),
             (&[ELSEWHERE], "bd"),
@@ -321,6 +322,7 @@ mod tests {
             (&[STICKY, ALWAYS], "abcd"),
             (&[STICKY, LOCAL, ELSEWHERE], "bd!"),
             (&[HINTS, ALWAYS], ""),
+            (&[ALWAYS, |case| case.service.has_other_proxy = true], ""),
             (&[HINTS, LOCAL], "aab"),
             (&[FTP, ALWAYS], ""),
             (&[FTP, LOCAL, ELSEWHERE], "bd!"),
