@@ -215,6 +215,8 @@ impl Evidence {
         };
 
         if had_failed && result.is_ok() {
+            // The fault explains connections that failed before the probes found it.
+            self.paused_until = None;
             self.hold_down(now + PROBE_HOLD_DOWN);
         }
         // The cause of a change usually concerns all hops.
@@ -232,6 +234,10 @@ impl Evidence {
         self.paused_until.take_if(|until| *until <= now);
         if self.held_down_until.take_if(|until| *until <= now).is_some() {
             self.pause = Duration::ZERO;
+        }
+
+        if counts.get(Counter::Rescued) + counts.get(Counter::Unanswered) > 0 {
+            self.next_round = now;
         }
 
         let completed = counts.get(Counter::Completed);
@@ -343,6 +349,18 @@ mod tests {
 
         bench.probe(62, &hops, Ok(()));
         assert!(bench.is_on() && bench.evidence.passed().count() == 100);
+    }
+
+    #[test]
+    fn pause_ends_with_the_fault_that_probes_have_found_too() {
+        let (mut bench, hops) = (Bench::default(), hops(2));
+        bench.probe(1, &hops, Ok(()));
+        bench.count(1, &[(Counter::Rescued, 10)]);
+        bench.probe(3, &hops, Err(ProbeFault::Dropped));
+        assert!(matches!(bench.evidence.failure(|_| true), Some(Failure::Probe(..))));
+
+        bench.probe(3, &hops, Ok(()));
+        assert!(bench.is_on());
     }
 
     #[test]
