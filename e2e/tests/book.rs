@@ -119,7 +119,7 @@ fn helm_commands_of(page: &str) -> Vec<String> {
 fn template(command: &str) -> Result<Vec<String>> {
     let mut arguments = vec!["template".to_owned()];
     // Quotes protect other characters than blanks.
-    for word in command.split_whitespace().skip(2) {
+    for word in command.split_whitespace().skip(2).take_while(|word| *word != "#") {
         ensure!(
             word.matches('\'').count() % 2 == 0,
             "{command}: this test does not support quoted blanks"
