@@ -366,8 +366,9 @@ fn nodes_of_a_cluster_of_control_planes_announce_if_they_ignore_the_label() -> R
 #[test]
 fn an_address_stays_and_connections_go_on_when_the_pods_of_a_service_with_policy_local_move() -> Result<()> {
     with_services(async |lab, _| {
-        let policy = r#"{"spec":{"externalTrafficPolicy":"Local"}}"#;
-        lab.kubectl(["patch", "service", "local", "-n", "web", "-p", policy])
+        // With a UDP port, the address would follow its Pods.
+        let policy = r#"{"spec":{"externalTrafficPolicy":"Local","ports":[{"name":"http","port":80}]}}"#;
+        lab.kubectl(["patch", "service", "local", "-n", "web", "--type=merge", "-p", policy])
             .await?;
         let holder = owner(lab, V4).await?;
         let server = (V4.parse::<IpAddr>()?, 80).into();
