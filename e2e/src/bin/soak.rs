@@ -1,6 +1,6 @@
 //! Watches for false take-overs: a healthy cluster, with every processor of the machine busy.
 //!
-//! Nothing fails, so nothing may move. Prints what the agents count, and fails if one took an address over.
+//! Nothing fails, so nothing may move. Prints what the agents count, and fails if one took an address over or forwarding is off.
 //!
 //!     soak [minutes]     30 of them
 
@@ -54,6 +54,8 @@ fn main() -> Result<()> {
                 began.elapsed().as_secs_f64()
             );
             scene.is_held_by("w11").await?;
+            let forwards = scene.metric("w11", "purelb_lbnodeagent_forwarding").await?;
+            ensure!(forwards > 0.5, "forwarding is off");
         }
         is_over.store(true, Ordering::Relaxed);
         println!("{}", probe.stop().await?);
