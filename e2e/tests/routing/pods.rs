@@ -380,7 +380,6 @@ impl Scene {
     async fn large_messages_arrive(&self) -> Result<()> {
         for is_direct in [false, true] {
             self.stage.serve_directly(is_direct).await?;
-            // A connection that is forwarded breaks when forwarding ends.
             wait_until("all kernels have the change", SOON, async || {
                 for node in self.lab().nodes() {
                     let shown = self
@@ -388,7 +387,10 @@ impl Scene {
                         .exec(&node.ns, "nft list map ip purelb-flows services".split(' '))
                         .await?;
                     for vip in [VIP, LOCAL[0]] {
-                        ensure!(shown.contains(&format!("{vip} ")) == is_direct, "{}: {shown}", node.ns);
+                        // `nft` shows the flag of `directServerReturn: true` at the end of the number.
+                        let port = shown.lines().find(|line| line.contains(&format!("{vip} . tcp")));
+                        let is_forced = port.map(|line| line.trim_end_matches([',', ' ', '}']).ends_with(":40"));
+                        ensure!(is_forced == Some(is_direct), "{}: {shown}", node.ns);
                     }
                 }
                 Ok(())
