@@ -52,12 +52,11 @@ fn flows_and_sticky_clients_keep_their_pod_with_each_setting() -> Result<()> {
             let sockets = site.sockets(web)?;
             let (sessions, clients) = (pods_of(&sockets)?, pods_of_clients(&lab, sticky).await?);
             let mut are_kept = |when: &str| {
-                go_on(&mut open, &format!("{setting:?}, {when}"))?;
                 ensure!(
                     pods_of(&sockets)? == sessions,
                     "{setting:?}, {when}: UDP sessions have another Pod"
                 );
-                Ok(())
+                go_on(&mut open, &format!("{setting:?}, {when}"))
             };
 
             site.pod("c", "web", "m").await?;

@@ -313,6 +313,9 @@ impl Forwarder {
         if are_nodes_new {
             self.vips.reroute(now);
         }
+        if nodes.peers.iter().any(|peer| peer.node.is_leaving && !peer.seems_dead) {
+            self.vips.shorten_moves(now);
+        }
         if are_peers_new {
             let is_known = |number| nodes.peers.iter().any(|peer| peer.number == number);
             self.vips

@@ -7,7 +7,7 @@ use super::backend_ids::{MAX_FULL_TABLES, MAX_SLOTS};
 use super::peers::{ABSENCE_TIMEOUT, LocalNode, Node};
 use super::ports::{MAX_OWN_PODS, MAX_PORTS_PER_VIP};
 use super::slots::FULL_SLOTS;
-use super::vips::{MAX_OWN_PAIRS, MAX_OWN_PAIRS_PER_VIP, MAX_PORTS, MOVE_TIMEOUT};
+use super::vips::{MAX_OWN_PAIRS, MAX_OWN_PAIRS_PER_VIP, MAX_PORTS, MOVE_TIMEOUT, SHORT_MOVE_TIMEOUT};
 use super::*;
 use crate::liveness::members::{Member, Meta};
 use crate::vips::kernel::VipAddress;
@@ -410,8 +410,21 @@ fn udp_flows_are_searched_after_a_move_unless_no_answer_comes() {
     bench.check(Ok(()), &[]);
     assert!(!bench.vip(LOCAL).unwrap().has_moved);
 
+    // The node of an agent that stops may go down next.
+    bench.members([changed(beside(), |meta| meta.is_leaving = true)]);
+    assert!(bench.take_over(&dns).has_moved);
+    bench.now += SHORT_MOVE_TIMEOUT;
+    bench.check(Ok(()), &[]);
+    assert!(!bench.vip(LOCAL).unwrap().has_moved);
+
     // Routers choose other next hops when a node comes.
     bench.decide(ROUTED, Verdict::Routed(placed()), &dns);
+    assert!(!bench.vip(ROUTED).unwrap().has_moved);
+    let forced = dns.map(|port| ServedPort {
+        mode: ForwardingMode::Always,
+        ..port
+    });
+    bench.decide(ROUTED, Verdict::Routed(placed()), &forced);
     assert!(bench.vip(ROUTED).unwrap().has_moved);
     bench.check(Ok(()), &[(Counter::Searched, 9), (Counter::Resolved, 1)]);
     assert!(!bench.vip(ROUTED).unwrap().has_moved);

@@ -23,6 +23,8 @@ pub(super) const MAX_OWN_PAIRS: usize = 1 << 15;
 pub(super) const MAX_OWN_PAIRS_PER_VIP: usize = MAX_OWN_PAIRS / 8;
 /// How long peers are queried for unknown UDP flows after packets of a VIP have begun to arrive here.
 pub(super) const MOVE_TIMEOUT: Duration = Duration::from_mins(1);
+/// The same without a setting, while the agent of a peer has stopped. Its node may be about to go down, and new flows would be lost there.
+pub(super) const SHORT_MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A port of a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,9 +59,17 @@ pub struct Vip {
 }
 
 impl Vip {
-    /// Whether a new next hop can split one of its UDP flows.
+    /// Whether its UDP flows are forwarded by a setting.
+    fn has_forced_udp(&self) -> bool {
+        self.ports
+            .iter()
+            .any(|port| port.protocol == UDP && port.mode == ForwardingMode::Always)
+    }
+
+    /// Whether its UDP flows are searched when next hops change. A next hop usually leaves just before its node or Pod ends, and a search
+    /// there would lose new flows.
     fn has_routed_udp(&self) -> bool {
-        self.is_routed && self.ports.iter().any(|port| port.protocol == UDP)
+        self.is_routed && self.has_forced_udp()
     }
 }
 
@@ -224,6 +234,15 @@ impl VipTable {
     pub(super) fn reroute(&mut self, now: Duration) {
         for ip in self.select(Vip::has_routed_udp) {
             self.take_over(now, ip, None);
+        }
+    }
+
+    /// Applies [`SHORT_MOVE_TIMEOUT`].
+    pub(super) fn shorten_moves(&mut self, now: Duration) {
+        for (ip, until) in &mut self.moves {
+            if !self.vips.get(ip).is_some_and(Vip::has_forced_udp) {
+                *until = (*until).min(now + SHORT_MOVE_TIMEOUT);
+            }
         }
     }
 
