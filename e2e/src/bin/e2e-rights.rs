@@ -25,9 +25,9 @@ struct Right {
     name: String,
 }
 
-/// Account, verb and resource of what only a race needs, which no test can order: the allocator reads a Service anew after
-/// somebody else's write came between its own.
-const RARE: [(&str, &str, &str); 1] = [("allocator", "get", "services")];
+/// Account, verb and resource of rights that no test uses. The allocator reads a Service anew only after a race with another writer, and only
+/// allocators before 0.2 list Leases.
+const RARE: [(&str, &str, &str); 2] = [("allocator", "get", "services"), ("allocator", "list", "leases")];
 
 fn main() -> Result<ExitCode> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
