@@ -1,5 +1,6 @@
 //! Measurements for the docs, with the programs of the last release and with these: `make bench-service` prints them.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
@@ -57,9 +58,11 @@ async fn start(lab: &Lab, version: &Version, policy: &str) -> Result<Process> {
 }
 
 async fn answered(lab: &Lab) -> Result<()> {
-    wait_until("every connection is answered", SOON, async || {
-        let open = || Session::open((VIP, 80).into(), ANSWERED);
-        lab.in_network("client", || (0..USUAL).try_for_each(|_| open().map(drop)))??;
+    wait_until("every connection is answered, and all nodes serve", SOON, async || {
+        let open = || Session::open((VIP, 80).into(), ANSWERED).map(|session| session.node);
+        let nodes: BTreeSet<String> =
+            lab.in_network("client", || (0..USUAL).map(|_| open()).collect::<Result<_, _>>())??;
+        ensure!(nodes.len() == lab.nodes().len(), "{nodes:?}");
         Ok(())
     })
     .await
@@ -188,12 +191,12 @@ fn what_clients_download_over_limited_cables() -> Result<()> {
                 lab.exec(&node.ns, limit.split(' ')).await?;
             }
             let mut rates = Vec::new();
-            for _ in 0..5 {
+            for _ in 0..15 {
                 rates.push(lab.in_network("client", download)??);
             }
             rates.sort_by(f64::total_cmp);
             println!("{nodes} nodes of {RATE}, {name}: {rates:.0?} Mbit/s");
-            rates.get(2).copied().context("no rates")
+            rates.get(7).copied().context("no rates")
         })?;
         println!("{nodes} nodes: {:.2} times as much", now / before);
     }
