@@ -11,27 +11,28 @@ use kube::Client;
 use kube::api::{Api, ListParams, ObjectMeta, PostParams};
 use serde_json::json;
 
-/// Name of the Secret with the gossip key, under [`KEY`].
-pub(crate) const SECRET: &str = "purelb-memberlist";
-/// Where in the Secret the key is: 32 characters, so that it can be an environment variable.
-pub const KEY: &str = "secretkey";
+pub(crate) const GOSSIP_SECRET_NAME: &str = "purelb-memberlist";
+/// The entry of the Secret that holds the gossip key: 32 characters, so that it can be an environment variable.
+pub const GOSSIP_SECRET_KEY: &str = "secretkey";
 
-/// Creates the Secret with the gossip key where it is missing. Reading Secrets is no right of ours: that it exists is known from the refusal.
+/// Creates the Secret with the gossip key if it is missing. The allocator may not read Secrets, so it relies on
+/// `AlreadyExists`.
 ///
 /// # Errors
-/// What the API server answered, other than that it is there already.
-pub async fn gossip_key(client: &Client, namespace: &str) -> anyhow::Result<()> {
+/// Any other error of the API server.
+pub async fn ensure_gossip_secret(client: &Client, namespace: &str) -> anyhow::Result<()> {
     let secret = Secret {
         metadata: ObjectMeta {
-            name: Some(SECRET.into()),
+            name: Some(GOSSIP_SECRET_NAME.into()),
             ..ObjectMeta::default()
         },
-        string_data: Some(BTreeMap::from([(KEY.to_owned(), random_key()?)])),
+        string_data: Some(BTreeMap::from([(GOSSIP_SECRET_KEY.to_owned(), random_key()?)])),
         ..Secret::default()
     };
+
     let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
     match api.create(&PostParams::default(), &secret).await {
-        Ok(_) => tracing::info!(namespace, secret = SECRET, "gossip key generated"),
+        Ok(_) => tracing::info!(namespace, secret = GOSSIP_SECRET_NAME, "gossip key generated"),
         Err(kube::Error::Api(status)) if status.is_already_exists() => {}
         Err(error) => return Err(error.into()),
     }
@@ -40,15 +41,16 @@ pub async fn gossip_key(client: &Client, namespace: &str) -> anyhow::Result<()> 
 
 /// 32 letters and digits from the kernel's random numbers: 190 bits.
 fn random_key() -> anyhow::Result<String> {
-    const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
+    const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
+
     let mut key = String::new();
     while key.len() < 32 {
         let mut byte = [0];
         getrandom::fill(&mut byte)?;
-        // Bytes beyond the last whole multiple of the alphabet would favour its beginning.
+        // Skip bytes beyond the last multiple of the alphabet's length, which would bias the key.
         let [byte] = byte;
-        if usize::from(byte) < 256 / LETTERS.len() * LETTERS.len()
-            && let Some(letter) = LETTERS.get(usize::from(byte) % LETTERS.len())
+        if usize::from(byte) < 256 / ALPHABET.len() * ALPHABET.len()
+            && let Some(letter) = ALPHABET.get(usize::from(byte) % ALPHABET.len())
         {
             key.push(char::from(*letter));
         }
@@ -59,15 +61,16 @@ fn random_key() -> anyhow::Result<String> {
 /// Creates the LBNodeAgent `default` if the namespace has none, or only some that set nothing but `bgp`.
 ///
 /// # Errors
-/// What the API server answered.
-pub async fn default_agent(client: &Client, namespace: &str) -> anyhow::Result<()> {
+/// When a request to the API server fails.
+pub async fn ensure_default_lbnodeagent(client: &Client, namespace: &str) -> anyhow::Result<()> {
     let api: Api<Parsed<LBNodeAgent>> = Api::namespaced(client.clone(), namespace);
-    let all = api.list(&ListParams::default()).await?;
-    let is_for_bgp = |agent: &LBNodeAgent| agent.spec.bgp.is_some() && agent.spec.local.is_none();
-    if !all.items.iter().all(|agent| is_for_bgp(&agent.object)) {
+    let agents = api.list(&ListParams::default()).await?;
+    let is_bgp_only = |agent: &LBNodeAgent| agent.spec.bgp.is_some() && agent.spec.local.is_none();
+    if !agents.items.iter().all(|agent| is_bgp_only(&agent.object)) {
         return Ok(());
     }
-    // As v1, so that it reads as users of v1 know it: localint and extlbint with their defaults.
+
+    // Create it as v1, so that it has the fields that users of v1 know: localint and extlbint with their defaults.
     let v1 = kube::core::ApiResource {
         version: "v1".into(),
         api_version: format!("{}/v1", crds::API_GROUP),
@@ -76,6 +79,7 @@ pub async fn default_agent(client: &Client, namespace: &str) -> anyhow::Result<(
     let api: Api<kube::core::DynamicObject> = Api::namespaced_with(client.clone(), namespace, &v1);
     let agent =
         kube::core::DynamicObject::new("default", &v1).data(json!({"spec": {"local": {"localint": "default"}}}));
+
     match api.create(&PostParams::default(), &agent).await {
         Ok(_) => tracing::info!(namespace, lbnodeagent = "default", "default LBNodeAgent created"),
         Err(kube::Error::Api(status)) if status.is_already_exists() => {}

@@ -8,24 +8,24 @@
 //! ([`Input`]), and returns what is to be done ([`Effect`]), in the order in which it was decided: what is told by an event about
 //! a decision comes before the PATCH that carries the decision out, and what is told about an address that was given comes in the
 //! turn in which that PATCH came back. [`crate::runtime`] does it, and hands in what becomes of it. When there is something to be
-//! looked at though nothing happens, [`Controller::wake_at`] says so.
+//! looked at though nothing happens, [`Controller::next_deadline`] says so.
 //!
 //! The state of one Service is a [`service_state::ServiceState`].
 
 mod agents;
 mod deaths;
+mod effects;
 mod external;
 mod groups;
 mod history;
 mod nodes;
+mod packed;
 mod reminders;
 mod reserved;
 mod service_state;
 mod showing;
-mod slim;
 mod strangers;
 mod subnets;
-mod turn;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -33,46 +33,46 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::event::{Kind, Notice, Reason};
-use crds::mirror::{Change, Mirror};
 use crds::service::{ingress, is_load_balancer, unserved};
-use crds::{Classes, ServiceGroup, ServiceGroupStatus, ServiceKey, Slim, class, record};
+use crds::store::{Store, StoreChange};
+use crds::{Classes, ServiceGroup, ServiceGroupStatus, ServiceKey, SlimService, class, record};
 pub use daemon::Now;
-use daemon::{Alarms, Turn, Writes};
-use decisions::allocation::condition::Saying;
-use decisions::allocation::decide::{Grant, decide, keep};
-use decisions::allocation::groups::{GroupKey, Verdict};
-use decisions::allocation::history::History;
-use decisions::allocation::in_use::of_service;
-use decisions::allocation::ledger::{Claim, Conflict, Ledger};
-use decisions::allocation::nodes::Nodes;
-use decisions::allocation::outside::Outside;
-use decisions::allocation::patch::{Context, assignment, statement, withdrawal};
-use decisions::allocation::record::{Standing, order};
+use daemon::{Timers, WriteLimiter, WriteSlot};
+use decisions::allocation::cluster_addresses::from_service;
+use decisions::allocation::condition::ConditionText;
+use decisions::allocation::decide::{AddressGrant, decide_addresses, keep_addresses};
+use decisions::allocation::groups::{GroupKey, GroupValidity};
+use decisions::allocation::history::AddressHistory;
+use decisions::allocation::ledger::{AddressClaim, HolderConflict, Ledger};
+use decisions::allocation::node_reports::NodeReports;
+use decisions::allocation::out_of_range::OutOfRangeTracker;
+use decisions::allocation::ownership::{Ownership, startup_priority};
+use decisions::allocation::patch::{PatchContext, assignment_patch, cleanup_patch, status_patch};
 use decisions::allocation::refusal::Refusal;
-use decisions::allocation::request::{self, Reading, Request};
-use decisions::allocation::reserved::OfService;
-use decisions::allocation::{lint, notices};
+use decisions::allocation::request::{self, AddressRequest, ParsedService};
+use decisions::allocation::reserved::ServiceAddresses;
+use decisions::allocation::{events, lint};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use kube::Resource;
 use kube::runtime::watcher;
 
+use crate::controller::effects::EffectQueue;
+pub use crate::controller::effects::{Effect, Input, PatchTarget, WriteOutcome};
 use crate::controller::external::{Act, External};
-pub use crate::controller::reserved::{Named, named};
+use crate::controller::packed::PackedService;
+pub use crate::controller::reserved::{NamedEvent, to_named_event};
 use crate::controller::service_state::{Granted, ServiceStates, Unmet};
-pub use crate::controller::showing::standing_by;
-use crate::controller::slim::Packed;
-use crate::controller::turn::Outbox;
-pub use crate::controller::turn::{Effect, Input, Part, Written};
-use crate::deaths::Deaths;
-use crate::ipam::Access;
-use crate::lasting::Lasting;
-use crate::metrics::Metrics;
-use crate::subnets::Votes;
+pub use crate::controller::showing::standby_state;
+use crate::dead_nodes::DeadNodeTracker;
+use crate::ipam::NetboxCredentials;
+use crate::metrics::AllocatorMetrics;
+use decisions::allocation::debouncer::Debouncer;
+use decisions::allocation::subnet_detection::SubnetVotes;
 
 /// The allocator's settings.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct AllocatorConfig {
     /// The install namespace: ServiceGroups are read from here only.
     pub namespace: String,
     /// The load-balancer classes to serve.
@@ -80,16 +80,16 @@ pub struct Settings {
     /// Name of this instance, for events.
     pub instance: String,
     /// Token and certificates for Netbox.
-    pub netbox: Access,
+    pub netbox: NetboxCredentials,
     /// Whether nodes have agents of ours, which say what they announce.
     pub has_agents: bool,
     /// Whether Pods of dead nodes are marked not ready.
-    pub marks_pods: bool,
+    pub marks_dead_pods: bool,
 }
 
 /// Things to check again at a set time, each once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Alarm {
+enum Timer {
     /// A Service whose writes fail: it may be written again.
     Unpaused(ServiceKey),
     /// A Service that nobody announces.
@@ -122,7 +122,7 @@ enum Alarm {
     Statuses,
 }
 
-impl Alarm {
+impl Timer {
     /// All alarms about a Service, except those about providers.
     fn of(key: &ServiceKey) -> [Self; 4] {
         [Self::Unpaused, Self::Silence, Self::Stranger, Self::Reminder].map(|alarm| alarm(key.clone()))
@@ -131,9 +131,9 @@ impl Alarm {
 
 /// Input of a decision, besides the Service and the ledger.
 struct Observed {
-    reading: Reading,
+    reading: ParsedService,
     /// The addresses that it is to give up, each with why.
-    contested: BTreeMap<IpAddr, Conflict>,
+    contested: BTreeMap<IpAddr, HolderConflict>,
 }
 
 /// Decision about a Service.
@@ -160,56 +160,56 @@ enum Outcome {
 
 /// Addresses for a Service that requests some.
 struct Served {
-    request: Request,
-    contested: BTreeMap<IpAddr, Conflict>,
+    request: AddressRequest,
+    contested: BTreeMap<IpAddr, HolderConflict>,
     /// The addresses it has that nobody contests.
     left: Vec<IpAddr>,
-    grant: Result<Grant, Refusal>,
+    grant: Result<AddressGrant, Refusal>,
 }
 
 /// The allocator.
 pub struct Controller {
-    settings: Settings,
-    metrics: Metrics,
+    config: AllocatorConfig,
+    metrics: AllocatorMetrics,
     /// The time of this turn, and its effects so far.
     now: Now,
-    effects: Outbox,
+    effects: EffectQueue,
     /// Pending alarms.
-    alarms: Alarms<Alarm, Duration>,
+    timers: Timers<Timer, Duration>,
 
-    services: Mirror<Slim, Packed>,
-    groups: Mirror<ServiceGroup>,
-    verdicts: BTreeMap<GroupKey, Verdict>,
+    services: Store<SlimService, PackedService>,
+    groups: Store<ServiceGroup>,
+    verdicts: BTreeMap<GroupKey, GroupValidity>,
     ledger: Ledger,
     external: External,
 
     /// The writes of Services.
-    writes: Writes<ServiceKey>,
+    writes: WriteLimiter<ServiceKey>,
     /// State of each Service.
     states: ServiceStates,
     /// Whether there may be room for a Service that waits.
     made_room: bool,
     statuses: BTreeMap<GroupKey, ServiceGroupStatus>,
-    status_writes: Writes<GroupKey>,
+    status_writes: WriteLimiter<GroupKey>,
     /// Groups whose addresses are routed while no routing daemon is known of.
-    unrouted: Lasting<GroupKey>,
+    unrouted: Debouncer<GroupKey>,
     /// Other addresses in the cluster.
     others: reserved::Sources,
     /// Reports of the nodes about addresses, and their LBNodes.
-    nodes: Nodes,
-    lbnodes: reserved::Seen,
+    nodes: NodeReports,
+    lbnodes: reserved::NameTracker,
     /// When all Services may be looked at again for the sake of the nodes' subnets.
     subnets_due: Duration,
     /// Subnets of the nodes, for pools that name none.
-    votes: Votes,
+    votes: SubnetVotes,
     /// LBNodeAgents, and what nodes say of themselves.
     agents: agents::Agents,
     /// Which nodes are dead.
-    deaths: Deaths,
+    deaths: DeadNodeTracker,
     /// Services on addresses outside of the ranges of their group.
-    outside: Outside,
+    outside: OutOfRangeTracker,
     /// Address history, and how much of it is written.
-    history: History,
+    history: AddressHistory,
     recording: history::Progress,
 
     /// Whether the first decisions are being made, and whether they are behind us.
@@ -219,35 +219,35 @@ pub struct Controller {
 
 impl Controller {
     /// An allocator that knows nothing yet.
-    pub fn new(settings: Settings, metrics: Metrics) -> Self {
-        let mut alarms = Alarms::default();
-        alarms.set(Alarm::ReadHistory, Duration::ZERO);
+    pub fn new(config: AllocatorConfig, metrics: AllocatorMetrics) -> Self {
+        let mut timers = Timers::default();
+        timers.set(Timer::ReadHistory, Duration::ZERO);
         Self {
-            settings,
+            config,
             metrics,
             now: Now::START,
-            effects: Outbox::default(),
-            alarms,
-            services: Mirror::default(),
-            groups: Mirror::default(),
+            effects: EffectQueue::default(),
+            timers,
+            services: Store::default(),
+            groups: Store::default(),
             verdicts: BTreeMap::new(),
             ledger: Ledger::default(),
             external: External::default(),
-            writes: Writes::default(),
+            writes: WriteLimiter::default(),
             states: ServiceStates::default(),
             made_room: false,
             statuses: BTreeMap::new(),
-            status_writes: Writes::default(),
-            unrouted: Lasting::default(),
+            status_writes: WriteLimiter::default(),
+            unrouted: Debouncer::default(),
             others: reserved::Sources::default(),
-            nodes: Nodes::default(),
-            lbnodes: reserved::Seen::default(),
+            nodes: NodeReports::default(),
+            lbnodes: reserved::NameTracker::default(),
             subnets_due: Duration::ZERO,
-            votes: Votes::default(),
+            votes: SubnetVotes::default(),
             agents: agents::Agents::default(),
-            deaths: Deaths::default(),
-            outside: Outside::default(),
-            history: History::default(),
+            deaths: DeadNodeTracker::default(),
+            outside: OutOfRangeTracker::default(),
+            history: AddressHistory::default(),
             recording: history::Progress::default(),
             is_starting: false,
             is_started: false,
@@ -255,13 +255,13 @@ impl Controller {
     }
 
     /// Takes in what has happened and decides about all of it. Returns what is to be done, in this order.
-    pub fn turn(&mut self, now: Now, inputs: impl IntoIterator<Item = Input>) -> Vec<Effect> {
+    pub fn step(&mut self, now: Now, inputs: impl IntoIterator<Item = Input>) -> Vec<Effect> {
         self.now = now;
         for input in inputs {
             self.take(input);
         }
-        let due = self.alarms.take_due(now.at);
-        let is_status_due = due.contains(&Alarm::Statuses);
+        let due = self.timers.take_expired(now.uptime);
+        let is_status_due = due.contains(&Timer::Statuses);
         for alarm in due {
             self.ring(alarm);
         }
@@ -277,8 +277,8 @@ impl Controller {
     }
 
     /// When there is to be another turn even if nothing happens, counted from the start.
-    pub fn wake_at(&self) -> Option<Duration> {
-        self.alarms.next()
+    pub fn next_deadline(&self) -> Option<Duration> {
+        self.timers.next_deadline()
     }
 
     /// The ledger: which Service holds which address.
@@ -288,79 +288,83 @@ impl Controller {
 
     /// Whether nothing is remembered about any Service, and nothing is to be looked at for the sake of one.
     pub fn is_idle(&self) -> bool {
-        let is_of_services = |alarm: &Alarm| {
+        let is_of_services = |alarm: &Timer| {
             matches!(
                 alarm,
-                Alarm::Unpaused(_) | Alarm::Silence(_) | Alarm::Stranger(_) | Alarm::Reminder(_) | Alarm::Provider(..)
+                Timer::Unpaused(_) | Timer::Silence(_) | Timer::Stranger(_) | Timer::Reminder(_) | Timer::Provider(..)
             )
         };
-        self.states.is_empty() && !self.made_room && !self.alarms.keys().any(is_of_services)
+        self.states.is_empty() && !self.made_room && !self.timers.keys().any(is_of_services)
     }
 
     /// Whether the whole picture is there: before that, no address is given out.
     const fn is_ready(&self) -> bool {
-        self.services.is_ready() && self.groups.is_ready() && self.others.is_ready()
+        self.services.is_synced() && self.groups.is_synced() && self.others.is_ready()
     }
 
     /// The unreadable field in the spec of an object. Objects of other namespaces are ignored as a whole.
-    fn spec_fault<K: Resource<DynamicType = ()>>(&self, mirror: &Mirror<K>, key: &crds::mirror::Key) -> Option<String> {
-        let fault = mirror.spec_fault(key).filter(|_| key.0 == self.settings.namespace);
+    fn spec_fault<K: Resource<DynamicType = ()>>(
+        &self,
+        mirror: &Store<K>,
+        key: &crds::store::ObjectKey,
+    ) -> Option<String> {
+        let fault = mirror.spec_fault(key).filter(|_| key.0 == self.config.namespace);
         fault.map(ToOwned::to_owned)
     }
 
     fn take(&mut self, input: Input) {
-        if matches!(input, Input::Service(_) | Input::Group(_)) {
+        if matches!(input, Input::Service(_) | Input::ServiceGroup(_)) {
             self.metrics.client.updates.inc();
         }
         match input {
             Input::Service(event) => self.service_event(event),
-            Input::Group(event) => self.group_event(event),
+            Input::ServiceGroup(event) => self.group_event(event),
             Input::Node(event) => self.node_event(event),
-            Input::ApiServer(event) => self.api_server_event(event),
-            Input::ServiceNetwork(event) => self.service_network_event(event),
-            Input::NoServiceNetworks => self.no_service_networks(),
+            Input::ApiServerEndpoints(event) => self.api_server_event(event),
+            Input::ServiceCidr(event) => self.service_network_event(event),
+            Input::ServiceCidrsUnsupported => self.no_service_networks(),
             Input::LBNode(event) => self.lbnode_event(event),
-            Input::Agent(event) => self.agent_event(event),
+            Input::LBNodeAgent(event) => self.agent_event(event),
             Input::ServiceWritten(key, result) => self.written(&key, result),
-            Input::GroupWritten(key, result) => self.group_written(&key, &result),
-            Input::AgentWritten(key, result) => self.agent_written(&key, &result),
+            Input::GroupStatusWritten(key, result) => self.group_written(&key, &result),
+            Input::AgentStatusWritten(key, result) => self.agent_written(&key, &result),
             Input::PodsMarked(death, result) => self.pods_marked(&death, &result),
-            Input::Answered(key, group, result) => self.answered(&key, &group, result),
-            Input::GivenBack(key, group, what, result) => self.given_back(&key, &group, &what, result),
-            Input::Stats(group, result) => self.stats(&group, result),
+            Input::Allocated(key, group, result) => self.answered(&key, &group, result),
+            Input::Released(key, group, what, result) => self.given_back(&key, &group, &what, result),
+            Input::StatsFetched(group, result) => self.stats(&group, result),
             Input::HistoryRead(result) => self.history_read(result),
             Input::HistoryWritten(results) => self.history_written(results),
         }
     }
 
-    fn ring(&mut self, alarm: Alarm) {
+    fn ring(&mut self, alarm: Timer) {
         match alarm {
-            Alarm::Unpaused(key) | Alarm::Silence(key) => self.reconcile(&key),
-            Alarm::Stranger(key) => self.look_at_stranger_again(&key),
-            Alarm::Subnets => self.look_at_subnets(),
-            Alarm::OldPrefix => self.usage_changed(),
-            Alarm::Reminder(key) => self.remind(&key),
-            Alarm::Provider(group, key, act) => self.again(&key, &group, act),
-            Alarm::Forget(ip) => self.forget_stranger(ip),
-            Alarm::Moving => self.forget_gone(),
-            Alarm::Stats => self.watch_stats(),
-            Alarm::Troubles => self.look_at_troubles(),
-            Alarm::Deaths => self.look_at_deaths(),
-            Alarm::ReadHistory => self.effects.push(Effect::ReadHistory),
-            Alarm::WriteHistory => self.write_history(),
+            Timer::Unpaused(key) | Timer::Silence(key) => self.reconcile(&key),
+            Timer::Stranger(key) => self.look_at_stranger_again(&key),
+            Timer::Subnets => self.look_at_subnets(),
+            Timer::OldPrefix => self.usage_changed(),
+            Timer::Reminder(key) => self.remind(&key),
+            Timer::Provider(group, key, act) => self.again(&key, &group, act),
+            Timer::Forget(ip) => self.forget_stranger(ip),
+            Timer::Moving => self.forget_gone(),
+            Timer::Stats => self.watch_stats(),
+            Timer::Troubles => self.look_at_troubles(),
+            Timer::Deaths => self.look_at_deaths(),
+            Timer::ReadHistory => self.effects.push(Effect::ReadHistory),
+            Timer::WriteHistory => self.write_history(),
             // Last of all in a turn.
-            Alarm::Statuses => {}
+            Timer::Statuses => {}
         }
     }
 
     // ---- Services -------------------------------------------------------------------------------
 
-    fn service_event(&mut self, event: watcher::Event<Slim>) {
-        for change in self.services.apply(event) {
+    fn service_event(&mut self, event: watcher::Event<SlimService>) {
+        for change in self.services.apply_event(event) {
             match change {
-                Change::Set(key, _) => self.service_changed(&ServiceKey::new(key.0, key.1)),
-                Change::Gone(key, _) => self.service_gone(&ServiceKey::new(key.0, key.1)),
-                Change::Ready => self.start(),
+                StoreChange::Set(key, _) => self.service_changed(&ServiceKey::new(key.0, key.1)),
+                StoreChange::Deleted(key, _) => self.service_gone(&ServiceKey::new(key.0, key.1)),
+                StoreChange::Synced => self.start(),
             }
         }
     }
@@ -374,7 +378,7 @@ impl Controller {
         }
     }
 
-    fn packed(&self, key: &ServiceKey) -> Option<&Packed> {
+    fn packed(&self, key: &ServiceKey) -> Option<&PackedService> {
         self.services.get(&(key.namespace.clone(), key.name.clone()))
     }
 
@@ -382,7 +386,7 @@ impl Controller {
     fn service(&self, key: &ServiceKey) -> Option<Service> {
         let mut service = self.packed(key)?.unpack()?;
         if let Some(outdated) = &self.states.get(key).outdated {
-            decisions::allocation::record::forget(&mut service, outdated);
+            decisions::allocation::ownership::invalidate_record(&mut service, outdated);
         }
         Some(service)
     }
@@ -391,7 +395,8 @@ impl Controller {
     fn find_outdated(&mut self, keys: &[ServiceKey]) {
         for key in keys {
             let service = self.service(key);
-            let outdated = service.and_then(|service| decisions::allocation::record::outdated(&service, &self.ledger));
+            let outdated =
+                service.and_then(|service| decisions::allocation::ownership::stale_record_time(&service, &self.ledger));
             if outdated.is_some() {
                 tracing::info!(service = %key, "the status is newer than the record of its addresses: using the status");
                 self.states.change(key, |state| state.outdated = outdated);
@@ -419,18 +424,18 @@ impl Controller {
 
     /// Sort key: the oldest Service first.
     fn age(&self, key: &ServiceKey) -> (Option<Timestamp>, ServiceKey) {
-        (self.packed(key).and_then(|service| service.created), key.clone())
+        (self.packed(key).and_then(|service| service.created_at), key.clone())
     }
 
     fn service_gone(&mut self, key: &ServiceKey) {
         let state = self.states.close(key);
-        for alarm in Alarm::of(key) {
-            self.alarms.cancel(&alarm);
+        for alarm in Timer::of(key) {
+            self.timers.cancel(&alarm);
         }
         self.writes.forget(key);
-        self.outside.set(key, None, &self.ledger);
+        self.outside.update_service(key, None, &self.ledger);
         self.note_held(key, None);
-        if self.ledger.reserve_for(key, OfService::default()) {
+        if self.ledger.reserve_service_addresses(key, ServiceAddresses::default()) {
             self.reserved_changed();
         }
         let held = self.ledger.addresses_of(key).to_vec();
@@ -452,22 +457,22 @@ impl Controller {
             return;
         }
         self.judge_groups();
-        self.ledger.reserve();
+        self.ledger.apply_reservations();
         let keys = self.all_by_age();
         self.find_outdated(&keys);
         let mut first = keys.clone();
-        first.sort_by_cached_key(|key| self.service(key).map(|service| order(&service)));
+        first.sort_by_cached_key(|key| self.service(key).map(|service| startup_priority(&service)));
         for key in &first {
             self.adopt(key);
         }
-        self.ledger.begin();
+        self.ledger.finish_initial_sync();
         let records = keys.iter().filter_map(|key| record::Granted::read(&self.service(key)?));
         let recorded = records
             .flat_map(|granted| granted.addresses)
             .map(|(ip, _)| ip)
             .collect();
-        self.ledger.reserved_mut().leave_to_records(&recorded);
-        self.ledger.reserve();
+        self.ledger.reserved_mut().exempt_recorded(&recorded);
+        self.ledger.apply_reservations();
         self.note_all_outside();
         tracing::info!(services = keys.len(), groups = self.verdicts.len(), "ready");
         (self.is_starting, self.is_started) = (true, true);
@@ -477,10 +482,10 @@ impl Controller {
         self.know_nodes();
         self.know_history();
         self.is_starting = self.states.first_in_queue().is_some();
-        self.effects.push(Effect::BeReady);
+        self.effects.push(Effect::SetReady);
         self.metrics.client.config_loaded.set(1);
         self.usage_changed();
-        self.alarms.set(Alarm::Stats, self.now.at);
+        self.timers.set(Timer::Stats, self.now.uptime);
     }
 
     /// Writes into the ledger what a Service's own status says it holds. Another controller's addresses
@@ -492,25 +497,27 @@ impl Controller {
         };
         self.forget_outdated(key, &service);
         self.note_held(key, Some(&service));
-        let has = of_service(&service);
-        if self.ledger.reserve_for(key, has) && self.is_started {
+        let has = from_service(&service);
+        if self.ledger.reserve_service_addresses(key, has) && self.is_started {
             self.reserved_changed();
         }
-        if self.writes.is_under_way(key) || !is_load_balancer(&service) {
+        if self.writes.is_in_flight(key) || !is_load_balancer(&service) {
             return Vec::new();
         }
         let standing = self.standing(&service);
-        let was_foreign = self.set_foreign(key, standing.is_shared());
+        let was_foreign = self.set_foreign(key, standing.has_foreign_entries());
         // An address that is gone from record and status is still in the ledger, and is written again.
-        if standing == Standing::Bare && !was_foreign && !self.settings.classes.is_another(&service) {
+        if standing == Ownership::NoAddress && !was_foreign && !self.config.classes.is_another(&service) {
             return Vec::new();
         }
-        let held = standing.in_use();
-        let claim = Claim {
-            is_foreign: standing.is_shared(),
-            ..request::claim(&service)
+        let held = standing.addresses_in_use();
+        let claim = AddressClaim {
+            is_foreign: standing.has_foreign_entries(),
+            ..request::parse_claim(&service)
         };
-        let rivals = held.iter().flat_map(|ip| self.ledger.rivals(*ip, key, &claim));
+        let rivals = held
+            .iter()
+            .flat_map(|ip| self.ledger.conflicting_services(*ip, key, &claim));
         let rivals = rivals.cloned().collect();
         if self.ledger.hold(key, &held, &claim) && self.is_started {
             self.reconcile_waiting();
@@ -554,10 +561,10 @@ impl Controller {
         }
     }
 
-    fn standing(&self, service: &Service) -> Standing {
-        let classes = &self.settings.classes;
-        let is_served = !matches!(request::read(service, classes), Reading::NotOurs);
-        Standing::of(service, &self.ledger, classes, is_served)
+    fn standing(&self, service: &Service) -> Ownership {
+        let classes = &self.config.classes;
+        let is_served = !matches!(request::parse_service(service, classes), ParsedService::Unmanaged);
+        Ownership::for_service(service, &self.ledger, classes, is_served)
     }
 
     /// There may be room for those who wait: they are decided about, the oldest first, when what has piled up
@@ -569,7 +576,7 @@ impl Controller {
     /// Goes on with Services whose turn had to wait for others' writes.
     fn serve_queued(&mut self) {
         while let Some(key) = self.states.first_in_queue() {
-            if !self.writes.is_under_way(&key) && self.turn_of(&key) == Turn::Later {
+            if !self.writes.is_in_flight(&key) && self.turn_of(&key) == WriteSlot::Busy {
                 break;
             }
             self.states.dequeue(&key);
@@ -609,7 +616,7 @@ impl Controller {
 
     /// Whether another installation in this cluster serves a Service, as its status says, and this one does not serve its class.
     fn is_of_another_installation(&self, service: &Service) -> bool {
-        let Settings { classes, namespace, .. } = &self.settings;
+        let AllocatorConfig { classes, namespace, .. } = &self.config;
         let is_served = is_load_balancer(service) && classes.serves(class::of(service));
         !is_served && class::served_from(service).is_some_and(|from| from != namespace)
     }
@@ -628,13 +635,13 @@ impl Controller {
         if !self.is_started {
             return true;
         }
-        if self.writes.is_under_way(key) {
+        if self.writes.is_in_flight(key) {
             self.states.change(key, |state| state.again = true);
             return true;
         }
         let turn = self.turn_of(key);
         self.wait_for_turn(key, turn);
-        turn != Turn::Now
+        turn != WriteSlot::Ready
     }
 
     /// Takes note of everything that a decision about a Service depends on. The order matters: the group of an address is known when it
@@ -642,15 +649,15 @@ impl Controller {
     fn observe(&mut self, key: &ServiceKey, service: &Service) -> Observed {
         self.note_reservations(key, service);
         self.note_outside(key, service);
-        let reading = request::read(service, &self.settings.classes);
+        let reading = request::parse_service(service, &self.config.classes);
         let mut contested = BTreeMap::new();
-        if let Reading::Wants(request) = &reading
+        if let ParsedService::Request(request) = &reading
             && !self.states.get(key).is_foreign
             && !external::is_leaving(service)
         {
             let conflicts = self.nodes.conflicts(service, self.ledger.addresses_of(key));
-            self.heed_strangers(request, &conflicts, self.now.clock);
-            contested = self.ledger.contested(key, &request.claim);
+            self.heed_strangers(request, &conflicts, self.now.wall_clock);
+            contested = self.ledger.contested_addresses(key, &request.claim);
             self.forget_old_trouble(request);
         }
         Observed { reading, contested }
@@ -660,26 +667,30 @@ impl Controller {
     fn decide(&self, key: &ServiceKey, service: &Service, observed: Observed) -> Decision {
         let Observed { reading, contested } = observed;
         let remark = match &reading {
-            Reading::Wants(_) | Reading::Invalid(..) => lint::annotations(service),
-            Reading::NotOurs => lint::class(service, &self.settings.classes),
-            Reading::OtherType(_) => None,
+            ParsedService::Request(_) | ParsedService::Invalid(..) => lint::lint_annotations(service),
+            ParsedService::Unmanaged => lint::lint_class(service, &self.config.classes),
+            ParsedService::OtherType(_) => None,
         };
         let held = self.ledger.addresses_of(key);
         let outcome = match reading {
-            _ if external::is_leaving(service) => Outcome::GiveBack(notices::leaving()),
+            _ if external::is_leaving(service) => Outcome::GiveBack(events::service_deleted()),
             // A Service keeps its addresses if its class, or that it has none, was served before the settings changed.
-            Reading::NotOurs if self.settings.classes.is_another(service) && class::served_from(service).is_none() => {
+            ParsedService::Unmanaged
+                if self.config.classes.is_another(service) && class::served_from(service).is_none() =>
+            {
                 Outcome::Disown
             }
-            Reading::NotOurs => Outcome::Leave,
-            Reading::OtherType(type_) => Outcome::GiveBack(notices::released(&type_)),
-            Reading::Invalid(..) | Reading::Wants(_) if self.states.get(key).is_foreign => Outcome::StandAside,
-            Reading::Invalid(_, refusal) => Outcome::Refuse(refusal, held.to_vec()),
-            Reading::Wants(request) => {
+            ParsedService::Unmanaged => Outcome::Leave,
+            ParsedService::OtherType(type_) => Outcome::GiveBack(events::type_changed(&type_)),
+            ParsedService::Invalid(..) | ParsedService::Request(_) if self.states.get(key).is_foreign => {
+                Outcome::StandAside
+            }
+            ParsedService::Invalid(_, refusal) => Outcome::Refuse(refusal, held.to_vec()),
+            ParsedService::Request(request) => {
                 // A contested address is reserved, or belongs to another Service. This Service gets a new one in the same PATCH, so
                 // that it is never without one.
                 let left: Vec<IpAddr> = held.iter().copied().filter(|ip| !contested.contains_key(ip)).collect();
-                let grant = decide(&self.ledger, &request, &left);
+                let grant = decide_addresses(&self.ledger, &request, &left);
                 Outcome::Serve(Box::new(Served {
                     request,
                     contested,
@@ -734,7 +745,7 @@ impl Controller {
                 let mut current = held;
                 // One that another has in its record is not adopted.
                 let is_recorded = record::Granted::read(service).is_some();
-                let is_bearable = |conflict: &Conflict| conflict.is_bearable && is_recorded;
+                let is_bearable = |conflict: &HolderConflict| conflict.is_tolerable && is_recorded;
                 current.retain(|ip| contested.get(ip).is_none_or(is_bearable));
                 let made_room = self.ledger.hold(key, &current, &request.claim);
                 self.refuse(key, service, &refusal, current);
@@ -751,31 +762,31 @@ impl Controller {
             self.usage_changed();
         }
         self.tell_of_conflicts(key, service, &contested, &grant.addresses);
-        if let Some(patch) = assignment(service, request.re_evaluate, &grant, self.context()) {
+        if let Some(patch) = assignment_patch(service, request.re_evaluate, &grant, self.context()) {
             let unserved = unserved(service);
             if !unserved.is_empty() {
-                self.tell_of_setting_back(key, service, notices::unserved(&unserved));
+                self.tell_of_setting_back(key, service, events::ip_mode_changed(&unserved));
             }
             for remark in external::remarks(&self.ledger, request, &grant) {
                 self.tell_once(key, service, remark.clone());
             }
             if let Some(refusal) = &grant.shortfall
-                && !Saying::incomplete(refusal).is_said(service)
+                && !ConditionText::incomplete(refusal).is_set_on(service)
             {
-                self.tell_once(key, service, notices::incomplete(refusal));
+                self.tell_once(key, service, events::allocation_incomplete(refusal));
             }
             // No event if a value is restored or a write is repeated.
             if held != grant.addresses {
                 let group = grant.groups.first().and_then(|name| self.ledger.group(name));
                 let is_balanced = group.is_some_and(|group| group.balance_pools) && request.claim.sharing.is_none();
-                self.metrics.granted(&grant, is_balanced);
+                self.metrics.record_grant(&grant, is_balanced);
                 let granted = Granted {
-                    notices: notices::granted(service, request, &grant),
+                    notices: events::addresses_assigned(service, request, &grant),
                     addresses: grant.addresses,
                 };
                 self.states.change(key, |state| state.granted = Some(Box::new(granted)));
             }
-            self.write(key, Part::Status, patch);
+            self.write(key, PatchTarget::Status, patch);
         } else {
             self.states.forget_told(key, Reason::AllocationFailed);
         }
@@ -789,40 +800,40 @@ impl Controller {
         &mut self,
         key: &ServiceKey,
         service: &Service,
-        contested: &BTreeMap<IpAddr, Conflict>,
+        contested: &BTreeMap<IpAddr, HolderConflict>,
         instead: &[IpAddr],
     ) {
         let told = contested
             .iter()
-            .map(|(ip, conflict)| notices::conflict(*ip, &conflict.why, instead));
+            .map(|(ip, conflict)| events::address_conflict(*ip, &conflict.refusal, instead));
         self.tell_all_once(key, service, &told.collect::<Vec<_>>());
     }
 
     /// Leaves a Service waiting, and says why unless it says so already. `keeps` are the addresses it keeps.
     fn refuse(&mut self, key: &ServiceKey, service: &Service, refusal: &Refusal, keeps: Vec<IpAddr>) {
         self.set_waits(key, true);
-        let saying = Saying::refused(refusal);
-        let notice = notices::refused(service, refusal);
-        if saying.is_said(service) {
+        let saying = ConditionText::refused(refusal);
+        let notice = events::allocation_failed(service, refusal);
+        if saying.is_set_on(service) {
             self.states.note_told(key, &[notice]);
         } else {
-            let mut asked = request::groups(service).into_iter();
+            let mut asked = request::named_groups(service).into_iter();
             let asked = asked.find(|asked| self.ledger.group(asked).is_some());
-            self.metrics.rejected(refusal, asked.as_deref());
+            self.metrics.record_rejection(refusal, asked.as_deref());
             self.tell_once(key, service, notice);
         }
-        let keeps = keep(&self.ledger, key, keeps);
-        if let Some(patch) = statement(service, &keeps, &saying, false, self.context()) {
-            self.write(key, Part::Status, patch);
+        let keeps = keep_addresses(&self.ledger, key, keeps);
+        if let Some(patch) = status_patch(service, &keeps, &saying, false, self.context()) {
+            self.write(key, PatchTarget::Status, patch);
         }
     }
 
-    fn context(&self) -> Context<'_> {
-        Context {
-            namespace: &self.settings.namespace,
+    fn context(&self) -> PatchContext<'_> {
+        PatchContext {
+            namespace: &self.config.namespace,
             nodes: &self.nodes,
             ledger: &self.ledger,
-            now: self.now.clock,
+            now: self.now.wall_clock,
         }
     }
 
@@ -830,34 +841,34 @@ impl Controller {
     /// were there the Service says so.
     fn stand_aside(&mut self, key: &ServiceKey, service: &Service) {
         match self.standing(service) {
-            Standing::Overwritten { ours, others } => {
+            Ownership::Overwritten { managed, foreign } => {
                 self.set_waits(key, true);
-                let saying = Saying::overwritten(service, &others, &ours);
-                let notice = notices::overwritten(service, &others, &ours);
-                if saying.is_said(service) {
+                let saying = ConditionText::overwritten(service, &foreign, &managed);
+                let notice = events::status_overwritten(service, &foreign, &managed);
+                if saying.is_set_on(service) {
                     self.states.note_told(key, &[notice]);
                 } else {
                     self.tell_once(key, service, notice);
                 }
-                let keeps = keep(&self.ledger, key, ours);
-                if let Some(patch) = statement(service, &keeps, &saying, false, self.context()) {
-                    self.write(key, Part::Status, patch);
+                let keeps = keep_addresses(&self.ledger, key, managed);
+                if let Some(patch) = status_patch(service, &keeps, &saying, false, self.context()) {
+                    self.write(key, PatchTarget::Status, patch);
                 }
             }
-            Standing::Foreign(others) => {
+            Ownership::Foreign(others) => {
                 self.set_waits(key, false);
-                self.tell_unless_starting(key, service, notices::foreign(service, &others));
+                self.tell_unless_starting(key, service, events::foreign_status(service, &others));
             }
-            Standing::Bare | Standing::Ours(_) | Standing::Adopted(_) => {}
+            Ownership::NoAddress | Ownership::Managed(_) | Ownership::Adopted(_) => {}
         }
     }
 
     /// Takes everything of ours off a Service of another class. What its own controller gave it stays in use.
     fn disown(&mut self, key: &ServiceKey, service: &Service) {
-        if let Some(patch) = withdrawal(service, &self.settings.classes) {
+        if let Some(patch) = cleanup_patch(service, &self.config.classes) {
             tracing::info!(service = %key, "removed annotations from a Service of another class");
             self.states.change(key, |state| state.told.clear());
-            self.write(key, Part::Status, patch);
+            self.write(key, PatchTarget::Status, patch);
         }
     }
 
@@ -867,13 +878,13 @@ impl Controller {
         self.set_foreign(key, false);
         let held = self.ledger.addresses_of(key).to_vec();
         let made_room = self.ledger.release(key);
-        if let Some(patch) = withdrawal(service, &self.settings.classes) {
+        if let Some(patch) = cleanup_patch(service, &self.config.classes) {
             if !ingress(service).is_empty() || !held.is_empty() || record::Granted::read(service).is_some() {
                 tracing::info!(service = %key, addresses = ?held, cause = why.message, "released");
-                self.effects.tell(service, why);
+                self.effects.emit_event(service, why);
             }
             self.states.change(key, |state| state.told.clear());
-            self.write(key, Part::Status, patch);
+            self.write(key, PatchTarget::Status, patch);
         }
         if made_room {
             self.usage_changed();
@@ -892,7 +903,7 @@ impl Controller {
             if notice.kind == Kind::Warning {
                 tracing::warn!(service = %key, reason = %notice.reason, message = %notice.message, "warning event for a Service");
             }
-            self.effects.tell(service, notice);
+            self.effects.emit_event(service, notice);
         }
     }
 

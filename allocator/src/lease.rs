@@ -1,14 +1,14 @@
-//! Leadership: of several allocators one decides, the one that holds the Lease.
+//! Leader election: only the allocator that holds the Lease makes decisions.
 //!
-//! As in client-go, nobody's clock counts but one's own: a Lease is free after it has not changed for its duration, since the process
-//! saw its last change. The times in it are for readers, and for allocators of earlier releases.
+//! As in client-go, only the local clock counts: a Lease is free when this process has seen no change for its duration.
+//! The timestamps in it are for people, and for allocators of earlier releases.
 //!
 //! - The leader renews the Lease five times in its duration. Each write names the resourceVersion that it follows, so that of two
 //!   candidates one gets the Lease, and a leader that has lost it finds out with its next renewal.
-//! - A leader that cannot renew stops by itself, [`Times::margin`] before the Lease runs out. The rest is for its requests under way.
+//! - A leader that cannot renew stops by itself, [`LeaseTiming::safety_margin`] before the Lease runs out. The rest is for its requests under way.
 //! - Other candidates watch the Lease, so that one takes over within milliseconds if the leader gives it back. If the watch is silent
 //!   for the duration, a candidate reads the Lease: perhaps only the watch is dead.
-//! - All requests have a time limit ([`Times::patience`]). A connection whose other end has vanished costs one of them.
+//! - All requests have a time limit ([`LeaseTiming::request_timeout`]). A connection whose other end has vanished costs one of them.
 //!
 //! Leadership has a thread and connections of its own. Otherwise a leader that reads thousands of Services on a busy machine renews too
 //! late, starts again when it next leads, and never finishes.
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use crds::{LEASE, Parsed};
-use daemon::Ready;
+use daemon::Readiness;
 use futures::StreamExt;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
@@ -28,177 +28,178 @@ use serde_json::json;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-/// Longest duration that another holder's Lease can have. Anybody with the right may write one of a year.
-const LONGEST: Duration = Duration::from_mins(5);
+/// Caps the duration of another holder's Lease. Anybody with write access could set it to a year.
+const MAX_LEASE_DURATION: Duration = Duration::from_mins(5);
 
-/// How a Lease's duration is divided up.
+/// The intervals that derive from the Lease's duration.
 #[derive(Clone, Copy, Debug)]
-pub struct Times {
+pub struct LeaseTiming {
     /// Time without renewal after which the Lease is free.
     pub duration: Duration,
 }
 
-impl Times {
-    /// Time between renewals.
-    fn renewal(self) -> Duration {
+impl LeaseTiming {
+    fn renew_interval(self) -> Duration {
         self.duration / 5
     }
 
-    /// Time limit of a request. The leader has time for another one after it.
-    fn patience(self) -> Duration {
+    /// Leaves the leader time for another request.
+    fn request_timeout(self) -> Duration {
         (self.duration / 4).max(Duration::from_secs(1))
     }
 
-    /// Wait after a request that failed.
-    fn pause(self) -> Duration {
+    fn retry_delay(self) -> Duration {
         self.duration / 20
     }
 
     /// How long before the Lease runs out the leader stops by itself.
-    fn margin(self) -> Duration {
+    fn safety_margin(self) -> Duration {
         (self.duration / 5).max(Duration::from_secs(1))
     }
 }
 
-/// The holder of the Lease, as far as is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Leadership {
     Unknown,
-    Anothers,
-    /// This process, until then.
-    Ours(Instant),
+    Following,
+    LeadingUntil(Instant),
 }
 
-/// A candidate for the Lease.
-pub struct Candidate {
-    term: watch::Receiver<Leadership>,
-    resign: oneshot::Sender<()>,
+/// Handle of the thread that competes for the Lease.
+pub struct LeaderElector {
+    leadership: watch::Receiver<Leadership>,
+    resign_tx: oneshot::Sender<()>,
 }
 
-impl Candidate {
-    /// Runs for the Lease as `identity`, the Pod's name: a container that is restarted goes on at once. `client` makes a client for this
-    /// alone.
+impl LeaderElector {
+    /// Competes for the Lease as `identity`, the Pod's name, so a restarted container leads again at once.
+    /// `make_client` creates a client for the election alone.
     ///
     /// # Errors
     /// When no thread can be started.
     pub fn new(
-        client: impl FnOnce() -> anyhow::Result<Client> + Send + 'static,
+        make_client: impl FnOnce() -> anyhow::Result<Client> + Send + 'static,
         namespace: &str,
         identity: &str,
-        times: Times,
+        timing: LeaseTiming,
     ) -> anyhow::Result<Self> {
-        let (sender, term) = watch::channel(Leadership::Unknown);
-        let (resign, resigned) = oneshot::channel();
+        let (leadership_tx, leadership) = watch::channel(Leadership::Unknown);
+        let (resign_tx, resign_rx) = oneshot::channel();
         let (namespace, identity) = (namespace.to_owned(), identity.to_owned());
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let candidacy = async move {
-            let candidacy = Candidacy {
-                api: Api::namespaced(client()?, &namespace),
+        let election = async move {
+            let election = ElectionLoop {
+                api: Api::namespaced(make_client()?, &namespace),
                 identity,
-                times,
-                term: sender,
+                timing,
+                leadership: leadership_tx,
             };
-            candidacy.run(resigned).await;
+            election.run(resign_rx).await;
             anyhow::Ok(())
         };
+
         std::thread::Builder::new().name("lease".into()).spawn(move || {
-            if let Err(error) = runtime.block_on(candidacy) {
+            if let Err(error) = runtime.block_on(election) {
                 tracing::error!(error = format!("{error:#}"), "cannot run for the Lease");
             }
         })?;
-        Ok(Self { term, resign })
+
+        Ok(Self { leadership, resign_tx })
     }
 
-    /// Waits until this process leads. Sets `ready` while another one is known to lead.
+    /// Waits until this process leads. Reports ready while another one is known to lead.
     ///
     /// # Errors
-    /// When the candidacy has ended, which it does not by itself.
-    pub async fn elected(&mut self, ready: &Ready) -> anyhow::Result<()> {
+    /// When the election thread has ended, which it does not by itself.
+    pub async fn wait_until_leading(&mut self, ready: &Readiness) -> anyhow::Result<()> {
         loop {
-            match *self.term.borrow_and_update() {
-                Leadership::Ours(until) if until > Instant::now() => return Ok(()),
-                Leadership::Anothers => ready.set(Ok(())),
-                Leadership::Ours(_) | Leadership::Unknown => {
+            match *self.leadership.borrow_and_update() {
+                Leadership::LeadingUntil(until) if until > Instant::now() => return Ok(()),
+                Leadership::Following => ready.set(Ok(())),
+                Leadership::LeadingUntil(_) | Leadership::Unknown => {
                     ready.set(Err("the API server does not answer about the Lease"));
                 }
             }
-            self.term.changed().await.context("the candidacy ended")?;
+            self.leadership.changed().await.context("the candidacy ended")?;
         }
     }
 
-    /// Waits until this process leads no more.
-    pub async fn deposed(&mut self) {
+    pub async fn wait_until_deposed(&mut self) {
         loop {
-            let until = match *self.term.borrow_and_update() {
-                Leadership::Ours(until) if until > Instant::now() => until,
+            let until = match *self.leadership.borrow_and_update() {
+                Leadership::LeadingUntil(until) if until > Instant::now() => until,
                 _ => return,
             };
             tokio::select! {
                 // A process that was busy may find the Lease renewed meanwhile.
                 () = sleep_until(until) => {}
-                changed = self.term.changed() => if changed.is_err() { return },
+                changed = self.leadership.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    /// Gives the Lease back, so that another candidate need not wait until it runs out.
+    /// Releases the Lease, so that another candidate need not wait until it expires.
     pub async fn resign(mut self) {
-        let _ = self.resign.send(());
-        // The candidacy drops its end of the channel when it is done.
-        let end = self.term.wait_for(|_| false);
-        if timeout(Duration::from_secs(2), end).await.is_err() {
+        let _ = self.resign_tx.send(());
+        // The election loop drops its sender when it is done.
+        let closed = self.leadership.wait_for(|_| false);
+        if timeout(Duration::from_secs(2), closed).await.is_err() {
             tracing::warn!("Lease not released: the API server does not answer");
         }
     }
 }
 
 /// The Lease as this process last read it.
-struct LeaseState {
+struct ObservedLease {
     version: Option<String>,
     spec: LeaseSpec,
     /// When this process saw its last change.
-    since: Instant,
+    changed_at: Instant,
 }
 
-impl LeaseState {
+impl ObservedLease {
     fn update(&mut self, lease: Lease) {
         let spec = lease.spec.unwrap_or_default();
         if spec != self.spec {
-            (self.spec, self.since) = (spec, Instant::now());
+            (self.spec, self.changed_at) = (spec, Instant::now());
         }
         self.version = lease.metadata.resource_version;
     }
 
-    /// The holder; client-go writes an empty one where there is none.
+    /// client-go writes an empty string for no holder.
     fn holder(&self) -> Option<&str> {
         self.spec.holder_identity.as_deref().filter(|holder| !holder.is_empty())
     }
 
-    /// When it runs out, unless it is renewed.
-    fn end(&self, times: Times) -> Instant {
+    fn expires_at(&self, timing: LeaseTiming) -> Instant {
         let seconds = self
             .spec
             .lease_duration_seconds
             .and_then(|seconds| u64::try_from(seconds).ok());
         let duration = seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs);
-        self.since + duration.map_or(times.duration, |duration| duration.min(LONGEST.max(times.duration)))
+        self.changed_at
+            + duration.map_or(timing.duration, |duration| {
+                duration.min(MAX_LEASE_DURATION.max(timing.duration))
+            })
     }
 }
 
-struct Candidacy {
+struct ElectionLoop {
     api: Api<Parsed<Lease>>,
     identity: String,
-    times: Times,
-    term: watch::Sender<Leadership>,
+    timing: LeaseTiming,
+    leadership: watch::Sender<Leadership>,
 }
 
-impl Candidacy {
-    async fn run(self, mut resigned: oneshot::Receiver<()>) {
-        let mut seen = None;
+impl ElectionLoop {
+    async fn run(self, mut resign_rx: oneshot::Receiver<()>) {
+        let mut observed = None;
         let mut is_failing = false;
+
         loop {
-            let round = async {
-                let result = self.round(&mut seen).await;
+            let attempt = async {
+                let result = self.acquire_or_renew(&mut observed).await;
                 match &result {
                     Ok(()) => {}
                     // One line per interruption. After a conflict the next round finds out who has the Lease.
@@ -209,69 +210,76 @@ impl Candidacy {
                         tracing::warn!(%error, lease = LEASE, "request about the Lease failed, will retry");
                     }
                 }
+
                 is_failing = result.is_err();
                 if is_failing {
-                    sleep(self.times.pause()).await;
+                    sleep(self.timing.retry_delay()).await;
                 }
             };
+
             tokio::select! {
-                () = round => {}
-                _ = &mut resigned => break,
+                () = attempt => {}
+                _ = &mut resign_rx => break,
             }
         }
-        let was_leading = *self.term.borrow() != Leadership::Anothers;
-        self.lost();
-        if was_leading && let Err(error) = self.give_back().await {
+
+        let was_leading = *self.leadership.borrow() != Leadership::Following;
+        self.set_following();
+        if was_leading && let Err(error) = self.release_lease().await {
             tracing::warn!(%error, lease = LEASE, "Lease not released");
         }
     }
 
     /// Reads the Lease. Then renews it, takes it, or waits until there is a reason to read it again.
-    async fn round(&self, seen: &mut Option<LeaseState>) -> anyhow::Result<()> {
-        let Some(lease) = self.limited(self.api.get_opt(LEASE)).await? else {
+    async fn acquire_or_renew(&self, observed: &mut Option<ObservedLease>) -> anyhow::Result<()> {
+        let Some(lease) = self.with_timeout(self.api.get_opt(LEASE)).await? else {
             let object = Lease {
                 metadata: ObjectMeta {
                     name: Some(LEASE.to_owned()),
                     ..ObjectMeta::default()
                 },
-                spec: Some(self.claim(&LeaseSpec::default())),
+                spec: Some(self.claimed_spec(&LeaseSpec::default())),
             };
-            let parameters = PostParams::default();
+            let params = PostParams::default();
             return self
-                .hold(self.api.create(&parameters, &Parsed { object, fault: None }))
+                .write_and_hold(self.api.create(&params, &Parsed { object, fault: None }))
                 .await;
         };
-        let seen = seen.get_or_insert_with(|| LeaseState {
+
+        let observed = observed.get_or_insert_with(|| ObservedLease {
             version: None,
             spec: LeaseSpec::default(),
-            since: Instant::now(),
+            changed_at: Instant::now(),
         });
-        seen.update(lease.object);
-        let is_free = seen.holder().is_none() || seen.end(self.times) <= Instant::now();
-        if is_free || seen.holder() == Some(&self.identity) {
-            let patch = json!({"metadata": {"resourceVersion": seen.version}, "spec": self.claim(&seen.spec)});
-            let parameters = PatchParams::default();
+        observed.update(lease.object);
+
+        let is_free = observed.holder().is_none() || observed.expires_at(self.timing) <= Instant::now();
+        if is_free || observed.holder() == Some(&self.identity) {
+            let patch =
+                json!({"metadata": {"resourceVersion": observed.version}, "spec": self.claimed_spec(&observed.spec)});
+            let params = PatchParams::default();
             return self
-                .hold(self.api.patch(LEASE, &parameters, &Patch::Merge(patch)))
+                .write_and_hold(self.api.patch(LEASE, &params, &Patch::Merge(patch)))
                 .await;
         }
-        self.lost();
-        self.watch(seen).await
+
+        self.set_following();
+        self.watch_until_free(observed).await
     }
 
-    async fn limited<T>(&self, request: impl Future<Output = kube::Result<T>>) -> anyhow::Result<T> {
-        let answer = timeout(self.times.patience(), request).await;
-        Ok(answer.context("the API server does not answer")??)
+    async fn with_timeout<T>(&self, request: impl Future<Output = kube::Result<T>>) -> anyhow::Result<T> {
+        let result = timeout(self.timing.request_timeout(), request).await;
+        Ok(result.context("the API server does not answer")??)
     }
 
     /// The Lease with this process as its holder. Fields that do not change are absent.
-    fn claim(&self, known: &LeaseSpec) -> LeaseSpec {
+    fn claimed_spec(&self, current: &LeaseSpec) -> LeaseSpec {
         let now = MicroTime(Timestamp::now());
-        let is_new = known.holder_identity.as_ref() != Some(&self.identity);
-        let transitions = known.lease_transitions.unwrap_or(0).saturating_add(1);
+        let is_new = current.holder_identity.as_ref() != Some(&self.identity);
+        let transitions = current.lease_transitions.unwrap_or(0).saturating_add(1);
         LeaseSpec {
             holder_identity: Some(self.identity.clone()),
-            lease_duration_seconds: i32::try_from(self.times.duration.as_secs()).ok(),
+            lease_duration_seconds: i32::try_from(self.timing.duration.as_secs()).ok(),
             acquire_time: is_new.then(|| now.clone()),
             renew_time: Some(now),
             lease_transitions: is_new.then_some(transitions),
@@ -279,31 +287,33 @@ impl Candidacy {
         }
     }
 
-    /// Writes the Lease as its holder, and waits until it has to be renewed. The term counts from before the request: then all other
-    /// candidates see the change later.
-    async fn hold(&self, write: impl Future<Output = kube::Result<Parsed<Lease>>>) -> anyhow::Result<()> {
-        let began = Instant::now();
-        self.limited(write).await?;
-        let left = self.times.duration.saturating_sub(self.times.margin());
-        self.term.send_replace(Leadership::Ours(began + left));
-        sleep_until(began + self.times.renewal()).await;
+    /// Writes the Lease as its holder, and waits until it has to be renewed. The term counts from before the request,
+    /// so it ends before any other candidate sees it expire.
+    async fn write_and_hold(&self, write: impl Future<Output = kube::Result<Parsed<Lease>>>) -> anyhow::Result<()> {
+        let started_at = Instant::now();
+        self.with_timeout(write).await?;
+        let valid_for = self.timing.duration.saturating_sub(self.timing.safety_margin());
+        self.leadership
+            .send_replace(Leadership::LeadingUntil(started_at + valid_for));
+        sleep_until(started_at + self.timing.renew_interval()).await;
         Ok(())
     }
 
-    /// Watches another holder's Lease until it is given back, or not heard of for its duration.
-    async fn watch(&self, seen: &mut LeaseState) -> anyhow::Result<()> {
-        let parameters = WatchParams::default().fields(&format!("metadata.name={LEASE}"));
-        let version = seen.version.clone().unwrap_or_default();
-        let events = self.limited(self.api.watch(&parameters, &version)).await?;
+    /// Watches another holder's Lease until it is released or expires.
+    async fn watch_until_free(&self, observed: &mut ObservedLease) -> anyhow::Result<()> {
+        let params = WatchParams::default().fields(&format!("metadata.name={LEASE}"));
+        let version = observed.version.clone().unwrap_or_default();
+        let events = self.with_timeout(self.api.watch(&params, &version)).await?;
         let mut events = std::pin::pin!(events);
-        while let Ok(event) = timeout_at(seen.end(self.times), events.next()).await {
+
+        while let Ok(event) = timeout_at(observed.expires_at(self.timing), events.next()).await {
             match event.context("the watch of the Lease ended")?? {
-                WatchEvent::Added(lease) | WatchEvent::Modified(lease) => seen.update(lease.object),
+                WatchEvent::Added(lease) | WatchEvent::Modified(lease) => observed.update(lease.object),
                 WatchEvent::Bookmark(_) => {}
                 WatchEvent::Deleted(_) => break,
                 WatchEvent::Error(status) => anyhow::bail!("{status}"),
             }
-            if seen.holder().is_none() {
+            if observed.holder().is_none() {
                 break;
             }
         }
@@ -311,32 +321,33 @@ impl Candidacy {
     }
 
     /// Frees the Lease, in the way that earlier releases understand.
-    async fn give_back(&self) -> anyhow::Result<()> {
+    async fn release_lease(&self) -> anyhow::Result<()> {
         let none = || serde_json::Value::Null;
         let spec = json!({
             "holderIdentity": none(), "leaseDurationSeconds": none(), "renewTime": none(), "acquireTime": none(),
         });
         loop {
-            let lease = self.limited(self.api.get(LEASE)).await?.object;
+            let lease = self.with_timeout(self.api.get(LEASE)).await?.object;
             if lease.spec.and_then(|spec| spec.holder_identity).as_ref() != Some(&self.identity) {
                 return Ok(());
             }
+
             let patch = json!({"metadata": {"resourceVersion": lease.metadata.resource_version}, "spec": spec});
-            let parameters = PatchParams::default();
+            let params = PatchParams::default();
             let patch = Patch::Merge(patch);
-            match self.limited(self.api.patch(LEASE, &parameters, &patch)).await {
+            match self.with_timeout(self.api.patch(LEASE, &params, &patch)).await {
                 // A renewal was still under way.
                 Err(error) if is_conflict(&error) => {}
-                done => return done.map(drop),
+                result => return result.map(drop),
             }
         }
     }
 
-    fn lost(&self) {
-        self.term.send_if_modified(|term| {
-            let is_news = *term != Leadership::Anothers;
-            *term = Leadership::Anothers;
-            is_news
+    fn set_following(&self) {
+        self.leadership.send_if_modified(|leadership| {
+            let is_changed = *leadership != Leadership::Following;
+            *leadership = Leadership::Following;
+            is_changed
         });
     }
 }
@@ -363,29 +374,29 @@ mod tests {
 
     use super::*;
 
-    const TIMES: Times = Times {
+    const TIMING: LeaseTiming = LeaseTiming {
         duration: Duration::from_secs(4),
     };
 
     /// An API server that has one Lease.
-    struct Server {
+    struct FakeLeaseServer {
         lease: watch::Sender<(u32, Value)>,
-        /// Each so many-th request is never answered, as by a connection whose other end has vanished. 0: all are answered.
-        unanswered: u32,
+        /// Every nth request hangs, as on a connection whose peer has vanished. With 0 none does.
+        hang_every: u32,
         requests: AtomicU32,
         /// Watches begin and stay silent.
         has_silent_watches: bool,
     }
 
-    fn frame(answer: &Value) -> Frame<Bytes> {
-        Frame::data(Bytes::from(format!("{answer}\n")))
+    fn json_frame(value: &Value) -> Frame<Bytes> {
+        Frame::data(Bytes::from(format!("{value}\n")))
     }
 
-    impl Server {
+    impl FakeLeaseServer {
         fn new(spec: Value) -> Self {
             Self {
                 lease: watch::Sender::new((1, spec)),
-                unanswered: 0,
+                hang_every: 0,
                 requests: AtomicU32::new(0),
                 has_silent_watches: false,
             }
@@ -393,15 +404,15 @@ mod tests {
 
         /// Writes as another allocator.
         fn write(&self, spec: &Value) {
-            self.lease.send_modify(|(version, known)| {
+            self.lease.send_modify(|(version, current)| {
                 *version += 1;
                 for (key, value) in spec.as_object().unwrap() {
-                    known[key] = value.clone();
+                    current[key] = value.clone();
                 }
             });
         }
 
-        fn shown(&self) -> Value {
+        fn lease_json(&self) -> Value {
             let (version, spec) = self.lease.borrow().clone();
             json!({
                 "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
@@ -409,20 +420,21 @@ mod tests {
             })
         }
 
-        async fn answer(
+        async fn respond(
             self: Arc<Self>,
             request: Request<Body>,
         ) -> Response<http_body_util::combinators::UnsyncBoxBody<Bytes, Infallible>> {
             let number = self.requests.fetch_add(1, Ordering::Relaxed) + 1;
-            if self.unanswered > 0 && number.is_multiple_of(self.unanswered) {
+            if self.hang_every > 0 && number.is_multiple_of(self.hang_every) {
                 std::future::pending::<()>().await;
             }
+
             if request.uri().query().is_some_and(|query| query.contains("watch=true")) {
                 let is_silent = self.has_silent_watches;
                 let changes = stream::unfold((self.lease.subscribe(), self), |(mut changes, server)| async move {
                     changes.changed().await.unwrap();
                     Some((
-                        Ok(frame(&json!({"type": "MODIFIED", "object": server.shown()}))),
+                        Ok(json_frame(&json!({"type": "MODIFIED", "object": server.lease_json()}))),
                         (changes, server),
                     ))
                 });
@@ -433,103 +445,107 @@ mod tests {
                     StreamBody::new(changes).boxed_unsync()
                 });
             }
+
             let is_write = request.method() == "PATCH";
             let body = request.into_body().collect().await.unwrap().to_bytes();
             let mut code = 200;
             if is_write {
                 let patch: Value = serde_json::from_slice(&body).unwrap();
-                if patch["metadata"]["resourceVersion"] == self.shown()["metadata"]["resourceVersion"] {
+                if patch["metadata"]["resourceVersion"] == self.lease_json()["metadata"]["resourceVersion"] {
                     self.write(&patch["spec"]);
                 } else {
                     code = 409;
                 }
             }
-            let answer = if code == 200 {
-                self.shown()
+
+            let response = if code == 200 {
+                self.lease_json()
             } else {
                 json!({"kind": "Status", "status": "Failure", "reason": "Conflict", "code": code})
             };
-            let body = StreamBody::new(stream::iter([Ok(frame(&answer))])).boxed_unsync();
+            let body = StreamBody::new(stream::iter([Ok(json_frame(&response))])).boxed_unsync();
             Response::builder().status(code).body(body).unwrap()
         }
 
         fn client(self: &Arc<Self>) -> Client {
             let server = self.clone();
-            let answer = move |request| {
-                let answer = server.clone().answer(request);
-                async { Ok::<_, Infallible>(answer.await) }
+            let handler = move |request| {
+                let response = server.clone().respond(request);
+                async { Ok::<_, Infallible>(response.await) }
             };
-            Client::new(service_fn(answer), "purelb")
+            Client::new(service_fn(handler), "purelb")
         }
 
         /// A candidate in the test's own runtime.
-        fn candidate(self: &Arc<Self>, identity: &str) -> Candidate {
-            let (sender, term) = watch::channel(Leadership::Unknown);
-            let (resign, resigned) = oneshot::channel();
-            let candidacy = Candidacy {
+        fn spawn_elector(self: &Arc<Self>, identity: &str) -> LeaderElector {
+            let (leadership_tx, leadership) = watch::channel(Leadership::Unknown);
+            let (resign_tx, resign_rx) = oneshot::channel();
+            let election = ElectionLoop {
                 api: Api::namespaced(self.client(), "purelb"),
                 identity: identity.to_owned(),
-                times: TIMES,
-                term: sender,
+                timing: TIMING,
+                leadership: leadership_tx,
             };
-            tokio::spawn(candidacy.run(resigned));
-            Candidate { term, resign }
+            tokio::spawn(election.run(resign_rx));
+            LeaderElector { leadership, resign_tx }
         }
     }
 
-    /// The Lease as another allocator writes it, whose clock is ahead by this much.
-    fn renewal(ahead: i64) -> Value {
-        let time = Timestamp::now() + ahead.seconds();
+    /// The Lease as another allocator writes it, whose clock is `clock_skew` seconds ahead.
+    fn foreign_renewal(clock_skew: i64) -> Value {
+        let time = Timestamp::now() + clock_skew.seconds();
         json!({"holderIdentity": "other", "leaseDurationSeconds": 4, "renewTime": MicroTime(time), "leaseTransitions": 1})
     }
 
-    /// Waits until this candidate leads, and returns how long that took.
-    async fn leads_after(candidate: &mut Candidate) -> Duration {
-        let began = Instant::now();
-        let leads = |term: &Leadership| matches!(term, Leadership::Ours(_));
-        candidate.term.wait_for(leads).await.unwrap();
-        began.elapsed()
+    async fn time_until_leading(elector: &mut LeaderElector) -> Duration {
+        let started_at = Instant::now();
+        let is_leading = |leadership: &Leadership| matches!(leadership, Leadership::LeadingUntil(_));
+        elector.leadership.wait_for(is_leading).await.unwrap();
+        started_at.elapsed()
     }
 
     #[tokio::test]
-    async fn a_dead_leader_is_followed_after_the_duration_whatever_its_clock_said() {
-        let cases = [3_600, 30, 0, -30, -3_600].map(|ahead| async move {
-            let server = Arc::new(Server::new(renewal(ahead)));
-            let took = leads_after(&mut server.candidate("one")).await;
+    async fn dead_leader_is_replaced_despite_clock_skew() {
+        let cases = [3_600, 30, 0, -30, -3_600].map(|clock_skew| async move {
+            let server = Arc::new(FakeLeaseServer::new(foreign_renewal(clock_skew)));
+            let elapsed = time_until_leading(&mut server.spawn_elector("one")).await;
             assert!(
-                took >= TIMES.duration && took < 5 * TIMES.duration,
-                "{ahead} s ahead: {took:?}"
+                elapsed >= TIMING.duration && elapsed < 5 * TIMING.duration,
+                "{clock_skew} s ahead: {elapsed:?}"
             );
         });
         join_all(cases).await;
     }
 
     #[tokio::test]
-    async fn a_living_leader_stays_whatever_its_clock_says_and_though_the_watch_is_dead() {
+    async fn live_leader_stays_despite_skew_or_dead_watch() {
         let cases = [(0, false), (-3_600, false), (3_600, false), (0, true), (-3_600, true)];
-        let cases = cases.map(|(ahead, has_silent_watches)| async move {
-            let name = format!("{ahead} s ahead, silent watches: {has_silent_watches}");
-            let mut server = Server::new(renewal(ahead));
+        let cases = cases.map(|(clock_skew, has_silent_watches)| async move {
+            let name = format!("{clock_skew} s ahead, silent watches: {has_silent_watches}");
+            let mut server = FakeLeaseServer::new(foreign_renewal(clock_skew));
             server.has_silent_watches = has_silent_watches;
             let server = Arc::new(server);
-            let mut candidate = server.candidate("one");
+            let mut elector = server.spawn_elector("one");
+
             for _ in 0..10 {
-                server.write(&renewal(ahead));
-                sleep(TIMES.duration / 4).await;
-                assert_eq!(*candidate.term.borrow(), Leadership::Anothers, "{name}");
+                server.write(&foreign_renewal(clock_skew));
+                sleep(TIMING.duration / 4).await;
+                assert_eq!(*elector.leadership.borrow(), Leadership::Following, "{name}");
             }
-            leads_after(&mut candidate).await;
+
+            time_until_leading(&mut elector).await;
         });
         join_all(cases).await;
     }
 
     #[test]
-    fn a_lease_of_a_year_that_nobody_renews_is_free_after_minutes() {
-        let mut seen = LeaseState {
+    fn foreign_lease_duration_is_capped() {
+        let mut observed = ObservedLease {
             version: None,
             spec: LeaseSpec::default(),
-            since: Instant::now(),
+            changed_at: Instant::now(),
         };
+
         for (seconds, expected) in [
             (None, 4),
             (Some(0), 4),
@@ -537,56 +553,66 @@ mod tests {
             (Some(15), 15),
             (Some(31_536_000), 300),
         ] {
-            seen.spec.lease_duration_seconds = seconds;
-            assert_eq!((seen.end(TIMES) - seen.since).as_secs(), expected, "{seconds:?}");
+            observed.spec.lease_duration_seconds = seconds;
+            assert_eq!(
+                (observed.expires_at(TIMING) - observed.changed_at).as_secs(),
+                expected,
+                "{seconds:?}"
+            );
         }
     }
 
     #[tokio::test]
-    async fn a_lease_that_is_given_back_is_taken_at_once() {
-        let server = Arc::new(Server::new(json!({})));
-        let mut one = server.candidate("one");
-        leads_after(&mut one).await;
-        let mut two = server.candidate("two");
-        two.term.wait_for(|term| *term == Leadership::Anothers).await.unwrap();
-        one.resign().await;
-        let took = leads_after(&mut two).await;
-        assert!(took < TIMES.duration / 2, "{took:?}");
-        assert_eq!(server.shown()["spec"]["leaseTransitions"], 2);
+    async fn released_lease_is_acquired_at_once() {
+        let server = Arc::new(FakeLeaseServer::new(json!({})));
+        let mut first = server.spawn_elector("one");
+        time_until_leading(&mut first).await;
+        let mut second = server.spawn_elector("two");
+        second
+            .leadership
+            .wait_for(|leadership| *leadership == Leadership::Following)
+            .await
+            .unwrap();
+
+        first.resign().await;
+        let elapsed = time_until_leading(&mut second).await;
+        assert!(elapsed < TIMING.duration / 2, "{elapsed:?}");
+        assert_eq!(server.lease_json()["spec"]["leaseTransitions"], 2);
     }
 
     #[tokio::test]
-    async fn a_leader_survives_connections_that_die_in_silence() {
-        let cases = [3, 4, 7].map(|unanswered| async move {
-            let mut server = Server::new(json!({}));
-            server.unanswered = unanswered;
+    async fn leader_survives_hanging_requests() {
+        let cases = [3, 4, 7].map(|hang_every| async move {
+            let mut server = FakeLeaseServer::new(json!({}));
+            server.hang_every = hang_every;
             let server = Arc::new(server);
-            let mut candidate = server.candidate("one");
-            leads_after(&mut candidate).await;
-            let deposed = timeout(3 * TIMES.duration, candidate.deposed()).await;
-            assert!(deposed.is_err(), "each {unanswered}th request is not answered");
+            let mut elector = server.spawn_elector("one");
+            time_until_leading(&mut elector).await;
+            let deposed = timeout(3 * TIMING.duration, elector.wait_until_deposed()).await;
+            assert!(deposed.is_err(), "each {hang_every}th request is not answered");
         });
         join_all(cases).await;
     }
 
     #[tokio::test]
-    async fn a_leader_that_is_busy_for_longer_than_its_lease_lasts_goes_on() {
-        let server = Arc::new(Server::new(json!({})));
-        let of_client = server.clone();
-        let client = move || Ok(of_client.client());
-        let times = Times {
+    async fn busy_leader_keeps_renewing_lease() {
+        let server = Arc::new(FakeLeaseServer::new(json!({})));
+        let client_server = server.clone();
+        let client = move || Ok(client_server.client());
+        let timing = LeaseTiming {
             duration: Duration::from_secs(6),
         };
-        let mut candidate = Candidate::new(client, "purelb", "one", times).unwrap();
-        let leads = |term: &Leadership| matches!(term, Leadership::Ours(_));
-        candidate.term.wait_for(leads).await.unwrap();
+        let mut elector = LeaderElector::new(client, "purelb", "one", timing).unwrap();
+        let is_leading = |leadership: &Leadership| matches!(leadership, Leadership::LeadingUntil(_));
+        elector.leadership.wait_for(is_leading).await.unwrap();
+
         std::thread::sleep(Duration::from_secs(7));
-        let deposed = tokio::time::timeout(Duration::from_millis(10), candidate.deposed()).await;
+        let deposed = tokio::time::timeout(Duration::from_millis(10), elector.wait_until_deposed()).await;
         assert!(deposed.is_err(), "it did not renew its Lease while it was busy");
 
-        // Another takes it: that is noticed at once.
+        // A takeover is noticed at once.
         server.write(&json!({"holderIdentity": "two"}));
-        let deposed = tokio::time::timeout(Duration::from_secs(3), candidate.deposed()).await;
+        let deposed = tokio::time::timeout(Duration::from_secs(3), elector.wait_until_deposed()).await;
         assert!(deposed.is_ok(), "two of them decide");
     }
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use allocator::controller::{Settings, standing_by};
-use allocator::errand::Errand;
-use allocator::ipam::Access;
-use allocator::lease::{Candidate, Times};
-use allocator::metrics::Metrics;
+use allocator::controller::{AllocatorConfig, standby_state};
+use allocator::ipam::NetboxCredentials;
+use allocator::lease::{LeaderElector, LeaseTiming};
+use allocator::metrics::AllocatorMetrics;
+use allocator::subcommand::AllocatorCommand;
 use allocator::{bootstrap, runtime};
 use anyhow::Context;
 use clap::Parser;
@@ -16,9 +16,9 @@ use k8s_openapi::jiff::Timestamp;
 /// Gives addresses from ServiceGroups to Services of type LoadBalancer.
 #[derive(Parser)]
 #[command(version)]
-struct Flags {
+struct AllocatorFlags {
     #[command(flatten)]
-    common: daemon::Common,
+    common: daemon::CommonFlags,
     /// Set to `PureLB` to handle Services without a load-balancer class, too.
     #[arg(long, env = "DEFAULT_ANNOUNCER", default_value = "")]
     default_announcer: String,
@@ -58,28 +58,32 @@ struct Flags {
     #[arg(long, env = "PURELB_MARK_PODS_OF_DEAD_NODES", default_value_t = false, action = clap::ArgAction::Set)]
     mark_pods_of_dead_nodes: bool,
     #[command(subcommand)]
-    errand: Option<Errand>,
+    errand: Option<AllocatorCommand>,
 }
 
-// One thread beside that of the Lease: it decides in microseconds and else waits for the API server, and another costs memory.
+// One thread besides that of the Lease. Decisions take microseconds, and another thread would cost memory.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    let flags = Flags::parse();
-    if let Some(errand) = &flags.errand
-        && let Some(done) = errand.run_alone().await
+    let flags = AllocatorFlags::parse();
+    if let Some(command) = &flags.errand
+        && let Some(result) = command.run_without_api_server().await
     {
-        return done;
+        return result;
     }
-    flags.common.start_log()?;
-    let config = flags.common.config().await?;
-    let client = daemon::connect(config.clone())?;
-    if let Some(errand) = flags.errand {
-        return errand.run(client, &flags.common.namespace).await;
+
+    flags.common.init_logging()?;
+    let kube_config = flags.common.kube_config().await?;
+    let client = daemon::connect(kube_config.clone())?;
+    if let Some(command) = flags.errand {
+        return command.run(client, &flags.common.namespace).await;
     }
-    let (bare_client, _) = flags.common.bare_client_and_server().await?;
-    let metrics = Metrics::default();
-    let (ready, mut questions) = daemon::serve(&flags.common.listen, None, metrics.registry(), &client).await?;
-    let settings = Settings {
+
+    let (watch_client, _) = flags.common.connect_without_retries().await?;
+    let metrics = AllocatorMetrics::default();
+    let (readiness, mut state_requests) =
+        daemon::serve_http(&flags.common.listen, None, metrics.registry(), &client).await?;
+
+    let config = AllocatorConfig {
         namespace: flags.common.namespace,
         classes: flags
             .load_balancer_classes
@@ -89,51 +93,57 @@ async fn main() -> anyhow::Result<()> {
             .or_else(|| std::env::var("HOSTNAME").ok())
             .unwrap_or_else(|| "allocator".into()),
         has_agents: flags.agents,
-        marks_pods: flags.mark_pods_of_dead_nodes,
-        netbox: Access::new(&flags.netbox_user_token, &flags.netbox_ca).only_for(&flags.netbox_url),
+        marks_dead_pods: flags.mark_pods_of_dead_nodes,
+        netbox: NetboxCredentials::new(&flags.netbox_user_token, &flags.netbox_ca).restrict_to_url(&flags.netbox_url),
     };
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
-        namespace = settings.namespace,
-        classes = ?settings.classes.names(),
-        is_default = settings.classes.serves(None),
+        namespace = config.namespace,
+        classes = ?config.classes.names(),
+        is_default = config.classes.serves(None),
         "Bellwether's allocator starts"
     );
-    bootstrap::gossip_key(&client, &settings.namespace)
+
+    bootstrap::ensure_gossip_secret(&client, &config.namespace)
         .await
         .context("creating the gossip key")?;
     if flags.create_lbnodeagent {
-        bootstrap::default_agent(&client, &settings.namespace)
+        bootstrap::ensure_default_lbnodeagent(&client, &config.namespace)
             .await
             .context("creating the default LBNodeAgent")?;
     }
-    let times = Times {
+
+    let timing = LeaseTiming {
         duration: Duration::from_secs(flags.lease_duration.max(3)),
     };
-    let own_client = move || Ok(daemon::connect(config)?);
-    let mut candidate = Candidate::new(own_client, &settings.namespace, &settings.instance, times)?;
-    let mut stop = std::pin::pin!(daemon::asked_to_stop());
+    let lease_client = move || Ok(daemon::connect(kube_config)?);
+    let mut candidate = LeaderElector::new(lease_client, &config.namespace, &config.instance, timing)?;
+
+    let mut shutdown = std::pin::pin!(daemon::shutdown_signal());
     let signal = loop {
         tokio::select! {
-            elected = candidate.elected(&ready) => elected?,
-            question = questions.next() => {
-                question.answer(standing_by(&settings.instance, Timestamp::now()));
+            elected = candidate.wait_until_leading(&readiness) => elected?,
+            request = state_requests.next() => {
+                request.reply(standby_state(&config.instance, Timestamp::now()));
                 continue;
             }
-            signal = &mut stop => break signal?,
+            signal = &mut shutdown => break signal?,
         }
-        tracing::info!(instance = settings.instance, "leading");
-        ready.set(Err("reading Services and ServiceGroups"));
+
+        tracing::info!(instance = config.instance, "leading");
+        readiness.set(Err("reading Services and ServiceGroups"));
         metrics.leading.set(1);
-        // The picture is read from the start: what was true before this term is not.
+        // Each term starts with a new controller, since the state of an earlier term is stale.
         tokio::select! {
-            ended = runtime::run(bare_client.clone(), settings.clone(), &metrics, (&ready, &mut questions)) => ended?,
-            () = candidate.deposed() => tracing::warn!(instance = settings.instance, "lost the Lease: another allocator may lead"),
-            signal = &mut stop => break signal?,
+            result = runtime::run(watch_client.clone(), config.clone(), &metrics, (&readiness, &mut state_requests)) => result?,
+            () = candidate.wait_until_deposed() => tracing::warn!(instance = config.instance, "lost the Lease: another allocator may lead"),
+            signal = &mut shutdown => break signal?,
         }
-        metrics.not_leading();
-        ready.set(Err("waiting for the Lease"));
+
+        metrics.clear_leader_gauges();
+        readiness.set(Err("waiting for the Lease"));
     };
+
     tracing::info!(signal, "stopping");
     candidate.resign().await;
     Ok(())

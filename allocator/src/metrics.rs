@@ -1,9 +1,9 @@
 //! Metrics of the allocator, with PureLB's names if PureLB has them.
 
 use crds::Family as IpFamily;
-use daemon::{ClientMetrics, WriteError};
-use decisions::allocation::decide::Grant;
-use decisions::allocation::groups::{GroupKey, Verdict};
+use daemon::{ApiError, ClientMetrics};
+use decisions::allocation::decide::AddressGrant;
+use decisions::allocation::groups::{GroupKey, GroupValidity};
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::refusal::Refusal;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -12,73 +12,71 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::ipam::Calls;
+use crate::ipam::RpcMetrics;
 
 /// A gauge for numbers beyond 2^63: an IPv6 pool has more addresses.
-type Wide = Gauge<f64, std::sync::atomic::AtomicU64>;
+type FloatGauge = Gauge<f64, std::sync::atomic::AtomicU64>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Pool {
+struct PoolLabels {
     pool: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PoolFamily {
+struct PoolFamilyLabels {
     pool: String,
     family: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Rejection {
+struct RejectionLabels {
     pool: String,
     reason: &'static str,
 }
 
-/// How many groups of other namespaces have a series at most.
-const MOST_STRAYS: usize = 100;
+const MAX_OUT_OF_SCOPE_SERIES: usize = 100;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Stray {
+struct OutOfScopeLabels {
     namespace: String,
     name: String,
     r#type: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Outcome {
+struct OutcomeLabels {
     outcome: &'static str,
 }
 
-/// The allocator's metrics. Cheap to clone. They outlive a term of leadership: what only a leader knows is
-/// cleared when the term ends.
+/// Cheap to clone. The metrics outlive a term of leadership, so the leader's gauges are cleared when it ends.
 #[derive(Clone, Debug, Default)]
-pub struct Metrics {
+pub struct AllocatorMetrics {
     /// Metrics that both programs have.
     pub client: ClientMetrics,
-    /// 1 while this is the allocator that decides.
+    /// 1 while this allocator leads.
     pub leading: Gauge,
-    /// Services that wait for something they ask for.
+    /// Services that wait for an address and have none.
     pub waiting: Gauge,
     /// Pods of dead nodes that were marked not ready.
     pub pods_marked: Counter,
-    size: Family<Pool, Wide>,
-    in_use: Family<Pool, Wide>,
-    used: Family<PoolFamily, Wide>,
-    free: Family<PoolFamily, Wide>,
-    rejected: Family<Rejection, Counter>,
-    multi_pool: Family<Pool, Counter>,
-    multi_pool_partial: Family<Pool, Counter>,
-    balanced: Family<Pool, Counter>,
-    out_of_scope: Family<Stray, Gauge>,
-    status_writes: Family<Outcome, Counter>,
-    /// Requests to those who give out addresses elsewhere.
-    pub calls: Calls,
+    size: Family<PoolLabels, FloatGauge>,
+    in_use: Family<PoolLabels, FloatGauge>,
+    used: Family<PoolFamilyLabels, FloatGauge>,
+    free: Family<PoolFamilyLabels, FloatGauge>,
+    rejected: Family<RejectionLabels, Counter>,
+    multi_pool: Family<PoolLabels, Counter>,
+    multi_pool_partial: Family<PoolLabels, Counter>,
+    balanced: Family<PoolLabels, Counter>,
+    out_of_scope: Family<OutOfScopeLabels, Gauge>,
+    status_writes: Family<OutcomeLabels, Counter>,
+    /// Calls to external IPAM providers.
+    pub rpc: RpcMetrics,
 }
 
-impl Metrics {
-    /// A registry with all of them.
+impl AllocatorMetrics {
     pub fn registry(&self) -> Registry {
         let mut registry = self.client.registry();
+
         let pool = registry.sub_registry_with_prefix("address_pool");
         pool.register("size", "Addresses of the pool, free or not", self.size.clone());
         pool.register("addresses_in_use", "Addresses in use", self.in_use.clone());
@@ -104,18 +102,20 @@ impl Metrics {
             "Services that got an address of the emptiest range",
             self.balanced.clone(),
         );
+
         registry.register(
             "servicegroups_out_of_scope",
             "ServiceGroups ignored because they are outside of the install namespace",
             self.out_of_scope.clone(),
         );
+
         let allocator = registry.sub_registry_with_prefix("allocator");
         allocator.register(
             "sg_status_writes",
             "Writes of the status of ServiceGroups, by outcome",
             self.status_writes.clone(),
         );
-        self.calls.register(allocator);
+        self.rpc.register(allocator);
         allocator.register("leading", "1 while this allocator is active", self.leading.clone());
         allocator.register(
             "services_waiting",
@@ -127,43 +127,47 @@ impl Metrics {
             "Pods of dead nodes that were marked not ready",
             self.pods_marked.clone(),
         );
+
         registry
     }
 
-    /// How full a valid group is.
-    pub fn usage(&self, name: &str, verdict: &Verdict, ledger: &Ledger) {
-        let Verdict::Valid(group) = verdict else { return };
+    /// Does nothing for an invalid group.
+    pub fn set_group_usage(&self, name: &str, validity: &GroupValidity, ledger: &Ledger) {
+        let GroupValidity::Valid(group) = validity else { return };
         let (mut size, mut in_use) = (0.0, 0.0);
         for family in [IpFamily::V4, IpFamily::V6] {
             let has_range = group.pools().iter().any(|pool| pool.range.family() == family);
             if !has_range && !group.is_elsewhere() {
                 continue;
             }
+
             let usage = ledger.usage(name, family);
-            let (used, free) = (wide(usage.used), wide(usage.free));
+            let (used, free) = (to_f64(usage.used), to_f64(usage.free));
             // Only the provider knows the size of its pools.
             if has_range || ledger.offers().stats(name).is_some_and(|stats| stats.size.is_some()) {
                 size += used + free;
             }
             in_use += used;
-            let labels = PoolFamily {
+
+            let labels = PoolFamilyLabels {
                 pool: name.to_owned(),
                 family: family.to_string(),
             };
-            set(&self.used, &labels, used);
-            set(&self.free, &labels, free);
+            set_gauge(&self.used, &labels, used);
+            set_gauge(&self.free, &labels, free);
         }
-        let labels = Pool { pool: name.to_owned() };
-        set(&self.in_use, &labels, in_use);
-        set(&self.size, &labels, size);
+
+        let labels = PoolLabels { pool: name.to_owned() };
+        set_gauge(&self.in_use, &labels, in_use);
+        set_gauge(&self.size, &labels, size);
     }
 
-    /// Which groups there are: the others' gauges go.
-    pub fn groups<'a>(&self, verdicts: impl Iterator<Item = (&'a GroupKey, &'a Verdict, &'static str)>) {
-        self.forget_groups();
-        let strays = verdicts.filter(|(_, verdict, _)| matches!(verdict, Verdict::OutOfScope { .. }));
-        for ((namespace, name), _, r#type) in strays.take(MOST_STRAYS) {
-            let labels = Stray {
+    /// Clears the gauges of all groups, and sets those of groups in other namespaces.
+    pub fn reset_groups<'a>(&self, verdicts: impl Iterator<Item = (&'a GroupKey, &'a GroupValidity, &'static str)>) {
+        self.clear_group_gauges();
+        let out_of_scope = verdicts.filter(|(_, validity, _)| matches!(validity, GroupValidity::OutOfScope { .. }));
+        for ((namespace, name), _, r#type) in out_of_scope.take(MAX_OUT_OF_SCOPE_SERIES) {
+            let labels = OutOfScopeLabels {
                 namespace: namespace.to_string(),
                 name: name.to_string(),
                 r#type,
@@ -172,7 +176,7 @@ impl Metrics {
         }
     }
 
-    fn forget_groups(&self) {
+    fn clear_group_gauges(&self) {
         self.size.clear();
         self.in_use.clear();
         self.used.clear();
@@ -180,31 +184,29 @@ impl Metrics {
         self.out_of_scope.clear();
     }
 
-    /// Another allocator decides now, and knows how full the pools are.
-    pub fn not_leading(&self) {
+    pub fn clear_leader_gauges(&self) {
         self.leading.set(0);
         self.waiting.set(0);
-        self.forget_groups();
+        self.clear_group_gauges();
     }
 
-    /// A Service does not get what it asks for, which is news. `asked` is the group it names, where there is such a group: authors
-    /// of Services must not make series.
-    pub fn rejected(&self, refusal: &Refusal, asked: Option<&str>) {
+    /// Counts a new rejection. `requested_group` must exist, so that authors of Services cannot create series.
+    pub fn record_rejection(&self, refusal: &Refusal, requested_group: Option<&str>) {
         let pool = match refusal {
             Refusal::UnknownGroup { .. } => "<unknown>",
-            _ => refusal.group().or(asked).unwrap_or("<none>"),
+            _ => refusal.group().or(requested_group).unwrap_or("<none>"),
         };
-        let labels = Rejection {
+        let labels = RejectionLabels {
             pool: pool.to_owned(),
-            reason: refusal.reason(),
+            reason: refusal.metric_label(),
         };
         self.rejected.get_or_create(&labels).inc();
     }
 
-    /// A Service was given new addresses. `is_balanced`: each of the emptiest range.
-    pub fn granted(&self, grant: &Grant, is_balanced: bool) {
+    /// Counts new addresses of a Service. `is_balanced`: each is from the emptiest range.
+    pub fn record_grant(&self, grant: &AddressGrant, is_balanced: bool) {
         let Some(pool) = grant.groups.first() else { return };
-        let labels = Pool { pool: pool.clone() };
+        let labels = PoolLabels { pool: pool.clone() };
         if grant.is_multi_pool {
             self.multi_pool.get_or_create(&labels).inc();
             if grant.shortfall.is_some() {
@@ -215,24 +217,23 @@ impl Metrics {
         }
     }
 
-    /// The status of a ServiceGroup was written, or was not.
-    pub(crate) fn status_written(&self, result: &Result<(), WriteError>) {
-        let outcome = match result.as_ref().map_err(WriteError::code) {
+    pub(crate) fn record_status_write(&self, result: &Result<(), ApiError>) {
+        let outcome = match result.as_ref().map_err(ApiError::code) {
             Ok(()) => "success",
             Err(Some(409)) => "conflict",
             Err(Some(403)) => "forbidden",
             Err(_) => "other",
         };
-        self.status_writes.get_or_create(&Outcome { outcome }).inc();
+        self.status_writes.get_or_create(&OutcomeLabels { outcome }).inc();
     }
 }
 
 #[allow(clippy::cast_precision_loss, reason = "Prometheus knows no other numbers")]
-const fn wide(n: u64) -> f64 {
+const fn to_f64(n: u64) -> f64 {
     n as f64
 }
 
-fn set<L>(family: &Family<L, Wide>, labels: &L, value: f64)
+fn set_gauge<L>(family: &Family<L, FloatGauge>, labels: &L, value: f64)
 where
     L: Clone + std::hash::Hash + Eq,
 {
@@ -242,31 +243,35 @@ where
 #[cfg(test)]
 mod tests {
     use crds::{ServiceGroupSpec, ServiceKey};
-    use decisions::allocation::claim::Claim;
+    use decisions::allocation::claim::AddressClaim;
 
     use super::*;
 
     #[test]
-    fn a_scrape_shows_how_full_a_pool_is_by_family_and_why_services_wait() {
+    fn scrape_shows_pool_usage_and_rejections() {
         let spec = "local: {v4pool: {pool: 10.0.0.1-10.0.0.4, subnet: 10.0.0.0/24}, v6pool: {pool: 'fd00::/64', subnet: 'fd00::/64'}}";
         let group = serde_saphyr::from_str::<ServiceGroupSpec>(spec)
             .unwrap()
             .parse()
             .unwrap();
-        let verdict = Verdict::Valid(group.clone());
+        let validity = GroupValidity::Valid(group.clone());
+
         let mut ledger = Ledger::default();
         ledger.set_groups([("lan".to_owned(), group)].into());
         let addresses = ["10.0.0.1", "fd00::"].map(|ip| ip.parse().unwrap());
-        ledger.hold(&ServiceKey::new("default", "a"), &addresses, &Claim::default());
-        let metrics = Metrics::default();
-        metrics.usage("lan", &verdict, &ledger);
-        metrics.rejected(&Refusal::MultiPoolShared, Some("lan"));
-        let text = |metrics: &Metrics| {
+        ledger.hold(&ServiceKey::new("default", "a"), &addresses, &AddressClaim::default());
+
+        let metrics = AllocatorMetrics::default();
+        metrics.set_group_usage("lan", &validity, &ledger);
+        metrics.record_rejection(&Refusal::MultiPoolShared, Some("lan"));
+
+        let scrape = |metrics: &AllocatorMetrics| {
             let mut text = String::new();
             prometheus_client::encoding::text::encode(&mut text, &metrics.registry()).unwrap();
             text
         };
-        let scraped = text(&metrics);
+
+        let scraped = scrape(&metrics);
         for line in [
             "purelb_address_pool_addresses_in_use{pool=\"lan\"} 2.0",
             "purelb_address_pool_size{pool=\"lan\"} 18446744073709553000.0",
@@ -279,7 +284,8 @@ mod tests {
                 "{line} is not in\n{scraped}"
             );
         }
-        metrics.not_leading();
-        assert!(!text(&metrics).contains("address_pool_used{"), "the leader knows");
+
+        metrics.clear_leader_gauges();
+        assert!(!scrape(&metrics).contains("address_pool_used{"), "the leader knows");
     }
 }

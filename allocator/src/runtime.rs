@@ -1,7 +1,7 @@
-//! The world of the controller: it alone knows the API server, providers, tokio and the clocks.
+//! Connects the controller to the API server, the IPAM providers, tokio and the clocks.
 //!
-//! Nothing is decided here. What the watches say and what became of the effects of earlier turns goes into
-//! [`Controller::turn`], and what comes out is done in its order: events go into one queue, and all else runs beside the loop.
+//! Nothing is decided here. Watch events and the results of earlier effects go into [`Controller::step`]. Its effects
+//! start in their order: events go into one queue, and everything else runs in background tasks.
 
 mod history;
 mod pods;
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use anyhow::Context;
 use crds::event::ALLOCATOR;
 use crds::servicegroup::Source;
-use crds::{LBNodeAgent, Parsed, ServiceGroup, ServiceKey, Slim};
-use daemon::{Questions, Ready, Reporter, WriteError};
+use crds::{LBNodeAgent, Parsed, ServiceGroup, ServiceKey, SlimService};
+use daemon::{ApiError, EventRecorder, Readiness, StateRequests};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{GetParams, Patch, PatchParams};
 use kube::core::Request;
@@ -27,186 +27,195 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::controller::{Controller, Effect, Input, Now, Part, Settings, Written};
-use crate::ipam::{Access, Calls, Provider, is_same};
-use crate::metrics::Metrics;
+use crate::controller::{AllocatorConfig, Controller, Effect, Input, Now, PatchTarget, WriteOutcome};
+use crate::ipam::{IpamProvider, NetboxCredentials, RpcMetrics, is_same_provider};
+use crate::metrics::AllocatorMetrics;
 
-/// Runs until the watches end, which they do not. Dropping the future ends its writes with it. `ready` is told
-/// when the whole picture has been read; `questions` come by HTTP.
+/// Runs the controller. Dropping the future cancels its writes. `readiness` is set after the initial sync.
 ///
 /// # Errors
 /// When the input streams end.
 pub async fn run(
     client: Client,
-    settings: Settings,
-    metrics: &Metrics,
-    (ready, questions): (&Ready, &mut Questions),
+    config: AllocatorConfig,
+    metrics: &AllocatorMetrics,
+    (readiness, state_requests): (&Readiness, &mut StateRequests),
 ) -> anyhow::Result<()> {
-    let (sender, mut inputs) = mpsc::unbounded_channel();
-    let mut world = World::new(client, &settings, metrics, ready, sender);
-    watches::start(&world.client, &settings, &world.reporter, &world.sender);
-    let mut controller = Controller::new(settings, metrics.clone());
-    let began = Instant::now();
+    let (input_tx, mut input_rx) = mpsc::unbounded_channel();
+    let mut runner = EffectRunner::new(client, &config, metrics, readiness, input_tx);
+    watches::spawn_watches(&runner.client, &config, &runner.recorder, &runner.input_tx);
+
+    let mut controller = Controller::new(config, metrics.clone());
+    let started_at = Instant::now();
+
     loop {
-        let wake_at = controller.wake_at().map(|after| began + after);
+        let deadline = controller.next_deadline().map(|uptime| started_at + uptime);
         let input = tokio::select! {
-            input = inputs.recv() => Some(input.context("the allocator's inputs ended")?),
-            () = tokio::time::sleep_until(wake_at.unwrap_or(began)), if wake_at.is_some() => None,
-            question = questions.next() => {
-                question.answer(controller.state(Now::since(began)));
+            input = input_rx.recv() => Some(input.context("the allocator's inputs ended")?),
+            () = tokio::time::sleep_until(deadline.unwrap_or(started_at)), if deadline.is_some() => None,
+            request = state_requests.next() => {
+                request.reply(controller.state(Now::since(started_at)));
                 continue;
             }
         };
+
         // Handle all pending inputs in one turn.
-        let piled_up = iter::from_fn(|| inputs.try_recv().ok());
-        let now = Now::since(began);
-        for effect in controller.turn(now, input.into_iter().chain(piled_up)) {
-            world.act(effect);
+        let pending = iter::from_fn(|| input_rx.try_recv().ok());
+        let now = Now::since(started_at);
+        for effect in controller.step(now, input.into_iter().chain(pending)) {
+            runner.execute(effect);
         }
     }
 }
 
-struct World {
+struct EffectRunner {
     client: Client,
     /// The install namespace.
     namespace: String,
-    reporter: Reporter,
-    ready: Ready,
-    /// Access to Netbox, and counters of requests to providers.
-    netbox: Access,
-    calls: Calls,
-    /// The providers of groups, each with where that is.
-    providers: HashMap<String, (Source, Arc<Provider>)>,
-    sender: mpsc::UnboundedSender<Input>,
-    /// Ends with this value, and with it what runs beside the loop.
-    life: CancellationToken,
-    _end: DropGuard,
+    recorder: EventRecorder,
+    readiness: Readiness,
+    netbox: NetboxCredentials,
+    rpc_metrics: RpcMetrics,
+    /// The provider of each group, with its source.
+    providers: HashMap<String, (Source, Arc<IpamProvider>)>,
+    input_tx: mpsc::UnboundedSender<Input>,
+    /// Cancels the background tasks when this value is dropped.
+    cancel: CancellationToken,
+    _cancel_on_drop: DropGuard,
 }
 
-impl World {
+impl EffectRunner {
     fn new(
         client: Client,
-        settings: &Settings,
-        metrics: &Metrics,
-        ready: &Ready,
-        sender: mpsc::UnboundedSender<Input>,
+        config: &AllocatorConfig,
+        metrics: &AllocatorMetrics,
+        readiness: &Readiness,
+        input_tx: mpsc::UnboundedSender<Input>,
     ) -> Self {
-        let life = CancellationToken::new();
+        let cancel = CancellationToken::new();
         let dropped = metrics.client.events_dropped.clone();
         Self {
-            _end: life.clone().drop_guard(),
-            life,
-            reporter: Reporter::new(client.clone(), ALLOCATOR, &settings.instance, dropped),
+            _cancel_on_drop: cancel.clone().drop_guard(),
+            cancel,
+            recorder: EventRecorder::new(client.clone(), ALLOCATOR, &config.instance, dropped),
             client,
-            namespace: settings.namespace.clone(),
-            ready: ready.clone(),
-            netbox: settings.netbox.clone(),
-            calls: metrics.calls.clone(),
+            namespace: config.namespace.clone(),
+            readiness: readiness.clone(),
+            netbox: config.netbox.clone(),
+            rpc_metrics: metrics.rpc.clone(),
             providers: HashMap::new(),
-            sender,
+            input_tx,
         }
     }
 
-    fn act(&mut self, effect: Effect) {
+    fn execute(&mut self, effect: Effect) {
         let (client, namespace) = (self.client.clone(), self.namespace.clone());
         match effect {
-            Effect::Tell(about, notice) => self.reporter.tell_of(*about, &notice),
-            Effect::BeReady => self.ready.set(Ok(())),
-            Effect::Provide(group, source) => self.provide(group, *source),
-            Effect::WriteService { service, part, patch } => self.beside(async move {
-                let result = write_service(&client, &service, part, patch).await;
+            Effect::EmitEvent(object, notice) => self.recorder.emit_event_for_ref(*object, &notice),
+            Effect::SetReady => self.readiness.set(Ok(())),
+            Effect::SetProvider(group, source) => self.set_provider(group, *source),
+            Effect::WriteService { service, target, patch } => self.spawn(async move {
+                let result = write_service(&client, &service, target, patch).await;
                 Input::ServiceWritten(service, result)
             }),
-            Effect::WriteGroup(key, status) => self.beside(async move {
+            Effect::WriteGroupStatus(key, status) => self.spawn(async move {
                 let result = write_status::<ServiceGroup>(&client, &key, &status).await;
-                Input::GroupWritten(key, result)
+                Input::GroupStatusWritten(key, result)
             }),
-            Effect::WriteAgent(key, status) => self.beside(async move {
+            Effect::WriteAgentStatus(key, status) => self.spawn(async move {
                 let result = write_status::<LBNodeAgent>(&client, &key, &status).await;
-                Input::AgentWritten(key, result)
+                Input::AgentStatusWritten(key, result)
             }),
-            Effect::MarkPods(death) => self.beside(async move {
-                let result = pods::mark(&client, &death.node).await;
+            Effect::MarkPodsNotReady(death) => self.spawn(async move {
+                let result = pods::mark_pods_not_ready(&client, &death.node).await;
                 Input::PodsMarked(death, result)
             }),
             Effect::ReadHistory => {
-                self.beside(async move { Input::HistoryRead(history::read(&client, &namespace).await) });
+                self.spawn(async move { Input::HistoryRead(history::read_history(&client, &namespace).await) });
             }
-            Effect::WriteHistory(writes) => self.beside(async move {
+            Effect::WriteHistory(writes) => self.spawn(async move {
                 let mut results = Vec::new();
-                for one in writes {
-                    let place = one.place;
-                    results.push((place, history::write(&client, &namespace, one).await));
+                for write in writes {
+                    let slot = write.slot;
+                    results.push((slot, history::write_history_page(&client, &namespace, write).await));
                 }
                 Input::HistoryWritten(results)
             }),
-            Effect::Ask { query, kept } => {
+            Effect::Allocate { query, in_use } => {
                 let Some(provider) = self.provider(&query.pool) else {
                     return;
                 };
-                self.beside(async move {
-                    let result = provider.allocate(&query, &kept).await;
-                    Input::Answered(query.service, query.pool, result)
+                self.spawn(async move {
+                    let result = provider.allocate(&query, &in_use).await;
+                    Input::Allocated(query.service, query.pool, result)
                 });
             }
-            Effect::GiveBack { service, group, what } => {
+            Effect::Release { service, group, scope } => {
                 let Some(provider) = self.provider(&group) else { return };
-                self.beside(async move {
-                    let result = provider.release(&group, &service, &what).await;
-                    Input::GivenBack(service, group, what, result)
+                self.spawn(async move {
+                    let result = provider.release(&group, &service, &scope).await;
+                    Input::Released(service, group, scope, result)
                 });
             }
-            Effect::AskStats(group) => {
+            Effect::FetchStats(group) => {
                 let Some(provider) = self.provider(&group) else { return };
-                self.beside(async move {
-                    let result = provider.stats(&group).await;
-                    Input::Stats(group, result)
+                self.spawn(async move {
+                    let result = provider.fetch_stats(&group).await;
+                    Input::StatsFetched(group, result)
                 });
             }
         }
     }
 
-    /// Runs something beside the loop, for as long as this value lives. What becomes of it is an input of a later turn.
-    fn beside(&self, work: impl Future<Output = Input> + Send + 'static) {
-        let sender = self.sender.clone();
+    /// Runs a background task until this value is dropped. Its result is an input of a later step.
+    fn spawn(&self, work: impl Future<Output = Input> + Send + 'static) {
+        let input_tx = self.input_tx.clone();
         let work = async move {
-            let _ = sender.send(work.await);
+            let _ = input_tx.send(work.await);
         };
-        tokio::spawn(self.life.clone().run_until_cancelled_owned(work));
+        tokio::spawn(self.cancel.clone().run_until_cancelled_owned(work));
     }
 
-    /// Groups whose addresses come from one place have one provider, which is asked no more than it can take.
-    fn provide(&mut self, group: String, source: Source) {
-        let mut others = self.providers.values();
-        let shared = others.find(|(known, _)| is_same(known, &source));
+    /// Groups with the same source share one provider, and so its concurrency limit.
+    fn set_provider(&mut self, group: String, source: Source) {
+        let mut providers = self.providers.values();
+        let shared = providers.find(|(other, _)| is_same_provider(other, &source));
         let provider = shared.map(|(_, provider)| provider.clone());
-        let provider = provider.or_else(|| Provider::new(&source, &self.netbox, &self.calls).map(Arc::new));
+        let provider = provider.or_else(|| IpamProvider::new(&source, &self.netbox, &self.rpc_metrics).map(Arc::new));
         if let Some(provider) = provider {
             self.providers.insert(group, (source, provider));
         }
     }
 
-    fn provider(&self, group: &str) -> Option<Arc<Provider>> {
+    fn provider(&self, group: &str) -> Option<Arc<IpamProvider>> {
         self.providers.get(group).map(|(_, provider)| provider.clone())
     }
 }
 
-async fn write_service(client: &Client, key: &ServiceKey, part: Part, patch: Value) -> Result<Written, WriteError> {
+async fn write_service(
+    client: &Client,
+    key: &ServiceKey,
+    part: PatchTarget,
+    patch: Value,
+) -> Result<WriteOutcome, ApiError> {
     let params = PatchParams {
         field_manager: Some(ALLOCATOR.into()),
         ..PatchParams::default()
     };
     let requests = Request::new(Service::url_path(&(), Some(&key.namespace)));
-    let patched = match part {
-        Part::Status => requests.patch_subresource("status", &key.name, &params, &Patch::Merge(patch)),
-        Part::Finalizers => requests.patch_subresource("status", &key.name, &params, &Patch::Strategic(patch)),
+    let request = match part {
+        PatchTarget::Status => requests.patch_subresource("status", &key.name, &params, &Patch::Merge(patch)),
+        PatchTarget::Finalizers => requests.patch_subresource("status", &key.name, &params, &Patch::Strategic(patch)),
     };
-    match daemon::send::<Parsed<Slim>>(client, patched).await {
-        Ok(service) => Ok(Written::Done(Box::new(service.object))),
+
+    match daemon::send_request::<Parsed<SlimService>>(client, request).await {
+        Ok(service) => Ok(WriteOutcome::Applied(Box::new(service.object))),
         // The controller decides again with the current object.
         Err(error) if error.code() == Some(409) => {
-            let fresh = daemon::send::<Parsed<Slim>>(client, requests.get(&key.name, &GetParams::default())).await;
-            fresh.map(|fresh| Written::Outrun(Box::new(fresh.object)))
+            let current =
+                daemon::send_request::<Parsed<SlimService>>(client, requests.get(&key.name, &GetParams::default()))
+                    .await;
+            current.map(|current| WriteOutcome::Conflict(Box::new(current.object)))
         }
         Err(error) => Err(error),
     }
@@ -215,16 +224,17 @@ async fn write_service(client: &Client, key: &ServiceKey, part: Part, patch: Val
 /// Writes an object's status with server-side apply, so that fields that became absent go away.
 async fn write_status<K: Resource<DynamicType = ()>>(
     client: &Client,
-    key: &crds::mirror::Key,
+    key: &crds::store::ObjectKey,
     status: &(impl Serialize + Sync),
-) -> Result<(), WriteError> {
+) -> Result<(), ApiError> {
     let requests = Request::new(K::url_path(&(), Some(&key.0)));
     let patch = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
         "status": status,
     });
+
     let params = PatchParams::apply(ALLOCATOR).force();
     let request = requests.patch_subresource("status", &key.1, &params, &Patch::Apply(patch));
-    daemon::send::<IgnoredAny>(client, request).await.map(|_| ())
+    daemon::send_request::<IgnoredAny>(client, request).await.map(|_| ())
 }

@@ -124,8 +124,8 @@ pub const LONGEST_WRITTEN: usize = 8 * 1024;
 
 /// Returns the key if the programs read it.
 pub fn known(key: &str) -> Option<&'static str> {
-    let all = WRITTEN_BY_AUTHORS.into_iter().chain(WRITTEN_BY_US);
-    all.into_iter().find(|known| *known == key)
+    let keys = WRITTEN_BY_AUTHORS.into_iter().chain(WRITTEN_BY_US);
+    keys.into_iter().find(|known| *known == key)
 }
 
 /// Labels in the value of [`NODE_AFFINITY`]. None if it is something else.
@@ -157,9 +157,9 @@ pub enum Unread {
 }
 
 /// Similarity from which a name with our prefix counts as misspelt. 1 means equal.
-const ALIKE: f64 = 0.8;
+const MIN_SIMILARITY: f64 = 0.8;
 /// Longest key that is compared.
-const LONGEST_KEY: usize = 96;
+const MAX_COMPARED_KEY_BYTES: usize = 96;
 
 /// Finds the probable meaning of a key that no program reads. It matches [`FOREIGN`] and [`WRITTEN_BY_AUTHORS`] with another case,
 /// separator or prefix, or with up to two wrong letters, and all keys with our prefix.
@@ -167,89 +167,107 @@ pub fn unread(key: &str) -> Option<Unread> {
     if known(key).is_some() {
         return None;
     }
+
     let (prefix, name) = match key.rsplit_once('/') {
         Some((prefix, name)) => (Some(prefix.to_lowercase()), name),
         None => (None, key),
     };
-    let is_ours = prefix.as_deref() == OURS.strip_suffix('/');
-    if key.len() > LONGEST_KEY {
-        return is_ours.then_some(Unread::Misspelt { meant: None });
+    let has_purelb_prefix = prefix.as_deref() == OURS.strip_suffix('/');
+    if key.len() > MAX_COMPARED_KEY_BYTES {
+        return has_purelb_prefix.then_some(Unread::Misspelt { meant: None });
     }
-    let of_prefix = |(foreign, ..): &&(&str, &str, &str)| {
+
+    let matches_foreign = |(foreign, ..): &&(&str, &str, &str)| {
         let parts = foreign.rsplit_once('/');
-        parts.is_some_and(|(of, name_of)| Some(of) == prefix.as_deref() && is_near(name, name_of))
+        parts.is_some_and(|(foreign_prefix, foreign_name)| {
+            Some(foreign_prefix) == prefix.as_deref() && is_similar(name, foreign_name)
+        })
     };
-    if let Some((_, whose, ours)) = FOREIGN.iter().find(of_prefix) {
+    if let Some((_, whose, ours)) = FOREIGN.iter().find(matches_foreign) {
         return Some(Unread::Foreign { whose, ours });
     }
-    if is_ours {
-        let meant = meant(name);
+
+    if has_purelb_prefix {
+        let meant = suggest_key(name);
         return Some(Unread::Misspelt { meant });
     }
-    let near = |name: &str| {
-        let mut all = WRITTEN_BY_AUTHORS.into_iter();
-        all.find(|known| is_near(name, rest(known)))
+
+    let find_similar = |name: &str| {
+        let mut keys = WRITTEN_BY_AUTHORS.into_iter();
+        keys.find(|known| is_similar(name, strip_purelb_prefix(known)))
     };
     let meant = if let Some(prefix) = prefix {
-        let prefix = letters(&prefix);
-        let is_like_ours = prefix.contains("purelb") || strsim::osa_distance(&prefix, &letters(OURS)) <= 2;
-        is_like_ours.then(|| near(name)).flatten()
+        let prefix = normalize(&prefix);
+        let resembles_purelb = prefix.contains("purelb") || strsim::osa_distance(&prefix, &normalize(OURS)) <= 2;
+        resembles_purelb.then(|| find_similar(name)).flatten()
     } else {
-        let all = letters(name);
-        match all.strip_prefix("purelbio").or_else(|| all.strip_prefix("purelb")) {
-            Some(name) => near(name),
-            // A key without a prefix may be anything of anybody.
-            None => WRITTEN_BY_AUTHORS.into_iter().find(|known| all == letters(rest(known))),
+        let normalized = normalize(name);
+        match normalized
+            .strip_prefix("purelbio")
+            .or_else(|| normalized.strip_prefix("purelb"))
+        {
+            Some(name) => find_similar(name),
+            // A key without a prefix could belong to anyone, so only an exact match counts.
+            None => WRITTEN_BY_AUTHORS
+                .into_iter()
+                .find(|known| normalized == normalize(strip_purelb_prefix(known))),
         }
     }?;
     Some(Unread::Misspelt { meant: Some(meant) })
 }
 
 /// Finds the probable key for a name with our prefix. The name can be that of another load balancer.
-fn meant(name: &str) -> Option<&'static str> {
-    let name_of = |(foreign, _, ours): &(&'static str, &str, &'static str)| {
+fn suggest_key(name: &str) -> Option<&'static str> {
+    let equivalent_of = |(foreign, _, equivalent): &(&'static str, &str, &'static str)| {
         let (_, foreign) = foreign.rsplit_once('/')?;
-        (ours.starts_with(OURS) && is_near(name, foreign)).then_some(*ours)
+        (equivalent.starts_with(OURS) && is_similar(name, foreign)).then_some(*equivalent)
     };
-    let likeness = |known: &'static str| (strsim::jaro_winkler(&letters(rest(known)), &letters(name)), known);
-    let nearest = WRITTEN_BY_AUTHORS.into_iter().map(likeness);
+    let similarity = |known: &'static str| {
+        (
+            strsim::jaro_winkler(&normalize(strip_purelb_prefix(known)), &normalize(name)),
+            known,
+        )
+    };
+    let nearest = WRITTEN_BY_AUTHORS.into_iter().map(similarity);
     let nearest = nearest.max_by(|(a, _), (b, _)| a.total_cmp(b));
-    let mut near = WRITTEN_BY_AUTHORS.into_iter();
-    near.find(|known| is_near(name, rest(known)))
-        .or_else(|| FOREIGN.iter().find_map(name_of))
-        .or_else(|| Some(nearest.filter(|(likeness, _)| *likeness >= ALIKE)?.1))
+
+    let mut keys = WRITTEN_BY_AUTHORS.into_iter();
+    keys.find(|known| is_similar(name, strip_purelb_prefix(known)))
+        .or_else(|| FOREIGN.iter().find_map(equivalent_of))
+        .or_else(|| Some(nearest.filter(|(similarity, _)| *similarity >= MIN_SIMILARITY)?.1))
 }
 
 /// Compares two names. Up to two letters may be wrong, or one in a short name.
-fn is_near(name: &str, right: &str) -> bool {
-    let right = letters(right);
-    let most = if right.len() < 8 { 1 } else { 2 };
-    strsim::osa_distance(&letters(name), &right) <= most
+fn is_similar(name: &str, expected: &str) -> bool {
+    let expected = normalize(expected);
+    let max_distance = if expected.len() < 8 { 1 } else { 2 };
+    strsim::osa_distance(&normalize(name), &expected) <= max_distance
 }
 
 /// Removes case and separators.
-fn letters(text: &str) -> String {
-    let all = text.chars().filter(char::is_ascii_alphanumeric);
-    all.map(|letter| letter.to_ascii_lowercase()).collect()
+fn normalize(text: &str) -> String {
+    let letters = text.chars().filter(char::is_ascii_alphanumeric);
+    letters.map(|letter| letter.to_ascii_lowercase()).collect()
 }
 
-fn rest(key: &str) -> &str {
+fn strip_purelb_prefix(key: &str) -> &str {
     key.strip_prefix(OURS).unwrap_or(key)
 }
 
 /// Reads the value of an annotation as [one line](line). Values that are too long are cut and end with an ellipsis, so that
 /// [`is_too_long`] recognises them.
 pub fn cut(key: &str, value: &str) -> String {
-    let longest = if WRITTEN_BY_US.contains(&key) {
+    let limit = if WRITTEN_BY_US.contains(&key) {
         LONGEST_WRITTEN
     } else {
         LONGEST
     };
+
     let value = line(value);
-    if value.len() <= longest {
+    if value.len() <= limit {
         return value.into_owned();
     }
-    let start = value.get(..value.ceil_char_boundary(longest)).unwrap_or_default();
+    let start = value.get(..value.ceil_char_boundary(limit)).unwrap_or_default();
     format!("{start}…")
 }
 
@@ -263,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_annotation_in_this_file_is_known() {
+    fn every_declared_key_is_known() {
         let source = include_str!("annotations.rs");
         let keys: Vec<&str> = source
             .lines()
@@ -272,6 +290,7 @@ mod tests {
             .map(|(key, _)| key)
             .filter(|key| key.len() > OURS.len() && key.starts_with(OURS))
             .collect();
+
         assert_eq!(keys.len(), WRITTEN_BY_AUTHORS.len() + WRITTEN_BY_US.len(), "{keys:?}");
         for key in keys {
             assert_eq!(known(key), Some(key), "nothing reads it");
@@ -279,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn an_affinity_to_labels_is_read_in_ordinary_spellings() {
+    fn node_affinity_labels_parse() {
         let hostname = ("kubernetes.io/hostname", "w11");
         for (value, expected) in [
             ("kubernetes.io/hostname=w11", vec![hostname]),
@@ -294,41 +313,45 @@ mod tests {
             ("=a", vec![]),
             ("", vec![]),
         ] {
-            let read = node_labels(value);
-            let read: Vec<_> = read
+            let labels = node_labels(value);
+            let labels: Vec<_> = labels
                 .iter()
                 .map(|(name, value)| (name.as_str(), value.as_str()))
                 .collect();
-            assert_eq!(read, expected, "{value}");
+            assert_eq!(labels, expected, "{value}");
         }
     }
 
     #[test]
-    fn no_value_writes_into_its_readers_terminal_or_log() {
-        for (value, read) in [
+    fn control_characters_become_spaces() {
+        for (value, expected) in [
             ("g\n2026-01-01 ERROR all is lost", "g 2026-01-01 ERROR all is lost"),
             ("\u{1b}[2J\u{7}g\r", " [2J g "),
             ("\u{9b}31mg", " 31mg"),
             ("\u{202e}pool\u{2066}", " pool "),
             ("größe 池", "größe 池"),
         ] {
-            assert_eq!(cut(SERVICE_GROUP, value), read);
+            assert_eq!(cut(SERVICE_GROUP, value), expected);
         }
     }
 
     #[test]
-    fn a_value_that_was_cut_is_known_to_be() {
+    fn truncated_value_is_detected() {
         let addresses = format!("10.0.0.1{}10.0.0.123", " ".repeat(LONGEST - 17));
-        let read = cut(ADDRESSES, &addresses);
-        assert!(is_too_long(&read) && read.ends_with("10.0.0.12…"), "{read}");
+        let truncated = cut(ADDRESSES, &addresses);
+        assert!(
+            is_too_long(&truncated) && truncated.ends_with("10.0.0.12…"),
+            "{truncated}"
+        );
         assert_eq!(cut(ADDRESSES, "10.0.0.1"), "10.0.0.1");
         assert!(!is_too_long(&cut(ADDRESSES, &"x".repeat(LONGEST))));
+
         for letter in ["x", "é", "…", "🦀"] {
             for before in 0..4 {
                 let value = "x".repeat(before) + &letter.repeat(LONGEST);
-                let read = cut(SERVICE_GROUP, &value);
-                assert_eq!(is_too_long(&read), is_too_long(&value), "{letter} after {before}");
-                assert!(read.len() < LONGEST + 8);
+                let truncated = cut(SERVICE_GROUP, &value);
+                assert_eq!(is_too_long(&truncated), is_too_long(&value), "{letter} after {before}");
+                assert!(truncated.len() < LONGEST + 8);
             }
         }
     }

@@ -31,7 +31,7 @@ pub struct BgpConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 64),
-        inner(length(max = 32), regex(pattern = COMMUNITY))
+        inner(length(max = 32), regex(pattern = COMMUNITY_PATTERN))
     )]
     pub communities: Option<Vec<String>>,
     /// Seconds without a message after which a session ends: 0 (never), or 3 and more. Absent: 9.
@@ -80,7 +80,7 @@ pub struct BgpNeighbor {
     pub address: Option<String>,
     /// Interface of the node that leads to the router (BGP unnumbered). The router has to do the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 15), regex(pattern = INTERFACE))]
+    #[schemars(length(max = 15), regex(pattern = INTERFACE_PATTERN))]
     pub interface: Option<String>,
     /// AS number of the router, or `external` for any other than the node's.
     #[serde(rename = "as")]
@@ -136,7 +136,7 @@ pub struct RouteAttributes {
     /// Communities: `64512:100`, `64512:1:100` for a large community, or `no-export`, `no-advertise`, `no-export-subconfed`, `no-peer`,
     /// `graceful-shutdown` or `blackhole`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 64), inner(length(max = 32), regex(pattern = COMMUNITY)))]
+    #[schemars(length(max = 64), inner(length(max = 32), regex(pattern = COMMUNITY_PATTERN)))]
     pub communities: Option<Vec<String>>,
     /// Local preference, for neighbors in the nodes' own AS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -151,7 +151,7 @@ pub struct RouteAttributes {
 }
 
 /// Communities as users write them.
-const COMMUNITY: &str =
+const COMMUNITY_PATTERN: &str =
     "^([0-9]+(:[0-9]+){1,2}|no-export|no-advertise|no-export-subconfed|no-peer|graceful-shutdown|blackhole)$";
 
 /// Routes of one length that a group's addresses can have: those inside `net`.
@@ -171,6 +171,7 @@ pub fn routed_prefixes(pool: &Pool) -> BTreeSet<RoutedPrefixes> {
         (IpAddr::V6(first), IpAddr::V6(last)) => Ipv6Subnets::new(first, last, 0).map(IpNet::from).collect(),
         _ => Vec::new(),
     };
+
     let widened = nets
         .into_iter()
         .map(|net| match IpNet::new(net.addr(), length.min(net.prefix_len())) {
@@ -200,13 +201,14 @@ pub fn route_conflicts<'a>(
     groups: impl IntoIterator<Item = (&'a str, &'a [Pool], Option<&'a [RouteAttributes]>)>,
 ) -> Vec<RouteConflict> {
     let groups: Vec<_> = groups.into_iter().collect();
-    let mut all: Vec<(RoutedPrefixes, usize)> = Vec::new();
+    let mut candidates: Vec<(RoutedPrefixes, usize)> = Vec::new();
     for (index, (_, pools, _)) in groups.iter().enumerate() {
         let prefixes: BTreeSet<_> = pools.iter().flat_map(routed_prefixes).collect();
-        all.extend(prefixes.into_iter().map(|prefixes| (prefixes, index)));
+        candidates.extend(prefixes.into_iter().map(|prefixes| (prefixes, index)));
     }
+
     // By length, and then from wide nets to those inside them.
-    all.sort_by_key(|(prefixes, index)| {
+    candidates.sort_by_key(|(prefixes, index)| {
         (
             prefixes.length,
             prefixes.net.network(),
@@ -214,14 +216,16 @@ pub fn route_conflicts<'a>(
             *index,
         )
     });
+
     let mut conflicts = Vec::new();
-    let mut around: Vec<(RoutedPrefixes, usize)> = Vec::new();
-    for (prefixes, index) in all {
-        around.retain(|(wide, _)| wide.length == prefixes.length && wide.net.contains(&prefixes.net));
-        for (_, wide) in &around {
+    let mut enclosing: Vec<(RoutedPrefixes, usize)> = Vec::new();
+    for (prefixes, index) in candidates {
+        enclosing.retain(|(wide, _)| wide.length == prefixes.length && wide.net.contains(&prefixes.net));
+        for (_, wide) in &enclosing {
             let (Some(one), Some(other)) = (groups.get(*wide), groups.get(index)) else {
                 continue;
             };
+
             if one.2 != other.2 {
                 let prefix = IpNet::new(prefixes.net.addr(), prefixes.length).unwrap_or(prefixes.net);
                 let conflict = RouteConflict {
@@ -235,13 +239,14 @@ pub fn route_conflicts<'a>(
                 }
             }
         }
-        around.push((prefixes, index));
+
+        enclosing.push((prefixes, index));
     }
     conflicts
 }
 
 /// Names of interfaces that configurations of routing daemons can contain.
-const INTERFACE: &str = "^[A-Za-z0-9][A-Za-z0-9._-]*$";
+const INTERFACE_PATTERN: &str = "^[A-Za-z0-9][A-Za-z0-9._-]*$";
 
 /// An entry of a Secret in the install namespace. The Pods of the routing daemon can read the Secret `bgp`, and those that the chart's values
 /// under `bgp` name.
@@ -288,8 +293,8 @@ impl Serialize for As {
 
 impl<'de> Deserialize<'de> for As {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor;
-        impl de::Visitor<'_> for Visitor {
+        struct AsVisitor;
+        impl de::Visitor<'_> for AsVisitor {
             type Value = As;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -312,7 +317,8 @@ impl<'de> Deserialize<'de> for As {
                 }
             }
         }
-        deserializer.deserialize_any(Visitor)
+
+        deserializer.deserialize_any(AsVisitor)
     }
 }
 
@@ -331,8 +337,8 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
-    fn the_as_of_a_neighbour_is_a_number_or_external() {
-        let read = |value: Value| serde_json::from_value::<As>(value).ok();
+    fn neighbor_as_is_number_or_external() {
+        let parse = |value: Value| serde_json::from_value::<As>(value).ok();
         for (value, expected) in [
             (json!(64512), Some(As::Number(64512))),
             (json!(4_294_967_295_u32), Some(As::Number(u32::MAX))),
@@ -341,7 +347,7 @@ mod tests {
             (json!(-1), None),
             (json!(4_294_967_296_u64), None),
         ] {
-            assert_eq!(read(value.clone()), expected, "{value}");
+            assert_eq!(parse(value.clone()), expected, "{value}");
             if let Some(expected) = expected {
                 assert_eq!(serde_json::to_value(expected).unwrap(), value);
             }
@@ -349,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_has_the_routes_that_its_addresses_lead_to() {
+    fn routed_prefixes_follow_aggregation() {
         for (pool, subnet, aggregation, expected) in [
             ("10.0.0.0/24", "10.0.0.0/24", "/32", "32 10.0.0.0/24"),
             ("10.0.0.0/24", "10.0.0.0/24", "default", "24 10.0.0.0/24"),
@@ -366,13 +372,13 @@ mod tests {
             let pool = Pool::parse(pool, subnet, Some(aggregation)).unwrap();
             let prefixes = routed_prefixes(&pool)
                 .into_iter()
-                .map(|it| format!("{} {}", it.length, it.net));
+                .map(|prefixes| format!("{} {}", prefixes.length, prefixes.net));
             assert_eq!(prefixes.collect::<Vec<_>>().join(", "), expected, "{pool:?}");
         }
     }
 
     #[test]
-    fn groups_that_share_a_prefix_must_have_the_same_routes() {
+    fn shared_prefix_with_other_routes_conflicts() {
         let pool = |pool: &str, aggregation: &str| vec![Pool::parse(pool, "10.0.0.0/24", Some(aggregation)).unwrap()];
         let med = |med| {
             Some(vec![RouteAttributes {
@@ -381,6 +387,7 @@ mod tests {
             }])
         };
         let (low, high) = ("10.0.0.0-10.0.0.9", "10.0.0.10-10.0.0.19");
+
         for (name, one, other, routes, expected) in [
             (
                 "one prefix",

@@ -18,7 +18,7 @@ use crate::service::{is_load_balancer, is_of_another_class};
 /// Type of the condition that says which installation serves the class of a Service.
 pub const SERVED: &str = "purelb.io/Served";
 /// Text between the class and the namespace in its message.
-const BY: &str = " by the installation in namespace ";
+const NAMESPACE_SEPARATOR: &str = " by the installation in namespace ";
 
 /// Error of a name that no load-balancer class can have.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -49,13 +49,14 @@ impl FromStr for Classes {
     fn from_str(text: &str) -> Result<Self, InvalidClass> {
         let mut names: Vec<String> = Vec::new();
         for name in text.split(',').map(str::trim).filter(|name| !name.is_empty()) {
-            if !is_class(name) {
+            if !is_valid_class(name) {
                 return Err(InvalidClass(name.to_owned()));
             }
             if !names.iter().any(|known| known == name) {
                 names.push(name.to_owned());
             }
         }
+
         let default = Self::default();
         Ok(if names.is_empty() {
             default
@@ -89,13 +90,13 @@ impl Classes {
 }
 
 /// Checks a name as the API server does: like that of a label, with a prefix in lower case.
-fn is_class(name: &str) -> bool {
-    let is_part = |part: &str| {
-        let is_inside = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
-        !part.is_empty() && part.chars().all(is_inside) && !part.starts_with('-') && !part.ends_with('-')
+fn is_valid_class(name: &str) -> bool {
+    let is_dns_label = |part: &str| {
+        let is_allowed = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
+        !part.is_empty() && part.chars().all(is_allowed) && !part.starts_with('-') && !part.ends_with('-')
     };
     let prefix = name.split_once('/').map(|(prefix, _)| prefix);
-    selector::is_name(name) && prefix.is_none_or(|prefix| prefix.split('.').all(is_part))
+    selector::is_name(name) && prefix.is_none_or(|prefix| prefix.split('.').all(is_dns_label))
 }
 
 /// The class of a Service.
@@ -106,10 +107,10 @@ pub fn of(service: &Service) -> Option<&str> {
 /// The condition for a Service that the installation in `namespace` serves; `None` if it has no class, or one of `PureLB`'s.
 pub fn condition(service: &Service, namespace: &str, now: Timestamp) -> Option<Condition> {
     let class = of(service).filter(|_| is_of_another_class(service))?;
-    let message = format!("{class}{BY}{namespace}");
-    let known = record::conditions(service);
+    let message = format!("{class}{NAMESPACE_SEPARATOR}{namespace}");
+    let existing = record::conditions(service);
     Some(record::replacing(
-        known,
+        existing,
         SERVED,
         true,
         "LoadBalancerClass",
@@ -118,11 +119,11 @@ pub fn condition(service: &Service, namespace: &str, now: Timestamp) -> Option<C
     ))
 }
 
-/// The namespace of the installation that serves a Service, if the condition says so of its class. A Service that is no load balancer any
-/// more has none: then it is the installation that served it last.
+/// The namespace of the installation that serves a Service, if the condition names the Service's class. For a Service
+/// that is no longer a load balancer, it is the installation that served it last.
 pub fn served_from(service: &Service) -> Option<&str> {
-    let said = record::condition(service, SERVED).filter(|said| said.status == "True")?;
-    let (class, namespace) = said.message.split_once(BY)?;
+    let served = record::condition(service, SERVED).filter(|served| served.status == "True")?;
+    let (class, namespace) = served.message.split_once(NAMESPACE_SEPARATOR)?;
     (!is_load_balancer(service) || of(service) == Some(class)).then_some(namespace)
 }
 
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_with_commas_and_each_once() {
+    fn class_list_is_split_and_deduplicated() {
         for (text, expected) in [
             ("", &LOAD_BALANCER_CLASSES[..]),
             (" , ", &LOAD_BALANCER_CLASSES),
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_the_api_server_rejects_are_rejected() {
+    fn invalid_class_names_are_rejected() {
         for name in [
             "my class",
             "Example.org/lb",
@@ -171,59 +172,70 @@ mod tests {
             let error = format!("a,{name}").parse::<Classes>().unwrap_err();
             assert!(error.to_string().starts_with(&format!("{name:?} cannot be")), "{error}");
         }
+
         for name in ["lb", "LB", "example.org/My_lb.v2", "1.2/3", &"x".repeat(63)] {
             assert!(name.parse::<Classes>().is_ok(), "{name}");
         }
     }
 
     #[test]
-    fn services_are_served_by_their_class_or_without_one() {
-        let own: Classes = "example.org/lb".parse().unwrap();
-        let alone = own.clone().with_default(false);
-        for (class, by_default, by_own, by_alone) in [
+    fn class_selects_served_services() {
+        let custom: Classes = "example.org/lb".parse().unwrap();
+        let custom_only = custom.clone().with_default(false);
+        for (class, by_default, by_custom, by_custom_only) in [
             (None, true, true, false),
             (Some("purelb.io/purelb"), true, false, false),
             (Some("purelb.io/purelbv2"), true, false, false),
             (Some("example.org/lb"), false, true, true),
             (Some("example.org/lb2"), false, false, false),
         ] {
-            let served = [&Classes::default(), &own, &alone].map(|classes| classes.serves(class));
-            assert_eq!(served, [by_default, by_own, by_alone], "{class:?}");
+            let served = [&Classes::default(), &custom, &custom_only].map(|classes| classes.serves(class));
+            assert_eq!(served, [by_default, by_custom, by_custom_only], "{class:?}");
             // Without a class it may be served later.
-            let is_another = own.is_another(&service("LoadBalancer", class));
-            assert_eq!(is_another, class.is_some() && !by_own, "{class:?}");
-            assert!(!own.is_another(&service("ClusterIP", class)));
+            let is_another = custom.is_another(&service("LoadBalancer", class));
+            assert_eq!(is_another, class.is_some() && !by_custom, "{class:?}");
+            assert!(!custom.is_another(&service("ClusterIP", class)));
         }
     }
 
     #[test]
-    fn agents_serve_another_class_if_the_condition_names_it_and_their_installation() {
-        let says = |service: &Service, class: &str, namespace: &str| {
+    fn custom_class_needs_served_condition() {
+        let with_served = |service: &Service, class: &str, namespace: &str| {
             let mut service = service.clone();
-            let of = self::service("LoadBalancer", Some(class));
-            let said = condition(&of, namespace, Timestamp::UNIX_EPOCH).unwrap();
-            service.status.get_or_insert_default().conditions = Some(vec![said]);
+            let with_class = self::service("LoadBalancer", Some(class));
+            let served = condition(&with_class, namespace, Timestamp::UNIX_EPOCH).unwrap();
+            service.status.get_or_insert_default().conditions = Some(vec![served]);
             service
         };
+
         for class in [None, Some("purelb.io/purelb"), Some("purelb.io/purelbv2")] {
             let service = service("LoadBalancer", class);
             assert_eq!(condition(&service, "purelb", Timestamp::UNIX_EPOCH), None);
             assert!(!is_left_alone(&service, "purelb"), "{class:?}");
             // From a time in which it had another class.
-            assert!(!is_left_alone(&says(&service, "a", "second"), "purelb"), "{class:?}");
+            assert!(
+                !is_left_alone(&with_served(&service, "a", "second"), "purelb"),
+                "{class:?}"
+            );
         }
+
         let balancer = service("LoadBalancer", Some("example.org/lb"));
-        for (said, from) in [
+        for (marked, served_by) in [
             (balancer.clone(), None),
-            (says(&balancer, "example.org/lb", "purelb"), Some("purelb")),
-            (says(&balancer, "example.org/lb", "second"), Some("second")),
-            (says(&balancer, "example.org/l", "purelb"), None),
-            (says(&balancer, "example.org/lb2", "purelb"), None),
+            (with_served(&balancer, "example.org/lb", "purelb"), Some("purelb")),
+            (with_served(&balancer, "example.org/lb", "second"), Some("second")),
+            (with_served(&balancer, "example.org/l", "purelb"), None),
+            (with_served(&balancer, "example.org/lb2", "purelb"), None),
         ] {
-            assert_eq!(served_from(&said), from);
-            assert_eq!(is_left_alone(&said, "purelb"), from != Some("purelb"), "{from:?}");
+            assert_eq!(served_from(&marked), served_by);
+            assert_eq!(
+                is_left_alone(&marked, "purelb"),
+                served_by != Some("purelb"),
+                "{served_by:?}"
+            );
         }
-        let former = says(&service("ClusterIP", None), "example.org/lb", "second");
+
+        let former = with_served(&service("ClusterIP", None), "example.org/lb", "second");
         assert_eq!(served_from(&former), Some("second"));
     }
 }

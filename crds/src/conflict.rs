@@ -1,7 +1,7 @@
-//! How a Service says that hosts outside the cluster have addresses of it, as its nodes found.
+//! How a Service reports that foreign hosts use its addresses.
 //!
-//! The allocator writes the condition [`CONDITION`] and reads it back, and the annotation `purelb.io/address-conflict` for other
-//! programs. Both are there only as long as there is a conflict.
+//! The allocator writes the condition [`CONDITION`] and reads it back. It also writes the annotation
+//! `purelb.io/address-conflict` for other programs. Both exist only during a conflict.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -64,15 +64,15 @@ impl FromStr for Mac {
 pub struct Conflict {
     /// Ethernet address of the host that has it.
     pub mac: Mac,
-    /// The node that would announce it, and asked.
+    /// The node that would announce the address, and probed for it.
     pub node: String,
 }
 
-/// The addresses of a Service that other hosts have, as the condition in its status says, which its author cannot write. What is
-/// malformed is left out.
+/// The addresses of a Service that foreign hosts use, from the condition in its status, which its author cannot write.
+/// Malformed entries are skipped.
 pub fn read(service: &Service) -> BTreeMap<IpAddr, Conflict> {
-    let said = record::condition(service, CONDITION).filter(|said| said.status == "True");
-    let sentences = said.into_iter().flat_map(|said| said.message.split("; "));
+    let reported = record::condition(service, CONDITION).filter(|reported| reported.status == "True");
+    let sentences = reported.into_iter().flat_map(|reported| reported.message.split("; "));
     sentences.filter_map(Conflict::parse).collect()
 }
 
@@ -88,8 +88,8 @@ pub fn write(conflicts: &BTreeMap<IpAddr, Conflict>) -> Option<String> {
 /// The condition, as it replaces the one that `service` has; `None` where there is no conflict.
 pub fn condition(service: &Service, conflicts: &BTreeMap<IpAddr, Conflict>, now: Timestamp) -> Option<Condition> {
     let sentences: Vec<String> = conflicts.iter().map(|(ip, conflict)| conflict.sentence(*ip)).collect();
-    let known = record::conditions(service);
-    (!sentences.is_empty()).then(|| record::replacing(known, CONDITION, true, REASON, sentences.join("; "), now))
+    let existing = record::conditions(service);
+    (!sentences.is_empty()).then(|| record::replacing(existing, CONDITION, true, REASON, sentences.join("; "), now))
 }
 
 impl Conflict {
@@ -132,37 +132,40 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_and_what_is_malformed_or_in_an_annotation_is_not() {
-        let found = |ip: &str, last: u8, node: &str| {
+    fn conflict_condition_round_trips() {
+        let entry = |ip: &str, last: u8, node: &str| {
             let conflict = Conflict {
                 mac: Mac([2, 0, 0, 0, 0, last]),
                 node: node.into(),
             };
             (ip.parse().unwrap(), conflict)
         };
-        let both = BTreeMap::from([found("10.0.0.1", 1, "w11"), found("fd00::1", 2, "w12.example.org")]);
+        let conflicts = BTreeMap::from([entry("10.0.0.1", 1, "w11"), entry("fd00::1", 2, "w12.example.org")]);
         let before = service("");
         assert_eq!(read(&before), BTreeMap::new());
-        let said = condition(&before, &both, Timestamp::now()).unwrap();
+
+        let reported = condition(&before, &conflicts, Timestamp::now()).unwrap();
         assert_eq!(
-            said.last_transition_time,
+            reported.last_transition_time,
             record::conditions(&before)[1].last_transition_time
         );
         assert!(
-            said.message.contains("the host 02:00:00:00:00:01 has it"),
+            reported.message.contains("the host 02:00:00:00:00:01 has it"),
             "{}",
-            said.message
+            reported.message
         );
-        assert_eq!(read(&service(&said.message)), both);
+
+        assert_eq!(read(&service(&reported.message)), conflicts);
         assert_eq!(
             read(&service(&format!(
                 "nonsense; {}; x is not announced: node",
-                said.message
+                reported.message
             ))),
-            both
+            conflicts
         );
+
         assert_eq!(
-            write(&both).as_deref(),
+            write(&conflicts).as_deref(),
             Some("10.0.0.1,02:00:00:00:00:01,w11 fd00::1,02:00:00:00:00:02,w12.example.org")
         );
         assert_eq!(

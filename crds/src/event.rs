@@ -13,24 +13,23 @@ pub const ALLOCATOR: &str = "purelb-allocator";
 /// `reportingController` of the node agents' events.
 pub const LBNODEAGENT: &str = "purelb-lbnodeagent";
 
-/// How long a sentence for people may be, in bytes: the API server refuses longer ones in events, and those in conditions repeat
-/// what authors of Services wrote.
+/// Limit of a message in bytes. The API server rejects longer ones in events, and messages of conditions can repeat
+/// text of a Service's author.
 pub const LONGEST: usize = 1024;
 
-/// How long the name of an object may be.
-const LONGEST_NAME: usize = 253;
+const MAX_OBJECT_NAME_BYTES: usize = 253;
 
-/// Whether an event tells of the usual or asks for attention.
+/// The type of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// The usual.
+    /// Information only.
     Normal,
     /// Something its reader should act on.
     Warning,
 }
 
 impl Kind {
-    /// As the API has it.
+    /// The value of the event's field `type`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Normal => "Normal",
@@ -42,7 +41,7 @@ impl Kind {
 /// Declares the reasons with their names, which are those of the variants.
 macro_rules! reasons {
     ($($name:ident)*) => {
-        /// Why there is an event: a word in `UpperCamelCase` for programs. What each says and who tells it is in [`crate::events`].
+        /// The reason of an event. [`crate::events`] has the meaning and the reporter of each.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[expect(missing_docs, reason = "their sentences are in `events`, from where the book has them")]
         pub enum Reason {
@@ -50,10 +49,10 @@ macro_rules! reasons {
         }
 
         impl Reason {
-            /// All of them.
+            /// All reasons.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// The word.
+            /// The value of the event's field `reason`.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => stringify!($name),)*
@@ -119,19 +118,19 @@ impl fmt::Display for Reason {
     }
 }
 
-/// One thing to tell the author of an object.
+/// An event without its object: type, reason and message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Notice {
-    /// Usual or not.
+    /// Normal or Warning.
     pub kind: Kind,
-    /// Why.
+    /// The reason, for programs.
     pub reason: Reason,
     /// A sentence for people. The API server refuses more than [`LONGEST`] bytes, so [`Notice::event`] cuts it there.
     pub message: String,
 }
 
 impl Notice {
-    /// A notice of the usual.
+    /// A notice of type Normal.
     pub fn normal(reason: Reason, message: impl Into<String>) -> Self {
         Self {
             kind: Kind::Normal,
@@ -140,7 +139,7 @@ impl Notice {
         }
     }
 
-    /// A notice that asks for attention.
+    /// A notice of type Warning.
     pub fn warning(reason: Reason, message: impl Into<String>) -> Self {
         Self {
             kind: Kind::Warning,
@@ -149,7 +148,7 @@ impl Notice {
         }
     }
 
-    /// The API object that tells `regarding` of this notice, in the object's own namespace.
+    /// The Event for this notice about `regarding`, in that object's namespace.
     ///
     /// `controller` is [`ALLOCATOR`] or [`LBNODEAGENT`]; `instance` the Pod or node it comes from.
     pub fn event(&self, regarding: ObjectReference, controller: &str, instance: &str) -> Event {
@@ -159,7 +158,7 @@ impl Notice {
         Event {
             metadata: ObjectMeta {
                 namespace: Some(regarding.namespace.clone().unwrap_or_else(|| "default".into())),
-                name: Some(name(regarding.name.as_deref().unwrap_or(controller), now)),
+                name: Some(event_name(regarding.name.as_deref().unwrap_or(controller), now)),
                 ..ObjectMeta::default()
             },
             action: Some(self.reason.name().into()),
@@ -175,11 +174,11 @@ impl Notice {
     }
 }
 
-/// The name of an event about an object: as much of the object's as there is room for, and the time.
-fn name(object: &str, now: Timestamp) -> String {
+/// The name of an event: the object's name, truncated to fit, and the time.
+fn event_name(object: &str, now: Timestamp) -> String {
     let time = format!("{:x}", now.as_nanosecond());
-    let room = LONGEST_NAME.saturating_sub(time.len() + 1);
-    let object = object.get(..object.floor_char_boundary(room)).unwrap_or_default();
+    let max_prefix = MAX_OBJECT_NAME_BYTES.saturating_sub(time.len() + 1);
+    let object = object.get(..object.floor_char_boundary(max_prefix)).unwrap_or_default();
     // A part of a DNS name ends with a letter or a digit.
     format!("{}.{time}", object.trim_end_matches(['-', '.']))
 }
@@ -192,15 +191,15 @@ pub fn cut(text: &str, bytes: usize) -> String {
         .to_owned()
 }
 
-/// A text of anybody's as people may read it: with blanks for what ends a line, moves the cursor of a terminal or turns the direction of
-/// writing (Unicode's `Bidi_Control`, UAX 9), by which it could pass for something else.
+/// Makes untrusted text safe to print. Replaces line breaks, terminal control characters and Unicode's `Bidi_Control`
+/// (UAX 9) with spaces, since they could disguise the text.
 pub fn line(text: &str) -> Cow<'_, str> {
-    let is_wild = |letter: char| {
+    let is_unsafe = |letter: char| {
         letter.is_control()
             || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
     };
-    if text.contains(is_wild) {
-        text.replace(is_wild, " ").into()
+    if text.contains(is_unsafe) {
+        text.replace(is_unsafe, " ").into()
     } else {
         text.into()
     }
@@ -211,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_has_a_name_that_the_api_server_takes_however_long_the_objects_is() {
+    fn event_name_is_valid_for_long_objects() {
         for (object, expected) in [
             ("web".to_owned(), "web."),
             ("x".repeat(253), "xxx."),
@@ -223,7 +222,7 @@ mod tests {
             };
             let event = Notice::normal(Reason::Parsed, "").event(regarding, ALLOCATOR, "");
             let name = event.metadata.name.unwrap();
-            assert!(name.len() <= LONGEST_NAME && name.contains(expected), "{name}");
+            assert!(name.len() <= MAX_OBJECT_NAME_BYTES && name.contains(expected), "{name}");
         }
     }
 }

@@ -47,7 +47,7 @@ pub struct EventSection {
     pub events: &'static [EventEntry],
 }
 
-const fn normal(reason: Reason, reporter: EventSource, meaning: &'static str) -> EventEntry {
+const fn normal_entry(reason: Reason, reporter: EventSource, meaning: &'static str) -> EventEntry {
     EventEntry {
         kind: Kind::Normal,
         reason,
@@ -56,7 +56,7 @@ const fn normal(reason: Reason, reporter: EventSource, meaning: &'static str) ->
     }
 }
 
-const fn warning(reason: Reason, reporter: EventSource, meaning: &'static str) -> EventEntry {
+const fn warning_entry(reason: Reason, reporter: EventSource, meaning: &'static str) -> EventEntry {
     EventEntry {
         kind: Kind::Warning,
         reason,
@@ -66,113 +66,119 @@ const fn warning(reason: Reason, reporter: EventSource, meaning: &'static str) -
 }
 
 /// All events.
-pub const ALL: &[EventSection] = &[SERVICE, GROUP, AGENT, NODE, ANY_KIND];
+pub const ALL: &[EventSection] = &[
+    SERVICE_EVENTS,
+    SERVICE_GROUP_EVENTS,
+    LBNODEAGENT_EVENTS,
+    LBNODE_EVENTS,
+    ANY_KIND_EVENTS,
+];
 
-const SERVICE: EventSection = EventSection {
+const SERVICE_EVENTS: EventSection = EventSection {
     title: "Service",
     introduction: "",
     events: &[
-        normal(
+        normal_entry(
             Reason::AddressAssigned,
             EventSource::Allocator,
             "The Service got an address. The message names it and its group.",
         ),
-        warning(
+        warning_entry(
             Reason::AllocationFailed,
             EventSource::Allocator,
             "The Service waits for an address. [All reasons](allocation.md#why-a-service-waits)",
         ),
-        warning(
+        warning_entry(
             Reason::AllocationIncomplete,
             EventSource::Allocator,
             "The Service got only a part of its addresses.",
         ),
-        warning(
+        warning_entry(
             Reason::AddressConflict,
             EventSource::Both,
             "Another Service or a host outside the cluster has the address, or it is [reserved](allocation.md#reserved-addresses).",
         ),
-        warning(
+        warning_entry(
             Reason::StatusOverwritten,
             EventSource::Allocator,
             "Another controller overwrote the Service's status.",
         ),
-        normal(
+        normal_entry(
             Reason::AddressReleased,
             EventSource::Allocator,
             "The Service returned an address: it changed its type or IP families, requested a new decision, or is being deleted.",
         ),
-        warning(
+        warning_entry(
             Reason::ReleaseFailed,
             EventSource::Allocator,
             "An [external IPAM](ipam.md) does not take an address back.",
         ),
-        normal(
+        normal_entry(
             Reason::DeprecationWarning,
             EventSource::Allocator,
             "The Service uses `spec.loadBalancerIP`. The annotation `purelb.io/addresses` replaces it.",
         ),
-        normal(
+        normal_entry(
             Reason::ConfigurationWarning,
             EventSource::Allocator,
             "The Service names addresses and a group. The group is ignored.",
         ),
-        warning(
+        warning_entry(
             Reason::ConfigurationWarning,
             EventSource::Allocator,
             "Several groups list the namespace, and none is its default. The address came from the group `default`.",
         ),
-        warning(
+        warning_entry(
             Reason::AnnotationIgnored,
             EventSource::Allocator,
             "An annotation or class is misspelt, has an invalid value, is longer than 1,024 bytes, or belongs to another load balancer. The message suggests the right one.",
         ),
-        normal(
+        normal_entry(
             Reason::AnnouncingLocal,
             EventSource::NodeAgent,
             "A node announces the local address. The message names the interface.",
         ),
-        normal(
+        normal_entry(
             Reason::AnnouncingNonLocal,
             EventSource::NodeAgent,
             "A node has the routed address on `kube-lb0`.",
         ),
-        normal(
+        normal_entry(
             Reason::AnnounceSlotSteal,
             EventSource::NodeAgent,
             "A node took the address over from another one. The message gives the cause.",
         ),
-        warning(
+        warning_entry(
             Reason::NotWritten,
             EventSource::Allocator,
             "The API server rejects changes of the Service's status, for example by an admission policy. The allocator tries again at least once a minute.",
         ),
-        warning(
+        warning_entry(
             Reason::NotAnnounced,
             EventSource::Allocator,
             "No node has announced the address for five seconds. [All reasons](troubleshooting.md#no-node-announces-the-address)",
         ),
-        warning(
+        warning_entry(
             Reason::AddressInUse,
             EventSource::NodeAgent,
             "The address belongs to a node, the API server, a cluster IP or a broadcast, so no node announces it.",
         ),
-        warning(
+        warning_entry(
             Reason::AnnouncementFailed,
             EventSource::NodeAgent,
             "The kernel of a node rejected the address.",
         ),
-        warning(
+        warning_entry(
             Reason::PodsOutOfReach,
             EventSource::NodeAgent,
             "With `externalTrafficPolicy: Local`, the node that announces the address [reaches no Pod](announcing.md#endpoints) of the Service.",
         ),
-        warning(
+        warning_entry(
             Reason::NotAdvertised,
             EventSource::NodeAgent,
             "The routing daemon of a node sends [no route](routing.md#is-it-advertised) to the address.",
         ),
-        normal(
+        normal_entry(
             Reason::Advertised,
             EventSource::NodeAgent,
             "The daemon sends a route again.",
@@ -180,48 +186,48 @@ const SERVICE: EventSection = EventSection {
     ],
 };
 
-const GROUP: EventSection = EventSection {
+const SERVICE_GROUP_EVENTS: EventSection = EventSection {
     title: "ServiceGroup",
     introduction: "While a problem lasts, the group has a condition of the same name; that of `AddressConflict` is `ForeignHosts`.\n\
                    `Parsed`, `ParseFailed` and `ServiceGroupOutOfScope` have no condition.",
     events: &[
-        normal(Reason::Parsed, EventSource::Allocator, "The group is valid."),
-        warning(
+        normal_entry(Reason::Parsed, EventSource::Allocator, "The group is valid."),
+        warning_entry(
             Reason::ParseFailed,
             EventSource::Allocator,
             "The group is invalid, or overlaps an older one. The message names the field or both ranges.",
         ),
-        normal(
+        normal_entry(
             Reason::AddressesLeftOut,
             EventSource::Allocator,
             "Some addresses of the ranges are [reserved](allocation.md#reserved-addresses).",
         ),
-        warning(
+        warning_entry(
             Reason::RemoteInSubnet,
             EventSource::Allocator,
             "The group is `remote`, but nodes have an interface in its subnet. One node announces its addresses there.",
         ),
-        normal(
+        normal_entry(
             Reason::NoRoutingDaemon,
             EventSource::Allocator,
             "The group's addresses are routed, and no agent knows of a routing daemon that announces them.",
         ),
-        warning(
+        warning_entry(
             Reason::NoNodeSelected,
             EventSource::Allocator,
             "`nodeSelector` matches no node, so no node announces the group's addresses.",
         ),
-        warning(
+        warning_entry(
             Reason::AddressesOutside,
             EventSource::Allocator,
             "The group was changed, and Services keep addresses outside its ranges. [How to move them](allocation.md#move-services-to-a-changed-group)",
         ),
-        warning(
+        warning_entry(
             Reason::AddressConflict,
             EventSource::Allocator,
             "A [foreign host](allocation.md#foreign-hosts) has many addresses of the group. The message names its MAC address.",
         ),
-        warning(
+        warning_entry(
             Reason::ServiceGroupOutOfScope,
             EventSource::Allocator,
             "The group is not in the namespace of the installation, and is ignored.",
@@ -229,36 +235,36 @@ const GROUP: EventSection = EventSection {
     ],
 };
 
-const AGENT: EventSection = EventSection {
+const LBNODEAGENT_EVENTS: EventSection = EventSection {
     title: "LBNodeAgent",
     introduction: "`kubectl get lbnodeagents -n purelb` shows how many nodes use each, with which interfaces, and its problem.",
     events: &[
-        warning(
+        warning_entry(
             Reason::InvalidNodeSelector,
             EventSource::NodeAgent,
             "`nodeSelector` is invalid, so the object applies to no node.",
         ),
-        warning(
+        warning_entry(
             Reason::ConfigIgnored,
             EventSource::NodeAgent,
             "Another LBNodeAgent takes precedence on a node.",
         ),
-        normal(
+        normal_entry(
             Reason::ConfigRight,
             EventSource::NodeAgent,
             "A node accepts the object again.",
         ),
-        warning(
+        warning_entry(
             Reason::ConfigError,
             EventSource::NodeAgent,
             "A field is invalid, or names no interface of a node. The node keeps its last valid configuration.",
         ),
-        warning(
+        warning_entry(
             Reason::LBNodeAgentOutOfScope,
             EventSource::Allocator,
             "The object is not in the namespace of the installation, and is ignored.",
         ),
-        warning(
+        warning_entry(
             Reason::NoNodeSelected,
             EventSource::Allocator,
             "`nodeSelector` matches no node.",
@@ -266,59 +272,59 @@ const AGENT: EventSection = EventSection {
     ],
 };
 
-const NODE: EventSection = EventSection {
+const LBNODE_EVENTS: EventSection = EventSection {
     title: "LBNode",
     introduction: "`kubectl describe lbnode NODE -n purelb` shows them. Problems are reported after ten seconds, `HearsNobody` after five.",
     events: &[
-        warning(
+        warning_entry(
             Reason::HearsNobody,
             EventSource::Allocator,
             "The agent reaches no other agent: [a port](install.md#ports) is closed, or the gossip key differs.",
         ),
-        normal(
+        normal_entry(
             Reason::HearsOthers,
             EventSource::Allocator,
             "It has reached others again for twenty seconds.",
         ),
-        warning(
+        warning_entry(
             Reason::AgentSilent,
             EventSource::Allocator,
             "The agent has not reported for 150 seconds, while others have.",
         ),
-        normal(Reason::AgentBack, EventSource::Allocator, "It reports again."),
-        warning(
+        normal_entry(Reason::AgentBack, EventSource::Allocator, "It reports again."),
+        warning_entry(
             Reason::PodsMarkedNotReady,
             EventSource::Allocator,
             "Most agents report the node as dead, and its Pods were [marked not ready](failover.md#marked-not-ready).",
         ),
-        warning(
+        warning_entry(
             Reason::NodeProblem,
             EventSource::Allocator,
             "The node has the problem in its column PROBLEM: no usable interface, no LBNodeAgent, kube-proxy, or [UDP port 7935](failover.md#how-a-failure-is-detected).",
         ),
-        normal(Reason::NodeRight, EventSource::Allocator, "All problems are resolved."),
-        warning(
+        normal_entry(Reason::NodeRight, EventSource::Allocator, "All problems are resolved."),
+        warning_entry(
             Reason::ForwardingOff,
             EventSource::Allocator,
             "The host or the network prevents [forwarding](failover.md#when-forwarding-is-off). The message has the cause.",
         ),
-        normal(Reason::ForwardingOn, EventSource::Allocator, "The node forwards again."),
-        warning(
+        normal_entry(Reason::ForwardingOn, EventSource::Allocator, "The node forwards again."),
+        warning_entry(
             Reason::BGPSessionDown,
             EventSource::Allocator,
             "BGP sessions of the node's routing daemon are down. The message lists them.",
         ),
-        normal(
+        normal_entry(
             Reason::BGPSessionsUp,
             EventSource::Allocator,
             "All sessions are established again.",
         ),
-        warning(
+        warning_entry(
             Reason::RoutingDaemonSilent,
             EventSource::Allocator,
             "The routing daemon does not answer.",
         ),
-        normal(
+        normal_entry(
             Reason::RoutingDaemonAnswers,
             EventSource::Allocator,
             "It answers again.",
@@ -326,10 +332,10 @@ const NODE: EventSection = EventSection {
     ],
 };
 
-const ANY_KIND: EventSection = EventSection {
+const ANY_KIND_EVENTS: EventSection = EventSection {
     title: "Any kind",
     introduction: "",
-    events: &[warning(
+    events: &[warning_entry(
         Reason::FieldUnreadable,
         EventSource::Both,
         "The object has a value that the programs [cannot read](troubleshooting.md#a-field-cannot-be-read). The message names the field.",
@@ -342,11 +348,13 @@ pub fn page() -> String {
         "# Events\n\n<!-- made by `make crds` -->\n\n\
          `kubectl describe` shows the events of an object. The API server keeps them for an hour. Events of a Service name no Service of another namespace.\n",
     );
+
     for section in ALL {
         let _ = write!(page, "\n## {}\n\n", section.title);
         if !section.introduction.is_empty() {
             let _ = write!(page, "{}\n\n", section.introduction);
         }
+
         page.push_str("| Type | Reason | Meaning | Reported by |\n|---|---|---|---|\n");
         for event in section.events {
             let EventEntry {
@@ -371,13 +379,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_has_an_entry_and_the_page_is_up_to_date() {
+    fn events_page_is_complete_and_up_to_date() {
         for reason in Reason::ALL {
             let mut events = ALL.iter().flat_map(|section| section.events);
             assert!(events.any(|event| event.reason == *reason), "{reason}");
         }
+
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/events.md");
-        let kept = std::fs::read_to_string(path).unwrap();
-        assert_eq!(kept, page(), "docs/events.md is outdated: run `make crds`");
+        let committed = std::fs::read_to_string(path).unwrap();
+        assert_eq!(committed, page(), "docs/events.md is outdated: run `make crds`");
     }
 }

@@ -1,8 +1,8 @@
-//! The `LBNode`: what a node's agent says, in one object per node.
+//! The `LBNode`: the report of a node's agent, in one object per node.
 //!
-//! Its name is that of its node, and its namespace that of the installation. Only that node's agent writes it, the
-//! allocator reads it; nobody has to look at it for an address to fail over. It is bounded: an agent lists at most
-//! [`MOST_VIPS`] addresses and [`MOST_MOVES`] moves, and every text is cut at [`MOST_TEXT`] bytes.
+//! It has its node's name, and is in the installation's namespace. Only that node's agent writes it, and the allocator
+//! reads it. Failover does not depend on it. Its size is bounded: an agent lists at most [`MOST_VIPS`] addresses and
+//! [`MOST_MOVES`] moves, and every text is truncated to [`MOST_TEXT`] bytes.
 #![allow(clippy::duplicated_attributes, reason = "two columns may have one type")]
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
@@ -17,15 +17,15 @@ pub const MOST_VIPS: usize = 10_000;
 pub const MOST_MOVES: usize = 50;
 /// How many dead nodes it lists at most.
 pub const MOST_DEAD: usize = 1000;
-/// How many addresses it lists at most of those that something else has put on the node's interfaces.
+/// Limit of the listed addresses that the agent did not add to the node's interfaces.
 pub const MOST_ADDRESSES: usize = 64;
 /// How many bytes each text in it has at most.
 pub const MOST_TEXT: usize = 512;
-/// How many bytes all that is wrong with a node has at most.
+/// Limit of the joined problems of a node, in bytes.
 pub const MOST_PROBLEM: usize = 1000;
 /// Separator of two problems of a node.
-const ALSO: &str = ". Also: ";
-/// How often an agent writes its `LBNode` though nothing has changed, so that one that is silent is noticed: seconds.
+const PROBLEM_SEPARATOR: &str = ". Also: ";
+/// Seconds between two writes of an unchanged `LBNode`, so that the allocator detects a silent agent.
 pub const RENEW_SECONDS: u64 = 60;
 
 /// Report of a node agent. Only the agent writes it.
@@ -150,16 +150,19 @@ pub struct LBNodeStatus {
     pub moves: Vec<Move>,
 }
 
-/// One text of all that is wrong with a node.
+/// Joins the problems of a node into one text.
 pub fn join_problems(problems: impl IntoIterator<Item = String>) -> Option<String> {
-    let all = problems.into_iter().collect::<Vec<_>>().join(ALSO);
-    let end = all.floor_char_boundary(MOST_PROBLEM);
-    all.get(..end).filter(|all| !all.is_empty()).map(ToOwned::to_owned)
+    let joined = problems.into_iter().collect::<Vec<_>>().join(PROBLEM_SEPARATOR);
+    let end = joined.floor_char_boundary(MOST_PROBLEM);
+    joined
+        .get(..end)
+        .filter(|joined| !joined.is_empty())
+        .map(ToOwned::to_owned)
 }
 
-/// The single things that are wrong, in such a text.
+/// Splits a text from [`join_problems`].
 pub fn split_problems(problem: &str) -> impl Iterator<Item = &str> {
-    problem.split(ALSO)
+    problem.split(PROBLEM_SEPARATOR)
 }
 
 /// Whether a node forwards new connections to other nodes.
@@ -314,7 +317,7 @@ impl Silence {
         Self::Failed,
     ];
 
-    /// The word.
+    /// The value of [`Unannounced::reason`].
     pub const fn word(self) -> &'static str {
         match self {
             Self::NoSubnet => "NoSubnet",
@@ -326,12 +329,12 @@ impl Silence {
         }
     }
 
-    /// The reason that a word names.
+    /// Parses the value of [`Unannounced::reason`].
     pub fn of(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|reason| reason.word() == word)
     }
 
-    /// Whether it is so on all nodes, of which one says it.
+    /// Whether the reason holds on all nodes. Only one node reports it.
     pub const fn is_for_all(self) -> bool {
         matches!(self, Self::NoSubnet | Self::NoEndpoint | Self::InUse)
     }

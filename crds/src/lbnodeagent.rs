@@ -117,11 +117,11 @@ pub struct GarpConfig {
     pub enabled: Option<bool>,
     /// Wait before the first, such as 100ms. Absent: none, since every millisecond of it is an outage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 32), regex(pattern = DURATION))]
+    #[schemars(length(max = 32), regex(pattern = DURATION_PATTERN))]
     pub initial_delay: Option<String>,
     /// Time between rounds, such as 500ms. Absent: 500ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 32), regex(pattern = DURATION))]
+    #[schemars(length(max = 32), regex(pattern = DURATION_PATTERN))]
     pub interval: Option<String>,
     /// Rounds. Absent: 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -221,26 +221,27 @@ impl LocalConfig {
 impl GarpConfig {
     /// Wait before the first round; a text that is no duration counts as absent.
     pub fn initial_delay(&self) -> Duration {
-        duration(self.initial_delay.as_deref()).unwrap_or_default()
+        parse_duration(self.initial_delay.as_deref()).unwrap_or_default()
     }
 
     /// Time between rounds; a text that is no duration counts as absent.
     pub fn interval(&self) -> Duration {
-        duration(self.interval.as_deref()).unwrap_or(Duration::from_millis(500))
+        parse_duration(self.interval.as_deref()).unwrap_or(Duration::from_millis(500))
     }
 }
 
-/// Pattern of [`duration`] for the API server: nothing, 0, or numbers with units.
-const DURATION: &str = "^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$";
+/// Pattern of [`parse_duration`] for the API server: nothing, 0, or numbers with units.
+const DURATION_PATTERN: &str = "^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$";
 
 /// Reads a duration as Go writes it: decimal numbers with the units ns, us, ms, s, m, h, added up, or 0.
-fn duration(text: Option<&str>) -> Option<Duration> {
+fn parse_duration(text: Option<&str>) -> Option<Duration> {
     let mut rest = text?.trim();
     match rest {
         "" => return None,
         "0" => return Some(Duration::ZERO),
         _ => {}
     }
+
     let mut total = Duration::ZERO;
     while !rest.is_empty() {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
@@ -249,6 +250,7 @@ fn duration(text: Option<&str>) -> Option<Duration> {
             .find(|c: char| c.is_ascii_digit() || c == '.')
             .unwrap_or(tail.len());
         let (unit, tail) = tail.split_at_checked(length)?;
+
         let seconds = match unit {
             "ns" => 1e-9,
             "us" | "µs" => 1e-6,
@@ -258,6 +260,7 @@ fn duration(text: Option<&str>) -> Option<Duration> {
             "h" => 3600.0,
             _ => return None,
         };
+
         let number: f64 = digits.parse().ok()?;
         total = total.checked_add(Duration::try_from_secs_f64(number * seconds).ok()?)?;
         rest = tail;
@@ -271,7 +274,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn durations_are_read_as_go_writes_them() {
+    fn go_durations_parse() {
         for (text, expected) in [
             ("100ms", Some(100)),
             ("1s", Some(1000)),
@@ -284,12 +287,16 @@ mod tests {
             ("0", Some(0)),
             ("fast", None),
         ] {
-            assert_eq!(duration(Some(text)), expected.map(Duration::from_millis), "{text}");
+            assert_eq!(
+                parse_duration(Some(text)),
+                expected.map(Duration::from_millis),
+                "{text}"
+            );
         }
     }
 
     #[test]
-    fn v2_fields_win_over_v1_fields_and_empty_means_default() {
+    fn v2_fields_override_v1_fields() {
         let config = |yaml: &str| serde_saphyr::from_str::<LocalConfig>(yaml).unwrap();
         let both = config("{localint: eth1, localInterface: eth2, extlbint: lb1}");
         assert_eq!((both.local_interface(), both.dummy_interface()), ("eth2", "lb1"));
@@ -302,14 +309,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_api_server_takes_what_is_read(text in "[0-9]?[0-9.nuµmsh]{0,6}") {
-            let is_taken = regex::Regex::new(DURATION).unwrap().is_match(&text);
-            prop_assert_eq!(is_taken, text.is_empty() || duration(Some(&text)).is_some(), "{}", text);
+        fn duration_pattern_matches_parser(text in "[0-9]?[0-9.nuµmsh]{0,6}") {
+            let is_accepted = regex::Regex::new(DURATION_PATTERN).unwrap().is_match(&text);
+            prop_assert_eq!(is_accepted, text.is_empty() || parse_duration(Some(&text)).is_some(), "{}", text);
         }
 
         #[test]
-        fn no_text_makes_the_duration_parser_panic(text in ".{0,20}") {
-            let _ = duration(Some(&text));
+        fn duration_parser_never_panics(text in ".{0,20}") {
+            let _ = parse_duration(Some(&text));
         }
     }
 }

@@ -1,9 +1,8 @@
 //! The API that users write and read: the `ServiceGroup` and `LBNodeAgent` resources, the annotations of a
 //! Service, and the events both processes leave on objects.
 //!
-//! This crate knows no clock, socket or runtime. It owns the names and the parsing of everything that
-//! crosses the API server, so that the allocator and the node agents cannot disagree about it. What is
-//! done with a parsed value belongs to them.
+//! This crate uses no clock, socket or runtime. It defines and parses everything that passes through the API server, so
+//! that the allocator and the node agents cannot disagree about it.
 
 pub mod annotations;
 pub mod bgp;
@@ -14,7 +13,6 @@ pub mod events;
 pub mod lbnode;
 pub mod lbnodeagent;
 pub mod manifest;
-pub mod mirror;
 pub mod parsed;
 pub mod pool;
 pub mod prefix;
@@ -25,6 +23,7 @@ pub mod service;
 pub mod servicegroup;
 pub mod slim;
 pub mod state;
+pub mod store;
 
 pub use class::Classes;
 pub use lbnode::{LBNode, LBNodeSpec, LBNodeStatus};
@@ -33,7 +32,7 @@ pub use parsed::Parsed;
 pub use pool::{AddressRange, Aggregation, Family, Pool, PoolError};
 pub use service::ServiceKey;
 pub use servicegroup::{Announce, ServiceGroup, ServiceGroupSpec, ServiceGroupStatus};
-pub use slim::Slim;
+pub use slim::SlimService;
 
 /// The API group of both resources.
 pub const API_GROUP: &str = "purelb.io";

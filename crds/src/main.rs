@@ -6,18 +6,18 @@ use std::error::Error;
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let crate_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     for (file, definition) in crds::manifest::definitions() {
-        let path = here.join(file);
-        std::fs::write(&path, crds::manifest::yaml(&definition)?)?;
+        let path = crate_dir.join(file);
+        std::fs::write(&path, crds::manifest::to_yaml(&definition)?)?;
         println!("{}", path.display());
     }
     for (path, page) in [
-        (reference::PAGE, reference::page()),
-        (reference::STATE, reference::state_schema()),
+        (reference::REFERENCE_PATH, reference::render_page()),
+        (reference::STATE_SCHEMA_PATH, reference::render_state_schema()),
         ("../docs/events.md", crds::events::page()),
     ] {
-        let path = here.join(path);
+        let path = crate_dir.join(path);
         std::fs::write(&path, page)?;
         println!("{}", path.display());
     }

@@ -13,35 +13,35 @@ use crate::{LBNode, LBNodeAgent, ServiceGroup};
 /// The definitions with the name of the file each is kept in.
 pub fn definitions() -> [(&'static str, CustomResourceDefinition); 3] {
     [
-        ("purelb.io_servicegroups.yaml", service_groups()),
-        ("purelb.io_lbnodeagents.yaml", lb_node_agents()),
-        ("purelb.io_lbnodes.yaml", lb_nodes()),
+        ("purelb.io_servicegroups.yaml", service_group_crd()),
+        ("purelb.io_lbnodeagents.yaml", lb_node_agent_crd()),
+        ("purelb.io_lbnodes.yaml", lb_node_crd()),
     ]
 }
 
 /// The definition as the YAML that is kept in the repository.
-pub fn yaml(definition: &CustomResourceDefinition) -> Result<String, serde_saphyr::SerializeError> {
+pub fn to_yaml(definition: &CustomResourceDefinition) -> Result<String, serde_saphyr::SerializeError> {
     Ok(format!(
         "# Generated from the Rust types by `make crds`: edit those.\n{}",
         serde_saphyr::to_string(definition)?
     ))
 }
 
-fn service_groups() -> CustomResourceDefinition {
-    two_versions(
+fn service_group_crd() -> CustomResourceDefinition {
+    serve_v1_and_v2(
         ServiceGroup::crd(),
         |schema| {
-            pool_rules(schema);
-            schema.x_kubernetes_validations = Some(rules(&[NAME_FITS_A_FINALIZER]));
+            add_pool_rules(schema);
+            schema.x_kubernetes_validations = Some(validation_rules(&[NAME_LENGTH_RULE]));
         },
         |v1| {
-            if let Some(announce) = property(v1, &["spec", "announce"]) {
+            if let Some(announce) = version_property(v1, &["spec", "announce"]) {
                 announce.default = Some(JSON(json!("Auto")));
             }
-            if let Some(spec) = property(v1, &["spec"]) {
-                spec.x_kubernetes_validations = Some(rules(&[
-                    FLAT_POOL_IS_WHOLE,
-                    ROUTES_ARE_OF_REMOTE,
+            if let Some(spec) = version_property(v1, &["spec"]) {
+                spec.x_kubernetes_validations = Some(validation_rules(&[
+                    POOL_NEEDS_SUBNET_RULE,
+                    ROUTES_NEED_REMOTE_RULE,
                     (
                         "has(self.local) || has(self.remote) || has(self.external) || has(self.netbox)",
                         "one of local and netbox must be specified",
@@ -50,10 +50,10 @@ fn service_groups() -> CustomResourceDefinition {
             }
         },
         |v2| {
-            if let Some(spec) = property(v2, &["spec"]) {
-                spec.x_kubernetes_validations = Some(rules(&[
-                    FLAT_POOL_IS_WHOLE,
-                    ROUTES_ARE_OF_REMOTE,
+            if let Some(spec) = version_property(v2, &["spec"]) {
+                spec.x_kubernetes_validations = Some(validation_rules(&[
+                    POOL_NEEDS_SUBNET_RULE,
+                    ROUTES_NEED_REMOTE_RULE,
                     (
                         "(has(self.netbox) && !has(self.local) && !has(self.remote) && !has(self.external)) || (has(self.local) ? 1 : 0) + (has(self.remote) ? 1 : 0) + (has(self.external) ? 1 : 0) == 1",
                         "exactly one of local, remote, or external must be specified",
@@ -72,49 +72,51 @@ fn service_groups() -> CustomResourceDefinition {
     )
 }
 
-const ANY_POOL: &str = "has(self.v4pool) || has(self.v6pool) || (has(self.v4pools) && size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)";
-const NEEDS_A_POOL: &str = "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools";
+const HAS_POOL_RULE: &str = "has(self.v4pool) || has(self.v6pool) || (has(self.v4pools) && size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)";
+const HAS_POOL_MESSAGE: &str = "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools";
 
 /// Rules of pools for the flat form, which is in `local` itself.
-fn local_rules(of_pools: &[ValidationRule]) -> Vec<ValidationRule> {
-    let is_flat = "!has(self.pool) || !has(self.subnet)";
-    let mut all: Vec<ValidationRule> = of_pools
+fn flat_pool_rules(pool_rules: &[ValidationRule]) -> Vec<ValidationRule> {
+    let is_not_flat = "!has(self.pool) || !has(self.subnet)";
+    let mut flat_rules: Vec<ValidationRule> = pool_rules
         .iter()
         .map(|rule| ValidationRule {
-            rule: format!("{is_flat} || ({})", rule.rule),
+            rule: format!("{is_not_flat} || ({})", rule.rule),
             ..rule.clone()
         })
         .collect();
-    let twice = format!("{is_flat} || !(self.subnet.contains(':') ? has(self.v6pool) : has(self.v4pool))");
-    let any = format!("has(self.pool) || {ANY_POOL}");
-    all.extend(rules(&[
+
+    let no_duplicate = format!("{is_not_flat} || !(self.subnet.contains(':') ? has(self.v6pool) : has(self.v4pool))");
+    let has_pool = format!("has(self.pool) || {HAS_POOL_RULE}");
+    flat_rules.extend(validation_rules(&[
         (
-            twice.as_str(),
+            no_duplicate.as_str(),
             "pool and subnet double v4pool or v6pool: keep one of the two",
         ),
-        (any.as_str(), NEEDS_A_POOL),
+        (has_pool.as_str(), HAS_POOL_MESSAGE),
     ]));
-    all
+    flat_rules
 }
 
-/// A Service with an address from elsewhere has a finalizer with the group's name, which takes 63 characters.
-const NAME_FITS_A_FINALIZER: (&str, &str) = (
+/// A Service with an address from an external IPAM has a finalizer with the group's name. That part has at most 63
+/// characters.
+const NAME_LENGTH_RULE: (&str, &str) = (
     "!(has(self.spec.external) || has(self.spec.netbox)) || size(self.metadata.name) <= 63",
     "metadata.name of a group with external or netbox must have at most 63 characters",
 );
 
-const ROUTES_ARE_OF_REMOTE: (&str, &str) = (
+const ROUTES_NEED_REMOTE_RULE: (&str, &str) = (
     "!has(self.routes) || has(self.remote)",
     "routes needs remote: routers learn no other addresses",
 );
 
-const FLAT_POOL_IS_WHOLE: (&str, &str) = (
+const POOL_NEEDS_SUBNET_RULE: (&str, &str) = (
     "!has(self.local) || has(self.local.pool) == has(self.local.subnet)",
     "local.pool and local.subnet belong together",
 );
 
-fn lb_node_agents() -> CustomResourceDefinition {
-    two_versions(
+fn lb_node_agent_crd() -> CustomResourceDefinition {
+    serve_v1_and_v2(
         LBNodeAgent::crd(),
         |_| {},
         |v1| {
@@ -122,7 +124,7 @@ fn lb_node_agents() -> CustomResourceDefinition {
                 ("localint", "default"),
                 ("extlbint", crate::lbnodeagent::DUMMY_INTERFACE),
             ] {
-                if let Some(field) = property(v1, &["spec", "local", name]) {
+                if let Some(field) = version_property(v1, &["spec", "local", name]) {
                     field.default = Some(JSON(json!(value)));
                 }
             }
@@ -132,41 +134,54 @@ fn lb_node_agents() -> CustomResourceDefinition {
 }
 
 /// Programs write it, so it needs no rules, and it has one version.
-fn lb_nodes() -> CustomResourceDefinition {
+fn lb_node_crd() -> CustomResourceDefinition {
     let mut definition = LBNode::crd();
     for version in &mut definition.spec.versions {
-        if let Some(schema) = version.schema.as_mut().and_then(|s| s.open_api_v3_schema.as_mut()) {
-            plain(schema);
+        if let Some(schema) = version
+            .schema
+            .as_mut()
+            .and_then(|validation| validation.open_api_v3_schema.as_mut())
+        {
+            normalize_schema(schema);
             // An absent field stays absent.
-            without_defaults(schema);
+            remove_defaults(schema);
         }
     }
     definition
 }
 
-fn without_defaults(schema: &mut JSONSchemaProps) {
+fn remove_defaults(schema: &mut JSONSchemaProps) {
     schema.default = None;
-    for property in schema.properties.iter_mut().flat_map(|p| p.values_mut()) {
-        without_defaults(property);
+    for property in schema
+        .properties
+        .iter_mut()
+        .flat_map(|properties| properties.values_mut())
+    {
+        remove_defaults(property);
     }
     if let Some(JSONSchemaPropsOrArray::Schema(items)) = &mut schema.items {
-        without_defaults(items);
+        remove_defaults(items);
     }
 }
 
 /// The definition served as v1 and v2 with one structural schema, stored as v2. Each version keeps its
 /// own defaults and rules, which are no part of the structure.
-fn two_versions(
+fn serve_v1_and_v2(
     mut definition: CustomResourceDefinition,
     refine: impl FnOnce(&mut JSONSchemaProps),
     edit_v1: impl FnOnce(&mut CustomResourceDefinitionVersion),
     edit_v2: impl FnOnce(&mut CustomResourceDefinitionVersion),
 ) -> CustomResourceDefinition {
     if let Some(mut v2) = definition.spec.versions.pop() {
-        if let Some(schema) = v2.schema.as_mut().and_then(|s| s.open_api_v3_schema.as_mut()) {
-            plain(schema);
+        if let Some(schema) = v2
+            .schema
+            .as_mut()
+            .and_then(|validation| validation.open_api_v3_schema.as_mut())
+        {
+            normalize_schema(schema);
             refine(schema);
         }
+
         let mut v1 = CustomResourceDefinitionVersion {
             name: "v1".into(),
             storage: false,
@@ -176,47 +191,53 @@ fn two_versions(
         };
         edit_v1(&mut v1);
         edit_v2(&mut v2);
+
         definition.spec.versions = vec![v1, v2];
     }
     definition
 }
 
 /// Adds the rules of pools that depend on where a type is used, which the derive cannot state.
-fn pool_rules(schema: &mut JSONSchemaProps) {
-    let of_pools = descend(schema, &["spec", "local", "v4pool"]).and_then(|pool| pool.x_kubernetes_validations.clone());
-    if let Some(local) = descend(schema, &["spec", "local"]) {
-        local.x_kubernetes_validations = Some(local_rules(&of_pools.unwrap_or_default()));
+fn add_pool_rules(schema: &mut JSONSchemaProps) {
+    let pool_rules =
+        schema_property(schema, &["spec", "local", "v4pool"]).and_then(|pool| pool.x_kubernetes_validations.clone());
+    if let Some(local) = schema_property(schema, &["spec", "local"]) {
+        local.x_kubernetes_validations = Some(flat_pool_rules(&pool_rules.unwrap_or_default()));
     }
-    if let Some(remote) = descend(schema, &["spec", "remote"]) {
-        remote.x_kubernetes_validations = Some(rules(&[(ANY_POOL, NEEDS_A_POOL)]));
+    if let Some(remote) = schema_property(schema, &["spec", "remote"]) {
+        remote.x_kubernetes_validations = Some(validation_rules(&[(HAS_POOL_RULE, HAS_POOL_MESSAGE)]));
     }
+
     for name in ["v4pool", "v6pool", "v4pools", "v6pools"] {
         for parent in ["local", "remote"] {
-            let Some(field) = descend(schema, &["spec", parent, name]) else {
+            let Some(field) = schema_property(schema, &["spec", parent, name]) else {
                 continue;
             };
+
             let is_v6 = name.starts_with("v6");
             match &mut field.items {
-                Some(JSONSchemaPropsOrArray::Schema(pool)) => subnet_rules(pool, parent == "local"),
-                _ => subnet_rules(field, parent == "local"),
+                Some(JSONSchemaPropsOrArray::Schema(pool)) => adjust_subnet_rules(pool, parent == "local"),
+                _ => adjust_subnet_rules(field, parent == "local"),
             }
-            let not = if is_v6 { "" } else { "!" };
+
+            let negation = if is_v6 { "" } else { "!" };
             let rule = if name.ends_with('s') {
-                format!("self.all(p, {not}p.pool.contains(':'))")
+                format!("self.all(p, {negation}p.pool.contains(':'))")
             } else {
-                format!("{not}self.pool.contains(':')")
+                format!("{negation}self.pool.contains(':')")
             };
             let family = if is_v6 { "IPv6" } else { "IPv4" };
             let message = format!("{name} takes {family} pools only");
-            let mut all = field.x_kubernetes_validations.take().unwrap_or_default();
-            all.extend(rules(&[(rule.as_str(), message.as_str())]));
-            field.x_kubernetes_validations = Some(all);
+
+            let mut field_rules = field.x_kubernetes_validations.take().unwrap_or_default();
+            field_rules.extend(validation_rules(&[(rule.as_str(), message.as_str())]));
+            field.x_kubernetes_validations = Some(field_rules);
         }
     }
 }
 
 /// Lets a local pool leave out its subnet, and requires that of a remote pool.
-fn subnet_rules(pool: &mut JSONSchemaProps, is_local: bool) {
+fn adjust_subnet_rules(pool: &mut JSONSchemaProps, is_local: bool) {
     if is_local {
         let rules = pool.x_kubernetes_validations.iter_mut().flatten();
         for rule in rules.filter(|rule| rule.rule == "isCIDR(self.subnet)") {
@@ -224,29 +245,34 @@ fn subnet_rules(pool: &mut JSONSchemaProps, is_local: bool) {
         }
     } else {
         pool.required.get_or_insert_default().push("subnet".into());
-        without_defaults(pool);
+        remove_defaults(pool);
     }
 }
 
-/// Optional fields as Go's generators write them: an absent field, never an explicit null, which would
-/// suppress defaults and count as present in CEL. Rust's integer formats are none of `OpenAPI`'s. The API server drops an empty list of
-/// rules, so with one each apply would conflict with the last.
-fn plain(schema: &mut JSONSchemaProps) {
+/// Makes optional fields look as Go's generators write them: absent, never an explicit null, which would suppress
+/// defaults and count as present in CEL. Removes Rust's integer formats, which `OpenAPI` lacks. Removes empty lists of
+/// rules: the API server drops them, so each apply would conflict with the last.
+fn normalize_schema(schema: &mut JSONSchemaProps) {
     schema.x_kubernetes_validations.take_if(|rules| rules.is_empty());
     schema.nullable = None;
     if schema.format.take_if(|format| format.starts_with("uint")).as_deref() == Some("uint32") {
         // schemars states the maximum of narrower types only.
         schema.maximum.get_or_insert(u32::MAX.into());
     }
-    for property in schema.properties.iter_mut().flat_map(|p| p.values_mut()) {
-        plain(property);
+
+    for property in schema
+        .properties
+        .iter_mut()
+        .flat_map(|properties| properties.values_mut())
+    {
+        normalize_schema(property);
     }
     if let Some(JSONSchemaPropsOrArray::Schema(items)) = &mut schema.items {
-        plain(items);
+        normalize_schema(items);
     }
 }
 
-fn rules(texts: &[(&str, &str)]) -> Vec<ValidationRule> {
+fn validation_rules(texts: &[(&str, &str)]) -> Vec<ValidationRule> {
     texts
         .iter()
         .map(|(rule, message)| ValidationRule {
@@ -257,21 +283,24 @@ fn rules(texts: &[(&str, &str)]) -> Vec<ValidationRule> {
         .collect()
 }
 
-fn property<'a>(version: &'a mut CustomResourceDefinitionVersion, path: &[&str]) -> Option<&'a mut JSONSchemaProps> {
-    descend(version.schema.as_mut()?.open_api_v3_schema.as_mut()?, path)
+fn version_property<'a>(
+    version: &'a mut CustomResourceDefinitionVersion,
+    path: &[&str],
+) -> Option<&'a mut JSONSchemaProps> {
+    schema_property(version.schema.as_mut()?.open_api_v3_schema.as_mut()?, path)
 }
 
-fn descend<'a>(schema: &'a mut JSONSchemaProps, path: &[&str]) -> Option<&'a mut JSONSchemaProps> {
-    let mut at = schema;
+fn schema_property<'a>(schema: &'a mut JSONSchemaProps, path: &[&str]) -> Option<&'a mut JSONSchemaProps> {
+    let mut current = schema;
     for name in path {
         // Nothing in these schemas hides properties behind additionalProperties.
         debug_assert!(!matches!(
-            at.additional_properties,
+            current.additional_properties,
             Some(JSONSchemaPropsOrBool::Schema(_))
         ));
-        at = at.properties.as_mut()?.get_mut(*name)?;
+        current = current.properties.as_mut()?.get_mut(*name)?;
     }
-    Some(at)
+    Some(current)
 }
 
 #[cfg(test)]
@@ -279,26 +308,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_yaml_files_are_up_to_date() {
+    fn crd_files_are_up_to_date() {
         for (file, definition) in definitions() {
             let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
-            let kept = std::fs::read_to_string(&path).unwrap_or_default();
-            assert_eq!(kept, yaml(&definition).unwrap(), "{file} is outdated: run `make crds`");
-            assert!(!kept.contains(": []"), "{file} has a list that the API server drops");
+            let committed = std::fs::read_to_string(&path).unwrap_or_default();
+            assert_eq!(
+                committed,
+                to_yaml(&definition).unwrap(),
+                "{file} is outdated: run `make crds`"
+            );
+            assert!(
+                !committed.contains(": []"),
+                "{file} has a list that the API server drops"
+            );
         }
     }
 
     #[test]
-    fn only_v1_defaults_announce_and_both_versions_have_one_structure() {
-        let mut definition = service_groups();
+    fn versions_differ_only_in_defaults_and_rules() {
+        let mut definition = service_group_crd();
         let mut versions = definition.spec.versions.iter_mut();
         let (v1, v2) = (versions.next().unwrap(), versions.next().unwrap());
-        let default =
-            |v: &mut CustomResourceDefinitionVersion| property(v, &["spec", "announce"]).unwrap().default.take();
-        assert_eq!(default(v1), Some(JSON(json!("Auto"))));
-        assert_eq!(default(v2), None);
+
+        let take_default = |version: &mut CustomResourceDefinitionVersion| {
+            version_property(version, &["spec", "announce"]).unwrap().default.take()
+        };
+        assert_eq!(take_default(v1), Some(JSON(json!("Auto"))));
+        assert_eq!(take_default(v2), None);
+
         for version in [&mut *v1, &mut *v2] {
-            property(version, &["spec"]).unwrap().x_kubernetes_validations = None;
+            version_property(version, &["spec"]).unwrap().x_kubernetes_validations = None;
         }
         assert_eq!(v1.schema, v2.schema);
     }

@@ -15,20 +15,20 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_path_to_error::Segment;
 
-use self::copy::{Step, copy_without};
+use self::copy::{PathSegment, copy_without};
 use crate::event::cut;
 
 /// Bytes that are parsed at most to leave out single fields of one object. Then whole parts, such as `status`, follow.
-const REPAIR_BUDGET: usize = 4 << 20;
+const REPAIR_BUDGET_BYTES: usize = 4 << 20;
 /// Most single fields that are left out of one object.
-const MAX_REPAIRS: usize = 256;
+const MAX_OMITTED_FIELDS: usize = 256;
 /// Most whole parts that are left out of one object.
-const MAX_PARTS: usize = 4;
+const MAX_OMITTED_PARTS: usize = 4;
 /// Longest field and longest cause in a [`ParseFault`], in bytes. Both can repeat text of the object's author.
-const MAX_TEXT: usize = 200;
+const MAX_FAULT_TEXT_BYTES: usize = 200;
 /// Key of the annotation that [`Parsed::into_marked`] adds. The API server rejects keys with a space, so no stored
 /// object has it.
-const SPEC_FAULT: &str = "spec fault";
+const SPEC_FAULT_ANNOTATION: &str = "spec fault";
 
 /// An object without its managed fields, and without the fields that `K` cannot hold.
 #[derive(Clone, Debug, Serialize)]
@@ -71,7 +71,7 @@ impl<K: Resource> Parsed<K> {
     pub fn into_marked(mut self) -> K {
         if let Some(fault) = self.fault.filter(|fault| fault.is_in_spec) {
             let annotations = self.object.annotations_mut();
-            annotations.insert(SPEC_FAULT.to_owned(), fault.to_string());
+            annotations.insert(SPEC_FAULT_ANNOTATION.to_owned(), fault.to_string());
         }
         self.object
     }
@@ -79,7 +79,7 @@ impl<K: Resource> Parsed<K> {
 
 /// The fault in the spec of an object from [`Parsed::into_marked`].
 pub fn spec_fault(metadata: &ObjectMeta) -> Option<&str> {
-    Some(metadata.annotations.as_ref()?.get(SPEC_FAULT)?.as_str())
+    Some(metadata.annotations.as_ref()?.get(SPEC_FAULT_ANNOTATION)?.as_str())
 }
 
 /// Removes all annotations except the mark for [`spec_fault`].
@@ -87,29 +87,29 @@ pub fn clear_annotations(metadata: &mut ObjectMeta) {
     let mark = metadata
         .annotations
         .take()
-        .and_then(|mut all| all.remove_entry(SPEC_FAULT));
+        .and_then(|mut annotations| annotations.remove_entry(SPEC_FAULT_ANNOTATION));
     metadata.annotations = mark.map(|mark| [mark].into());
 }
 
 impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
     // `DeserializeGuard` of kube builds a tree of each object, twice. That needs a hundred times the size of its text.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let managed_fields = ["metadata", "managedFields"].map(|key| Step::Key(key.to_owned()));
-        let mut repair = Repair::new(copy_without(deserializer, &managed_fields)?);
+        let managed_fields = ["metadata", "managedFields"].map(|key| PathSegment::Key(key.to_owned()));
+        let mut repair = ObjectRepair::new(copy_without(deserializer, &managed_fields)?);
         loop {
             match serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_slice(&repair.json)) {
                 Ok(object) => {
                     let fault = repair.fault;
                     return Ok(Self { object, fault });
                 }
-                Err(error) => repair.leave_out(error).map_err(D::Error::custom)?,
+                Err(error) => repair.omit_field(error).map_err(D::Error::custom)?,
             }
         }
     }
 }
 
 /// The text of an object, from which unreadable fields are removed one after the other.
-struct Repair {
+struct ObjectRepair {
     json: Vec<u8>,
     fault: Option<ParseFault>,
     /// Number of single fields, and of whole parts, that may still be left out.
@@ -119,11 +119,11 @@ struct Repair {
     is_bare: bool,
 }
 
-impl Repair {
+impl ObjectRepair {
     fn new(json: Vec<u8>) -> Self {
         Self {
-            fields_left: (REPAIR_BUDGET / json.len().max(1)).clamp(1, MAX_REPAIRS),
-            parts_left: MAX_PARTS,
+            fields_left: (REPAIR_BUDGET_BYTES / json.len().max(1)).clamp(1, MAX_OMITTED_FIELDS),
+            parts_left: MAX_OMITTED_PARTS,
             json,
             fault: None,
             is_bare: false,
@@ -131,17 +131,17 @@ impl Repair {
     }
 
     /// Removes the field of an error. Fails if nothing is left to remove.
-    fn leave_out(&mut self, error: serde_path_to_error::Error<serde_json::Error>) -> serde_json::Result<()> {
+    fn omit_field(&mut self, error: serde_path_to_error::Error<serde_json::Error>) -> serde_json::Result<()> {
         if self.is_bare {
             return Err(error.into_inner());
         }
 
         let steps = error.path().iter().map_while(|segment| match segment {
-            Segment::Map { key } => Some(Step::Key(key.clone())),
-            Segment::Seq { index } => Some(Step::Index(*index)),
+            Segment::Map { key } => Some(PathSegment::Key(key.clone())),
+            Segment::Seq { index } => Some(PathSegment::Index(*index)),
             Segment::Enum { .. } | Segment::Unknown => None,
         });
-        let mut path: Vec<Step> = steps.collect();
+        let mut path: Vec<PathSegment> = steps.collect();
         if self.fields_left > 0 {
             self.fields_left -= 1;
         } else if self.parts_left > 0 {
@@ -151,7 +151,7 @@ impl Repair {
             path.clear();
         }
 
-        // An object needs its name, and ours need a spec.
+        // Every object needs its name, and Bellwether's kinds need a spec.
         self.is_bare = match path.as_slice() {
             [] => true,
             [part] => part.is_key("metadata") || part.is_key("spec"),
@@ -170,8 +170,8 @@ impl Repair {
                 error.path().to_string()
             };
             self.fault = Some(ParseFault {
-                field: cut(&field, MAX_TEXT),
-                cause: cut(cause, MAX_TEXT),
+                field: cut(&field, MAX_FAULT_TEXT_BYTES),
+                cause: cut(cause, MAX_FAULT_TEXT_BYTES),
                 is_in_spec,
             });
         }
@@ -206,24 +206,24 @@ impl<K: Resource> Resource for Parsed<K> {
     type DynamicType = K::DynamicType;
     type Scope = K::Scope;
 
-    fn kind(dynamic: &K::DynamicType) -> Cow<'_, str> {
-        K::kind(dynamic)
+    fn kind(dynamic_type: &K::DynamicType) -> Cow<'_, str> {
+        K::kind(dynamic_type)
     }
 
-    fn group(dynamic: &K::DynamicType) -> Cow<'_, str> {
-        K::group(dynamic)
+    fn group(dynamic_type: &K::DynamicType) -> Cow<'_, str> {
+        K::group(dynamic_type)
     }
 
-    fn version(dynamic: &K::DynamicType) -> Cow<'_, str> {
-        K::version(dynamic)
+    fn version(dynamic_type: &K::DynamicType) -> Cow<'_, str> {
+        K::version(dynamic_type)
     }
 
-    fn api_version(dynamic: &K::DynamicType) -> Cow<'_, str> {
-        K::api_version(dynamic)
+    fn api_version(dynamic_type: &K::DynamicType) -> Cow<'_, str> {
+        K::api_version(dynamic_type)
     }
 
-    fn plural(dynamic: &K::DynamicType) -> Cow<'_, str> {
-        K::plural(dynamic)
+    fn plural(dynamic_type: &K::DynamicType) -> Cow<'_, str> {
+        K::plural(dynamic_type)
     }
 
     fn metadata_api() -> bool {
@@ -244,7 +244,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{LBNodeAgent, ServiceGroup, Slim};
+    use crate::{LBNodeAgent, ServiceGroup, SlimService};
 
     /// A time that the API server stores and `Timestamp` cannot hold.
     const LAST_SECOND: &str = "9999-12-31T23:59:59Z";
@@ -258,8 +258,8 @@ mod tests {
         let routes = json!([{"neighbors": ["backup"], "med": 1_u64 << 32, "localPreference": 1_u64 << 40}, {"med": 7}]);
         let group: Parsed<ServiceGroup> = parse(&json!({"metadata": {"name": "a"}, "spec": {"routes": routes}}));
 
-        let kept = serde_json::to_value(&group.object.spec).unwrap();
-        assert_eq!(kept, json!({"routes": [{"neighbors": ["backup"]}, {"med": 7}]}));
+        let spec = serde_json::to_value(&group.object.spec).unwrap();
+        assert_eq!(spec, json!({"routes": [{"neighbors": ["backup"]}, {"med": 7}]}));
         let marked = group.into_marked();
         let fault = spec_fault(&marked.metadata).unwrap();
         assert!(
@@ -276,7 +276,7 @@ mod tests {
             condition("ours", json!("2026-01-01T00:00:00Z")),
             condition("timeless", Value::Null),
         ];
-        let service: Parsed<Slim> = parse(&json!({
+        let service: Parsed<SlimService> = parse(&json!({
             "metadata": {"name": "web"}, "spec": {"type": "LoadBalancer"},
             "status": {"conditions": conditions, "loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}},
         }));
@@ -285,7 +285,7 @@ mod tests {
             service.fault.as_ref().unwrap().field,
             "status.conditions[0].lastTransitionTime"
         );
-        let Slim(service) = service.into_marked();
+        let SlimService(service) = service.into_marked();
         assert_eq!(spec_fault(&service.metadata), None);
         assert_eq!(crate::service::ingress(&service).len(), 1);
         assert!(crate::record::condition(&service, "ours").is_some());
@@ -302,8 +302,8 @@ mod tests {
     }
 
     #[test]
-    fn too_many_faults_cost_only_their_part() {
-        let status = json!({"interfaces": vec![1; 10 * MAX_REPAIRS]});
+    fn too_many_faults_drop_only_their_section() {
+        let status = json!({"interfaces": vec![1; 10 * MAX_OMITTED_FIELDS]});
         let object = json!({"metadata": {"name": "a"}, "spec": {"ignoreExcludeLabel": true}, "status": status});
         let agent = parse::<LBNodeAgent>(&object).into_marked();
         assert_eq!((agent.spec.ignore_exclude_label, agent.status), (Some(true), None));

@@ -77,7 +77,7 @@ pub enum PoolError {
     #[error("invalid IP range \"{0}\": the start lies behind the end; swap them")]
     Reversed(String),
     /// The range leaves the subnet.
-    #[error("{} range ({first} - {last}) not contained by network {subnet}", upper(*first))]
+    #[error("{} range ({first} - {last}) not contained by network {subnet}", uppercase_family(*first))]
     OutsideSubnet {
         /// First address of the range.
         first: IpAddr,
@@ -101,7 +101,7 @@ pub enum PoolError {
     },
 }
 
-fn upper(ip: IpAddr) -> &'static str {
+fn uppercase_family(ip: IpAddr) -> &'static str {
     match Family::of(ip) {
         Family::V4 => "IPV4",
         Family::V6 => "IPV6",
@@ -142,12 +142,12 @@ impl AddressRange {
     }
 
     /// The /24 or /64 around the range, or the narrowest wider subnet that contains it.
-    fn usual_subnet(&self) -> IpNet {
-        let usual = if self.first.is_ipv4() { 24 } else { 64 };
-        let mut around = (0..=usual)
+    fn assumed_subnet(&self) -> IpNet {
+        let default_length = if self.first.is_ipv4() { 24 } else { 64 };
+        let mut enclosing = (0..=default_length)
             .rev()
             .filter_map(|length| IpNet::new(self.first, length).ok());
-        around.find(|net| self.is_inside(*net)).unwrap_or_default().trunc()
+        enclosing.find(|net| self.is_inside(*net)).unwrap_or_default().trunc()
     }
 
     /// Whether the two ranges have an address in common.
@@ -225,6 +225,7 @@ impl FromStr for AddressRange {
             })?;
             (first, last)
         };
+
         if Family::of(first) != Family::of(last) {
             return Err(PoolError::MixedFamilies(text.into()));
         }
@@ -292,10 +293,11 @@ impl Pool {
         let range: AddressRange = pool.parse()?;
         let is_subnet_detected = subnet == AUTO;
         let net: IpNet = if is_subnet_detected {
-            range.usual_subnet()
+            range.assumed_subnet()
         } else {
             subnet.trim().parse().map_err(|_| PoolError::Subnet(subnet.into()))?
         };
+
         if !range.is_inside(net) {
             return Err(PoolError::OutsideSubnet {
                 first: range.first(),
@@ -303,6 +305,7 @@ impl Pool {
                 subnet: net,
             });
         }
+
         Ok(Self {
             range,
             subnet: net,
@@ -329,7 +332,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn ranges_are_read_as_upstream_reads_them() {
+    fn ranges_parse_like_purelb() {
         for (name, text, first, last) in [
             ("from-to", "10.0.0.1-10.0.0.9", "10.0.0.1", "10.0.0.9"),
             (
@@ -357,8 +360,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_pool_is_said_in_a_sentence() {
-        for (pool, subnet, aggregation, sentence) in [
+    fn invalid_pool_error_messages() {
+        for (pool, subnet, aggregation, message) in [
             ("10.0.0.0/33", "10.0.0.0/8", "", "invalid CIDR \"10.0.0.0/33\""),
             ("10.0.0.1-10.0.0.2", "10.0.0.0", "", "invalid CIDR address: 10.0.0.0"),
             (
@@ -411,12 +414,12 @@ mod tests {
             ),
         ] {
             let error = Pool::parse(pool, subnet, Some(aggregation)).expect_err(pool);
-            assert_eq!(error.to_string(), sentence);
+            assert_eq!(error.to_string(), message);
         }
     }
 
     #[test]
-    fn a_routed_address_gets_the_aggregation_as_its_mask() {
+    fn routed_prefix_follows_aggregation() {
         let prefix = |a| {
             Pool::parse("10.0.0.1-10.0.0.9", "10.0.0.0/24", a)
                 .unwrap()
@@ -429,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_counted_without_overflow() {
+    fn range_size_saturates() {
         let size = |t: &str| t.parse::<AddressRange>().unwrap().size();
         assert_eq!(size("10.0.0.0/8"), 1 << 24);
         assert_eq!(size("10.0.0.7"), 1);
@@ -439,12 +442,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_makes_the_parser_panic(pool in ".{0,40}", subnet in ".{0,20}", agg in ".{0,6}") {
+        fn pool_parser_never_panics(pool in ".{0,40}", subnet in ".{0,20}", agg in ".{0,6}") {
             let _ = Pool::parse(&pool, &subnet, Some(&agg));
         }
 
         #[test]
-        fn a_range_survives_being_written_and_read(a: u32, b: u32) {
+        fn range_round_trips(a: u32, b: u32) {
             let (a, b) = (a.min(b), a.max(b));
             let text = format!("{}-{}", Ipv4Addr::from(a), Ipv4Addr::from(b));
             let range: AddressRange = text.parse().unwrap();

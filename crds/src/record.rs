@@ -45,12 +45,13 @@ pub struct Granted {
 impl Granted {
     /// Reads a Service's status; `None` if it has no record.
     pub fn read(service: &Service) -> Option<Self> {
-        let condition = condition(service, GRANTED).filter(|known| known.status == "True")?;
+        let condition = condition(service, GRANTED).filter(|condition| condition.status == "True")?;
         let announce = match condition.reason.as_str() {
             "Local" => Announce::Local,
             "Remote" => Announce::Remote,
             _ => Announce::Auto,
         };
+
         let entries = condition.message.split(", ").filter_map(|entry| {
             let (ip, group) = match entry.split_once(" from ") {
                 Some((ip, group)) => (ip, Some(group.to_owned())),
@@ -64,7 +65,7 @@ impl Granted {
 
     /// Whether the allocator gave this address.
     pub fn contains(&self, ip: IpAddr) -> bool {
-        self.addresses.iter().any(|(known, _)| *known == ip)
+        self.addresses.iter().any(|(granted_ip, _)| *granted_ip == ip)
     }
 
     /// The groups, each once, in the order of the addresses.
@@ -87,10 +88,10 @@ impl Granted {
         };
         let mut message = String::new();
         for (ip, group) in &self.addresses {
-            let comma = if message.is_empty() { "" } else { ", " };
+            let separator = if message.is_empty() { "" } else { ", " };
             let _ = match group {
-                Some(group) => write!(message, "{comma}{ip} from {group}"),
-                None => write!(message, "{comma}{ip}"),
+                Some(group) => write!(message, "{separator}{ip} from {group}"),
+                None => write!(message, "{separator}{ip}"),
             };
         }
         replacing(conditions(service), GRANTED, true, reason, message, now)
@@ -104,7 +105,7 @@ pub struct NodeSelectors(pub BTreeMap<String, LabelSelector>);
 impl NodeSelectors {
     /// Reads a Service's status.
     pub fn read(service: &Service) -> Self {
-        let message = condition(service, NODE_SELECTOR).map(|known| known.message.as_str());
+        let message = condition(service, NODE_SELECTOR).map(|condition| condition.message.as_str());
         let message = message.filter(|message| message.len() <= LONGEST);
         Self(
             message
@@ -120,11 +121,11 @@ impl NodeSelectors {
             let Ok(selector) = Selector::try_from(selector).map(Arc::new) else {
                 continue;
             };
-            let of_group = granted
+            let group_addresses = granted
                 .addresses
                 .iter()
                 .filter(|(_, origin)| origin.as_ref() == Some(&group));
-            selectors.extend(of_group.map(|(ip, _)| (*ip, selector.clone())));
+            selectors.extend(group_addresses.map(|(ip, _)| (*ip, selector.clone())));
         }
         selectors
     }
@@ -156,11 +157,11 @@ pub enum Voice {
         /// Problem with it on some node.
         remark: Option<String>,
     },
-    /// Nobody.
+    /// No node announces it.
     Nobody {
         /// A word for programs, such as `NoSubnet`: letters only. Of several addresses the first counts.
         reason: &'static str,
-        /// Why, and the way out, for people.
+        /// The cause and its correction.
         why: String,
     },
 }
@@ -168,7 +169,7 @@ pub enum Voice {
 impl Announced {
     /// Nodes that announce addresses on an interface of their subnet, as a Service's status says.
     pub fn owners(service: &Service) -> BTreeMap<IpAddr, (String, String)> {
-        let message = condition(service, ANNOUNCED).map_or("", |known| &known.message);
+        let message = condition(service, ANNOUNCED).map_or("", |condition| &condition.message);
         let entries = message.split("; ").filter_map(|entry| {
             let (ip, by) = entry.split_once(" by ")?;
             let (node, interface) = by.strip_suffix(')')?.split_once(" (")?;
@@ -184,31 +185,33 @@ impl Announced {
         let mut message = String::new();
         let mut reason = "Announced";
         let mut is_true = true;
-        for (ip, voice) in &self.0 {
-            let comma = if message.is_empty() { "" } else { "; " };
-            let _ = match voice {
-                Voice::Local { node, interface } => write!(message, "{comma}{ip} by {node} ({interface})"),
-                Voice::Routed { remark: None } => write!(message, "{comma}{ip} routed"),
+
+        for (ip, announcer) in &self.0 {
+            let separator = if message.is_empty() { "" } else { "; " };
+            let _ = match announcer {
+                Voice::Local { node, interface } => write!(message, "{separator}{ip} by {node} ({interface})"),
+                Voice::Routed { remark: None } => write!(message, "{separator}{ip} routed"),
                 Voice::Routed { remark: Some(remark) } => {
                     if is_true {
                         reason = "PartlyAnnounced";
                     }
-                    write!(message, "{comma}{ip} routed: {}", plain(remark))
+                    write!(message, "{separator}{ip} routed: {}", escape_separator(remark))
                 }
-                Voice::Nobody { reason: word, why } => {
+                Voice::Nobody { reason: cause, why } => {
                     if is_true {
-                        (reason, is_true) = (word, false);
+                        (reason, is_true) = (cause, false);
                     }
-                    write!(message, "{comma}{ip} by nobody: {}", plain(why))
+                    write!(message, "{separator}{ip} by nobody: {}", escape_separator(why))
                 }
             };
         }
+
         replacing(conditions(service), ANNOUNCED, is_true, reason, message, now)
     }
 }
 
-/// A text that cannot be taken for two entries.
-fn plain(text: &str) -> String {
+/// Replaces the separator of entries, so that the text stays one entry.
+fn escape_separator(text: &str) -> String {
     text.replace("; ", ", ")
 }
 
@@ -225,10 +228,10 @@ pub fn condition<'a>(service: &'a Service, type_: &str) -> Option<&'a Condition>
     conditions(service).iter().find(|condition| condition.type_ == type_)
 }
 
-/// A condition in the place of the one of its type among `known`; its time is kept where the status does not change, and is `now` where it
-/// does.
+/// A condition that replaces the one of its type in `existing`. It keeps the transition time if the status is
+/// unchanged, and has `now` otherwise.
 pub fn replacing(
-    known: &[Condition],
+    existing: &[Condition],
     type_: &str,
     is_true: bool,
     reason: &str,
@@ -236,14 +239,14 @@ pub fn replacing(
     now: Timestamp,
 ) -> Condition {
     let status = if is_true { "True" } else { "False" };
-    let mut known = known.iter();
-    let since = known.find(|known| known.type_ == type_ && known.status == status);
+    let mut existing = existing.iter();
+    let unchanged = existing.find(|existing| existing.type_ == type_ && existing.status == status);
     Condition {
         type_: type_.into(),
         status: status.into(),
         reason: reason.into(),
         message,
-        last_transition_time: since.map_or(Time(now), |known| known.last_transition_time.clone()),
+        last_transition_time: unchanged.map_or(Time(now), |existing| existing.last_transition_time.clone()),
         observed_generation: None,
     }
 }
@@ -258,12 +261,12 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn with(condition: &Condition) -> Service {
+    fn service_with(condition: &Condition) -> Service {
         serde_json::from_value(json!({"status": {"conditions": [condition]}})).unwrap()
     }
 
     #[test]
-    fn what_was_granted_is_read_as_it_was_written_and_keeps_its_time() {
+    fn granted_condition_round_trips() {
         for announce in [Announce::Local, Announce::Remote, Announce::Auto] {
             let granted = Granted {
                 announce,
@@ -273,7 +276,8 @@ mod tests {
                     (ip("10.0.0.2"), None),
                 ],
             };
-            let service = with(&granted.condition(&Service::default(), Timestamp::now()));
+            let service = service_with(&granted.condition(&Service::default(), Timestamp::now()));
+
             assert_eq!(Granted::read(&service), Some(granted.clone()));
             assert_eq!(
                 granted.condition(&service, Timestamp::now()),
@@ -285,20 +289,21 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_granted_by_annotations_other_conditions_or_one_that_is_false() {
+    fn only_true_granted_condition_counts() {
         let forged: Service = serde_json::from_value(json!({
             "metadata": {"annotations": {"purelb.io/allocated-by": "PureLB", "purelb.io/allocated-from": "default"}},
             "status": {"loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}},
         }))
         .unwrap();
         assert_eq!(Granted::read(&forged), None);
+
         for (type_, is_true, message) in [
             (GRANTED, false, "10.0.0.1 from default"),
             (ANNOUNCED, true, "10.0.0.1 from default"),
             (GRANTED, true, "nothing at all"),
             (GRANTED, true, ""),
         ] {
-            let service = with(&replacing(
+            let service = service_with(&replacing(
                 &[],
                 type_,
                 is_true,
@@ -311,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_are_those_that_announce_locally() {
+    fn owners_lists_only_local_announcers() {
         let nobody = Voice::Nobody {
             reason: "NoSubnet",
             why: "no node has 10.1.0.0/16; 10.0.0.9 by evil (eth0)".into(),
@@ -323,6 +328,7 @@ mod tests {
         let routed = |remark: Option<&str>| Voice::Routed {
             remark: remark.map(ToOwned::to_owned),
         };
+
         let announced = Announced(BTreeMap::from([
             (ip("10.0.0.1"), local("node1", "eth0")),
             (ip("10.0.0.2"), local("node2.example.org", "a (b)")),
@@ -333,24 +339,30 @@ mod tests {
             ),
             (ip("10.1.0.1"), nobody),
         ]));
-        let service = with(&announced.condition(&Service::default(), Timestamp::now()));
-        let known = condition(&service, ANNOUNCED).unwrap();
+
+        let service = service_with(&announced.condition(&Service::default(), Timestamp::now()));
+        let written = condition(&service, ANNOUNCED).unwrap();
         assert_eq!(
-            known.message,
+            written.message,
             "10.0.0.1 by node1 (eth0); 10.0.0.2 by node2.example.org (a (b)); 10.0.0.3 routed; \
              10.0.0.4 routed: on node n: no router hears of it, 10.0.0.8 by evil (eth0); \
              10.1.0.1 by nobody: no node has 10.1.0.0/16, 10.0.0.9 by evil (eth0)"
         );
-        assert_eq!((known.status.as_str(), known.reason.as_str()), ("False", "NoSubnet"));
+        assert_eq!(
+            (written.status.as_str(), written.reason.as_str()),
+            ("False", "NoSubnet")
+        );
+
         let partly = Announced(BTreeMap::from([
             (ip("10.0.0.3"), routed(Some("on node n: no router hears of it"))),
             (ip("10.0.0.5"), routed(None)),
         ]));
-        let said = partly.condition(&Service::default(), Timestamp::now());
+        let partly_condition = partly.condition(&Service::default(), Timestamp::now());
         assert_eq!(
-            (said.status.as_str(), said.reason.as_str()),
+            (partly_condition.status.as_str(), partly_condition.reason.as_str()),
             ("True", "PartlyAnnounced")
         );
+
         let owners = Announced::owners(&service);
         assert_eq!(owners.len(), 2);
         assert_eq!(owners[&ip("10.0.0.2")], ("node2.example.org".into(), "a (b)".into()));
@@ -359,8 +371,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_message_makes_a_reader_panic(message in ".{0,80}", type_ in "purelb.io/(Granted|Announced)") {
-            let service = with(&replacing(&[], &type_, true, "Local", message, Timestamp::now()));
+        fn condition_parsers_never_panic(message in ".{0,80}", type_ in "purelb.io/(Granted|Announced)") {
+            let service = service_with(&replacing(&[], &type_, true, "Local", message, Timestamp::now()));
             let _ = (Granted::read(&service), Announced::owners(&service));
         }
     }

@@ -9,16 +9,16 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 
 /// Path of the page, from this crate's directory.
-pub(crate) const PAGE: &str = "../docs/reference.md";
+pub(crate) const REFERENCE_PATH: &str = "../docs/reference.md";
 
 /// Path of the schema of `GET /state`, from this crate's directory.
-pub(crate) const STATE: &str = "../docs/state.schema.json";
+pub(crate) const STATE_SCHEMA_PATH: &str = "../docs/state.schema.json";
 
 /// Source that names the annotations. Its comments become the page's texts.
-const ANNOTATIONS: &str = include_str!("annotations.rs");
+const ANNOTATIONS_SOURCE: &str = include_str!("annotations.rs");
 
 /// Object types that several fields have, recognised by their properties. The page has one table for each.
-const SHARED: [(&str, &[&str]); 3] = [
+const SHARED_TYPES: [(&str, &[&str]); 3] = [
     ("Selector", &["matchExpressions", "matchLabels"]),
     ("Pool", &["aggregation", "pool", "subnet"]),
     (
@@ -29,35 +29,36 @@ const SHARED: [(&str, &[&str]); 3] = [
 
 /// Table of fields, and the shared types that they refer to.
 #[derive(Default)]
-struct Tables {
+struct PageWriter {
     text: String,
-    shared: BTreeMap<&'static str, JSONSchemaProps>,
+    shared_types: BTreeMap<&'static str, JSONSchemaProps>,
 }
 
-/// The page.
-pub(crate) fn page() -> String {
-    let mut tables = Tables {
+pub(crate) fn render_page() -> String {
+    let mut writer = PageWriter {
         text: String::from(
             "# Fields and annotations\n\n\
              <!-- Generated from the Rust types by `make crds`: edit those. -->\n\n\
              `kubectl explain servicegroup.spec` prints the same texts. For the fields that the programs write, run `kubectl explain` with\n\
              `servicegroup.status`, `lbnodeagent.status` or `lbnode.status`. The [definitions](../crds) also contain the validation rules.\n",
         ),
-        shared: BTreeMap::new(),
+        shared_types: BTreeMap::new(),
     };
-    annotations(&mut tables.text);
+
+    write_annotations(&mut writer.text);
     for (_, definition) in crds::manifest::definitions() {
-        kind(&mut tables, &definition);
+        write_kind(&mut writer, &definition);
     }
-    while let Some((name, schema)) = tables.shared.pop_first() {
-        let _ = writeln!(tables.text, "\n## {name}");
-        table(&mut tables, "", &schema, &|_| String::new());
+
+    while let Some((name, schema)) = writer.shared_types.pop_first() {
+        let _ = writeln!(writer.text, "\n## {name}");
+        write_table(&mut writer, "", &schema, &|_| String::new());
     }
-    tables.text
+    writer.text
 }
 
 /// JSON Schema of the state that the programs return.
-pub(crate) fn state_schema() -> String {
+pub(crate) fn render_state_schema() -> String {
     let mut generator = schemars::SchemaGenerator::default();
     let schema = schemars::json_schema!({
         "$schema": generator.settings().meta_schema,
@@ -68,9 +69,9 @@ pub(crate) fn state_schema() -> String {
     serde_json::to_string_pretty(&schema).unwrap_or_default() + "\n"
 }
 
-fn kind(tables: &mut Tables, definition: &CustomResourceDefinition) {
+fn write_kind(writer: &mut PageWriter, definition: &CustomResourceDefinition) {
     let names = &definition.spec.names;
-    let short = names.short_names.iter().flatten().map(|name| format!("`{name}`"));
+    let short_names = names.short_names.iter().flatten().map(|name| format!("`{name}`"));
     let schemas: Vec<_> = definition
         .spec
         .versions
@@ -82,37 +83,39 @@ fn kind(tables: &mut Tables, definition: &CustomResourceDefinition) {
             ))
         })
         .collect();
+
     // Both versions have the same fields. Only defaults and rules differ.
     let Some((_, latest)) = schemas.last() else { return };
     let _ = writeln!(
-        tables.text,
+        writer.text,
         "\n## {}\n\n{} Short names for kubectl: {}.",
         names.kind,
         latest.description.as_deref().unwrap_or_default(),
-        short.collect::<Vec<_>>().join(", ")
+        short_names.collect::<Vec<_>>().join(", ")
     );
-    if let Some(spec) = find(latest, "spec") {
-        table(tables, "spec", spec, &|path| default_of(&schemas, path));
+    if let Some(spec) = find_schema(latest, "spec") {
+        write_table(writer, "spec", spec, &|path| describe_default(&schemas, path));
     }
 }
 
 /// Default of a field, in one version or in all.
-fn default_of(schemas: &[(&str, &JSONSchemaProps)], path: &str) -> String {
+fn describe_default(schemas: &[(&str, &JSONSchemaProps)], path: &str) -> String {
     let defaults: Vec<_> = schemas
         .iter()
         .filter_map(|(version, schema)| {
-            let default = find(schema, path)?.default.as_ref()?;
+            let default = find_schema(schema, path)?.default.as_ref()?;
             Some((*version, default.0.to_string().trim_matches('"').to_owned()))
         })
         .collect();
+
     match defaults.as_slice() {
         [] => String::new(),
         [(_, first), others @ ..]
-            if others.len() + 1 == schemas.len() && others.iter().all(|(_, one)| one == first) =>
+            if others.len() + 1 == schemas.len() && others.iter().all(|(_, value)| value == first) =>
         {
             format!(" Default: `{first}`.")
         }
-        some => some.iter().fold(String::new(), |mut text, (version, default)| {
+        per_version => per_version.iter().fold(String::new(), |mut text, (version, default)| {
             let _ = write!(text, " Default in {version}: `{default}`.");
             text
         }),
@@ -120,15 +123,15 @@ fn default_of(schemas: &[(&str, &JSONSchemaProps)], path: &str) -> String {
 }
 
 /// Writes a table, unless the object has no fields.
-fn table(tables: &mut Tables, path: &str, schema: &JSONSchemaProps, defaults: &dyn Fn(&str) -> String) {
+fn write_table(writer: &mut PageWriter, path: &str, schema: &JSONSchemaProps, defaults: &dyn Fn(&str) -> String) {
     if schema.properties.iter().flatten().next().is_some() {
-        tables.text.push_str("\n| Field | Type | Meaning |\n|---|---|---|\n");
-        fields(tables, path, schema, defaults);
+        writer.text.push_str("\n| Field | Type | Meaning |\n|---|---|---|\n");
+        write_field_rows(writer, path, schema, defaults);
     }
 }
 
 /// Writes one row for each field. Fields of an object follow it, unless its type is shared.
-fn fields(tables: &mut Tables, path: &str, schema: &JSONSchemaProps, defaults: &dyn Fn(&str) -> String) {
+fn write_field_rows(writer: &mut PageWriter, path: &str, schema: &JSONSchemaProps, defaults: &dyn Fn(&str) -> String) {
     let required = schema.required.as_deref().unwrap_or_default();
     for (name, field) in schema.properties.iter().flatten() {
         let path = if path.is_empty() {
@@ -136,52 +139,54 @@ fn fields(tables: &mut Tables, path: &str, schema: &JSONSchemaProps, defaults: &
         } else {
             format!("{path}.{name}")
         };
-        let needed = if required.contains(name) { ", required" } else { "" };
+
+        let required_note = if required.contains(name) { ", required" } else { "" };
         let text = field.description.as_deref().unwrap_or_default().replace('\n', " ");
         let items = match &field.items {
             Some(JSONSchemaPropsOrArray::Schema(items)) => Some(items.as_ref()),
             _ => None,
         };
-        let shared = shared(items.unwrap_or(field));
-        let kind = match (shared, items) {
+        let shared_type = shared_type_name(items.unwrap_or(field));
+        let type_text = match (shared_type, items) {
             (Some(name), Some(_)) => format!("list of [{name}](#{})", name.to_lowercase()),
             (Some(name), None) => format!("[{name}](#{})", name.to_lowercase()),
-            (None, _) => kind_of(field),
+            (None, _) => describe_type(field),
         };
+
         let _ = writeln!(
-            tables.text,
-            "| `{path}` | {kind}{needed} | {}{} |",
-            escape(&plain(&text)),
+            writer.text,
+            "| `{path}` | {type_text}{required_note} | {}{} |",
+            escape_cell(&strip_doc_links(&text)),
             defaults(&path)
         );
-        match (shared, items) {
+
+        match (shared_type, items) {
             (Some(name), _) => {
                 let mut schema = items.unwrap_or(field).clone();
                 // A field counts as required only if it is required wherever the type is used.
-                if let (Some(required), Some(known)) = (&mut schema.required, tables.shared.get(name)) {
-                    required.retain(|field| known.required.iter().flatten().any(|other| other == field));
+                if let (Some(required), Some(previous)) = (&mut schema.required, writer.shared_types.get(name)) {
+                    required.retain(|field| previous.required.iter().flatten().any(|other| other == field));
                 }
-                tables.shared.insert(name, schema);
+                writer.shared_types.insert(name, schema);
             }
-            (None, Some(items)) => fields(tables, &format!("{path}[]"), items, defaults),
-            (None, None) => fields(tables, &path, field, defaults),
+            (None, Some(items)) => write_field_rows(writer, &format!("{path}[]"), items, defaults),
+            (None, None) => write_field_rows(writer, &path, field, defaults),
         }
     }
 }
 
-/// Name of a shared type.
-fn shared(schema: &JSONSchemaProps) -> Option<&'static str> {
+fn shared_type_name(schema: &JSONSchemaProps) -> Option<&'static str> {
     let properties: Vec<&str> = schema
         .properties
         .iter()
         .flatten()
         .map(|(name, _)| name.as_str())
         .collect();
-    let is_it = |(_, names): &&(&str, &[&str])| *names == properties;
-    SHARED.iter().find(is_it).map(|(name, _)| *name)
+    let has_same_properties = |(_, names): &&(&str, &[&str])| *names == properties;
+    SHARED_TYPES.iter().find(has_same_properties).map(|(name, _)| *name)
 }
 
-fn kind_of(field: &JSONSchemaProps) -> String {
+fn describe_type(field: &JSONSchemaProps) -> String {
     if let Some(values) = &field.enum_ {
         let values: Vec<_> = values
             .iter()
@@ -189,45 +194,51 @@ fn kind_of(field: &JSONSchemaProps) -> String {
             .collect();
         return values.join(", ");
     }
-    let kind = field.type_.as_deref().unwrap_or("any");
+
+    let type_name = field.type_.as_deref().unwrap_or("any");
     if let Some(JSONSchemaPropsOrArray::Schema(items)) = &field.items {
         return format!("list of {}", items.type_.as_deref().unwrap_or("any"));
     }
     match (field.minimum, field.maximum) {
-        (Some(least), Some(most)) => format!("{kind} {least}–{most}"),
-        _ => kind.to_owned(),
+        (Some(min), Some(max)) => format!("{type_name} {min}–{max}"),
+        _ => type_name.to_owned(),
     }
 }
 
 /// The schema at a path such as `spec.local.v4pools[].pool`.
-fn find<'a>(schema: &'a JSONSchemaProps, path: &str) -> Option<&'a JSONSchemaProps> {
-    let mut at = schema;
+fn find_schema<'a>(schema: &'a JSONSchemaProps, path: &str) -> Option<&'a JSONSchemaProps> {
+    let mut current = schema;
     for name in path.split('.') {
-        at = at.properties.as_ref()?.get(name.trim_end_matches("[]"))?;
-        if let Some(JSONSchemaPropsOrArray::Schema(items)) = &at.items
+        current = current.properties.as_ref()?.get(name.trim_end_matches("[]"))?;
+        if let Some(JSONSchemaPropsOrArray::Schema(items)) = &current.items
             && name.ends_with("[]")
         {
-            at = items;
+            current = items;
         }
     }
-    Some(at)
+    Some(current)
 }
 
 /// Annotations of Services: each constant with its comment.
-fn annotations(page: &mut String) {
+fn write_annotations(page: &mut String) {
     let _ = write!(
         page,
         "\n## Annotations of a Service\n\n| Annotation | Meaning |\n|---|---|\n"
     );
+
     let mut comment = String::new();
-    for line in ANNOTATIONS.lines() {
+    for line in ANNOTATIONS_SOURCE.lines() {
         if let Some(text) = line.strip_prefix("///") {
             comment += text;
         } else {
             if let Some((_, value)) = line.split_once("&str = \"purelb.io/")
                 && let Some(key) = value.strip_suffix("\";").filter(|key| !key.is_empty())
             {
-                let _ = writeln!(page, "| `purelb.io/{key}` | {} |", escape(&plain(&comment)));
+                let _ = writeln!(
+                    page,
+                    "| `purelb.io/{key}` | {} |",
+                    escape_cell(&strip_doc_links(&comment))
+                );
             }
             comment.clear();
         }
@@ -235,7 +246,7 @@ fn annotations(page: &mut String) {
 }
 
 /// Removes the links of rustdoc.
-fn plain(comment: &str) -> String {
+fn strip_doc_links(comment: &str) -> String {
     let text = comment
         .trim()
         .replace(" See [`announcing`].", "")
@@ -244,7 +255,7 @@ fn plain(comment: &str) -> String {
 }
 
 /// Escapes a text for a cell.
-fn escape(text: &str) -> String {
+fn escape_cell(text: &str) -> String {
     text.replace('|', "\\|")
 }
 
@@ -253,26 +264,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_up_to_date() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(PAGE);
-        let kept = std::fs::read_to_string(path).unwrap_or_default();
-        assert_eq!(kept, page(), "docs/reference.md is outdated: run `make crds`");
+    fn reference_page_is_up_to_date() {
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(REFERENCE_PATH);
+        let committed = std::fs::read_to_string(path).unwrap_or_default();
+        assert_eq!(
+            committed,
+            render_page(),
+            "docs/reference.md is outdated: run `make crds`"
+        );
     }
 
     #[test]
-    fn the_schema_of_the_state_is_up_to_date() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(STATE);
+    fn state_schema_is_up_to_date() {
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(STATE_SCHEMA_PATH);
         let parse = |text: String| serde_json::from_str::<serde_json::Value>(&text).unwrap();
-        let kept = parse(std::fs::read_to_string(path).unwrap());
+        let committed = parse(std::fs::read_to_string(path).unwrap());
         assert_eq!(
-            kept,
-            parse(state_schema()),
+            committed,
+            parse(render_state_schema()),
             "docs/state.schema.json is outdated: run `make crds`"
         );
     }
 
     /// Schema of a type, in the form that definitions use.
-    fn schema<T: schemars::JsonSchema>() -> JSONSchemaProps {
+    fn inline_schema<T: schemars::JsonSchema>() -> JSONSchemaProps {
         let settings =
             schemars::generate::SchemaSettings::openapi3().with(|settings| settings.inline_subschemas = true);
         let schema = settings.into_generator().into_root_schema_for::<T>();
@@ -280,38 +295,41 @@ mod tests {
     }
 
     #[test]
-    fn every_field_is_explained() {
-        fn look(path: &str, schema: &JSONSchemaProps, missing: &mut Vec<String>) {
+    fn every_field_has_a_description() {
+        fn collect_undocumented(path: &str, schema: &JSONSchemaProps, missing: &mut Vec<String>) {
             if schema.description.as_deref().is_none_or(str::is_empty) {
                 missing.push(path.to_owned());
             }
             for (name, field) in schema.properties.iter().flatten() {
-                look(&format!("{path}.{name}"), field, missing);
+                collect_undocumented(&format!("{path}.{name}"), field, missing);
             }
             if let Some(JSONSchemaPropsOrArray::Schema(items)) = &schema.items {
                 for (name, field) in items.properties.iter().flatten() {
-                    look(&format!("{path}[].{name}"), field, missing);
+                    collect_undocumented(&format!("{path}[].{name}"), field, missing);
                 }
             }
         }
+
         let mut missing = Vec::new();
         for (title, schema) in [
-            ("Node agent", schema::<AgentState>()),
-            ("Allocator", schema::<AllocatorState>()),
+            ("Node agent", inline_schema::<AgentState>()),
+            ("Allocator", inline_schema::<AllocatorState>()),
         ] {
             assert!(schema.properties.iter().flatten().count() > 5, "{title}: {schema:?}");
-            look(title, &schema, &mut missing);
+            collect_undocumented(title, &schema, &mut missing);
         }
+
         for (_, definition) in crds::manifest::definitions() {
             for version in &definition.spec.versions {
                 let schema = version.schema.as_ref().unwrap().open_api_v3_schema.as_ref().unwrap();
-                look(
+                collect_undocumented(
                     &format!("{} {}", definition.spec.names.kind, version.name),
                     schema,
                     &mut missing,
                 );
             }
         }
+
         assert!(missing.is_empty(), "kubectl explain has no text for {missing:#?}");
     }
 }

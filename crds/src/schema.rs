@@ -1,14 +1,12 @@
-//! The schemas of Kubernetes' own types where ours have them. `k8s-openapi` would bring one for each of its hundreds, and compiling
-//! those takes longer than all of this crate.
+//! Schemas of the Kubernetes types that the resources contain. `k8s-openapi` can generate schemas for all of its
+//! hundreds of types, but compiling those takes longer than this crate.
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 
-/// Of a `Time`.
 pub(crate) fn time(_: &mut SchemaGenerator) -> Schema {
     json_schema!({"type": "string", "format": "date-time"})
 }
 
-/// Of a list of `Condition`s.
 pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",
@@ -36,7 +34,6 @@ pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// Of a `LabelSelector`.
 pub(crate) fn label_selector(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",

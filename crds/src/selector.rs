@@ -6,12 +6,12 @@ use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 
 /// Longest name of a label, with its prefix.
-const LONGEST_KEY: usize = 253 + 1 + 63;
+const MAX_LABEL_KEY_BYTES: usize = 253 + 1 + 63;
 /// Longest part of a name after the prefix, and longest value.
-const LONGEST_PART: usize = 63;
+const MAX_LABEL_PART_BYTES: usize = 63;
 
 /// Rule of the API server for selectors that must not select everything.
-const NAMES_A_LABEL: &str = "(has(self.matchLabels) && size(self.matchLabels) > 0) || (has(self.matchExpressions) && size(self.matchExpressions) > 0)";
+const NOT_EMPTY_RULE: &str = "(has(self.matchLabels) && size(self.matchLabels) > 0) || (has(self.matchExpressions) && size(self.matchExpressions) > 0)";
 
 /// Error of a selector, with the field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -60,6 +60,7 @@ pub fn read(field: &'static str, selector: &LabelSelector) -> Result<Selector, S
         let name = name.clone();
         return Err(SelectorError::Name { field, name });
     }
+
     let values = requirements.flat_map(|requirement| requirement.values.iter().flatten());
     if let Some(value) = labels
         .map(|(_, value)| value)
@@ -69,53 +70,55 @@ pub fn read(field: &'static str, selector: &LabelSelector) -> Result<Selector, S
         let value = value.clone();
         return Err(SelectorError::Value { field, value });
     }
-    let read = Selector::try_from(selector.clone()).map_err(|error| SelectorError::Requirement {
+
+    let parsed = Selector::try_from(selector.clone()).map_err(|error| SelectorError::Requirement {
         field,
         why: error.to_string(),
     })?;
-    if read.selects_all() {
+    if parsed.selects_all() {
         return Err(SelectorError::Empty(field));
     }
-    Ok(read)
+    Ok(parsed)
 }
 
 /// Checks the name of a label, which may have a prefix.
 pub fn is_name(name: &str) -> bool {
     let (prefix, name) = name.split_once('/').unwrap_or(("prefix", name));
-    let is_of_dns = |letter: char| letter.is_ascii_alphanumeric() || letter == '-' || letter == '.';
-    !name.is_empty() && is_value(name) && !prefix.is_empty() && prefix.len() <= 253 && prefix.chars().all(is_of_dns)
+    let is_dns_char = |letter: char| letter.is_ascii_alphanumeric() || letter == '-' || letter == '.';
+    !name.is_empty() && is_value(name) && !prefix.is_empty() && prefix.len() <= 253 && prefix.chars().all(is_dns_char)
 }
 
 /// Checks the value of a label.
 pub fn is_value(value: &str) -> bool {
-    let is_inside = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_' | '.');
-    let is_outside = |letter: char| letter.is_ascii_alphanumeric();
-    value.len() <= LONGEST_PART
-        && value.chars().all(is_inside)
-        && value.starts_with(is_outside) == value.ends_with(is_outside)
-        && (value.is_empty() || value.starts_with(is_outside))
+    let is_inner_char = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_' | '.');
+    let is_edge_char = |letter: char| letter.is_ascii_alphanumeric();
+    value.len() <= MAX_LABEL_PART_BYTES
+        && value.chars().all(is_inner_char)
+        && value.starts_with(is_edge_char) == value.ends_with(is_edge_char)
+        && (value.is_empty() || value.starts_with(is_edge_char))
 }
 
 /// Schema of a selector of nodes.
 pub(crate) fn of_nodes(_: &mut SchemaGenerator) -> Schema {
-    schema("a node", &json!([]))
+    selector_schema("a node", &json!([]))
 }
 
 /// Schema of a selector of nodes that has to name a label.
 pub(crate) fn of_preferred_nodes(_: &mut SchemaGenerator) -> Schema {
     let message = "preference must name a label in matchLabels or matchExpressions";
-    schema("a node", &json!([{"rule": NAMES_A_LABEL, "message": message}]))
+    selector_schema("a node", &json!([{"rule": NOT_EMPTY_RULE, "message": message}]))
 }
 
 /// Schema of a selector of Services that has to name a label.
 pub(crate) fn of_services(_: &mut SchemaGenerator) -> Schema {
     let message = "serviceSelector must name a label in matchLabels or matchExpressions; to open the group to all Services, set order instead";
-    schema("a Service", &json!([{"rule": NAMES_A_LABEL, "message": message}]))
+    selector_schema("a Service", &json!([{"rule": NOT_EMPTY_RULE, "message": message}]))
 }
 
-fn schema(object: &str, rules: &Value) -> Schema {
-    let part = "^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$";
+fn selector_schema(object: &str, rules: &Value) -> Schema {
+    let value_pattern = "^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$";
     let has_values = "self.operator in ['In', 'NotIn'] ? has(self.values) && size(self.values) > 0 : !has(self.values) || size(self.values) == 0";
+
     json_schema!({
         "type": "object",
         "properties": {
@@ -123,7 +126,7 @@ fn schema(object: &str, rules: &Value) -> Schema {
                 "description": format!("Labels that {object} must have, each with this value."),
                 "type": "object",
                 "maxProperties": 32,
-                "additionalProperties": {"type": "string", "maxLength": LONGEST_PART, "pattern": part},
+                "additionalProperties": {"type": "string", "maxLength": MAX_LABEL_PART_BYTES, "pattern": value_pattern},
             },
             "matchExpressions": {
                 "description": "Requirements that its labels must meet besides, all of them.",
@@ -132,7 +135,7 @@ fn schema(object: &str, rules: &Value) -> Schema {
                 "items": {
                     "type": "object",
                     "properties": {
-                        "key": {"description": "Name of the label.", "type": "string", "minLength": 1, "maxLength": LONGEST_KEY},
+                        "key": {"description": "Name of the label.", "type": "string", "minLength": 1, "maxLength": MAX_LABEL_KEY_BYTES},
                         "operator": {
                             "description": "`In`, `NotIn`, `Exists` or `DoesNotExist`.",
                             "type": "string",
@@ -142,7 +145,7 @@ fn schema(object: &str, rules: &Value) -> Schema {
                             "description": "For `In` and `NotIn`: the values, one at least. Else none.",
                             "type": "array",
                             "maxItems": 64,
-                            "items": {"type": "string", "maxLength": LONGEST_PART, "pattern": part},
+                            "items": {"type": "string", "maxLength": MAX_LABEL_PART_BYTES, "pattern": value_pattern},
                         },
                     },
                     "required": ["key", "operator"],
@@ -168,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_without_sense_is_rejected_with_the_field() {
+    fn invalid_selector_error_names_the_field() {
         for (yaml, expected) in [
             ("{}", "spec.f names no label: add one"),
             (
@@ -200,9 +203,10 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_selected_as_in_kubernetes() {
+    fn selector_matches_like_kubernetes() {
         let labels = [("app", "web"), ("example.org/tier", "")];
         let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+
         for (yaml, expected) in [
             ("{matchLabels: {app: web}}", true),
             ("{matchLabels: {app: web, example.org/tier: ''}}", true),
@@ -221,14 +225,14 @@ mod tests {
             ),
             ("{matchExpressions: [{key: b, operator: DoesNotExist}]}", true),
         ] {
-            let read = read("f", &selector(yaml)).unwrap();
-            assert_eq!(read.matches(&labels), expected, "{yaml}");
+            let parsed = read("f", &selector(yaml)).unwrap();
+            assert_eq!(parsed.matches(&labels), expected, "{yaml}");
         }
     }
 
     proptest! {
         #[test]
-        fn values_are_those_of_the_schema(value in "[a_.-]{0,4}") {
+        fn label_value_check_matches_schema(value in "[a_.-]{0,4}") {
             let pattern = regex::Regex::new("^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$").unwrap();
             prop_assert_eq!(is_value(&value), pattern.is_match(&value), "{}", value);
         }

@@ -9,7 +9,7 @@ use smol_str::SmolStr;
 
 use crate::annotations;
 
-/// Namespace and name of a Service, ordered as `kubectl` lists them. Cloning one takes no room but its own, or little.
+/// Namespace and name of a Service, ordered as `kubectl` lists them. Cloning it is cheap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ServiceKey {
     /// The namespace.
@@ -46,7 +46,7 @@ pub fn annotation<'a>(service: &'a Service, key: &str) -> Option<&'a str> {
 
 /// Whether `spec.type` is `LoadBalancer`.
 pub fn is_load_balancer(service: &Service) -> bool {
-    service.spec.as_ref().and_then(|s| s.type_.as_deref()) == Some("LoadBalancer")
+    service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("LoadBalancer")
 }
 
 /// Whether it names another load-balancer class than `PureLB`'s. [`crate::class`] says who serves it.
@@ -79,31 +79,35 @@ pub fn unserved(service: &Service) -> Vec<IpAddr> {
 
 /// Whether `spec.externalTrafficPolicy` is `Local`.
 pub fn is_traffic_local(service: &Service) -> bool {
-    service.spec.as_ref().and_then(|s| s.external_traffic_policy.as_deref()) == Some("Local")
+    service
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.external_traffic_policy.as_deref())
+        == Some("Local")
 }
 
-/// How the finalizers begin by which a Service stays until a group's provider has its addresses back. What follows
-/// is the group's name.
+/// Prefix of the finalizers that keep a Service until a group's provider has released its addresses. The group's name
+/// follows.
 pub const RESERVED: &str = "ipam.purelb.io/";
 
-/// How many of these a Service has at most: one, and more for a moment when it changes its group. Whoever may write it can make up
-/// thousands.
+/// Limit of these finalizers on a Service. It has one, or more while it changes its group. A user who may write it
+/// could add thousands.
 pub const MOST_RESERVED: usize = 16;
 
-fn reservations(service: &Service) -> impl Iterator<Item = &str> {
+fn finalizer_groups(service: &Service) -> impl Iterator<Item = &str> {
     let finalizers = service.metadata.finalizers.iter().flatten();
     finalizers.filter_map(|finalizer| finalizer.strip_prefix(RESERVED))
 }
 
-/// Whether somebody has made up finalizers of ours: then none of them says anything.
+/// Whether a user added finalizers with the allocator's prefix. All of them are ignored then.
 pub fn has_made_up_finalizers(service: &Service) -> bool {
-    reservations(service).count() > MOST_RESERVED
+    finalizer_groups(service).count() > MOST_RESERVED
 }
 
 /// The groups whose providers may have an address for the Service, as its finalizers say.
 pub fn reserved_in(service: &Service) -> impl Iterator<Item = &str> {
-    let is_made_up = has_made_up_finalizers(service);
-    reservations(service).filter(move |_| !is_made_up)
+    let is_forged = has_made_up_finalizers(service);
+    finalizer_groups(service).filter(move |_| !is_forged)
 }
 
 /// The groups named by `purelb.io/allocated-from`.

@@ -431,7 +431,7 @@ pub enum Source {
     Netbox(NetboxPool),
 }
 
-/// A ServiceGroup's spec, read and found good.
+/// A validated spec of a ServiceGroup.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct Group {
@@ -485,16 +485,17 @@ impl NodeRules {
         Some(preferred.fold(0, |sum, (weight, _)| sum.saturating_add(*weight)))
     }
 
-    fn read(spec: &ServiceGroupSpec) -> Result<Self, SelectorError> {
+    fn from_spec(spec: &ServiceGroupSpec) -> Result<Self, SelectorError> {
         let preferred = spec.preferred_nodes.iter().flatten();
-        let preferred = preferred.map(|it| {
-            let selector = selector::read("preferredNodes", &it.preference)?;
-            Ok((it.weight, selector))
+        let preferred = preferred.map(|entry| {
+            let selector = selector::read("preferredNodes", &entry.preference)?;
+            Ok((entry.weight, selector))
         });
         let selector = spec
             .node_selector
             .as_ref()
             .map(|selector| selector::read("nodeSelector", selector));
+
         Ok(Self {
             selector: match selector.transpose() {
                 // As in an LBNodeAgent.
@@ -509,7 +510,7 @@ impl NodeRules {
 /// The Services that a group is for if they name none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Serves {
-    /// Their names; none: it is for all, and nobody's own.
+    /// The namespaces. If empty, the group is for all and the default of none.
     pub namespaces: BTreeSet<String>,
     /// Confine these namespaces to the groups that serve them, and those groups to the namespaces they serve.
     pub is_enforced: bool,
@@ -570,8 +571,8 @@ impl ServiceGroupSpec {
     /// Reads the spec into a group.
     ///
     /// # Errors
-    /// The first thing wrong with it. The CRD's validation refuses most of these beforehand; they are
-    /// still met in objects that were stored before it, and for IPv6 order, which CEL cannot compare.
+    /// Returns the first error. The CRD's validation rejects most of them, but not in objects that were stored before
+    /// it. CEL also cannot compare IPv6 addresses.
     pub fn parse(&self) -> Result<Group, GroupError> {
         Ok(Group {
             serves: Serves {
@@ -589,7 +590,7 @@ impl ServiceGroupSpec {
             is_disabled: self.disabled.unwrap_or(false),
             returns_directly: self.direct_server_return.unwrap_or(true),
             forces_forwarding: self.direct_server_return == Some(true),
-            nodes: NodeRules::read(self)?,
+            nodes: NodeRules::from_spec(self)?,
             ..self.parse_source()?
         })
     }
@@ -619,7 +620,7 @@ impl ServiceGroupSpec {
             (
                 announce,
                 &local.pools,
-                local.flat()?,
+                local.flat_pool()?,
                 local.skip_ipv6_dad.unwrap_or(false),
             )
         } else if let Some(remote) = &self.remote {
@@ -641,6 +642,7 @@ impl ServiceGroupSpec {
         } else {
             return Err(GroupError::NoSource);
         };
+
         if let Some(flat) = &flat {
             match flat.range.family() {
                 Family::V4 if pools.v4pool.is_some() => return Err(GroupError::FlatTwice("V4")),
@@ -648,23 +650,30 @@ impl ServiceGroupSpec {
                 _ => {}
             }
         }
-        let mut read = pools.read()?;
-        read.extend(flat);
-        if read.is_empty() {
+
+        let mut parsed = pools.parse()?;
+        parsed.extend(flat);
+        if parsed.is_empty() {
             return Err(GroupError::NoPool);
         }
-        for (i, one) in read.iter().enumerate() {
-            if let Some(other) = read.iter().skip(i + 1).find(|other| other.range.overlaps(&one.range)) {
-                return Err(GroupError::OverlapInside(one.text.clone(), other.text.clone()));
+
+        for (i, pool) in parsed.iter().enumerate() {
+            if let Some(other) = parsed
+                .iter()
+                .skip(i + 1)
+                .find(|other| other.range.overlaps(&pool.range))
+            {
+                return Err(GroupError::OverlapInside(pool.text.clone(), other.text.clone()));
             }
         }
         if announce == Announce::Remote
-            && let Some(pool) = read.iter().find(|pool| pool.is_subnet_detected)
+            && let Some(pool) = parsed.iter().find(|pool| pool.is_subnet_detected)
         {
             return Err(GroupError::NoSubnet(pool.text.clone()));
         }
+
         let follows = |pool: &Pool| pool.is_subnet_detected && prefix::is_host_part(pool.range.last());
-        let (following, read) = read.into_iter().partition(follows);
+        let (following, parsed) = parsed.into_iter().partition(follows);
         let seconds = self.local.as_ref().and_then(|local| local.old_prefix_seconds);
         Ok(Group {
             following: Following {
@@ -675,7 +684,7 @@ impl ServiceGroupSpec {
             multi_pool: pools.multi_pool.unwrap_or(false),
             balance_pools: pools.balance_pools.unwrap_or(false),
             skip_ipv6_dad,
-            ..Group::new(announce, Source::Pools(read))
+            ..Group::new(announce, Source::Pools(parsed))
         })
     }
 }
@@ -709,6 +718,7 @@ impl Group {
         for pool in pools.iter_mut().filter(|pool| pool.is_subnet_detected) {
             pool.subnet = detected.subnet_of(pool).unwrap_or(pool.subnet);
         }
+
         let Some(prefix) = detected.prefix.as_deref().and_then(prefix::parse) else {
             return;
         };
@@ -719,6 +729,7 @@ impl Group {
         {
             return;
         }
+
         pools.extend(placed);
         let old = detected.old_prefixes.iter().take(prefix::MOST_OLD);
         let old = old.filter_map(|old| Some((prefix::parse(&old.prefix)?, old.until.is_some())));
@@ -752,8 +763,8 @@ impl Group {
         !matches!(self.source, Source::Pools(_))
     }
 
-    /// Prefix length in bits of an address from elsewhere on the dummy interface. Of its subnet nothing is known
-    /// here, so only a stated length is wider than the address itself.
+    /// Prefix length in bits of a provider's address on the dummy interface. Its subnet is unknown, so only a stated
+    /// length is wider than the address itself.
     pub fn routed_prefix(&self, family: Family) -> u8 {
         let stated = match &self.source {
             // Its lengths are IPv4's, as are the addresses Netbox gave out before.
@@ -776,7 +787,7 @@ impl Group {
 }
 
 impl LocalPools {
-    fn flat(&self) -> Result<Option<Pool>, GroupError> {
+    fn flat_pool(&self) -> Result<Option<Pool>, GroupError> {
         match (&self.pool, &self.subnet) {
             (Some(pool), Some(subnet)) => Ok(Some(Pool::parse(pool, subnet, self.aggregation.as_deref())?)),
             (None, None) => Ok(None),
@@ -787,14 +798,15 @@ impl LocalPools {
 
 impl Pools {
     /// The pools in the order they are used: lists before single pools, IPv4 before IPv6.
-    fn read(&self) -> Result<Vec<Pool>, PoolError> {
-        let mut read = Vec::new();
+    fn parse(&self) -> Result<Vec<Pool>, PoolError> {
+        let mut parsed = Vec::new();
         let fields: [(&'static str, Family, Vec<&AddressPool>); 4] = [
             ("v4pools", Family::V4, self.v4pools.iter().flatten().collect()),
             ("v4pool", Family::V4, self.v4pool.iter().collect()),
             ("v6pools", Family::V6, self.v6pools.iter().flatten().collect()),
             ("v6pool", Family::V6, self.v6pool.iter().collect()),
         ];
+
         for (field, family, pools) in fields {
             for written in pools {
                 let pool = Pool::parse(&written.pool, &written.subnet, written.aggregation.as_deref())?;
@@ -805,10 +817,10 @@ impl Pools {
                         pool: pool.text,
                     });
                 }
-                read.push(pool);
+                parsed.push(pool);
             }
         }
-        Ok(read)
+        Ok(parsed)
     }
 }
 
@@ -826,12 +838,12 @@ mod tests {
             .unwrap()
             .pools()
             .iter()
-            .map(|p| p.text.clone())
+            .map(|pool| pool.text.clone())
             .collect()
     }
 
     #[test]
-    fn pools_are_used_in_the_order_lists_then_single_then_flat() {
+    fn pool_order_is_lists_single_flat() {
         let yaml = r"
 local:
   v4pool: {pool: 10.0.3.1-10.0.3.9, subnet: 10.0.3.0/24}
@@ -856,7 +868,7 @@ local:
     }
 
     #[test]
-    fn a_v1_group_is_told_from_a_v2_group_by_its_default() {
+    fn announce_default_marks_v1_group() {
         let pool = "v4pool: {pool: 10.0.0.0/24, subnet: 10.0.0.0/24}";
         let announce = |yaml: String| spec(&yaml).parse().unwrap().announce;
         assert_eq!(announce(format!("local: {{{pool}}}\nannounce: Auto")), Announce::Auto);
@@ -865,19 +877,19 @@ local:
     }
 
     #[test]
-    fn an_address_from_netbox_is_routed_with_the_stated_length_or_alone() {
+    fn netbox_routed_prefix_follows_aggregation() {
         for (aggregation, v4) in [("/24", 24), ("/32", 32), ("default", 32), ("", 32), ("/64", 32)] {
             let group = spec(&format!(
                 "netbox: {{url: 'http://n/', tenant: t, aggregation: '{aggregation}'}}"
             ));
             let group = group.parse().unwrap();
-            let got = [Family::V4, Family::V6].map(|family| group.routed_prefix(family));
-            assert_eq!(got, [v4, 128], "{aggregation}");
+            let prefixes = [Family::V4, Family::V6].map(|family| group.routed_prefix(family));
+            assert_eq!(prefixes, [v4, 128], "{aggregation}");
         }
     }
 
     #[test]
-    fn a_subnet_is_assumed_until_it_is_detected_and_never_routed() {
+    fn auto_subnet_is_assumed_until_detected() {
         for (pool, assumed, detected) in [
             ("10.0.0.1-10.0.0.9", "10.0.0.0/24", "10.0.0.0/25"),
             ("10.0.0.200-10.0.1.9", "10.0.0.0/23", "10.0.0.0/16"),
@@ -893,8 +905,8 @@ local:
     }
 
     #[test]
-    fn a_bad_group_says_why() {
-        for (yaml, sentence) in [
+    fn invalid_group_error_messages() {
+        for (yaml, message) in [
             ("{}", "Pool must specify local, remote, or external"),
             (
                 "remote: {v4pool: {pool: 10.0.0.1}}",
@@ -926,7 +938,7 @@ local:
                 "invalid IP range \"fd00::9-fd00::1\": the start lies behind the end; swap them",
             ),
         ] {
-            assert_eq!(spec(yaml).parse().unwrap_err().to_string(), sentence, "{yaml}");
+            assert_eq!(spec(yaml).parse().unwrap_err().to_string(), message, "{yaml}");
         }
     }
 }

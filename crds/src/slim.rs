@@ -1,7 +1,7 @@
-//! A Service reduced, while it is read, to what the two programs need of it.
+//! A Service that is reduced, during parsing, to the fields that the two programs need.
 //!
-//! Authors decide the number and the size of Services. Unused fields must cost
-//! no memory, neither for the moment that a page of a listing is read nor for as long as the Service is there.
+//! Users control the number and the size of Services. Unused fields must cost no memory, neither while a page of a
+//! listing is parsed nor afterwards.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,38 +18,38 @@ use serde::{Deserialize, Deserializer};
 use crate::annotations;
 use crate::service::{MOST_RESERVED, RESERVED, is_load_balancer};
 
-/// How many annotations are read by their key only.
-const TOLD: usize = 8;
-/// How many keys are looked at for what they may stand for.
-const LOOKED_AT: usize = 64;
-/// How much is read of an annotation of a Service that is no load balancer, in bytes.
-const LEFT_OF_A_VALUE: usize = 64;
-/// How many of `spec.externalIPs` are read.
-const EXTERNAL_IPS: usize = 8;
-/// How many labels a selector has at most of which any are read.
-const LABELS: usize = 32;
-/// How many labels of a Service are read, the first by name.
-pub const MOST_LABELS: usize = 64;
-/// How many bytes the name and the value of a label have at most.
-const LONGEST_LABEL: usize = 512;
+/// Limit of unsupported annotations whose keys are stored for a warning.
+const MAX_REPORTED_KEYS: usize = 8;
+/// Limit of unknown annotation keys that are checked for typos and other products' names.
+const MAX_INSPECTED_KEYS: usize = 64;
+/// Length to which annotations are truncated if the Service is no load balancer.
+const MAX_SHRUNK_VALUE_BYTES: usize = 64;
+const MAX_EXTERNAL_IPS: usize = 8;
+/// A selector with more labels is treated as empty.
+const MAX_SELECTOR_LABELS: usize = 32;
+/// Limit of a Service's labels. The first ones by name are stored.
+pub const MAX_LABELS: usize = 64;
+/// Limit for the name and the value of a label together.
+const MAX_LABEL_BYTES: usize = 512;
 
-/// A Service with what decisions need. It is read only: what is sent names what it changes, so that nothing is lost.
+/// A Service with only the fields that decisions need. Never write it back: patches name the fields that they change,
+/// so the others are not lost.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(from = "Wire")]
-pub struct Slim(pub Service);
+pub struct SlimService(pub Service);
 
-/// Needed fields of the answer: managed fields alone would be ten times as much as all of this.
+/// The needed fields of the response. The managed fields alone would be ten times as large.
 #[derive(Deserialize)]
 struct Wire {
     #[serde(default)]
-    metadata: Metadata,
-    spec: Option<Spec>,
+    metadata: WireMetadata,
+    spec: Option<WireSpec>,
     status: Option<ServiceStatus>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Metadata {
+struct WireMetadata {
     name: Option<String>,
     namespace: Option<String>,
     uid: Option<String>,
@@ -64,7 +64,7 @@ struct Metadata {
     annotations: BTreeMap<String, String>,
 }
 
-impl From<Wire> for Slim {
+impl From<Wire> for SlimService {
     fn from(wire: Wire) -> Self {
         let mut service = Service {
             metadata: ObjectMeta {
@@ -74,29 +74,31 @@ impl From<Wire> for Slim {
                 resource_version: wire.metadata.resource_version,
                 creation_timestamp: wire.metadata.creation_timestamp,
                 deletion_timestamp: wire.metadata.deletion_timestamp,
-                finalizers: wire.metadata.finalizers.filter(|ours| !ours.is_empty()),
-                labels: wire.metadata.labels.filter(|read| !read.is_empty()),
-                annotations: Some(wire.metadata.annotations).filter(|read| !read.is_empty()),
+                finalizers: wire.metadata.finalizers.filter(|finalizers| !finalizers.is_empty()),
+                labels: wire.metadata.labels.filter(|labels| !labels.is_empty()),
+                annotations: Some(wire.metadata.annotations).filter(|annotations| !annotations.is_empty()),
                 ..ObjectMeta::default()
             },
             spec: wire.spec.map(ServiceSpec::from),
             status: wire.status,
         };
+
         if !is_load_balancer(&service) {
-            shrink(&mut service);
+            shrink_non_load_balancer(&mut service);
         }
         Self(service)
     }
 }
 
-/// Leaves of a Service of another type what tells that it was a load balancer of ours, and is to be given back by it.
-/// Of these anybody may have as many as they like.
-fn shrink(service: &mut Service) {
+/// Reduces a Service of another type to the fields that show whether it still has an address to release. Users can
+/// create any number of such Services.
+fn shrink_non_load_balancer(service: &mut Service) {
     service.metadata.labels = None;
     for value in service.metadata.annotations.iter_mut().flat_map(BTreeMap::values_mut) {
-        value.truncate(value.floor_char_boundary(LEFT_OF_A_VALUE));
+        value.truncate(value.floor_char_boundary(MAX_SHRUNK_VALUE_BYTES));
         value.shrink_to_fit();
     }
+
     service.spec = service.spec.take().map(|spec| ServiceSpec {
         type_: spec.type_,
         cluster_ip: spec.cluster_ip,
@@ -106,13 +108,13 @@ fn shrink(service: &mut Service) {
     });
 }
 
-/// Reads the first `most` elements of a list that `keeps` accepts, and skips the rest.
-struct Bounded<T> {
-    most: usize,
-    keeps: fn(&T) -> bool,
+/// Parses the first `limit` elements of a list that `filter` accepts, and skips the rest.
+struct BoundedList<T> {
+    limit: usize,
+    filter: fn(&T) -> bool,
 }
 
-impl<'de, T: Deserialize<'de>> Visitor<'de> for Bounded<T> {
+impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedList<T> {
     type Value = Option<Vec<T>>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -124,18 +126,19 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for Bounded<T> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-        let mut read = Vec::new();
-        while read.len() < self.most
+        let mut elements = Vec::new();
+        while elements.len() < self.limit
             && let Some(element) = seq.next_element()?
         {
-            read.extend(Some(element).filter(self.keeps));
+            elements.extend(Some(element).filter(self.filter));
         }
+
         while seq.next_element::<IgnoredAny>()?.is_some() {}
-        Ok(Some(read))
+        Ok(Some(elements))
     }
 }
 
-/// Reads so many labels, and skips the rest.
+/// Parses at most this number of labels, and skips the rest.
 struct BoundedLabels(usize);
 
 impl<'de> Visitor<'de> for BoundedLabels {
@@ -150,57 +153,64 @@ impl<'de> Visitor<'de> for BoundedLabels {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut read = BTreeMap::new();
-        while read.len() < self.0
+        let mut labels = BTreeMap::new();
+        while labels.len() < self.0
             && let Some((name, value)) = map.next_entry::<String, String>()?
         {
-            if name.len() + value.len() <= LONGEST_LABEL {
-                read.insert(name, value);
+            if name.len() + value.len() <= MAX_LABEL_BYTES {
+                labels.insert(name, value);
             }
         }
+
         while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
-        Ok(Some(read))
+        Ok(Some(labels))
     }
 }
 
-/// Reads the allocator's finalizers: one more than there can be, if an author has made some up.
-fn finalizers<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
-    from.deserialize_any(Bounded {
-        most: MOST_RESERVED + 1,
-        keeps: |name: &String| name.starts_with(RESERVED),
+/// Parses the allocator's finalizers. One more than the limit shows that a user added some.
+fn finalizers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    deserializer.deserialize_any(BoundedList {
+        limit: MOST_RESERVED + 1,
+        filter: |name: &String| name.starts_with(RESERVED),
     })
 }
 
-fn external_ips<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
-    from.deserialize_any(Bounded {
-        most: EXTERNAL_IPS,
-        keeps: |text: &String| text.parse::<IpAddr>().is_ok(),
+fn external_ips<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    deserializer.deserialize_any(BoundedList {
+        limit: MAX_EXTERNAL_IPS,
+        filter: |text: &String| text.parse::<IpAddr>().is_ok(),
     })
 }
 
-/// Reads one more than [`MOST_PORTS`] if there are more.
-fn ports<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Port>>, D::Error> {
-    from.deserialize_any(Bounded {
-        most: MOST_PORTS + 1,
-        keeps: |_| true,
+/// Parses up to one more than [`MAX_PORTS`], which shows that the Service has too many.
+fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<WirePort>>, D::Error> {
+    deserializer.deserialize_any(BoundedList {
+        limit: MAX_PORTS + 1,
+        filter: |_| true,
     })
 }
 
 /// Reads the first labels of a Service, by which ServiceGroups select it.
-fn labels<'de, D: Deserializer<'de>>(from: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
-    from.deserialize_any(BoundedLabels(MOST_LABELS))
+fn labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
+    deserializer.deserialize_any(BoundedLabels(MAX_LABELS))
 }
 
-/// Reads a selector. With more than [`LABELS`] it is empty, as one that selects nothing.
-fn selector<'de, D: Deserializer<'de>>(from: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
-    let read = from.deserialize_any(BoundedLabels(LABELS + 1))?;
-    Ok(read.map(|read| if read.len() > LABELS { BTreeMap::new() } else { read }))
+/// Parses a selector. With more than [`MAX_SELECTOR_LABELS`] it is empty and selects nothing.
+fn selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
+    let labels = deserializer.deserialize_any(BoundedLabels(MAX_SELECTOR_LABELS + 1))?;
+    Ok(labels.map(|labels| {
+        if labels.len() > MAX_SELECTOR_LABELS {
+            BTreeMap::new()
+        } else {
+            labels
+        }
+    }))
 }
 
 /// The part of a Service's spec that is read.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Spec {
+struct WireSpec {
     r#type: Option<String>,
     #[serde(rename = "clusterIP")]
     cluster_ip: Option<String>,
@@ -216,22 +226,21 @@ struct Spec {
     ip_family_policy: Option<String>,
     load_balancer_class: Option<String>,
     #[serde(rename = "loadBalancerIP")]
-    load_balancer_ip: Option<Address>,
+    load_balancer_ip: Option<LoadBalancerIp>,
     #[serde(default, deserialize_with = "ports")]
-    ports: Option<Vec<Port>>,
+    ports: Option<Vec<WirePort>>,
     session_affinity: Option<String>,
     /// Only counted: the elements take no memory.
     load_balancer_source_ranges: Option<Vec<IgnoredAny>>,
 }
 
 /// Services with more ports share no address: comparing them, and keeping them, takes too long.
-pub const MOST_PORTS: usize = 1_000;
+pub const MAX_PORTS: usize = 1_000;
 
-/// The longest name of a port.
-const PORT_NAME: usize = 63;
+const MAX_PORT_NAME_BYTES: usize = 63;
 
 #[derive(Deserialize)]
-struct Port {
+struct WirePort {
     name: Option<String>,
     #[serde(rename = "port")]
     number: i32,
@@ -241,28 +250,29 @@ struct Port {
 /// `spec.loadBalancerIP`, which the API server takes at any length. It is read like `purelb.io/addresses`.
 #[derive(Deserialize)]
 #[serde(from = "Cow<str>")]
-struct Address(String);
+struct LoadBalancerIp(String);
 
-impl From<Cow<'_, str>> for Address {
+impl From<Cow<'_, str>> for LoadBalancerIp {
     fn from(text: Cow<'_, str>) -> Self {
         Self(annotations::cut(annotations::ADDRESSES, &text))
     }
 }
 
-impl From<Spec> for ServiceSpec {
-    fn from(spec: Spec) -> Self {
-        let port = |port: Port| ServicePort {
-            name: port.name.filter(|name| name.len() <= PORT_NAME),
-            port: port.number,
-            protocol: port.protocol,
+impl From<WireSpec> for ServiceSpec {
+    fn from(spec: WireSpec) -> Self {
+        let to_service_port = |to_service_port: WirePort| ServicePort {
+            name: to_service_port.name.filter(|name| name.len() <= MAX_PORT_NAME_BYTES),
+            port: to_service_port.number,
+            protocol: to_service_port.protocol,
             ..ServicePort::default()
         };
+
         Self {
             type_: spec.r#type,
             cluster_ip: spec.cluster_ip,
             cluster_ips: spec.cluster_ips,
             external_ips: spec.external_ips,
-            // Only asked for where it tells which node's endpoints serve it.
+            // Needed only to find the nodes with endpoints, for the policy Local.
             selector: spec
                 .selector
                 .filter(|_| spec.external_traffic_policy.as_deref() == Some("Local")),
@@ -270,8 +280,8 @@ impl From<Spec> for ServiceSpec {
             ip_families: spec.ip_families,
             ip_family_policy: spec.ip_family_policy,
             load_balancer_class: spec.load_balancer_class,
-            load_balancer_ip: spec.load_balancer_ip.map(|Address(text)| text),
-            ports: spec.ports.map(|read| read.into_iter().map(port).collect()),
+            load_balancer_ip: spec.load_balancer_ip.map(|LoadBalancerIp(text)| text),
+            ports: spec.ports.map(|ports| ports.into_iter().map(to_service_port).collect()),
             session_affinity: spec.session_affinity.filter(|affinity| affinity == "ClientIP"),
             load_balancer_source_ranges: spec
                 .load_balancer_source_ranges
@@ -281,7 +291,7 @@ impl From<Spec> for ServiceSpec {
     }
 }
 
-impl Resource for Slim {
+impl Resource for SlimService {
     type DynamicType = ();
     type Scope = NamespaceResourceScope;
 
@@ -310,12 +320,12 @@ impl Resource for Slim {
     }
 }
 
-/// Reads the annotations that are [known](annotations::known), each [cut](annotations::cut) to what is read of it, and
-/// of others that are told to their author some keys.
+/// Parses the [known](annotations::known) annotations, each [truncated](annotations::cut) to its limit. Of unsupported
+/// annotations, it stores some keys for a warning.
 fn read_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
-    struct Map;
+    struct AnnotationsVisitor;
 
-    impl<'de> Visitor<'de> for Map {
+    impl<'de> Visitor<'de> for AnnotationsVisitor {
         type Value = BTreeMap<String, String>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -327,55 +337,56 @@ fn read_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeM
         }
 
         fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-            let mut read = BTreeMap::new();
-            let (mut told, mut unread) = (0, 0);
-            while let Some(key) = map.next_key_seed(KeyOf {
-                is_looked_at: unread < LOOKED_AT,
+            let mut stored = BTreeMap::new();
+            let (mut reported, mut skipped) = (0, 0);
+
+            while let Some(key) = map.next_key_seed(AnnotationKeySeed {
+                should_inspect: skipped < MAX_INSPECTED_KEYS,
             })? {
-                if let Key::Known(key) = key {
-                    read.insert(key.to_owned(), map.next_value_seed(ValueOf(key))?);
+                if let AnnotationKey::Known(key) = key {
+                    stored.insert(key.to_owned(), map.next_value_seed(AnnotationValueSeed(key))?);
                     continue;
                 }
+
                 map.next_value::<IgnoredAny>()?;
-                unread += 1;
-                if let Key::Told(key) = key
-                    && told < TOLD
+                skipped += 1;
+                if let AnnotationKey::Unsupported(key) = key
+                    && reported < MAX_REPORTED_KEYS
                 {
-                    told += 1;
-                    read.insert(key, String::new());
+                    reported += 1;
+                    stored.insert(key, String::new());
                 }
             }
-            Ok(read)
+            Ok(stored)
         }
     }
 
-    deserializer.deserialize_any(Map)
+    deserializer.deserialize_any(AnnotationsVisitor)
 }
 
-/// The key of an annotation.
-enum Key {
+enum AnnotationKey {
     /// Its value is read.
     Known(&'static str),
-    /// That it is there is told to the Service's author.
-    Told(String),
+    /// A warning reports the key to the Service's author.
+    Unsupported(String),
     /// Neither program reads it.
     Other,
 }
 
-struct KeyOf {
-    is_looked_at: bool,
+struct AnnotationKeySeed {
+    should_inspect: bool,
 }
 
-impl<'de> DeserializeSeed<'de> for KeyOf {
-    type Value = Key;
+impl<'de> DeserializeSeed<'de> for AnnotationKeySeed {
+    type Value = AnnotationKey;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
         deserializer.deserialize_str(self)
     }
 }
 
-impl Visitor<'_> for KeyOf {
-    type Value = Key;
+impl Visitor<'_> for AnnotationKeySeed {
+    type Value = AnnotationKey;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the key of an annotation")
@@ -383,17 +394,19 @@ impl Visitor<'_> for KeyOf {
 
     fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
         Ok(match annotations::known(text) {
-            Some(known) => Key::Known(known),
-            None if self.is_looked_at && annotations::unread(text).is_some() => Key::Told(text.to_owned()),
-            None => Key::Other,
+            Some(known) => AnnotationKey::Known(known),
+            None if self.should_inspect && annotations::unread(text).is_some() => {
+                AnnotationKey::Unsupported(text.to_owned())
+            }
+            None => AnnotationKey::Other,
         })
     }
 }
 
-/// The value of this annotation.
-struct ValueOf(&'static str);
+/// Parses the value of the annotation with this key.
+struct AnnotationValueSeed(&'static str);
 
-impl<'de> DeserializeSeed<'de> for ValueOf {
+impl<'de> DeserializeSeed<'de> for AnnotationValueSeed {
     type Value = String;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<String, D::Error> {
@@ -401,7 +414,7 @@ impl<'de> DeserializeSeed<'de> for ValueOf {
     }
 }
 
-impl Visitor<'_> for ValueOf {
+impl Visitor<'_> for AnnotationValueSeed {
     type Value = String;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -420,15 +433,15 @@ mod tests {
     use crate::service::{annotation, reserved_in};
     use serde_json::json;
 
-    fn slim(value: serde_json::Value) -> Service {
-        let Slim(service) = serde_json::from_value(value).unwrap();
+    fn parse_service(value: serde_json::Value) -> Service {
+        let SlimService(service) = serde_json::from_value(value).unwrap();
         service
     }
 
     #[test]
-    fn only_known_annotations_are_read_and_none_beyond_its_length() {
+    fn annotations_are_filtered_and_truncated() {
         let long = "x".repeat(200_000);
-        let service = slim(json!({
+        let service = parse_service(json!({
             "metadata": {"name": "web", "labels": {"a": long}, "annotations": {
                 "other.io/any": long,
                 annotations::SERVICE_GROUP: long,
@@ -438,37 +451,39 @@ mod tests {
             "spec": {"type": "LoadBalancer", "loadBalancerIP": long, "externalIPs": [long], "selector": {"a": long},
                 "ports": [{"port": 80, "name": long}]},
         }));
+
         assert_eq!(annotation(&service, "other.io/any"), None);
         assert_eq!(annotation(&service, annotations::ALLOW_SHARED_IP), Some("key"));
-        let asked = annotation(&service, annotations::SERVICE_GROUP).unwrap();
-        assert!(annotations::is_too_long(asked) && asked.len() < annotations::LONGEST + 10);
+        let group = annotation(&service, annotations::SERVICE_GROUP).unwrap();
+        assert!(annotations::is_too_long(group) && group.len() < annotations::LONGEST + 10);
         let announced = annotation(&service, annotations::ANNOUNCING_IPV4).unwrap();
         assert!(announced.len() < annotations::LONGEST_WRITTEN + 10);
         assert!(serde_json::to_vec(&service).unwrap().len() < 12_000);
     }
 
     #[test]
-    fn of_external_addresses_and_of_labels_as_many_are_read_as_make_sense() {
+    fn external_ips_and_selector_are_bounded() {
         let labels = |count: usize| -> serde_json::Map<_, _> {
-            let all = (0..count).map(|n| (n.to_string(), json!("x")));
-            all.collect()
+            let entries = (0..count).map(|n| (n.to_string(), json!("x")));
+            entries.collect()
         };
+
         for (type_, policy, count, expected) in [
-            ("LoadBalancer", "Local", LABELS, Some(LABELS)),
-            ("LoadBalancer", "Local", LABELS + 1, Some(0)),
+            ("LoadBalancer", "Local", MAX_SELECTOR_LABELS, Some(MAX_SELECTOR_LABELS)),
+            ("LoadBalancer", "Local", MAX_SELECTOR_LABELS + 1, Some(0)),
             ("LoadBalancer", "Local", 10_000, Some(0)),
             ("LoadBalancer", "Cluster", 1, None),
             ("ClusterIP", "Local", 1, None),
         ] {
             let addresses: Vec<String> = (0..=255).map(|last| format!("10.0.0.{last}")).collect();
-            let spec = slim(json!({"metadata": {}, "spec": {
+            let spec = parse_service(json!({"metadata": {}, "spec": {
                 "type": type_, "externalTrafficPolicy": policy, "externalIPs": addresses, "selector": labels(count),
             }}))
             .spec
             .unwrap();
-            assert_eq!(spec.external_ips.unwrap(), addresses[..EXTERNAL_IPS]);
+            assert_eq!(spec.external_ips.unwrap(), addresses[..MAX_EXTERNAL_IPS]);
             assert_eq!(
-                spec.selector.map(|read| read.len()),
+                spec.selector.map(|selector| selector.len()),
                 expected,
                 "{type_}, {policy}, {count}"
             );
@@ -476,44 +491,59 @@ mod tests {
     }
 
     #[test]
-    fn the_labels_of_a_load_balancer_are_read_and_no_more_than_make_sense() {
+    fn load_balancer_labels_are_bounded() {
         let labels = |count: usize, length: usize| -> serde_json::Map<_, _> {
-            let all = (0..count).map(|n| (format!("{n:05}"), json!("x".repeat(length))));
-            all.collect()
+            let entries = (0..count).map(|n| (format!("{n:05}"), json!("x".repeat(length))));
+            entries.collect()
         };
+
         for (type_, labels, expected) in [
             ("LoadBalancer", labels(0, 1), None),
             ("LoadBalancer", labels(3, 63), Some(3)),
-            ("LoadBalancer", labels(10_000, 1), Some(MOST_LABELS)),
+            ("LoadBalancer", labels(10_000, 1), Some(MAX_LABELS)),
             ("LoadBalancer", labels(1, 10_000), None),
             ("ClusterIP", labels(3, 1), None),
         ] {
-            let service = slim(json!({"metadata": {"labels": labels}, "spec": {"type": type_}}));
-            let read = service.metadata.labels;
-            assert_eq!(read.as_ref().map(BTreeMap::len), expected);
-            assert!(read.iter().flatten().all(|(name, value)| labels[name] == json!(value)));
+            let service = parse_service(json!({"metadata": {"labels": labels}, "spec": {"type": type_}}));
+            let stored = service.metadata.labels;
+            assert_eq!(stored.as_ref().map(BTreeMap::len), expected);
+            assert!(
+                stored
+                    .iter()
+                    .flatten()
+                    .all(|(name, value)| labels[name] == json!(value))
+            );
         }
-        assert_eq!(slim(json!({"metadata": {"labels": null}})).metadata.labels, None);
+
+        assert_eq!(
+            parse_service(json!({"metadata": {"labels": null}})).metadata.labels,
+            None
+        );
     }
 
     #[test]
-    fn of_keys_that_are_told_to_the_author_some_are_left_and_no_values() {
+    fn unsupported_annotations_keep_only_keys() {
         let unknown = |n: usize| (format!("{OURS}unknown-{n}"), json!("x".repeat(1000)));
         let foreign = ("metallb.io/address-pool".to_owned(), json!("x"));
         let many: serde_json::Map<_, _> = (0..1000).map(unknown).collect();
-        let some: serde_json::Map<_, _> = [unknown(1), foreign].into_iter().collect();
+        let few: serde_json::Map<_, _> = [unknown(1), foreign].into_iter().collect();
         let other = |n: usize| (format!("example.org/{n}"), json!("x"));
-        let behind: serde_json::Map<_, _> = (0..LOOKED_AT - 1).map(other).chain([unknown(1), unknown(2)]).collect();
-        for (annotations, expected) in [(many, TOLD), (some, 2), (behind, 1)] {
-            let service = slim(json!({"metadata": {"annotations": annotations}, "spec": {"type": "LoadBalancer"}}));
-            let left = service.metadata.annotations.unwrap();
-            assert_eq!(left.len(), expected);
-            assert!(left.values().all(String::is_empty));
+        let late: serde_json::Map<_, _> = (0..MAX_INSPECTED_KEYS - 1)
+            .map(other)
+            .chain([unknown(1), unknown(2)])
+            .collect();
+
+        for (annotations, expected) in [(many, MAX_REPORTED_KEYS), (few, 2), (late, 1)] {
+            let service =
+                parse_service(json!({"metadata": {"annotations": annotations}, "spec": {"type": "LoadBalancer"}}));
+            let remaining = service.metadata.annotations.unwrap();
+            assert_eq!(remaining.len(), expected);
+            assert!(remaining.values().all(String::is_empty));
         }
     }
 
     #[test]
-    fn a_service_of_another_type_costs_no_more_than_its_marks_however_much_is_in_it() {
+    fn large_cluster_ip_service_is_shrunk() {
         let long = "x".repeat(20_000);
         let annotations: serde_json::Map<_, _> = annotations::WRITTEN_BY_AUTHORS
             .iter()
@@ -523,13 +553,15 @@ mod tests {
         let ports: Vec<_> = (1..10_000)
             .map(|port| json!({"port": port, "protocol": "TCP"}))
             .collect();
-        let whole = |finalizers: &[&str]| {
+        let service_json = |finalizers: &[&str]| {
             json!({
                 "metadata": {"annotations": annotations, "finalizers": finalizers},
                 "spec": {"type": "ClusterIP", "clusterIP": "None", "loadBalancerIP": long, "ports": ports},
             })
         };
-        let service = slim(whole(&["example.org/a", "example.org/b"]));
+
+        let service = parse_service(service_json(&["example.org/a", "example.org/b"]));
+
         let length = serde_json::to_vec(&service).unwrap().len();
         assert!(length < 2_000, "{length}");
         assert_eq!(service.metadata.finalizers, None);
@@ -537,28 +569,31 @@ mod tests {
     }
 
     #[test]
-    fn of_finalizers_ours_are_read_and_no_more_than_there_can_be() {
-        let many = |name: &str| (0..60_000).map(|n| format!("{name}{n}")).collect::<Vec<_>>();
+    fn finalizers_are_filtered_and_bounded() {
+        let finalizer_names = |name: &str| (0..60_000).map(|n| format!("{name}{n}")).collect::<Vec<_>>();
         for (finalizers, expected) in [
-            (many("example.org/"), 0),
-            (many(RESERVED), MOST_RESERVED + 1),
-            ([many("example.org/"), vec![format!("{RESERVED}e")]].concat(), 1),
+            (finalizer_names("example.org/"), 0),
+            (finalizer_names(RESERVED), MOST_RESERVED + 1),
+            (
+                [finalizer_names("example.org/"), vec![format!("{RESERVED}e")]].concat(),
+                1,
+            ),
         ] {
             for type_ in ["ClusterIP", "LoadBalancer"] {
-                let service = slim(json!({"metadata": {"finalizers": finalizers}, "spec": {"type": type_}}));
-                let left = service.metadata.finalizers.as_deref().unwrap_or_default();
-                assert_eq!(left.len(), expected);
-                assert!(left.iter().all(|name| name.starts_with(RESERVED)));
-                let is_made_up = expected > MOST_RESERVED;
-                assert_eq!(reserved_in(&service).count(), if is_made_up { 0 } else { expected });
+                let service = parse_service(json!({"metadata": {"finalizers": finalizers}, "spec": {"type": type_}}));
+                let remaining = service.metadata.finalizers.as_deref().unwrap_or_default();
+                assert_eq!(remaining.len(), expected);
+                assert!(remaining.iter().all(|name| name.starts_with(RESERVED)));
+                let is_forged = expected > MOST_RESERVED;
+                assert_eq!(reserved_in(&service).count(), if is_forged { 0 } else { expected });
             }
         }
     }
 
     #[test]
-    fn a_service_without_annotations_reads() {
+    fn service_without_annotations_parses() {
         for metadata in [json!({}), json!({"annotations": null}), json!({"annotations": {}})] {
-            assert_eq!(slim(json!({"metadata": metadata})).metadata.annotations, None);
+            assert_eq!(parse_service(json!({"metadata": metadata})).metadata.annotations, None);
         }
     }
 }

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
-fn root() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
 }
 
 /// Markdown files of the documentation.
-fn pages() -> Vec<PathBuf> {
-    let root = root();
+fn markdown_files() -> Vec<PathBuf> {
+    let root = repo_root();
     let mut pages = Vec::new();
     for directory in ["", "docs", "charts/purelb", "e2e"] {
         for entry in fs::read_dir(root.join(directory)).unwrap() {
@@ -27,12 +27,12 @@ fn pages() -> Vec<PathBuf> {
     pages
 }
 
-struct Page {
+struct MarkdownPage {
     links: Vec<String>,
     anchors: BTreeSet<String>,
 }
 
-fn read(path: &Path) -> Page {
+fn parse_page(path: &Path) -> MarkdownPage {
     let text = fs::read_to_string(path).unwrap();
     let (mut links, mut anchors) = (Vec::new(), BTreeSet::new());
     let mut heading: Option<String> = None;
@@ -45,15 +45,15 @@ fn read(path: &Path) -> Page {
                     heading.push_str(&text);
                 }
             }
-            Event::End(TagEnd::Heading(_)) => anchors.extend(heading.take().map(|text| slug(&text))),
+            Event::End(TagEnd::Heading(_)) => anchors.extend(heading.take().map(|text| heading_anchor(&text))),
             _ => {}
         }
     }
-    Page { links, anchors }
+    MarkdownPage { links, anchors }
 }
 
 /// Anchor of a heading, as mdBook and GitHub create it.
-fn slug(heading: &str) -> String {
+fn heading_anchor(heading: &str) -> String {
     heading
         .to_lowercase()
         .chars()
@@ -66,45 +66,51 @@ fn slug(heading: &str) -> String {
 }
 
 #[test]
-fn links_have_a_target() {
+fn links_resolve() {
     let mut broken = Vec::new();
-    for page in pages() {
-        for link in read(&page).links {
+    for page in markdown_files() {
+        for link in parse_page(&page).links {
             if link.contains("://") || link.starts_with("mailto:") {
                 continue;
             }
+
             let (path, anchor) = link.split_once('#').unwrap_or((&link, ""));
             let target = if path.is_empty() {
                 page.clone()
             } else {
                 page.parent().unwrap().join(path)
             };
-            let is_found = target.exists() && (anchor.is_empty() || read(&target).anchors.contains(anchor));
+            let is_found = target.exists() && (anchor.is_empty() || parse_page(&target).anchors.contains(anchor));
             if !is_found {
-                broken.push(format!("{}: {link}", page.strip_prefix(root()).unwrap().display()));
+                broken.push(format!("{}: {link}", page.strip_prefix(repo_root()).unwrap().display()));
             }
         }
     }
+
     assert!(broken.is_empty(), "broken links: {broken:#?}");
 }
 
 #[test]
-fn every_page_of_docs_is_in_the_book() {
-    let docs = root().join("docs");
-    let listed: BTreeSet<_> = read(&docs.join("SUMMARY.md")).links.into_iter().collect();
-    let kept: BTreeSet<_> = pages()
+fn summary_lists_every_page() {
+    let docs = repo_root().join("docs");
+    let listed: BTreeSet<_> = parse_page(&docs.join("SUMMARY.md")).links.into_iter().collect();
+    let existing: BTreeSet<_> = markdown_files()
         .iter()
         .filter_map(|page| page.strip_prefix(&docs).ok())
         .map(|page| page.to_string_lossy().into_owned())
         .filter(|page| page != "SUMMARY.md")
         .collect();
-    assert_eq!(listed, kept, "docs/SUMMARY.md lists the pages of docs/");
+
+    assert_eq!(listed, existing, "docs/SUMMARY.md lists the pages of docs/");
 }
 
 #[test]
-fn every_picture_is_on_a_page() {
-    let text: String = pages().iter().map(|page| fs::read_to_string(page).unwrap()).collect();
-    for entry in fs::read_dir(root().join("docs/pictures")).unwrap() {
+fn every_picture_is_used() {
+    let text: String = markdown_files()
+        .iter()
+        .map(|page| fs::read_to_string(page).unwrap())
+        .collect();
+    for entry in fs::read_dir(repo_root().join("docs/pictures")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         assert!(text.contains(&format!("pictures/{name})")), "no page shows {name}");
     }
@@ -112,7 +118,7 @@ fn every_picture_is_on_a_page() {
 
 /// Paths in backquotes that begin with a directory of the repository.
 #[test]
-fn paths_in_the_text_exist() {
+fn mentioned_paths_exist() {
     let directories = [
         "allocator/",
         "charts/",
@@ -124,21 +130,23 @@ fn paths_in_the_text_exist() {
         "kubectl-purelb/",
         "lbnodeagent/",
     ];
+
     let mut missing = BTreeSet::new();
-    for page in pages() {
+    for page in markdown_files() {
         let text = fs::read_to_string(&page).unwrap();
         for path in text
             .split('`')
-            .filter(|path| directories.iter().any(|one| path.starts_with(one)))
+            .filter(|path| directories.iter().any(|directory| path.starts_with(directory)))
         {
             let is_path = path
                 .chars()
                 .all(|letter| letter.is_ascii_alphanumeric() || "/._-".contains(letter));
-            if is_path && !root().join(path).exists() {
-                missing.insert(format!("{}: {path}", page.strip_prefix(root()).unwrap().display()));
+            if is_path && !repo_root().join(path).exists() {
+                missing.insert(format!("{}: {path}", page.strip_prefix(repo_root()).unwrap().display()));
             }
         }
     }
+
     assert!(
         missing.is_empty(),
         "the text names files that do not exist: {missing:#?}"
@@ -146,22 +154,22 @@ fn paths_in_the_text_exist() {
 }
 
 /// Source files of a program.
-fn sources(directory: &Path) -> Vec<PathBuf> {
+fn source_files(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let (directories, files): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
     files
         .into_iter()
-        .chain(directories.iter().flat_map(|path| sources(path)))
+        .chain(directories.iter().flat_map(|path| source_files(path)))
         .collect()
 }
 
 /// Compares the events in the sources with the list.
 #[test]
-fn every_event_is_in_the_list() {
-    let mut told = BTreeSet::new();
+fn emitted_events_are_documented() {
+    let mut emitted = BTreeSet::new();
     for source in ["allocator/src", "decisions/src", "lbnodeagent/src"]
         .iter()
-        .flat_map(|path| sources(&root().join(path)))
+        .flat_map(|path| source_files(&repo_root().join(path)))
     {
         let text = fs::read_to_string(source).unwrap();
         for part in text.split("Notice::").skip(1) {
@@ -169,28 +177,29 @@ fn every_event_is_in_the_list() {
             let argument = part.split(['(', ',']).nth(1).unwrap().trim();
             let reason = argument.split_once("::").map(|(_, reason)| reason);
             if let ("normal" | "warning", Some(reason)) = (kind, reason) {
-                told.insert((kind.to_owned(), reason.to_owned()));
+                emitted.insert((kind.to_owned(), reason.to_owned()));
             }
         }
     }
-    assert!(told.len() > 12, "only {told:?}");
+    assert!(emitted.len() > 12, "only {emitted:?}");
+
     let listed: BTreeSet<(String, String)> = crds::events::ALL
         .iter()
         .flat_map(|section| section.events)
         .map(|event| (event.kind.name().to_lowercase(), event.reason.to_string()))
         .collect();
-    let missing: Vec<_> = told.difference(&listed).collect();
+    let missing: Vec<_> = emitted.difference(&listed).collect();
     assert!(missing.is_empty(), "not in crds/src/events.rs: {missing:?}");
 }
 
 /// A file of the repository.
-fn text_of(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+fn read_repo_file(path: &str) -> String {
+    fs::read_to_string(repo_root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 #[test]
-fn supported_and_tested_versions_are_the_same() {
-    let mut minors: Vec<u32> = fs::read_dir(root().join("e2e/kubernetes"))
+fn supported_kubernetes_versions_are_tested() {
+    let mut minors: Vec<u32> = fs::read_dir(repo_root().join("e2e/kubernetes"))
         .unwrap()
         .filter_map(|entry| entry.unwrap().file_name().to_str()?.strip_prefix("v1.")?.parse().ok())
         .collect();
@@ -198,6 +207,7 @@ fn supported_and_tested_versions_are_the_same() {
     let [oldest, newest] = minors[..] else {
         panic!("the oldest and the newest are tested, not {minors:?}");
     };
+
     for (path, text) in [
         (
             "charts/purelb/Chart.yaml",
@@ -214,56 +224,58 @@ fn supported_and_tested_versions_are_the_same() {
         ("Makefile", format!("\nVERSIONS := 1.{oldest}\n")),
         ("e2e/kubernetes/build", format!("\nusual=1.{newest}\n")),
     ] {
-        assert!(text_of(path).contains(&text), "{path} does not say {text:?}");
+        assert!(read_repo_file(path).contains(&text), "{path} does not say {text:?}");
     }
-    let all = text_of("Makefile");
-    let test = all.lines().find(|line| line.starts_with("test:")).unwrap();
+
+    let makefile = read_repo_file("Makefile");
+    let test = makefile.lines().find(|line| line.starts_with("test:")).unwrap();
     assert!(test.contains(" e2e ") && test.contains(" versions "), "{test}");
 }
 
 /// External crates in the manifests of the workspace.
-fn named_dependencies() -> BTreeSet<String> {
-    let mut named = BTreeSet::new();
-    for entry in fs::read_dir(root()).unwrap() {
+fn member_dependencies() -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for entry in fs::read_dir(repo_root()).unwrap() {
         let manifest = entry.unwrap().path().join("Cargo.toml");
         let Ok(text) = fs::read_to_string(manifest) else {
             continue;
         };
-        let mut wanted = false;
+        let mut in_dependencies = false;
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             if line.starts_with('[') {
-                wanted = line.ends_with("dependencies]");
-            } else if let Some((name, from)) = line.split_once(['.', ' ']).filter(|_| wanted) {
+                in_dependencies = line.ends_with("dependencies]");
+            } else if let Some((name, source)) = line.split_once(['.', ' ']).filter(|_| in_dependencies) {
                 assert!(
-                    from.contains("workspace = true") || from.contains("path = "),
+                    source.contains("workspace = true") || source.contains("path = "),
                     "{name}: its version belongs into [workspace.dependencies]"
                 );
-                named.insert(name.to_owned());
+                names.insert(name.to_owned());
             }
         }
     }
-    named
+    names
 }
 
 #[test]
-fn dependencies_are_in_the_table() {
-    let manifest = text_of("Cargo.toml");
+fn dependency_table_matches_manifests() {
+    let manifest = read_repo_file("Cargo.toml");
     let (_, shared) = manifest.split_once("[workspace.dependencies]\n").unwrap();
-    let (own, others): (Vec<_>, Vec<_>) = shared
+    let (members, external): (Vec<_>, Vec<_>) = shared
         .lines()
         .take_while(|line| !line.is_empty())
         .partition(|line| line.contains("path = "));
-    let name_of = |line: &str| line.split(' ').next().unwrap().to_owned();
-    let own: BTreeSet<_> = own
+
+    let dependency_name = |line: &str| line.split(' ').next().unwrap().to_owned();
+    let members: BTreeSet<_> = members
         .into_iter()
-        .map(name_of)
+        .map(dependency_name)
         .chain(["allocator", "kubectl-purelb", "lbnodeagent"].map(str::to_owned))
         .collect();
-    let others: BTreeSet<_> = others.into_iter().map(name_of).collect();
-    let used: BTreeSet<_> = named_dependencies().difference(&own).cloned().collect();
-    assert_eq!(used, others, "what the members name, and [workspace.dependencies]");
+    let external: BTreeSet<_> = external.into_iter().map(dependency_name).collect();
+    let used: BTreeSet<_> = member_dependencies().difference(&members).cloned().collect();
+    assert_eq!(used, external, "what the members name, and [workspace.dependencies]");
 
-    let page = text_of("docs/dependencies.md");
+    let page = read_repo_file("docs/dependencies.md");
     let table = page.split("\n## ").find(|part| part.starts_with("Crates")).unwrap();
     let rows = table.lines().filter(|line| line.starts_with("| `"));
     let mut listed = BTreeSet::new();
@@ -272,5 +284,5 @@ fn dependencies_are_in_the_table() {
         assert!(cells.len() == 5 && cells.iter().all(|cell| !cell.is_empty()), "{row}");
         listed.extend(cells.first().unwrap().split('`').skip(1).step_by(2).map(str::to_owned));
     }
-    assert_eq!(listed, others, "docs/dependencies.md, and [workspace.dependencies]");
+    assert_eq!(listed, external, "docs/dependencies.md, and [workspace.dependencies]");
 }

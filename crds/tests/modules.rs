@@ -6,32 +6,39 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Source files of a module and its submodules, without tests.
-fn files(of: &Path) -> Vec<PathBuf> {
-    let parts = fs::read_dir(of.with_extension("")).into_iter().flatten().flatten();
-    let parts = parts.flat_map(|part| files(&part.path()));
-    [of.to_owned()]
+fn module_files(module_file: &Path) -> Vec<PathBuf> {
+    let children = fs::read_dir(module_file.with_extension(""))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let children = children.flat_map(|child| module_files(&child.path()));
+    [module_file.to_owned()]
         .into_iter()
         .filter(|file| file.is_file() && !file.ends_with("tests.rs"))
-        .chain(parts)
+        .chain(children)
         .collect()
 }
 
 /// Modules that a source file names after `path` outside its tests.
-fn imports(file: &Path, path: &str) -> BTreeSet<String> {
+fn imported_modules(file: &Path, path: &str) -> BTreeSet<String> {
     let text = fs::read_to_string(file).unwrap();
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
     let code = code.lines().filter(|line| !line.trim_start().starts_with("//"));
-    let named = code.flat_map(|line| line.split(path).skip(1));
-    let word = |rest: &str| {
+    let paths = code.flat_map(|line| line.split(path).skip(1));
+
+    let leading_identifier = |rest: &str| {
         rest.chars()
             .take_while(|c| c.is_alphanumeric() || *c == '_')
             .collect::<String>()
     };
     // `use crate::{a, b};`
-    named
+    paths
         .flat_map(|rest| match rest.strip_prefix('{') {
-            Some(list) => list.split([',', '}']).map(|name| word(name.trim())).collect(),
-            None => vec![word(rest)],
+            Some(list) => list
+                .split([',', '}'])
+                .map(|name| leading_identifier(name.trim()))
+                .collect(),
+            None => vec![leading_identifier(rest)],
         })
         .filter(|name| !name.is_empty())
         .collect()
@@ -47,12 +54,13 @@ const CRATES: [(&str, &str, &str); 5] = [
 ];
 
 #[test]
-fn modules_do_not_import_each_other_in_a_circle() {
+fn module_imports_have_no_cycles() {
     for (name, module, imported) in CRATES {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src");
-        check(&sources, "crate::", (module, imported));
+        assert_acyclic(&sources, "crate::", (module, imported));
     }
-    for (directory, path, known) in [
+
+    for (directory, path, known_import) in [
         ("decisions/src/allocation", "crate::allocation::", ("decide", "ledger")),
         ("decisions/src/placement", "crate::placement::", ("plan", "election")),
         ("lbnodeagent/src/agent", "super::", ("report", "vips")),
@@ -69,22 +77,23 @@ fn modules_do_not_import_each_other_in_a_circle() {
         ("lbnodeagent/src/report", "crate::report::", ("lbnode", "routing")),
         ("lbnodeagent/src/vips", "crate::vips::", ("probe", "neighbor")),
     ] {
-        check(
+        assert_acyclic(
             &Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(directory),
             path,
-            known,
+            known_import,
         );
     }
 }
 
 #[test]
-fn the_plugin_is_built_without_the_programs() {
+fn plugin_does_not_depend_on_daemons() {
     let tree = std::process::Command::new(env!("CARGO"))
         .args("tree --frozen --package kubectl-purelb --edges normal --prefix none".split(' '))
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&tree.stdout);
     let crates: BTreeSet<&str> = text.lines().filter_map(|line| line.split(' ').next()).collect();
+
     assert!(crates.contains("decisions"), "{tree:?}");
     for name in ["allocator", "lbnodeagent", "memberlist", "rtnetlink", "tonic"] {
         assert!(!crates.contains(name), "the plugin depends on {name}");
@@ -92,30 +101,36 @@ fn the_plugin_is_built_without_the_programs() {
 }
 
 /// Checks the modules in a directory, which import each other by `path`. `known` is one of them and another one that it imports.
-fn check(sources: &Path, path: &str, known: (&str, &str)) {
-    let modules = modules(sources, path);
-    assert!(modules[known.0].contains(known.1), "{}: {modules:?}", sources.display());
-    let circles = circles(modules);
-    let place = sources.display();
-    assert!(circles.is_empty(), "in {place} these import each other: {circles:?}");
+fn assert_acyclic(sources: &Path, path: &str, known_import: (&str, &str)) {
+    let modules = import_graph(sources, path);
+    assert!(
+        modules[known_import.0].contains(known_import.1),
+        "{}: {modules:?}",
+        sources.display()
+    );
+    let cycles = find_cycles(modules);
+    let directory = sources.display();
+    assert!(cycles.is_empty(), "in {directory} these import each other: {cycles:?}");
 }
 
 /// Each module in a directory, and which others it imports by `path`.
-fn modules(sources: &Path, path: &str) -> BTreeMap<String, BTreeSet<String>> {
+fn import_graph(sources: &Path, path: &str) -> BTreeMap<String, BTreeSet<String>> {
     let mut modules: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for entry in fs::read_dir(sources).unwrap() {
         let file = entry.unwrap().path();
         let name = file.file_stem().unwrap().to_string_lossy().into_owned();
         if file.is_file() && !matches!(name.as_str(), "lib" | "main") {
-            let all = files(&file).into_iter().flat_map(|file| imports(&file, path));
-            modules.insert(name.clone(), all.filter(|other| *other != name).collect());
+            let imported = module_files(&file)
+                .into_iter()
+                .flat_map(|file| imported_modules(&file, path));
+            modules.insert(name.clone(), imported.filter(|other| *other != name).collect());
         }
     }
     modules
 }
 
 /// Removes modules without imports until none is left. The rest forms a circle.
-fn circles(mut modules: BTreeMap<String, BTreeSet<String>>) -> BTreeMap<String, BTreeSet<String>> {
+fn find_cycles(mut modules: BTreeMap<String, BTreeSet<String>>) -> BTreeMap<String, BTreeSet<String>> {
     loop {
         let names: BTreeSet<String> = modules.keys().cloned().collect();
         modules.retain(|_, imports| !imports.is_disjoint(&names));

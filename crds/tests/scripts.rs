@@ -10,12 +10,12 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-fn root() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
 }
 
 /// Creates an empty directory for a test.
-fn directory(name: &str) -> PathBuf {
+fn temp_dir(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let _ = fs::remove_dir_all(&path);
     fs::create_dir_all(&path).unwrap();
@@ -23,47 +23,49 @@ fn directory(name: &str) -> PathBuf {
 }
 
 /// Writes a program for /bin/sh.
-fn program(path: &Path, script: &str) {
+fn write_script(path: &Path, script: &str) {
     fs::write(path, format!("#!/bin/sh\n{script}\n")).unwrap();
     fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
 }
 
-fn text(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
 /// Commands of a target and of its dependencies, in order.
-fn commands(target: &str) -> Vec<String> {
+fn make_dry_run(target: &str) -> Vec<String> {
     let mut make = Command::new("make");
     make.args(["--dry-run", "--no-print-directory", target])
-        .current_dir(root());
+        .current_dir(repo_root());
     let output = make.env_remove("MAKEFLAGS").env_remove("MAKELEVEL").output().unwrap();
-    assert!(output.status.success(), "{}", text(&output));
-    text(&output).lines().map(str::to_owned).collect()
+    assert!(output.status.success(), "{}", combined_output(&output));
+    combined_output(&output).lines().map(str::to_owned).collect()
 }
 
 /// Scripts that fetch or build files for the cache.
 fn fetching_scripts() -> BTreeSet<String> {
     let git = ["grep", "--files-with-matches", "--untracked", "PURELB_CACHE:-"];
-    let output = Command::new("git").args(git).current_dir(root()).output().unwrap();
-    let files = text(&output);
+    let output = Command::new("git").args(git).current_dir(repo_root()).output().unwrap();
+    let files = combined_output(&output);
     let scripts = files
         .lines()
-        .filter(|file| fs::read(root().join(file)).unwrap().starts_with(b"#!"));
+        .filter(|file| fs::read(repo_root().join(file)).unwrap().starts_with(b"#!"));
     scripts.map(str::to_owned).collect()
 }
 
 #[test]
-fn whatever_is_fetched_or_built_is_there_before_a_test_starts() {
+fn tools_are_fetched_before_tests() {
     let scripts = fetching_scripts();
     assert!(scripts.len() >= 7, "{scripts:?}");
+
     for target in ["test", "vm"] {
-        let commands = commands(target);
+        let commands = make_dry_run(target);
         let first_test = commands
             .iter()
             .position(|command| command.contains("cargo test") || command.contains("e2e/labs"))
             .unwrap();
         let before = commands[..first_test].join("\n");
+
         // The virtual node is `make vm`'s alone, and all that this needs besides is Kubernetes and Helm. Compilers for other
         // processors are for releases, and mdBook for the book.
         let needed = scripts.iter().filter(|script| match target {
@@ -77,45 +79,49 @@ fn whatever_is_fetched_or_built_is_there_before_a_test_starts() {
             );
         }
     }
-    let all = commands("test").join("\n");
+
+    let all_commands = make_dry_run("test").join("\n");
     for program in ["build --all", "routing --lab"] {
         assert!(
-            all.find(program).unwrap() < all.find("cargo test").unwrap(),
+            all_commands.find(program).unwrap() < all_commands.find("cargo test").unwrap(),
             "{program}"
         );
     }
 }
 
 #[test]
-fn ci_has_an_empty_cache_of_its_own_and_leaves_none() {
-    let bin = directory("ci");
-    let seen = bin.join("seen");
+fn ci_uses_a_temporary_empty_cache() {
+    let bin = temp_dir("ci");
+    let record = bin.join("seen");
     let script =
         "echo \"$PURELB_CACHE\"; ls -A \"$PURELB_CACHE\" | wc -l; touch \"$PURELB_CACHE/x\"; echo \"$@\"; exit 7";
-    program(&bin.join("make"), &format!("{{ {script}; }} >'{}'", seen.display()));
+    write_script(&bin.join("make"), &format!("{{ {script}; }} >'{}'", record.display()));
+
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
-    let run = Command::new(root().join(".ci/run"))
+    let run = Command::new(repo_root().join(".ci/run"))
         .env("PATH", path)
-        .env("PURELB_CACHE", root())
+        .env("PURELB_CACHE", repo_root())
         .output()
         .unwrap();
-    assert_eq!(run.status.code(), Some(7), "{}", text(&run));
-    let seen = fs::read_to_string(seen).unwrap();
-    let [cache, entries, arguments] = seen.lines().collect::<Vec<_>>()[..] else {
-        panic!("{seen}");
+
+    assert_eq!(run.status.code(), Some(7), "{}", combined_output(&run));
+    let record = fs::read_to_string(record).unwrap();
+    let [cache, entries, arguments] = record.lines().collect::<Vec<_>>()[..] else {
+        panic!("{record}");
     };
     assert_eq!((entries.trim(), arguments), ("0", "test"));
     assert!(
-        !cache.is_empty() && !Path::new(cache).exists() && Path::new(cache) != root(),
+        !cache.is_empty() && !Path::new(cache).exists() && Path::new(cache) != repo_root(),
         "{cache}"
     );
 }
 
 /// Runs the script that fetches the lab's Kubernetes, with an empty cache, the given files in place of the internet, and no Go that works.
-fn kubernetes(name: &str, spoilt: &str) -> (Vec<String>, Output) {
-    let work = directory(name);
+fn fetch_kubernetes(name: &str, corrupt_file: &str) -> (Vec<String>, Output) {
+    let work = temp_dir(name);
     let (bin, cache) = (work.join("bin"), work.join("cache"));
     fs::create_dir(&bin).unwrap();
+
     // The last part of each address is the content. That of etcd is an archive with a list of checksums.
     let curl = r#"for last; do url=$last; done
 while [ "$1" != --output ]; do shift; done
@@ -132,18 +138,20 @@ SPOILT) echo other >"$2" ;;
 *) echo "$file" >"$2" ;;
 esac
 rm -r "$2.d""#;
-    program(&bin.join("curl"), &curl.replace("SPOILT", spoilt));
-    program(&bin.join("go"), "exit 1");
-    program(&bin.join("uname"), "echo x86_64");
-    let output = Command::new(root().join("e2e/kubernetes/build"))
+    write_script(&bin.join("curl"), &curl.replace("SPOILT", corrupt_file));
+    write_script(&bin.join("go"), "exit 1");
+    write_script(&bin.join("uname"), "echo x86_64");
+
+    let output = Command::new(repo_root().join("e2e/kubernetes/build"))
         .env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()))
         .env("PURELB_CACHE", &cache)
         .env_remove("KUBEBUILDER_ASSETS")
         .env_remove("KUBERNETES")
         .output()
         .unwrap();
-    let kept = fs::read_dir(&cache).unwrap().next().unwrap().unwrap().path();
-    let names = fs::read_dir(kept).unwrap();
+
+    let cache_entry = fs::read_dir(&cache).unwrap().next().unwrap().unwrap().path();
+    let names = fs::read_dir(cache_entry).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<_> = names.filter(|name| !name.starts_with('.')).collect();
     names.sort();
@@ -151,78 +159,81 @@ rm -r "$2.d""#;
 }
 
 #[test]
-fn released_programs_are_downloaded_and_what_is_not_as_its_checksum_says_is_built() {
-    let all = [
+fn bad_kubernetes_download_falls_back_to_build() {
+    let expected = [
         "etcd",
         "kube-apiserver",
         "kube-controller-manager",
         "kube-proxy",
         "kubectl",
     ];
-    let (had, output) = kubernetes("kubernetes-released", "nothing");
-    assert!(output.status.success(), "{}", text(&output));
-    assert_eq!(had, all, "{}", text(&output));
 
-    let (had, output) = kubernetes("kubernetes-spoilt", "kube-proxy");
-    let said = text(&output);
-    assert!(!output.status.success(), "Go does not work: {said}");
-    assert!(!had.iter().any(|name| name == "kube-proxy"), "{had:?}");
-    assert!(said.contains("kube-proxy is not what its checksum says"), "{said}");
-    assert!(said.contains("building kube-proxy, kubectl of Kubernetes"), "{said}");
+    let (fetched, output) = fetch_kubernetes("kubernetes-released", "nothing");
+    assert!(output.status.success(), "{}", combined_output(&output));
+    assert_eq!(fetched, expected, "{}", combined_output(&output));
+
+    let (fetched, output) = fetch_kubernetes("kubernetes-spoilt", "kube-proxy");
+    let text = combined_output(&output);
+    assert!(!output.status.success(), "Go does not work: {text}");
+    assert!(!fetched.iter().any(|name| name == "kube-proxy"), "{fetched:?}");
+    assert!(text.contains("kube-proxy is not what its checksum says"), "{text}");
+    assert!(text.contains("building kube-proxy, kubectl of Kubernetes"), "{text}");
 }
 
-/// Runs `make deny`'s script with a cargo-deny that does as it is told.
-fn deny(name: &str, script: &str) -> (bool, String) {
-    let stub = directory(name).join("cargo-deny");
-    program(&stub, script);
-    let output = Command::new(root().join(".ci/deny"))
+/// Runs the script of `make deny` with `script` in place of cargo-deny.
+fn run_deny(name: &str, script: &str) -> (bool, String) {
+    let stub = temp_dir(name).join("cargo-deny");
+    write_script(&stub, script);
+    let output = Command::new(repo_root().join(".ci/deny"))
         .env("CARGO_DENY", stub)
         .output()
         .unwrap();
-    (output.status.success(), text(&output))
+    (output.status.success(), combined_output(&output))
 }
 
 #[test]
-fn a_database_of_advisories_that_is_out_of_reach_is_told_and_no_failure() {
-    let (passed, said) = deny(
+fn unreachable_advisory_db_only_warns() {
+    let (passed, text) = run_deny(
         "deny-offline",
         r#"case "$*" in *"fetch db"*) echo 'no such host' >&2; exit 1;; esac; echo "did $*""#,
     );
-    assert!(passed, "{said}");
-    assert!(said.contains("check licenses bans sources"), "{said}");
+    assert!(passed, "{text}");
+    assert!(text.contains("check licenses bans sources"), "{text}");
     assert!(
-        said.contains("advisories not checked: ") && said.contains("(no such host)"),
-        "{said}"
+        text.contains("advisories not checked: ") && text.contains("(no such host)"),
+        "{text}"
     );
-    assert!(!said.contains("check advisories"), "{said}");
+    assert!(!text.contains("check advisories"), "{text}");
 }
 
 #[test]
-fn an_advisory_and_a_forbidden_licence_fail() {
+fn advisory_or_forbidden_license_fails() {
     for failing in ["check advisories", "check licenses bans sources"] {
-        let (passed, said) = deny(
+        let (passed, text) = run_deny(
             "deny-fails",
             &format!(r#"echo "did $*"; case "$*" in *"{failing}"*) exit 1;; esac"#),
         );
-        assert!(!passed, "{failing}: {said}");
-        assert!(!said.contains("not checked"), "{said}");
+        assert!(!passed, "{failing}: {text}");
+        assert!(!text.contains("not checked"), "{text}");
     }
-    let (passed, said) = deny("deny-passes", r#"echo "did $*""#);
-    assert!(passed && said.contains("check advisories"), "{said}");
+    let (passed, text) = run_deny("deny-passes", r#"echo "did $*""#);
+    assert!(passed && text.contains("check advisories"), "{text}");
 }
 
 /// Packs an image of one file and returns its archive's index, its manifest and the directory it is in.
-fn pack(name: &str, variables: &[(&str, &str)]) -> (Value, Value, PathBuf) {
-    let work = directory(name);
+fn pack_image(name: &str, variables: &[(&str, &str)]) -> (Value, Value, PathBuf) {
+    let work = temp_dir(name);
     fs::create_dir(work.join("root")).unwrap();
     fs::write(work.join("root/daemon"), "x").unwrap();
-    let mut pack = Command::new(root().join("images/pack"));
+
+    let mut pack = Command::new(repo_root().join("images/pack"));
     pack.arg("registry.example:5000/purelb/daemon:1")
         .arg(work.join("root"))
         .arg(work.join("daemon.tar"));
     let output = pack.envs(variables.iter().copied()).output().unwrap();
-    assert!(output.status.success(), "{}", text(&output));
-    let file = |path: &str| -> Value {
+    assert!(output.status.success(), "{}", combined_output(&output));
+
+    let read_entry = |path: &str| -> Value {
         let tar = ["--extract", "--to-stdout", "--file"];
         let output = Command::new("tar")
             .args(tar)
@@ -232,14 +243,15 @@ fn pack(name: &str, variables: &[(&str, &str)]) -> (Value, Value, PathBuf) {
             .unwrap();
         serde_json::from_slice(&output.stdout).unwrap()
     };
-    let index = file("./index.json");
+
+    let index = read_entry("./index.json");
     let digest = index["manifests"][0]["digest"].as_str().unwrap();
-    let manifest = file(&format!("./blobs/{}", digest.replace(':', "/")));
+    let manifest = read_entry(&format!("./blobs/{}", digest.replace(':', "/")));
     (index, manifest, work)
 }
 
 #[test]
-fn an_image_says_of_which_commit_it_is_and_its_provenance_names_its_digest() {
+fn image_provenance_names_commit_and_digest() {
     let commit = "0123456789abcdef0123456789abcdef01234567";
     let materials = r#"[{"uri": "pkg:deb/debian/libc6@2", "digest": {"sha256": "00"}}]"#;
     let variables = [
@@ -247,10 +259,12 @@ fn an_image_says_of_which_commit_it_is_and_its_provenance_names_its_digest() {
         ("MATERIALS", materials),
         ("LABELS", r#"{"a": "b"}"#),
     ];
-    let (index, manifest, work) = pack("pack", &variables);
+    let (index, manifest, work) = pack_image("pack", &variables);
+
     let annotations = &manifest["annotations"];
     assert_eq!(annotations["org.opencontainers.image.revision"], commit);
     assert_eq!(annotations["a"], "b");
+
     let statement = fs::read_to_string(work.join("daemon.intoto.json")).unwrap();
     let statement: Value = serde_json::from_str(&statement).unwrap();
     let subject = &statement["subject"][0];
@@ -260,13 +274,14 @@ fn an_image_says_of_which_commit_it_is_and_its_provenance_names_its_digest() {
     let dependencies = &statement["predicate"]["buildDefinition"]["resolvedDependencies"];
     assert_eq!(dependencies[0]["digest"]["gitCommit"], commit);
     assert_eq!(dependencies[1]["uri"], "pkg:deb/debian/libc6@2");
+
     // Packed again it is the same image.
-    assert_eq!(pack("pack", &variables).0, index);
+    assert_eq!(pack_image("pack", &variables).0, index);
 }
 
 #[test]
-fn an_image_of_changed_sources_claims_no_commit() {
-    let (_, manifest, work) = pack("pack-dirty", &[("REVISION", "0123-dirty"), ("MATERIALS", "[]")]);
+fn dirty_image_claims_no_commit() {
+    let (_, manifest, work) = pack_image("pack-dirty", &[("REVISION", "0123-dirty"), ("MATERIALS", "[]")]);
     assert_eq!(
         manifest["annotations"]["org.opencontainers.image.revision"],
         "0123-dirty"
@@ -302,14 +317,14 @@ fn forge_commands(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn forges_run_targets_of_the_makefile_and_nothing_else() {
-    let makefile = fs::read_to_string(root().join("Makefile")).unwrap();
+fn ci_workflows_run_only_make_targets() {
+    let makefile = fs::read_to_string(repo_root().join("Makefile")).unwrap();
     for file in [
         ".github/workflows/test.yml",
         ".github/workflows/release.yml",
         ".gitlab-ci.yml",
     ] {
-        let text = fs::read_to_string(root().join(file)).unwrap();
+        let text = fs::read_to_string(repo_root().join(file)).unwrap();
         let commands = forge_commands(&text);
         assert!(!commands.is_empty() && !text.contains("before_script"), "{file}");
         for command in commands {
@@ -323,20 +338,24 @@ fn forges_run_targets_of_the_makefile_and_nothing_else() {
     }
 }
 
-/// Runs a script of `images/` that is to refuse what it is given, and returns what it says.
-fn refused(script: &str, arguments: &[&str], variables: &[(&str, &str)]) -> String {
-    let mut command = Command::new(root().join("images").join(script));
+/// Runs a script of `images/` that must fail, and returns its output.
+fn run_failing_script(script: &str, arguments: &[&str], variables: &[(&str, &str)]) -> String {
+    let mut command = Command::new(repo_root().join("images").join(script));
     let output = command
         .args(arguments)
         .envs(variables.iter().copied())
         .output()
         .unwrap();
-    assert!(!output.status.success(), "{script} {arguments:?}: {}", text(&output));
-    text(&output)
+    assert!(
+        !output.status.success(),
+        "{script} {arguments:?}: {}",
+        combined_output(&output)
+    );
+    combined_output(&output)
 }
 
 #[test]
-fn a_release_that_cannot_be_right_is_refused_before_anything_is_built() {
+fn invalid_release_fails_before_building() {
     let version = env!("CARGO_PKG_VERSION");
     let cases = [
         (vec!["1.2"], vec![], "is not like 1.2.3"),
@@ -357,24 +376,29 @@ fn a_release_that_cannot_be_right_is_refused_before_anything_is_built() {
             "no private key of the curve P-256",
         ),
     ];
+
     for (arguments, variables, expected) in cases {
-        let said = refused("release", &arguments, &variables);
-        assert!(said.contains(expected), "{arguments:?} {variables:?}: {said}");
+        let text = run_failing_script("release", &arguments, &variables);
+        assert!(text.contains(expected), "{arguments:?} {variables:?}: {text}");
     }
 }
 
 #[test]
-fn a_release_that_was_changed_or_names_no_registry_is_not_published() {
-    let release = directory("publish");
+fn publish_rejects_bad_checksum_or_registry() {
+    let release = temp_dir("publish");
     fs::create_dir(release.join("images")).unwrap();
     fs::write(release.join("images/allocator.tar"), "").unwrap();
     let sums = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855  images/allocator.tar\n";
     fs::write(release.join("SHA256SUMS"), sums.replace('e', "0")).unwrap();
     let path = release.to_string_lossy().into_owned();
-    assert!(refused("publish", &[&path], &[]).contains("is not what its SHA256SUMS says"));
-    assert!(refused("publish", &["/nowhere"], &[]).contains("REGISTRY"), "its usage");
 
-    let (index, _, work) = pack("publish-named", &[]);
+    assert!(run_failing_script("publish", &[&path], &[]).contains("is not what its SHA256SUMS says"));
+    assert!(
+        run_failing_script("publish", &["/nowhere"], &[]).contains("REGISTRY"),
+        "its usage"
+    );
+
+    let (index, _, work) = pack_image("publish-named", &[]);
     assert!(index["manifests"][0]["annotations"].is_object());
     fs::rename(work.join("daemon.tar"), release.join("images/allocator.tar")).unwrap();
     let sum = Command::new("sha256sum")
@@ -383,6 +407,6 @@ fn a_release_that_was_changed_or_names_no_registry_is_not_published() {
         .output()
         .unwrap();
     fs::write(release.join("SHA256SUMS"), sum.stdout).unwrap();
-    let said = refused("publish", &[&path], &[("REGISTRY", "localhost/bellwether")]);
-    assert!(said.contains("which is no registry"), "{said}");
+    let text = run_failing_script("publish", &[&path], &[("REGISTRY", "localhost/bellwether")]);
+    assert!(text.contains("which is no registry"), "{text}");
 }

@@ -1,10 +1,10 @@
 //! Clients of the API server that notice when the other end of a connection has vanished.
 //!
-//! A server that loses power closes no connection, and a watch only listens: without more it would wait for five minutes. So:
+//! A server that loses power closes no connection, and a watch only receives, so it would wait for five minutes. Two
+//! mechanisms prevent that:
 //!
-//! - The kernel probes every silent connection and closes one whose other end does not acknowledge ([`SILENT`], [`GONE`]).
-//! - An answer must begin, and a watch must bring something, within some time ([`Patience`]), whoever acknowledges: a proxy does so for
-//!   servers that are dead.
+//! - TCP keepalive closes a connection whose peer does not acknowledge ([`KEEPALIVE_IDLE_TIME`], [`TCP_USER_TIMEOUT`]).
+//! - Responses and watches have timeouts ([`ClientTimeouts`]), because a proxy acknowledges packets for a dead server.
 
 use std::time::Duration;
 
@@ -20,71 +20,74 @@ use tokio::time::{Instant, timeout};
 use tower::retry::RetryLayer;
 use tower::{BoxError, ServiceBuilder};
 
-use crate::pages::Pages;
-use crate::write::refusal;
+use crate::paging::AdaptivePager;
+use crate::request::read_rejection;
 
-/// Silence after which the kernel probes a connection.
-const SILENT: Duration = Duration::from_secs(10);
-/// Time between two probes.
-const PROBE: Duration = Duration::from_secs(5);
-/// Time without an acknowledgement after which a connection is closed: of data, or of probes, of which two are lost then.
-const GONE: Duration = Duration::from_secs(20);
+const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time without an acknowledgement after which a connection is closed. On an idle connection, two probes are lost by
+/// then.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Limits for servers that acknowledge packets and say nothing.
+/// Timeouts for servers that acknowledge packets but send nothing.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
-    /// Longest wait for the beginning of an answer, and for all of a listing's page.
-    pub(crate) answer: Duration,
-    /// Silence of a watch after which it begins anew with a listing. The API server may also have lost its past, as when etcd is restored
-    /// from a snapshot: then it has nothing to say about a version that it never had.
-    pub(crate) quiet: Duration,
+pub(crate) struct ClientTimeouts {
+    /// Longest wait for the head of a response, or for a whole page of a listing.
+    pub(crate) response: Duration,
+    /// Idle time after which a watch restarts with a listing. A watch is also silent if etcd was restored from a
+    /// snapshot that is older than the watch's resourceVersion.
+    pub(crate) watch_idle: Duration,
 }
 
-impl Patience {
-    /// The API server ends requests after a minute, and sends a bookmark every minute: two are missing here, and one may be late.
-    pub(crate) const USUAL: Self = Self {
-        answer: Duration::from_mins(1),
-        quiet: Duration::from_secs(150),
+impl ClientTimeouts {
+    /// The API server ends requests after a minute, and sends a bookmark every minute. `watch_idle` allows for one late
+    /// bookmark.
+    pub(crate) const DEFAULT: Self = Self {
+        response: Duration::from_mins(1),
+        watch_idle: Duration::from_secs(150),
     };
 
-    async fn answered<T>(self, answer: impl Future<Output = Result<T, BoxError>>) -> Result<T, BoxError> {
-        let answer = timeout(self.answer, answer).await;
-        answer.unwrap_or_else(|_| Err(format!("the API server did not answer within {:?}", self.answer).into()))
+    async fn limit_response_time<T>(self, response: impl Future<Output = Result<T, BoxError>>) -> Result<T, BoxError> {
+        let response = timeout(self.response, response).await;
+        response.unwrap_or_else(|_| Err(format!("the API server did not answer within {:?}", self.response).into()))
     }
 }
 
-/// A watch that ends sooner and brings nothing has failed.
-const SHORTEST_WATCH: Duration = Duration::from_secs(1);
-/// The line with which the API server says that a watch has to begin with a listing. The first line break ends an unfinished event.
-const EXPIRED: &[u8] = br#"
+/// A watch that ends sooner without any data has failed.
+const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
+/// The API server's event that makes a watcher list again. The first line break ends an unfinished event.
+const WATCH_EXPIRED_EVENT: &[u8] = br#"
 {"type":"ERROR","object":{"kind":"Status","status":"Failure","reason":"Expired","code":410,"message":"the watch was silent for too long"}}
 "#;
 
-/// A client that reaches the API server as `config` says.
+/// Creates a client with keepalive and timeouts.
 ///
 /// # Errors
 /// When the configuration has certificates or credentials that cannot be read, or names a proxy.
 pub fn connect(config: Config) -> kube::Result<Client> {
-    connect_with(config, Patience::USUAL)
+    connect_with_timeouts(config, ClientTimeouts::DEFAULT)
 }
 
-fn connect_with(config: Config, patience: Patience) -> kube::Result<Client> {
+fn connect_with_timeouts(config: Config, timeouts: ClientTimeouts) -> kube::Result<Client> {
     if config.proxy_url.is_some() {
-        // kube knows what it supports.
+        // Leave proxies to kube, which reports what it does not support.
         return Client::try_from(config);
     }
+
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
-    tcp.set_keepalive(Some(SILENT));
-    tcp.set_keepalive_interval(Some(PROBE));
-    tcp.set_tcp_user_timeout(Some(GONE));
-    tcp.set_connect_timeout(Some(GONE));
+    tcp.set_keepalive(Some(KEEPALIVE_IDLE_TIME));
+    tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+    tcp.set_connect_timeout(Some(TCP_USER_TIMEOUT));
+
     let connector = config.rustls_https_connector_with_connector(tcp)?;
     let http: HttpClient<_, Body> = HttpClient::builder(TokioExecutor::new()).build(connector);
     let send = tower::service_fn(move |request| {
-        let answer = http.request(request);
-        async move { patience.answered(async { Ok(answer.await?) }).await }
+        let response = http.request(request);
+        async move { timeouts.limit_response_time(async { Ok(response.await?) }).await }
     });
+
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .option_layer(
@@ -99,29 +102,33 @@ fn connect_with(config: Config, patience: Patience) -> kube::Result<Client> {
     Ok(Client::new(service, config.default_namespace))
 }
 
-/// A client for watches. Its listings come in pages of a fitting length ([`Pages`]), each within a time limit, and its watches end when the
-/// API server is silent. If a listing or a watch is refused, the error is a [`crate::WriteError`], which has the time that the server asks for.
-pub(crate) fn for_watches(client: Client, patience: Patience) -> Client {
+/// Adds adaptive paging ([`AdaptivePager`]), a timeout for each page, and an idle timeout for watches. A rejected
+/// listing or watch fails with a [`crate::ApiError`], which carries `Retry-After`.
+pub(crate) fn wrap_for_watches(client: Client, timeouts: ClientTimeouts) -> Client {
     let namespace = client.default_namespace().to_owned();
-    let pages = Pages::default();
+    let pager = AdaptivePager::default();
+
     let service = tower::service_fn(move |request: Request<Body>| {
-        let (client, pages) = (client.clone(), pages.clone());
+        let (client, pager) = (client.clone(), pager.clone());
         async move {
-            let is_page = Pages::has(request.uri());
+            let is_page = AdaptivePager::is_paged_listing(request.uri());
             let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
-            let answer = if is_page {
-                patience.answered(pages.list(&client, request)).await?
+
+            let response = if is_page {
+                timeouts.limit_response_time(pager.fetch_page(&client, request)).await?
             } else {
                 client.send(request).await?
             };
-            if (is_page || is_watch) && !answer.status().is_success() {
-                return Err(patience.answered(refusal(answer)).await?.into());
+
+            if (is_page || is_watch) && !response.status().is_success() {
+                return Err(timeouts.limit_response_time(read_rejection(response)).await?.into());
             }
-            Ok::<_, BoxError>(answer.map(|body| {
+
+            Ok::<_, BoxError>(response.map(|body| {
                 if is_watch {
-                    watched(body, patience.quiet)
+                    with_idle_timeout(body, timeouts.watch_idle)
                 } else {
-                    whole(body)
+                    box_body(body)
                 }
             }))
         }
@@ -129,37 +136,41 @@ pub(crate) fn for_watches(client: Client, patience: Patience) -> Client {
     Client::new(service, namespace)
 }
 
-/// The body of an answer: one that was read already, or one that goes on.
-type Answer = UnsyncBoxBody<Bytes, BoxError>;
+type ResponseBody = UnsyncBoxBody<Bytes, BoxError>;
 
-fn whole(body: Body) -> Answer {
+fn box_body(body: Body) -> ResponseBody {
     body.map_err(BoxError::from).boxed_unsync()
 }
 
-/// Passes on what a watch brings, until it is silent for too long.
-fn watched(body: Body, quiet: Duration) -> Answer {
+/// Forwards the frames of a watch, and ends it after `idle_timeout` without data.
+fn with_idle_timeout(body: Body, idle_timeout: Duration) -> ResponseBody {
     #[derive(PartialEq)]
     enum WatchPhase {
         New,
-        Going,
-        Over,
+        Streaming,
+        Ended,
     }
-    let began = Instant::now();
-    let frames = stream::unfold((body, WatchPhase::New), move |(mut body, state)| async move {
-        if state == WatchPhase::Over {
+
+    let started_at = Instant::now();
+    let frames = stream::unfold((body, WatchPhase::New), move |(mut body, phase)| async move {
+        if phase == WatchPhase::Ended {
             return None;
         }
-        let (frame, state) = match timeout(quiet, body.frame()).await {
-            Ok(Some(Ok(frame))) => (Ok(frame), WatchPhase::Going),
-            Ok(Some(Err(error))) => (Err(error.into()), WatchPhase::Over),
-            // Without an error the next one would begin at once, and so on.
-            Ok(None) if state == WatchPhase::New && began.elapsed() < SHORTEST_WATCH => {
-                (Err("the API server ended a watch at once".into()), WatchPhase::Over)
+
+        let (frame, phase) = match timeout(idle_timeout, body.frame()).await {
+            Ok(Some(Ok(frame))) => (Ok(frame), WatchPhase::Streaming),
+            Ok(Some(Err(error))) => (Err(error.into()), WatchPhase::Ended),
+            // Without an error the watcher would restart in a tight loop.
+            Ok(None) if phase == WatchPhase::New && started_at.elapsed() < MIN_WATCH_DURATION => {
+                (Err("the API server ended a watch at once".into()), WatchPhase::Ended)
             }
             Ok(None) => return None,
-            Err(_) => (Ok(Frame::data(Bytes::from_static(EXPIRED))), WatchPhase::Over),
+            Err(_) => (
+                Ok(Frame::data(Bytes::from_static(WATCH_EXPIRED_EVENT))),
+                WatchPhase::Ended,
+            ),
         };
-        Some((frame, (body, state)))
+        Some((frame, (body, phase)))
     });
     StreamBody::new(frames).boxed_unsync()
 }
@@ -171,55 +182,64 @@ mod tests {
 
     use super::*;
 
-    /// The kernel's table of connections names the timer that runs for each: 02 is that for probes, in hundredths of a second.
+    /// `/proc/net/tcp` shows the running timer of each connection. 02 is keepalive, in hundredths of a second.
     #[tokio::test]
-    async fn silent_connections_are_probed() {
+    async fn idle_connection_has_keepalive_timer() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", server.local_addr().unwrap());
         let client = connect(Config::new(address.parse().unwrap())).unwrap();
         let watch = tokio::spawn(async move {
-            let answer = client
+            let response = client
                 .send(Request::get("/api").body(Body::empty()).unwrap())
                 .await
                 .unwrap();
-            answer.into_body().collect().await
+            response.into_body().collect().await
         });
+
         let (mut connection, peer) = server.accept().await.unwrap();
         let _ = connection.read(&mut [0; 4096]).await.unwrap();
         connection
             .write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
             .await
             .unwrap();
+
         let port = format!(":{:04X}", peer.port());
-        let probed_in = async {
+        let keepalive_timer = async {
             loop {
                 let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
                 let timer = table.lines().find_map(|line| {
                     let fields: Vec<&str> = line.split_whitespace().collect();
                     fields.get(1)?.ends_with(&port).then(|| fields.get(5).copied())?
                 });
-                if let Some(left) = timer.and_then(|timer| timer.strip_prefix("02:")) {
-                    return u64::from_str_radix(left, 16).unwrap();
+                if let Some(remaining) = timer.and_then(|timer| timer.strip_prefix("02:")) {
+                    return u64::from_str_radix(remaining, 16).unwrap();
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let left = timeout(GONE, probed_in).await.expect("no timer for probes runs");
-        assert!(left <= 100 * SILENT.as_secs(), "{left} hundredths of a second");
+
+        let remaining = timeout(TCP_USER_TIMEOUT, keepalive_timer)
+            .await
+            .expect("no timer for probes runs");
+        assert!(
+            remaining <= 100 * KEEPALIVE_IDLE_TIME.as_secs(),
+            "{remaining} hundredths of a second"
+        );
         watch.abort();
     }
 
     #[tokio::test]
-    async fn a_server_that_never_answers_is_given_up() {
+    async fn request_to_silent_server_times_out() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", server.local_addr().unwrap());
-        let patience = Patience {
-            answer: Duration::from_millis(100),
-            ..Patience::USUAL
+        let timeouts = ClientTimeouts {
+            response: Duration::from_millis(100),
+            ..ClientTimeouts::DEFAULT
         };
-        let client = connect_with(Config::new(address.parse().unwrap()), patience).unwrap();
-        let answer = client.request_text(Request::get("/api").body(Vec::new()).unwrap());
-        let error = answer.await.unwrap_err().to_string();
+        let client = connect_with_timeouts(Config::new(address.parse().unwrap()), timeouts).unwrap();
+
+        let response = client.request_text(Request::get("/api").body(Vec::new()).unwrap());
+        let error = response.await.unwrap_err().to_string();
         assert!(error.contains("did not answer"), "{error}");
     }
 }

@@ -1,17 +1,16 @@
 //! Metrics and health over HTTP, each on a listener of its own: `/metrics` for Prometheus, `/healthz` and `/readyz` for
 //! the kubelet.
 //!
-//! - `/metrics`: what Prometheus reads; with [`Listen::metrics_auth`] over TLS, and only for those whom the API server
-//!   lets.
-//! - `/state`, for the same: what the program knows, as JSON, asked of its loop when somebody wants it ([`crate::asked`]). `kubectl purelb`
-//!   reads it through the API server, which connects from a control-plane node, a tunnel's Pod or a host outside the cluster. So the port
-//!   is not limited to certain addresses.
+//! - `/metrics`: with [`ListenFlags::metrics_auth`] over TLS, and only for users that the API server authorizes.
+//! - `/state`, with the same access: the program's state as JSON ([`crate::state_request`]). `kubectl purelb` reads it
+//!   through the API server, which connects from a control-plane node, a tunnel's Pod or a host outside the cluster. So
+//!   the port is not limited to certain addresses.
 //! - `/healthz`: 200 while the process answers.
-//! - `/readyz`: 200 once [`Ready::set`] said so, else 503; the body names what is missing.
+//! - `/readyz`: 200 or 503, by [`Readiness::set`]. The body names what is missing.
 //!
-//! Both ports can be reached by strangers, so a connection has one request, [`HEAD_SIZE`] bytes and [`HEAD_TIME`] for its
-//! head and [`WHOLE_TIME`] for everything, and [`MOST_OPEN`] are open at once. One more closes the oldest of the address
-//! that has the most: whoever floods a port crowds out himself, and a probe that takes a millisecond gets through.
+//! Untrusted clients can reach both ports. So a connection serves one request, within [`MAX_HEADER_BYTES`],
+//! [`HEADER_TIMEOUT`] and [`CONNECTION_TIMEOUT`]. Beyond [`MAX_CONNECTIONS`], a new connection evicts the oldest one of
+//! the peer that has the most. A flood then evicts its own connections, and probes get through.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -42,36 +41,34 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::asked::{Questions, StateRequests};
-use crate::review::{Answer, Reviewer};
+use crate::auth::{AccessDecision, MetricsAuthorizer};
+use crate::state_request::{StateRequester, StateRequests};
 
-const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-const JSON: &str = "application/json";
+const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const JSON_CONTENT_TYPE: &str = "application/json";
 
-/// Connections of one listener.
-const MOST_OPEN: usize = 16;
-/// The request's first line and headers, in bytes.
-const HEAD_SIZE: usize = 16 * 1024;
-/// How long they may take to come.
-const HEAD_TIME: Duration = Duration::from_secs(5);
-/// How long a connection lasts.
-const WHOLE_TIME: Duration = Duration::from_secs(10);
-/// Wait after a connection could not be accepted, as without file descriptors, and while a port is in use.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Per listener.
+const MAX_CONNECTIONS: usize = 16;
+/// Includes the request line.
+const MAX_HEADER_BYTES: usize = 16 * 1024;
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay after `accept` fails, as without file descriptors, and while a port is in use.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a port may be in use. When a process is killed, the kernel frees its port only after the last thread has ended, and its
 /// successor may start sooner.
-const PORT_IN_USE: Duration = Duration::from_secs(5);
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often an agent without connections checks whether its node still has the address of `/metrics`.
-const ADDRESS_CHECK: Duration = Duration::from_secs(10);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Addresses for documentation (RFC 5737, RFC 3849), which only a default route leads to.
-const ANYWHERE: [IpAddr; 2] = [
+const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
 /// Ports and addresses of metrics and health.
 #[derive(Args, Clone, Debug)]
-pub struct Listen {
+pub struct ListenFlags {
     /// Port of /metrics. 0 turns it off.
     #[arg(long, env = "PURELB_PORT", default_value_t = 7472)]
     pub port: u16,
@@ -91,18 +88,18 @@ pub struct Listen {
     pub health_address: Option<IpAddr>,
 }
 
-/// Whether the process does its work, as `/readyz` says. Cheap to clone.
+/// The result of `/readyz`. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Ready(Arc<watch::Sender<Result<(), &'static str>>>);
+pub struct Readiness(Arc<watch::Sender<Result<(), &'static str>>>);
 
-impl Ready {
+impl Readiness {
     fn new() -> Self {
         Self(Arc::new(watch::Sender::new(Err("starting"))))
     }
 
-    /// Sets whether the process does its work, or what it waits for.
+    /// Marks the process ready, or names what it waits for.
     pub fn set(&self, state: Result<(), &'static str>) {
-        self.0.send_modify(|known| *known = state);
+        self.0.send_modify(|current| *current = state);
     }
 
     fn get(&self) -> Result<(), &'static str> {
@@ -113,9 +110,9 @@ impl Ready {
 /// Counters of both processes. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct ClientMetrics {
-    /// Changes of objects taken note of.
+    /// Watch events received.
     pub updates: Counter,
-    /// Requests of ours that the API server refused or did not answer.
+    /// Requests that the API server rejected or did not answer.
     pub update_errors: Counter,
     /// Events that were never written.
     pub events_dropped: Counter,
@@ -124,11 +121,12 @@ pub struct ClientMetrics {
 }
 
 impl ClientMetrics {
-    /// Makes a registry with these in it; others join them with the same prefix `purelb_`.
+    /// Creates a registry with these metrics and the prefix `purelb_`.
     pub fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix("purelb");
         let version = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "Version of the program", version);
+
         let client = registry.sub_registry_with_prefix("k8s_client");
         client.register("updates", "Changed objects received", self.updates.clone());
         client.register(
@@ -146,220 +144,242 @@ impl ClientMetrics {
             "1 once the configuration was read",
             self.config_loaded.clone(),
         );
+
         registry
     }
 }
 
-/// Serves until the process ends. `own` is the host's address, for a process in its host's network; `None`: all addresses
-/// of a network of its own. `client` asks the API server who may read metrics. The questions are for the loop of the process.
+/// Starts the HTTP servers, which run until the process ends. `node_ip` is for a process in the host's network; with
+/// `None` they listen on all addresses. `client` authorizes readers of metrics. The main loop must answer the returned
+/// state requests.
 ///
 /// # Errors
 /// When a port is taken or an address is not this host's, naming both.
-pub async fn serve(
-    listen: &Listen,
-    own: Option<IpAddr>,
+pub async fn serve_http(
+    listen: &ListenFlags,
+    node_ip: Option<IpAddr>,
     registry: Registry,
     client: &Client,
-) -> anyhow::Result<(Ready, Questions)> {
-    let ready = Ready::new();
-    let (requests, questions) = StateRequests::new();
+) -> anyhow::Result<(Readiness, StateRequests)> {
+    let readiness = Readiness::new();
+    let (state_requester, state_requests) = StateRequester::new();
+
     if listen.port != 0 {
-        let listener = bind(listen.metrics_address.or(own), listen.port)
+        let listener = bind_listener(listen.metrics_address.or(node_ip), listen.port)
             .await
-            .with_context(|| taken("metrics", listen.port, "PURELB_PORT"))?;
+            .with_context(|| bind_error_message("metrics", listen.port, "PURELB_PORT"))?;
         let (tls, reviewer) = if listen.metrics_auth {
-            (Some(crate::tls::acceptor()?), Some(Reviewer::new(client.clone())))
+            (
+                Some(crate::tls::self_signed_acceptor()?),
+                Some(MetricsAuthorizer::new(client.clone())),
+            )
         } else {
             (None, None)
         };
-        let service = Service::Metrics {
+
+        let service = HttpService::Metrics {
             registry,
             reviewer,
-            ready: ready.clone(),
-            requests,
+            readiness: readiness.clone(),
+            state_requester,
         };
-        let follows = own.is_some() && listen.metrics_address.is_none();
-        tokio::spawn(take_connections(listener, follows, tls, Arc::new(service)));
+        let follows_node_ip = node_ip.is_some() && listen.metrics_address.is_none();
+        tokio::spawn(accept_connections(listener, follows_node_ip, tls, Arc::new(service)));
     }
+
     if listen.health_port != 0 {
-        let loopback = own.map(|_| Ipv4Addr::LOCALHOST.into());
-        let listener = bind(listen.health_address.or(loopback), listen.health_port)
+        let loopback = node_ip.map(|_| Ipv4Addr::LOCALHOST.into());
+        let listener = bind_listener(listen.health_address.or(loopback), listen.health_port)
             .await
-            .with_context(|| taken("health", listen.health_port, "PURELB_HEALTH_PORT"))?;
-        let service = Service::Health(ready.clone());
-        tokio::spawn(take_connections(listener, false, None, Arc::new(service)));
+            .with_context(|| bind_error_message("health", listen.health_port, "PURELB_HEALTH_PORT"))?;
+        let service = HttpService::Health(readiness.clone());
+        tokio::spawn(accept_connections(listener, false, None, Arc::new(service)));
     }
-    Ok((ready, questions))
+
+    Ok((readiness, state_requests))
 }
 
-fn taken(what: &str, port: u16, variable: &str) -> String {
-    format!("cannot serve {what} on port {port}: set {variable} to another, or to 0 to turn it off")
+fn bind_error_message(endpoint: &str, port: u16, variable: &str) -> String {
+    format!("cannot serve {endpoint} on port {port}: set {variable} to another, or to 0 to turn it off")
 }
 
-async fn bind(address: Option<IpAddr>, port: u16) -> anyhow::Result<TcpListener> {
-    let until = Instant::now() + PORT_IN_USE;
-    let bind = async |address: IpAddr| {
+async fn bind_listener(address: Option<IpAddr>, port: u16) -> anyhow::Result<TcpListener> {
+    let deadline = Instant::now() + BIND_TIMEOUT;
+    let bind_with_retry = async |address: IpAddr| {
         loop {
             match TcpListener::bind(SocketAddr::new(address, port)).await {
-                Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < until => sleep(PAUSE).await,
+                Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
+                    sleep(RETRY_DELAY).await;
+                }
                 listener => return listener.with_context(|| format!("listening on {address}")),
             }
         }
     };
+
     match address {
-        Some(address) => bind(address).await,
+        Some(address) => bind_with_retry(address).await,
         // Without IPv6 in the kernel, IPv4 alone.
-        None => match bind(Ipv6Addr::UNSPECIFIED.into()).await {
+        None => match bind_with_retry(Ipv6Addr::UNSPECIFIED.into()).await {
             Ok(listener) => Ok(listener),
-            Err(_) => bind(Ipv4Addr::UNSPECIFIED.into()).await,
+            Err(_) => bind_with_retry(Ipv4Addr::UNSPECIFIED.into()).await,
         },
     }
 }
 
-/// Service behind a listener.
 #[expect(
     clippy::large_enum_variant,
     reason = "a process has two of these, and for as long as it lives"
 )]
-enum Service {
+enum HttpService {
     Metrics {
         registry: Registry,
-        reviewer: Option<Reviewer>,
-        /// Said here, too: an agent's health is on 127.0.0.1, where nobody else can ask why it is not ready.
-        ready: Ready,
-        /// Where the loop is asked.
-        requests: StateRequests,
+        reviewer: Option<MetricsAuthorizer>,
+        /// Also served here, because an agent's health port is on 127.0.0.1, which other hosts cannot reach.
+        readiness: Readiness,
+        state_requester: StateRequester,
     },
-    Health(Ready),
+    Health(Readiness),
 }
 
-impl Service {
-    async fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+impl HttpService {
+    async fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         match (self, request.uri().path()) {
-            _ if !is_read => say(StatusCode::METHOD_NOT_ALLOWED, "only GET\n"),
+            _ if !is_read => text_response(StatusCode::METHOD_NOT_ALLOWED, "only GET\n"),
             (
                 Self::Metrics {
                     registry,
                     reviewer,
-                    ready,
-                    requests,
+                    readiness,
+                    state_requester,
                 },
                 path @ ("/metrics" | "/readyz" | PATH),
             ) => {
-                let answer = match reviewer {
-                    Some(reviewer) => reviewer.ask(request.headers()).await,
-                    None => Answer::Yes,
+                let access = match reviewer {
+                    Some(reviewer) => reviewer.authorize(request.headers()).await,
+                    None => AccessDecision::Allowed,
                 };
-                match answer {
-                    Answer::Yes if path == "/readyz" => readiness(ready),
-                    Answer::Yes if path == PATH => state(requests).await,
-                    Answer::Yes => metrics(registry),
-                    Answer::Who => say(
+                match access {
+                    AccessDecision::Allowed if path == "/readyz" => readiness_response(readiness),
+                    AccessDecision::Allowed if path == PATH => state_response(state_requester).await,
+                    AccessDecision::Allowed => metrics_response(registry),
+                    AccessDecision::Unauthenticated => text_response(
                         StatusCode::UNAUTHORIZED,
                         "a bearer token that the API server knows is needed\n",
                     ),
-                    Answer::No => say(
+                    AccessDecision::Forbidden => text_response(
                         StatusCode::FORBIDDEN,
                         "the token's user may not get the non-resource URL /metrics\n",
                     ),
-                    Answer::Later => say(StatusCode::SERVICE_UNAVAILABLE, "the API server does not answer\n"),
+                    AccessDecision::Unavailable => {
+                        text_response(StatusCode::SERVICE_UNAVAILABLE, "the API server does not answer\n")
+                    }
                 }
             }
-            (Self::Health(_), "/healthz") => say(StatusCode::OK, "ok\n"),
-            (Self::Health(ready), "/readyz") => readiness(ready),
-            _ => say(StatusCode::NOT_FOUND, "not found\n"),
+            (Self::Health(_), "/healthz") => text_response(StatusCode::OK, "ok\n"),
+            (Self::Health(ready), "/readyz") => readiness_response(ready),
+            _ => text_response(StatusCode::NOT_FOUND, "not found\n"),
         }
     }
 }
 
-fn readiness(ready: &Ready) -> Response<Full<Bytes>> {
+fn readiness_response(ready: &Readiness) -> Response<Full<Bytes>> {
     match ready.get() {
-        Ok(()) => say(StatusCode::OK, "ready\n"),
-        Err(missing) => say(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {missing}\n")),
+        Ok(()) => text_response(StatusCode::OK, "ready\n"),
+        Err(missing) => text_response(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {missing}\n")),
     }
 }
 
-async fn state(requests: &StateRequests) -> Response<Full<Bytes>> {
-    match requests.ask().await {
-        Some(state) => say_as(JSON, state),
-        None => say(StatusCode::SERVICE_UNAVAILABLE, "the program is busy\n"),
+async fn state_response(state_requester: &StateRequester) -> Response<Full<Bytes>> {
+    match state_requester.request_state().await {
+        Some(state) => typed_response(JSON_CONTENT_TYPE, state),
+        None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the program is busy\n"),
     }
 }
 
-fn metrics(registry: &Registry) -> Response<Full<Bytes>> {
+fn metrics_response(registry: &Registry) -> Response<Full<Bytes>> {
     let mut text = String::new();
     match prometheus_client::encoding::text::encode(&mut text, registry) {
-        Ok(()) => say_as(OPENMETRICS, text),
-        Err(error) => say(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        Ok(()) => typed_response(OPENMETRICS_CONTENT_TYPE, text),
+        Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     }
 }
 
-fn say_as(content_type: &'static str, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
-    let mut response = say(StatusCode::OK, text);
+fn typed_response(content_type: &'static str, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
+    let mut response = text_response(StatusCode::OK, text);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
-fn say(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
+fn text_response(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(text.into()));
     *response.status_mut() = status;
     response
 }
 
-/// Accepts connections for as long as the process lives, and limits them. With `follows` the listener moves if the node gets another
-/// address, as by DHCP.
-async fn take_connections(mut listener: TcpListener, follows: bool, tls: Option<TlsAcceptor>, service: Arc<Service>) {
+/// Accepts and limits connections until the process ends. With `follows_node_ip` the listener moves if the node gets
+/// another address, as by DHCP.
+async fn accept_connections(
+    mut listener: TcpListener,
+    follows_node_ip: bool,
+    tls: Option<TlsAcceptor>,
+    service: Arc<HttpService>,
+) {
     let mut open: Vec<(IpAddr, AbortHandle)> = Vec::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = sleep(ADDRESS_CHECK), if follows => {
-                if let Some(moved) = moved(&listener).await {
-                    listener = moved;
+            () = sleep(ADDRESS_CHECK_INTERVAL), if follows_node_ip => {
+                if let Some(rebound) = rebind_if_address_changed(&listener).await {
+                    listener = rebound;
                 }
                 continue;
             }
         };
-        let (stream, from) = match accepted {
+
+        let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a connection");
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             }
         };
+
         open.retain(|(_, task)| !task.is_finished());
-        if open.len() >= MOST_OPEN {
-            let (_, task) = open.remove(crowded_out(&open));
+        if open.len() >= MAX_CONNECTIONS {
+            let (_, task) = open.remove(pick_connection_to_evict(&open));
             task.abort();
         }
+
         let (tls, service) = (tls.clone(), Arc::clone(&service));
-        let task = tokio::spawn(timeout(WHOLE_TIME, converse(stream, tls, service)));
-        open.push((from.ip(), task.abort_handle()));
+        let task = tokio::spawn(timeout(CONNECTION_TIMEOUT, serve_connection(stream, tls, service)));
+        open.push((peer.ip(), task.abort_handle()));
     }
 }
 
-/// A listener on the address that the node uses now, if it has no longer that of `listener`.
-async fn moved(listener: &TcpListener) -> Option<TcpListener> {
+/// Returns a listener on the node's current address, if the address of `listener` is gone.
+async fn rebind_if_address_changed(listener: &TcpListener) -> Option<TcpListener> {
     let old = listener.local_addr().ok()?;
     if UdpSocket::bind((old.ip(), 0)).await.is_ok() {
         return None;
     }
-    for to in ANYWHERE {
-        let any: IpAddr = if to.is_ipv4() {
+
+    for target in DEFAULT_ROUTE_PROBES {
+        let unspecified: IpAddr = if target.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
         // This sends nothing, and chooses the address that packets would come from.
-        let Ok(socket) = UdpSocket::bind((any, 0)).await else {
+        let Ok(socket) = UdpSocket::bind((unspecified, 0)).await else {
             continue;
         };
-        if socket.connect((to, 9)).await.is_err() {
+        if socket.connect((target, 9)).await.is_err() {
             continue;
         }
+
         let address = socket.local_addr().ok()?.ip();
         let listener = TcpListener::bind((address, old.port())).await.ok()?;
         tracing::info!(old = %old.ip(), %address, "the node has another address: metrics are served there now");
@@ -368,38 +388,38 @@ async fn moved(listener: &TcpListener) -> Option<TcpListener> {
     None
 }
 
-/// Which of those open, the oldest first, makes room: the oldest of the address that has the most.
-fn crowded_out<T>(open: &[(IpAddr, T)]) -> usize {
-    let mut of_one: HashMap<IpAddr, usize> = HashMap::new();
-    for (from, _) in open {
-        *of_one.entry(*from).or_default() += 1;
+/// The index of the oldest connection of the peer that has the most. `open` is sorted by age, the oldest first.
+fn pick_connection_to_evict<T>(open: &[(IpAddr, T)]) -> usize {
+    let mut counts: HashMap<IpAddr, usize> = HashMap::new();
+    for (peer, _) in open {
+        *counts.entry(*peer).or_default() += 1;
     }
-    let most = of_one.values().copied().max();
+    let max_count = counts.values().copied().max();
     open.iter()
-        .position(|(from, _)| of_one.get(from).copied() == most)
+        .position(|(peer, _)| counts.get(peer).copied() == max_count)
         .unwrap_or_default()
 }
 
-async fn converse(stream: TcpStream, tls: Option<TlsAcceptor>, service: Arc<Service>) {
+async fn serve_connection(stream: TcpStream, tls: Option<TlsAcceptor>, service: Arc<HttpService>) {
     match tls {
         Some(tls) => {
             if let Ok(stream) = tls.accept(stream).await {
-                answer(stream, &service).await;
+                serve_request(stream, &service).await;
             }
         }
-        None => answer(stream, &service).await,
+        None => serve_request(stream, &service).await,
     }
 }
 
-/// Answers one request; whoever hangs up or says something else than HTTP is nobody to tell of.
-async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin, service: &Service) {
-    let answer = service_fn(async |request| Ok::<_, Infallible>(service.answer(&request).await));
+/// Serves one request. Disconnects and malformed requests are not logged.
+async fn serve_request(stream: impl AsyncRead + AsyncWrite + Unpin, service: &HttpService) {
+    let handler = service_fn(async |request| Ok::<_, Infallible>(service.respond(&request).await));
     let _ = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIME)
-        .max_buf_size(HEAD_SIZE)
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(MAX_HEADER_BYTES)
         .keep_alive(false)
-        .serve_connection(TokioIo::new(stream), answer)
+        .serve_connection(TokioIo::new(stream), handler)
         .await;
 }
 
@@ -409,24 +429,22 @@ mod tests {
     use std::sync::atomic::{AtomicU16, Ordering};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    /// Nobody's: what does not ask never connects.
-    fn client() -> Client {
+    fn unconnected_client() -> Client {
         Client::try_from(kube::Config::new("http://127.0.0.1:1".parse().unwrap())).unwrap()
     }
 
-    /// A port that this test alone has: below those that the kernel gives to whoever names none, since one of these that was found free
-    /// may be another's a moment later.
-    fn own_port() -> u16 {
+    /// A port below the ephemeral range. A free ephemeral port may be taken by another process a moment later.
+    fn unique_port() -> u16 {
         static NEXT: AtomicU16 = AtomicU16::new(21_000);
         NEXT.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn listen() -> Listen {
-        Listen {
-            port: own_port(),
+    fn listen_flags() -> ListenFlags {
+        ListenFlags {
+            port: unique_port(),
             metrics_address: Some(Ipv4Addr::LOCALHOST.into()),
             metrics_auth: false,
-            health_port: own_port(),
+            health_port: unique_port(),
             health_address: None,
         }
     }
@@ -435,74 +453,91 @@ mod tests {
         TcpStream::connect((Ipv4Addr::LOCALHOST, port))
     }
 
-    async fn fetch(port: u16, path: &str) -> String {
+    async fn http_get(port: u16, path: &str) -> String {
         let mut stream = connect(port).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: test\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        // One request is all that a connection has.
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        // The server closes the connection after one response.
+        stream.read_to_string(&mut response).await.unwrap();
+        response
     }
 
     #[tokio::test]
-    async fn metrics_health_and_readiness_are_served_on_two_ports() {
-        let listen = listen();
+    async fn metrics_and_health_use_separate_ports() {
+        let listen = listen_flags();
         let metrics = ClientMetrics::default();
         metrics.updates.inc();
-        let own = Some(Ipv4Addr::LOCALHOST.into());
-        let (ready, mut questions) = serve(&listen, own, metrics.registry(), &client()).await.unwrap();
-        assert!(fetch(listen.health_port, "/healthz").await.starts_with("HTTP/1.1 200"));
+        let node_ip = Some(Ipv4Addr::LOCALHOST.into());
+        let (readiness, mut state_requests) = serve_http(&listen, node_ip, metrics.registry(), &unconnected_client())
+            .await
+            .unwrap();
+
+        assert!(
+            http_get(listen.health_port, "/healthz")
+                .await
+                .starts_with("HTTP/1.1 200")
+        );
         for port in [listen.health_port, listen.port] {
-            let answer = fetch(port, "/readyz").await;
-            assert!(answer.starts_with("HTTP/1.1 503") && answer.ends_with("not ready: starting\n"));
+            let response = http_get(port, "/readyz").await;
+            assert!(response.starts_with("HTTP/1.1 503") && response.ends_with("not ready: starting\n"));
         }
-        ready.set(Ok(()));
-        assert!(fetch(listen.health_port, "/readyz").await.starts_with("HTTP/1.1 200"));
-        let answer = fetch(listen.port, "/metrics").await;
+
+        readiness.set(Ok(()));
         assert!(
-            answer.contains("content-type: application/openmetrics-text"),
-            "{answer}"
+            http_get(listen.health_port, "/readyz")
+                .await
+                .starts_with("HTTP/1.1 200")
         );
-        assert!(answer.contains("\npurelb_k8s_client_updates_total 1\n"), "{answer}");
-        let answers = async {
-            questions.next().await.answer("all is well");
+
+        let response = http_get(listen.port, "/metrics").await;
+        assert!(
+            response.contains("content-type: application/openmetrics-text"),
+            "{response}"
+        );
+        assert!(response.contains("\npurelb_k8s_client_updates_total 1\n"), "{response}");
+
+        let reply = async {
+            state_requests.next().await.reply("all is well");
         };
-        let (answer, ()) = tokio::join!(fetch(listen.port, "/state"), answers);
-        assert!(answer.contains("content-type: application/json"), "{answer}");
-        assert!(answer.ends_with("\"all is well\""), "{answer}");
-        let again = fetch(listen.port, "/state").await;
+        let (response, ()) = tokio::join!(http_get(listen.port, "/state"), reply);
+        assert!(response.contains("content-type: application/json"), "{response}");
+        assert!(response.ends_with("\"all is well\""), "{response}");
+        let cached = http_get(listen.port, "/state").await;
         assert!(
-            again.ends_with("\"all is well\""),
-            "one answer serves for a while: {again}"
+            cached.ends_with("\"all is well\""),
+            "one answer serves for a while: {cached}"
         );
+
         for (port, path) in [
             (listen.port, "/healthz"),
             (listen.health_port, "/metrics"),
             (listen.health_port, "/state"),
             (listen.port, "/"),
         ] {
-            assert!(fetch(port, path).await.starts_with("HTTP/1.1 404"), "{path}");
+            assert!(http_get(port, path).await.starts_with("HTTP/1.1 404"), "{path}");
         }
     }
 
     #[tokio::test]
-    async fn a_port_in_use_is_waited_for_and_then_named() {
-        let client = client();
-        let start = async |listen: Listen| {
-            let own = Some(Ipv4Addr::LOCALHOST.into());
-            let started = serve(&listen, own, Registry::default(), &client).await;
+    async fn port_in_use_is_retried_then_reported() {
+        let client = unconnected_client();
+        let start = async |listen: ListenFlags| {
+            let node_ip = Some(Ipv4Addr::LOCALHOST.into());
+            let started = serve_http(&listen, node_ip, Registry::default(), &client).await;
             started.map(drop).map_err(|error| error.to_string())
         };
-        let [successor, metrics, health] = [listen(), listen(), listen()];
+
+        let [successor, metrics, health] = [listen_flags(), listen_flags(), listen_flags()];
         let occupy = async |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.unwrap();
-        let killed = occupy(successor.port).await;
+        let old_listener = occupy(successor.port).await;
         let _others = [occupy(metrics.port).await, occupy(health.health_port).await];
-        let killed = async {
-            sleep(5 * PAUSE).await;
-            drop(killed);
+        let free_port = async {
+            sleep(5 * RETRY_DELAY).await;
+            drop(old_listener);
         };
-        let (successor, metrics, health, ()) = tokio::join!(start(successor), start(metrics), start(health), killed);
+
+        let (successor, metrics, health, ()) = tokio::join!(start(successor), start(metrics), start(health), free_port);
         assert_eq!(successor, Ok(()));
         let metrics = metrics.unwrap_err();
         assert!(metrics.contains("set PURELB_PORT to another"), "{metrics}");
@@ -512,70 +547,87 @@ mod tests {
 
     #[tokio::test]
     async fn port_0_serves_nothing() {
-        let listen = Listen {
+        let listen = ListenFlags {
             port: 0,
             health_port: 0,
-            ..listen()
+            ..listen_flags()
         };
-        let (ready, _) = serve(&listen, None, Registry::default(), &client()).await.unwrap();
-        assert_eq!(ready.get(), Err("starting"));
+        let (readiness, _) = serve_http(&listen, None, Registry::default(), &unconnected_client())
+            .await
+            .unwrap();
+        assert_eq!(readiness.get(), Err("starting"));
     }
 
     #[tokio::test]
-    async fn a_head_that_is_too_long_is_refused_and_one_that_never_ends_is_not_waited_for() {
-        let listen = listen();
-        serve(&listen, None, Registry::default(), &client()).await.unwrap();
-        for (name, length, is_told) in [("too long", 4 * HEAD_SIZE, true), ("never ends", 100, false)] {
+    async fn oversized_or_endless_header_is_dropped() {
+        let listen = listen_flags();
+        serve_http(&listen, None, Registry::default(), &unconnected_client())
+            .await
+            .unwrap();
+
+        for (name, length, is_rejected_early) in [("too long", 4 * MAX_HEADER_BYTES, true), ("never ends", 100, false)]
+        {
             for port in [listen.port, listen.health_port] {
                 let start = Instant::now();
                 let mut stream = connect(port).await.unwrap();
                 let head = format!("GET /healthz HTTP/1.1\r\nHost: x\r\nA: {}", "a".repeat(length));
                 // The server may refuse before all of it is sent.
                 let _ = stream.write_all(head.as_bytes()).await;
-                let mut answer = Vec::new();
-                let _ = timeout(3 * WHOLE_TIME, stream.read_to_end(&mut answer))
+
+                let mut response = Vec::new();
+                let _ = timeout(3 * CONNECTION_TIMEOUT, stream.read_to_end(&mut response))
                     .await
                     .unwrap_or_else(|_| panic!("{name}: still open after {:?}", start.elapsed()));
-                let answer = String::from_utf8_lossy(&answer);
-                assert!(!answer.starts_with("HTTP/1.1 200"), "{name}: {answer}");
-                assert_eq!(start.elapsed() < HEAD_TIME, is_told, "{name}");
+                let response = String::from_utf8_lossy(&response);
+                assert!(!response.starts_with("HTTP/1.1 200"), "{name}: {response}");
+                assert_eq!(start.elapsed() < HEADER_TIMEOUT, is_rejected_early, "{name}");
             }
         }
     }
 
     #[tokio::test]
-    async fn a_flood_of_held_connections_keeps_nobody_from_either_port() {
-        let listen = listen();
-        let (ready, _) = serve(&listen, None, Registry::default(), &client()).await.unwrap();
-        ready.set(Ok(()));
+    async fn connection_flood_does_not_block_probes() {
+        let listen = listen_flags();
+        let (readiness, _) = serve_http(&listen, None, Registry::default(), &unconnected_client())
+            .await
+            .unwrap();
+        readiness.set(Ok(()));
+
         let mut held = Vec::new();
-        for _ in 0..20 * MOST_OPEN {
+        for _ in 0..20 * MAX_CONNECTIONS {
             for port in [listen.port, listen.health_port] {
                 let mut stream = connect(port).await.unwrap();
                 let _ = stream.write_all(b"GET /readyz HTTP/1.1\r\nA: ").await;
                 held.push(stream);
             }
         }
-        assert!(fetch(listen.health_port, "/readyz").await.ends_with("ready\n"));
-        assert!(fetch(listen.port, "/metrics").await.ends_with("# EOF\n"));
+
+        assert!(http_get(listen.health_port, "/readyz").await.ends_with("ready\n"));
+        assert!(http_get(listen.port, "/metrics").await.ends_with("# EOF\n"));
+
         let mut open = 0;
         for stream in &mut held {
             let is_open = timeout(Duration::from_millis(5), stream.read(&mut [0])).await.is_err();
             open += usize::from(is_open);
         }
-        assert!(open <= 2 * MOST_OPEN, "{open} of {} are still open", held.len());
+        assert!(open <= 2 * MAX_CONNECTIONS, "{open} of {} are still open", held.len());
     }
 
     #[test]
-    fn the_oldest_of_the_address_with_the_most_makes_room() {
-        let open = |from: &[u8]| -> Vec<(IpAddr, ())> { from.iter().map(|n| ([192, 0, 2, *n].into(), ())).collect() };
-        for (from, expected) in [
+    fn eviction_picks_oldest_of_busiest_peer() {
+        let connections_from =
+            |peers: &[u8]| -> Vec<(IpAddr, ())> { peers.iter().map(|n| ([192, 0, 2, *n].into(), ())).collect() };
+        for (peers, expected) in [
             (&[1, 2, 2, 3][..], 1),
             (&[1, 2, 3], 0),
             (&[1, 2, 1, 2, 2], 1),
             (&[7], 0),
         ] {
-            assert_eq!(crowded_out(&open(from)), expected, "{from:?}");
+            assert_eq!(
+                pick_connection_to_evict(&connections_from(peers)),
+                expected,
+                "{peers:?}"
+            );
         }
     }
 }

@@ -1,18 +1,18 @@
 //! Parts of a process that the allocator and the node agent share: flags, logs, metrics, the API client, watches, events, signals.
 
-mod alarms;
-mod asked;
+mod auth;
+mod backoff;
 mod client;
-mod faults;
+mod event_recorder;
 mod http;
 mod now;
-mod pace;
-mod pages;
-mod report;
-mod review;
+mod paging;
+mod parse_faults;
+mod request;
+mod state_request;
+mod timers;
 mod tls;
 mod watch;
-mod write;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -26,19 +26,22 @@ use tracing_subscriber::layer::{Identity, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-pub use alarms::Alarms;
-pub use asked::{Question, Questions};
+pub use backoff::{
+    Backoff, MAX_BACKOFF, MAX_CONCURRENT_WRITES, MAX_UNREACHABLE_BACKOFF, MIN_BACKOFF, RetryDelay, WriteLimiter,
+    WriteSlot,
+};
 pub use client::connect;
-pub use http::{ClientMetrics, Listen, Ready, serve};
+pub use event_recorder::EventRecorder;
+pub use http::{ClientMetrics, ListenFlags, Readiness, serve_http};
 pub use now::Now;
-pub use pace::{CONCURRENCY, LONGEST, LONGEST_AWAY, Pace, Pause, SHORTEST, Turn, Writes};
-pub use report::Reporter;
-pub use watch::{Selection, watch, watch_and_report};
-pub use write::{WriteError, send};
+pub use request::{ApiError, send_request};
+pub use state_request::{StateRequest, StateRequests};
+pub use timers::Timers;
+pub use watch::{WatchSelector, spawn_watch, spawn_watch_with_events};
 
 /// Flags of both programs.
 #[derive(Args, Clone, Debug)]
-pub struct Common {
+pub struct CommonFlags {
     /// Kubeconfig file for the API server. Not needed in a Pod, which uses its ServiceAccount.
     #[arg(long, env = "KUBECONFIG")]
     pub kubeconfig: Option<PathBuf>,
@@ -53,7 +56,7 @@ pub struct Common {
     pub log_format: LogFormat,
     /// Ports and addresses of metrics and health.
     #[command(flatten)]
-    pub listen: Listen,
+    pub listen: ListenFlags,
 }
 
 /// Format of log lines.
@@ -65,59 +68,64 @@ pub enum LogFormat {
     Json,
 }
 
-impl Common {
+impl CommonFlags {
     /// Starts logging to standard error.
     ///
     /// # Errors
     /// When the log level is invalid.
-    pub fn start_log(&self) -> anyhow::Result<()> {
-        self.start_log_with(Identity::new())
+    pub fn init_logging(&self) -> anyhow::Result<()> {
+        self.init_logging_with(Identity::new())
     }
 
     /// Starts logging to standard error, with another layer that receives everything.
     ///
     /// # Errors
     /// When the log level is invalid.
-    pub fn start_log_with(&self, observer: impl Layer<Registry> + Send + Sync) -> anyhow::Result<()> {
-        // The client logs every connection that fails; the watches say once that they are interrupted.
+    pub fn init_logging_with(&self, observer: impl Layer<Registry> + Send + Sync) -> anyhow::Result<()> {
+        // The client logs every failed connection. The watches log an interruption once instead.
         let directives = format!("{},kube_client::client::builder=off", self.log_level);
         let filter = EnvFilter::try_new(directives)
             .with_context(|| format!("invalid PURELB_LOG_LEVEL \"{}\": use info or debug", self.log_level))?;
-        let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
-        let log = match self.log_format {
-            LogFormat::Text => log
+
+        let log_layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+        let log_layer = match self.log_format {
+            LogFormat::Text => log_layer
                 .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
                 .boxed(),
-            LogFormat::Json => log.json().boxed(),
+            LogFormat::Json => log_layer.json().boxed(),
         };
+
         tracing_subscriber::registry()
             .with(observer)
-            .with(log.with_filter(filter))
+            .with(log_layer.with_filter(filter))
             .init();
         Ok(())
     }
 
-    /// A client for [`watch`] and [`send`], which sends each request once, and the server's address if it is not given by name. The
-    /// usual client retries by itself when the API server is overloaded, many times and from five milliseconds on. Here a [`Pace`]
-    /// decides when to retry.
+    /// Returns a client for [`spawn_watch`] and [`send_request`], and the server's IP address unless it is given by
+    /// name. kube's default client retries many times, from five milliseconds on, when the API server is overloaded.
+    /// This one leaves retries to a [`Backoff`].
     ///
     /// # Errors
     /// When the kubeconfig cannot be read, or there is none outside a Pod.
-    pub async fn bare_client_and_server(&self) -> anyhow::Result<(Client, Option<IpAddr>)> {
-        let mut config = self.config().await?;
+    pub async fn connect_without_retries(&self) -> anyhow::Result<(Client, Option<IpAddr>)> {
+        let mut config = self.kube_config().await?;
         config.default_retry = false;
         let host = config.cluster_url.host().unwrap_or_default();
-        let server = host.trim_matches(['[', ']']).parse().ok();
-        Ok((client::for_watches(connect(config)?, client::Patience::USUAL), server))
+        let server_ip = host.trim_matches(['[', ']']).parse().ok();
+        Ok((
+            client::wrap_for_watches(connect(config)?, client::ClientTimeouts::DEFAULT),
+            server_ip,
+        ))
     }
 
     /// The address of the API server and the credentials for it, to [`connect`] with.
     ///
     /// # Errors
     /// When the kubeconfig cannot be read, or there is none outside a Pod.
-    pub async fn config(&self) -> anyhow::Result<Config> {
+    pub async fn kube_config(&self) -> anyhow::Result<Config> {
         match &self.kubeconfig {
-            Some(path) => from_file(path).await,
+            Some(path) => load_kubeconfig(path).await,
             None => Config::infer()
                 .await
                 .context("no API server: set --kubeconfig, or run in a Pod with a ServiceAccount"),
@@ -125,7 +133,7 @@ impl Common {
     }
 }
 
-async fn from_file(path: &Path) -> anyhow::Result<Config> {
+async fn load_kubeconfig(path: &Path) -> anyhow::Result<Config> {
     let file = Kubeconfig::read_from(path).with_context(|| format!("kubeconfig {}", path.display()))?;
     Config::from_custom_kubeconfig(file, &KubeConfigOptions::default())
         .await
@@ -136,7 +144,7 @@ async fn from_file(path: &Path) -> anyhow::Result<Config> {
 ///
 /// # Errors
 /// When no handler can be installed for them.
-pub async fn asked_to_stop() -> std::io::Result<&'static str> {
+pub async fn shutdown_signal() -> std::io::Result<&'static str> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut quit = signal(SignalKind::quit())?;

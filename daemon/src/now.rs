@@ -1,31 +1,30 @@
-//! The time, as what decides is told it.
+//! The current time as a value, for code that reads no clock.
 
 use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
 use tokio::time::Instant;
 
-/// A moment: how long after the process's start it is, and what time of day.
+/// One moment on the monotonic clock and on the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// Since the start; never goes back. What is waited for is measured by it.
-    pub at: Duration,
-    /// The time of day, for what people read.
-    pub clock: Timestamp,
+    /// Monotonic time since the start. All deadlines use it.
+    pub uptime: Duration,
+    /// For timestamps that people read.
+    pub wall_clock: Timestamp,
 }
 
 impl Now {
-    /// Before anything is known.
     pub const START: Self = Self {
-        at: Duration::ZERO,
-        clock: Timestamp::UNIX_EPOCH,
+        uptime: Duration::ZERO,
+        wall_clock: Timestamp::UNIX_EPOCH,
     };
 
-    /// This moment, of a process that began then.
-    pub fn since(began: Instant) -> Self {
+    /// The current moment, with its uptime counted from `started_at`.
+    pub fn since(started_at: Instant) -> Self {
         Self {
-            at: began.elapsed(),
-            clock: Timestamp::now(),
+            uptime: started_at.elapsed(),
+            wall_clock: Timestamp::now(),
         }
     }
 }

@@ -12,25 +12,25 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use crate::faults::FaultLog;
-use crate::pace::{LONGEST, Pace};
-use crate::pages::FEWEST;
-use crate::report::Reporter;
-use crate::write::WriteError;
+use crate::backoff::{Backoff, MAX_BACKOFF};
+use crate::event_recorder::EventRecorder;
+use crate::paging::MIN_PAGE_LIMIT;
+use crate::parse_faults::ParseFaultLog;
+use crate::request::ApiError;
 
 /// One listing at a time: the pages of several would be in memory together.
-static LISTING: Semaphore = Semaphore::const_new(1);
+static LISTING_LOCK: Semaphore = Semaphore::const_new(1);
 
 /// Selects the objects of a kind that are watched; all by default.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Selection {
+pub struct WatchSelector {
     /// A field selector.
     pub fields: Option<&'static str>,
     /// A label selector.
     pub labels: Option<&'static str>,
 }
 
-impl Selection {
+impl WatchSelector {
     /// Services of type `LoadBalancer`. API servers select by type from Kubernetes 1.31 on. Quotas limit these Services, and not those of
     /// other types.
     pub const LOAD_BALANCERS: Self = Self {
@@ -44,50 +44,51 @@ impl Selection {
         labels: None,
     };
 
-    fn config(self) -> watcher::Config {
+    fn watcher_config(self) -> watcher::Config {
         watcher::Config {
             field_selector: self.fields.map(ToOwned::to_owned),
             label_selector: self.labels.map(ToOwned::to_owned),
-            page_size: u32::try_from(FEWEST).ok(),
+            page_size: u32::try_from(MIN_PAGE_LIMIT).ok(),
             ..watcher::Config::default()
         }
     }
 }
 
-/// Watches a kind and sends its events, wrapped, until the receiver is dropped. It recovers by itself, with a [`Pace`]. Managed fields are
-/// dropped. An object that leaves the selection counts as deleted. Unreadable fields are left out and logged: see [`Parsed`].
-pub fn watch<K, Input>(
+/// Watches a kind and sends its events, wrapped, until the receiver is dropped. It reconnects with a [`Backoff`].
+/// Managed fields are dropped. An object that leaves the selector counts as deleted. Unreadable fields are left out and
+/// logged: see [`Parsed`].
+pub fn spawn_watch<K, Input>(
     api: Api<Parsed<K>>,
-    selection: Selection,
+    selector: WatchSelector,
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
 ) where
     K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
     Input: Send + 'static,
 {
-    start(api, selection, inputs, wrap, |_, _| {});
+    spawn_watcher(api, selector, inputs, wrap, |_, _| {});
 }
 
-/// The same as [`watch`]. An object with an unreadable field also gets an event.
-pub fn watch_and_report<K, Input>(
+/// Like [`spawn_watch`], and emits an event for each object with an unreadable field.
+pub fn spawn_watch_with_events<K, Input>(
     api: Api<Parsed<K>>,
-    selection: Selection,
-    reporter: &Reporter,
+    selector: WatchSelector,
+    recorder: &EventRecorder,
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
 ) where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
     Input: Send + 'static,
 {
-    let reporter = reporter.clone();
-    start(api, selection, inputs, wrap, move |object, fault| {
-        reporter.tell(object, &Notice::warning(Reason::FieldUnreadable, fault.to_string()));
+    let recorder = recorder.clone();
+    spawn_watcher(api, selector, inputs, wrap, move |object, fault| {
+        recorder.emit_event(object, &Notice::warning(Reason::FieldUnreadable, fault.to_string()));
     });
 }
 
-fn start<K, Input>(
+fn spawn_watcher<K, Input>(
     api: Api<Parsed<K>>,
-    selection: Selection,
+    selector: WatchSelector,
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
     report: impl Fn(&K, &ParseFault) + Send + 'static,
@@ -98,41 +99,43 @@ fn start<K, Input>(
     // The plural name of the kind, such as `services`.
     let resource = api.resource_url().rsplit('/').next().unwrap_or_default().to_owned();
 
-    let mut faults = FaultLog::new(resource.clone());
-    let events = watcher(api, selection.config()).map_ok(move |event| faults.check(event, &report));
+    let mut faults = ParseFaultLog::new(resource.clone());
+    let events = watcher(api, selector.watcher_config()).map_ok(move |event| faults.apply_event(event, &report));
 
     let inputs = inputs.clone();
     tokio::spawn(async move {
         tokio::select! {
-            () = forward(&resource, events, &LISTING, &inputs, wrap) => {}
+            () = forward_events(&resource, events, &LISTING_LOCK, &inputs, wrap) => {}
             () = inputs.closed() => {}
         }
     });
 }
 
-async fn forward<K, Input>(
+async fn forward_events<K, Input>(
     resource: &str,
     events: impl Stream<Item = Result<watcher::Event<K>, watcher::Error>>,
-    listing: &Semaphore,
+    listing_lock: &Semaphore,
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
 ) {
     let mut events = std::pin::pin!(events);
-    let mut turn = None;
-    let mut pace = Pace::default();
-    let mut resumed = Instant::now();
+    let mut permit = None;
+    let mut backoff = Backoff::default();
+    let mut resumed_at = Instant::now();
+
     while let Some(event) = events.next().await {
         match event {
             // The first page is requested when the stream is polled again after `Init`.
-            Ok(watcher::Event::Init) => turn = listing.acquire().await.ok(),
+            Ok(watcher::Event::Init) => permit = listing_lock.acquire().await.ok(),
             Ok(watcher::Event::InitApply(_)) => {}
             // Only a complete listing is a success: a failed one begins anew, with another `Init`.
             Ok(_) => {
-                drop(turn.take());
-                pace.succeeded();
+                drop(permit.take());
+                backoff.record_success();
             }
-            Err(_) => drop(turn.take()),
+            Err(_) => drop(permit.take()),
         }
+
         match event {
             Ok(event) => {
                 if inputs.send(wrap(event)).is_err() {
@@ -140,40 +143,43 @@ async fn forward<K, Input>(
                 }
             }
             Err(error) => {
-                // A watch can succeed in silence.
-                if resumed.elapsed() > 2 * LONGEST {
-                    pace.succeeded();
+                // A watch that lasted this long has worked, even if it delivered nothing.
+                if resumed_at.elapsed() > 2 * MAX_BACKOFF {
+                    backoff.record_success();
                 }
-                let error = cause(&error);
-                let pause = pace.failed(&error);
-                if pause.is_news {
+
+                let error = to_api_error(&error);
+                let retry = backoff.record_failure(&error);
+                if retry.is_new_cause {
                     tracing::warn!(resource, %error, "watch interrupted, will retry");
                 } else {
                     tracing::debug!(resource, %error, "watch still interrupted");
                 }
-                tokio::time::sleep(pause.wait).await;
-                resumed = Instant::now();
+
+                tokio::time::sleep(retry.delay).await;
+                resumed_at = Instant::now();
             }
         }
     }
 }
 
-/// Finds out whether the API server refused a listing or watch, or did not answer.
-fn cause(error: &watcher::Error) -> WriteError {
+fn to_api_error(error: &watcher::Error) -> ApiError {
     use watcher::Error::{InitialListFailed, WatchError, WatchFailed, WatchStartFailed};
     match error {
         InitialListFailed(kube::Error::Service(error)) | WatchStartFailed(kube::Error::Service(error))
-            if let Some(refused) = error.downcast_ref::<WriteError>() =>
+            if let Some(rejection) = error.downcast_ref::<ApiError>() =>
         {
-            refused.clone()
+            rejection.clone()
         }
-        WatchError(status) => WriteError::Refused {
+        WatchError(status) => ApiError::Rejected {
             code: status.code,
             message: status.message.clone(),
             retry_after: None,
         },
-        InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error) => WriteError::Away(error.to_string()),
-        watcher::Error::NoResourceVersion => WriteError::Away(error.to_string()),
+        InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error) => {
+            ApiError::Unreachable(error.to_string())
+        }
+        watcher::Error::NoResourceVersion => ApiError::Unreachable(error.to_string()),
     }
 }
 
@@ -184,16 +190,16 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
-    use crds::mirror::{Keep, Mirror};
+    use crds::store::{Store, StoredObject};
     use http_body_util::StreamBody;
     use hyper::body::{Bytes, Frame};
     use k8s_openapi::api::core::v1::ConfigMap;
     use watcher::Event::{Apply, Init, InitApply, InitDone};
 
     use super::*;
-    use crate::client::{Patience, for_watches};
+    use crate::client::{ClientTimeouts, wrap_for_watches};
 
-    fn object(name: &str, version: u64) -> ConfigMap {
+    fn config_map(name: &str, version: u64) -> ConfigMap {
         let mut object = ConfigMap::default();
         object.metadata.namespace = Some("ns".into());
         object.metadata.name = Some(name.into());
@@ -203,75 +209,81 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_kind_is_listed_after_the_other_and_one_whose_listing_fails_lets_the_other_go_first() {
-        let listing: &'static Semaphore = Box::leak(Box::new(Semaphore::new(1)));
-        let (sender, mut seen) = mpsc::unbounded_channel();
-        let kind = |name: &'static str, wrap: fn(watcher::Event<ConfigMap>) -> (&'static str, bool)| {
+    async fn kinds_are_listed_one_at_a_time() {
+        let listing_lock: &'static Semaphore = Box::leak(Box::new(Semaphore::new(1)));
+        let (sender, mut received) = mpsc::unbounded_channel();
+        let spawn_kind = |name: &'static str, wrap: fn(watcher::Event<ConfigMap>) -> (&'static str, bool)| {
             let (events, source) = mpsc::unbounded_channel();
             let source = futures::stream::unfold(source, async |mut source| Some((source.recv().await?, source)));
             let sender = sender.clone();
-            tokio::spawn(async move { forward("services", source, listing, &sender, wrap).await });
+            tokio::spawn(async move { forward_events("services", source, listing_lock, &sender, wrap).await });
             move |event| events.send(event).unwrap_or_else(|_| panic!("{name} has ended"))
         };
-        let first = kind("first", |event| ("first", matches!(event, Init)));
-        let second = kind("second", |event| ("second", matches!(event, Init)));
+        let first = spawn_kind("first", |event| ("first", matches!(event, Init)));
+        let second = spawn_kind("second", |event| ("second", matches!(event, Init)));
+
         first(Ok(Init));
-        assert_eq!(seen.recv().await, Some(("first", true)));
+        assert_eq!(received.recv().await, Some(("first", true)));
         second(Ok(Init));
-        first(Ok(InitApply(object("a", 1))));
-        assert_eq!(seen.recv().await, Some(("first", false)));
+        first(Ok(InitApply(config_map("a", 1))));
+        assert_eq!(received.recv().await, Some(("first", false)));
         tokio::task::yield_now().await;
-        assert!(seen.try_recv().is_err(), "the second waits");
+        assert!(received.try_recv().is_err(), "the second waits");
+
         first(Err(watcher::Error::NoResourceVersion));
         first(Ok(Init));
-        assert_eq!(seen.recv().await, Some(("second", true)));
+        assert_eq!(received.recv().await, Some(("second", true)));
         second(Ok(InitDone));
-        assert_eq!(seen.recv().await, Some(("second", false)));
-        assert_eq!(seen.recv().await, Some(("first", true)));
-        second(Ok(Apply(object("b", 2))));
-        assert_eq!(seen.recv().await, Some(("second", false)), "what is listed goes on");
+        assert_eq!(received.recv().await, Some(("second", false)));
+        assert_eq!(received.recv().await, Some(("first", true)));
+
+        second(Ok(Apply(config_map("b", 2))));
+        assert_eq!(received.recv().await, Some(("second", false)), "what is listed goes on");
     }
 
-    /// An answer of the server: a status, a time for which it wants no further request, and a body that may stay open.
-    struct Answer {
+    /// With `stays_open` the body never ends.
+    struct FakeResponse {
         code: u16,
         retry_after: Option<u32>,
         body: String,
-        is_open: bool,
+        stays_open: bool,
     }
 
-    impl Answer {
+    impl FakeResponse {
         fn new(code: u16, body: &str) -> Self {
             Self {
                 code,
                 retry_after: None,
                 body: body.to_string(),
-                is_open: false,
+                stays_open: false,
             }
         }
     }
 
-    /// Watches a server that answers listings and watches so, by how many of either there were. Returns the events.
-    fn served(
-        answer: impl Fn(bool, usize) -> Answer + Send + Sync + 'static,
+    /// Runs a watcher against `respond(is_watch, request_number)`. Returns its events, and the numbers of listings and
+    /// watches.
+    fn watch_fake_server(
+        respond: impl Fn(bool, usize) -> FakeResponse + Send + Sync + 'static,
     ) -> (
         mpsc::UnboundedReceiver<watcher::Event<ConfigMap>>,
         Arc<[AtomicUsize; 2]>,
     ) {
         let requests: Arc<[AtomicUsize; 2]> = Arc::default();
-        let (answer, counted) = (Arc::new(answer), requests.clone());
+        let (respond, counters) = (Arc::new(respond), requests.clone());
         let client = kube::Client::new(
             tower::service_fn(move |request: http::Request<kube::client::Body>| {
                 let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
-                let number = counted[usize::from(is_watch)].fetch_add(1, Ordering::Relaxed);
-                let answer = answer(is_watch, number);
-                let mut response = http::Response::builder().status(answer.code);
-                if let Some(seconds) = answer.retry_after {
+                let number = counters[usize::from(is_watch)].fetch_add(1, Ordering::Relaxed);
+                let reply = respond(is_watch, number);
+
+                let mut response = http::Response::builder().status(reply.code);
+                if let Some(seconds) = reply.retry_after {
                     response = response.header("retry-after", seconds);
                 }
-                let frame = Some(answer.body).filter(|body| !body.is_empty());
+
+                let frame = Some(reply.body).filter(|body| !body.is_empty());
                 let frame = frame.map(|body| Ok::<_, Infallible>(Frame::data(Bytes::from(body))));
-                let rest = if answer.is_open {
+                let rest = if reply.stays_open {
                     futures::stream::pending().left_stream()
                 } else {
                     futures::stream::empty().right_stream()
@@ -281,19 +293,20 @@ mod tests {
             }),
             "default",
         );
+
         let (sender, events) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             // Long enough for a busy machine to answer itself.
-            let patience = Patience {
-                answer: Duration::from_secs(1),
-                quiet: Duration::from_secs(1),
+            let timeouts = ClientTimeouts {
+                response: Duration::from_secs(1),
+                watch_idle: Duration::from_secs(1),
             };
-            let api = Api::all(for_watches(client, patience));
-            let listing = Semaphore::new(1);
-            forward(
+            let api = Api::all(wrap_for_watches(client, timeouts));
+            let listing_lock = Semaphore::new(1);
+            forward_events(
                 "services",
-                watcher(api, Selection::default().config()),
-                &listing,
+                watcher(api, WatchSelector::default().watcher_config()),
+                &listing_lock,
                 &sender,
                 |event| event,
             )
@@ -302,58 +315,68 @@ mod tests {
         (events, requests)
     }
 
-    /// A listing of one object.
-    fn list(version: u64) -> Answer {
-        let list =
-            serde_json::json!({"metadata": {"resourceVersion": version.to_string()}, "items": [object("a", version)]});
-        Answer::new(200, &list.to_string())
+    fn list_response(version: u64) -> FakeResponse {
+        let list = serde_json::json!({"metadata": {"resourceVersion": version.to_string()}, "items": [config_map("a", version)]});
+        FakeResponse::new(200, &list.to_string())
     }
 
-    fn silence() -> Answer {
-        Answer {
-            is_open: true,
-            ..Answer::new(200, "")
+    fn silent_response() -> FakeResponse {
+        FakeResponse {
+            stays_open: true,
+            ..FakeResponse::new(200, "")
         }
     }
 
     #[tokio::test]
-    async fn pauses_grow_though_each_listing_begins_anew() {
-        let (mut events, _) = served(|_, _| Answer::new(500, "no"));
-        let mut began = Vec::new();
+    async fn backoff_grows_across_failed_listings() {
+        let (mut events, _) = watch_fake_server(|_, _| FakeResponse::new(500, "no"));
+
+        let mut started_at = Vec::new();
         for _ in 0..5 {
             assert!(matches!(events.recv().await, Some(Init)));
-            began.push(Instant::now());
+            started_at.push(Instant::now());
         }
-        let last = began[4] - began[3];
-        assert!(last >= Duration::from_secs(2), "the fourth pause takes {last:?}");
+
+        let last_delay = started_at[4] - started_at[3];
+        assert!(
+            last_delay >= Duration::from_secs(2),
+            "the fourth pause takes {last_delay:?}"
+        );
     }
 
     #[tokio::test]
-    async fn a_server_is_left_alone_for_as_long_as_it_asks() {
-        let busy = || Answer {
+    async fn listing_and_watch_honor_retry_after() {
+        let busy = || FakeResponse {
             retry_after: Some(3),
-            ..Answer::new(429, "Too many requests, please try again later.")
+            ..FakeResponse::new(429, "Too many requests, please try again later.")
         };
-        let (_first, listings) = served(move |_, _| busy());
-        let (_second, watches) = served(move |is_watch, _| if is_watch { busy() } else { list(1) });
+        let (_first, listings) = watch_fake_server(move |_, _| busy());
+        let (_second, watches) = watch_fake_server(move |is_watch, _| if is_watch { busy() } else { list_response(1) });
+
         tokio::time::sleep(Duration::from_millis(2_500)).await;
         assert_eq!(listings[0].load(Ordering::Relaxed), 1);
         assert_eq!([0, 1].map(|kind| watches[kind].load(Ordering::Relaxed)), [1, 1]);
     }
 
     #[tokio::test]
-    async fn watches_that_end_at_once_do_not_follow_each_other_at_once() {
-        let (_events, requests) = served(|is_watch, _| if is_watch { Answer::new(200, "") } else { list(1) });
+    async fn empty_watch_restarts_with_backoff() {
+        let (_events, requests) = watch_fake_server(|is_watch, _| {
+            if is_watch {
+                FakeResponse::new(200, "")
+            } else {
+                list_response(1)
+            }
+        });
         tokio::time::sleep(Duration::from_secs(2)).await;
         let watches = requests[1].load(Ordering::Relaxed);
         assert!((2..=5).contains(&watches), "{watches}");
     }
 
     #[tokio::test]
-    async fn a_listing_that_never_ends_is_given_up() {
-        let (mut events, _) = served(|is_watch, number| match (is_watch, number) {
-            (false, 1..) => list(1),
-            _ => silence(),
+    async fn stalled_listing_times_out() {
+        let (mut events, _) = watch_fake_server(|is_watch, number| match (is_watch, number) {
+            (false, 1..) => list_response(1),
+            _ => silent_response(),
         });
         assert!(matches!(events.recv().await, Some(Init)));
         assert!(matches!(events.recv().await, Some(Init)), "it begins anew");
@@ -361,21 +384,23 @@ mod tests {
         assert!(matches!(events.recv().await, Some(InitDone)));
     }
 
-    /// When etcd is restored from a snapshot, a watch that goes on from a version of the lost future brings nothing, and no error.
+    /// After a restore of etcd, a watch from a newer resourceVersion delivers neither events nor an error.
     #[tokio::test]
-    async fn objects_of_a_restored_server_replace_those_that_were_there() {
-        let (mut events, _) = served(|is_watch, number| match (is_watch, number) {
-            (false, 0) => list(900),
-            (false, _) => list(5),
-            (true, _) => silence(),
+    async fn etcd_restore_replaces_cached_objects() {
+        let (mut events, _) = watch_fake_server(|is_watch, number| match (is_watch, number) {
+            (false, 0) => list_response(900),
+            (false, _) => list_response(5),
+            (true, _) => silent_response(),
         });
-        let mut mirror = Mirror::<ConfigMap>::default();
-        let version = |mirror: &Mirror<ConfigMap>| mirror.objects().values().next().map(Keep::version);
-        let mut seen = Vec::new();
-        while version(&mirror) != Some(5) {
-            mirror.apply(events.recv().await.unwrap());
-            seen.extend(version(&mirror));
+        let mut store = Store::<ConfigMap>::default();
+        let version = |store: &Store<ConfigMap>| store.objects().values().next().map(StoredObject::resource_version);
+
+        let mut versions = Vec::new();
+        while version(&store) != Some(5) {
+            store.apply_event(events.recv().await.unwrap());
+            versions.extend(version(&store));
         }
-        assert_eq!(seen.first(), Some(&900));
+
+        assert_eq!(versions.first(), Some(&900));
     }
 }

@@ -1,5 +1,5 @@
-//! Scripts that change something outside of the repository: the machine's packages, and a forge's pages. All programs that do so are
-//! replaced here, and write down their arguments.
+//! Tests of scripts that change something outside the repository: the machine's packages, and a forge's releases. Fakes
+//! replace the programs that would do so, and log their arguments.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::fs::{self, Permissions};
@@ -9,12 +9,12 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// A directory of programs that stand in for others, and where these write.
-struct Stage {
+/// A directory with fake programs and their log.
+struct FakeTools {
     directory: PathBuf,
 }
 
-impl Stage {
+impl FakeTools {
     fn new(name: &str) -> Self {
         let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
         let _ = fs::remove_dir_all(&directory);
@@ -22,7 +22,7 @@ impl Stage {
         Self { directory }
     }
 
-    fn program(&self, name: &str, script: &str) {
+    fn add_program(&self, name: &str, script: &str) {
         let path = self.directory.join("bin").join(name);
         let log = self.directory.join("log");
         let script = format!("#!/bin/bash\nlog='{}'\n{script}\n", log.display());
@@ -30,7 +30,7 @@ impl Stage {
         fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// Runs a script of the repository. Returns whether it succeeded, what it printed, and what the programs wrote down.
+    /// Runs a script of the repository. Returns whether it succeeded, its output, and the log of the fakes.
     fn run(&self, script: &str, arguments: &[&str], variables: &[(&str, &str)]) -> (bool, String, String) {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let path = format!(
@@ -38,41 +38,43 @@ impl Stage {
             self.directory.join("bin").display(),
             std::env::var("PATH").unwrap()
         );
+
         let mut command = Command::new(root.join(script));
         command
             .args(arguments)
             .env("PATH", path)
             .envs(variables.iter().copied());
         let output = command.output().unwrap();
+
         let text = String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
         let log = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
         (output.status.success(), text, log)
     }
 }
 
-/// An apt that would do this, by its own plan, to install the package `imaginary`.
-fn apt(name: &str, besides: &str) -> Stage {
-    let stage = Stage::new(name);
-    let plan = format!("echo '{besides}'; echo 'Inst imaginary (1)'");
-    stage.program(
+/// An apt whose plan for installing the package `imaginary` also has `extra_plan`.
+fn fake_apt(name: &str, extra_plan: &str) -> FakeTools {
+    let tools = FakeTools::new(name);
+    let plan = format!("echo '{extra_plan}'; echo 'Inst imaginary (1)'");
+    tools.add_program(
         "apt-get",
         &format!("case \"$*\" in *--simulate*) {plan} ;; *) echo \"$*\" >>\"$log\" ;; esac"),
     );
-    stage.program("dpkg", ":");
-    stage.program("systemctl", ":");
-    stage
+    tools.add_program("dpkg", ":");
+    tools.add_program("systemctl", ":");
+    tools
 }
 
 #[test]
-fn missing_packages_are_named_and_installed_and_nothing_is_removed() {
-    let stage = apt("packages", "Inst libimaginary (1)");
+fn missing_packages_install_without_removals() {
+    let tools = fake_apt("packages", "Inst libimaginary (1)");
     // Docker's package has this program, too.
-    stage.program("containerd", ":");
-    let (passed, text, log) = stage.run(".ci/packages", &["containerd", "imaginary"], &[]);
-    assert!(passed, "{text}");
+    tools.add_program("containerd", ":");
+    let (passed, output, log) = tools.run(".ci/packages", &["containerd", "imaginary"], &[]);
+    assert!(passed, "{output}");
     assert!(
-        text.contains("installing imaginary (and what they need: libimaginary)"),
-        "{text}"
+        output.contains("installing imaginary (and what they need: libimaginary)"),
+        "{output}"
     );
     let installs: Vec<&str> = log.lines().filter(|line| line.contains("install")).collect();
     let [install] = installs[..] else { panic!("{log}") };
@@ -81,30 +83,30 @@ fn missing_packages_are_named_and_installed_and_nothing_is_removed() {
         "{install}"
     );
 
-    let (passed, text, _) = apt("packages-alone", "").run(".ci/packages", &["imaginary"], &[]);
-    assert!(passed && text.ends_with("installing imaginary\n"), "{text}");
+    let (passed, output, _) = fake_apt("packages-alone", "").run(".ci/packages", &["imaginary"], &[]);
+    assert!(passed && output.ends_with("installing imaginary\n"), "{output}");
 
-    let stage = apt("packages-there", "");
-    stage.program("containerd", ":");
-    let (passed, text, log) = stage.run(".ci/packages", &["containerd"], &[]);
-    assert!(passed && text.is_empty() && log.is_empty(), "{text}{log}");
+    let tools = fake_apt("packages-there", "");
+    tools.add_program("containerd", ":");
+    let (passed, output, log) = tools.run(".ci/packages", &["containerd"], &[]);
+    assert!(passed && output.is_empty() && log.is_empty(), "{output}{log}");
 }
 
 #[test]
-fn packages_that_conflict_with_installed_ones_are_not_installed() {
-    let (passed, text, log) =
-        apt("packages-conflict", "Remv containerd.io [2]").run(".ci/packages", &["imaginary"], &[]);
-    assert!(!passed && !log.contains("install"), "{text}{log}");
+fn conflicting_packages_are_not_installed() {
+    let (passed, output, log) =
+        fake_apt("packages-conflict", "Remv containerd.io [2]").run(".ci/packages", &["imaginary"], &[]);
+    assert!(!passed && !log.contains("install"), "{output}{log}");
     assert!(
-        text.contains("apt would remove containerd.io. Nothing was changed."),
-        "{text}"
+        output.contains("apt would remove containerd.io. Nothing was changed."),
+        "{output}"
     );
 }
 
-/// A release as far as it is uploaded, and a curl that writes down requests and answers them as `script` says.
-fn forge(name: &str, script: &str) -> (Stage, String) {
-    let stage = Stage::new(name);
-    let release = stage.directory.join("release");
+/// The files of a release, and a curl that logs requests and answers them with `script`.
+fn fake_forge(name: &str, script: &str) -> (FakeTools, String) {
+    let tools = FakeTools::new(name);
+    let release = tools.directory.join("release");
     fs::create_dir_all(release.join("krew")).unwrap();
     for file in [
         "kubectl-purelb-linux-amd64.tar.gz",
@@ -117,21 +119,23 @@ fn forge(name: &str, script: &str) -> (Stage, String) {
         fs::write(release.join(file), file).unwrap();
     }
     fs::write(release.join("NOTES.md"), "# 1.2.3").unwrap();
+
     // The method, the URL, and the data of requests that are JSON.
-    let parse = r#"for argument; do
+    let parse_arguments = r#"for argument; do
   case $previous in --request) method=$argument ;; --data) data=$(jq -c . "${argument#@}") ;; esac
   case $argument in http*) url=$argument ;; secret) exit 9 ;; esac
   previous=$argument
 done
 echo "$method $url $data" >>"$log""#;
-    stage.program("curl", &format!("{parse}\n{script}"));
+    tools.add_program("curl", &format!("{parse_arguments}\n{script}"));
+
     let release = release.to_string_lossy().into_owned();
-    (stage, release)
+    (tools, release)
 }
 
 #[test]
-fn files_of_a_release_go_to_the_tags_page_on_github() {
-    let answer = r#"case "$method $url" in
+fn upload_creates_github_release() {
+    let responses = r#"case "$method $url" in
 "GET "*/tags/*) [ -e "$log.there" ] || exit 22; cat "$log.there" ;;
 "POST "*/releases) echo '{"upload_url": "http://127.0.0.1:1/up{?name,label}", "assets": []}' ;;
 "POST "*) echo '{"browser_download_url": "'"$url"'"}' ;;
@@ -143,27 +147,30 @@ esac"#;
         ("GITHUB_REF_NAME", "v1.2.3"),
         ("GITHUB_TOKEN", "secret"),
     ];
-    let (stage, release) = forge("github", answer);
-    let (passed, text, log) = stage.run("images/upload", &[&release], &variables);
-    assert!(passed, "{text}");
+    let (tools, release) = fake_forge("github", responses);
+
+    let (passed, output, log) = tools.run("images/upload", &[&release], &variables);
+    assert!(passed, "{output}");
+
     let created = log
         .lines()
         .find_map(|line| line.strip_prefix("POST http://127.0.0.1:1/repos/owner/repository/releases "));
     let created: Value = serde_json::from_str(created.unwrap()).unwrap();
     assert_eq!(created["tag_name"], "v1.2.3");
     assert_eq!(created["body"], "# 1.2.3");
+
     let uploads = log
         .lines()
         .filter(|line| line.starts_with("POST http://127.0.0.1:1/up?name="))
         .count();
     assert_eq!(uploads, 6, "{log}");
 
-    // Once more: the files that are there are replaced.
-    let there =
+    // A second upload replaces the existing files.
+    let existing_release =
         r#"{"upload_url": "http://127.0.0.1:1/up{?name,label}", "assets": [{"id": 7, "name": "install.yaml"}]}"#;
-    fs::write(stage.directory.join("log.there"), there).unwrap();
-    let (passed, text, log) = stage.run("images/upload", &[&release], &variables);
-    assert!(passed, "{text}");
+    fs::write(tools.directory.join("log.there"), existing_release).unwrap();
+    let (passed, output, log) = tools.run("images/upload", &[&release], &variables);
+    assert!(passed, "{output}");
     assert!(
         log.contains("DELETE http://127.0.0.1:1/repos/owner/repository/releases/assets/7"),
         "{log}"
@@ -171,8 +178,8 @@ esac"#;
 }
 
 #[test]
-fn files_of_a_release_go_to_the_package_registry_on_gitlab() {
-    let (stage, release) = forge("gitlab", r#"[ "$method" != GET ] || exit 22"#);
+fn upload_fills_gitlab_package_registry() {
+    let (tools, release) = fake_forge("gitlab", r#"[ "$method" != GET ] || exit 22"#);
     let variables = [
         ("GITHUB_ACTIONS", ""),
         ("CI_API_V4_URL", "http://127.0.0.1:1/api/v4"),
@@ -180,10 +187,12 @@ fn files_of_a_release_go_to_the_package_registry_on_gitlab() {
         ("CI_COMMIT_TAG", "v1.2.3"),
         ("CI_JOB_TOKEN", "secret"),
     ];
-    let (passed, text, log) = stage.run("images/upload", &[&release], &variables);
-    assert!(passed, "{text}");
+
+    let (passed, output, log) = tools.run("images/upload", &[&release], &variables);
+    assert!(passed, "{output}");
     let package = "http://127.0.0.1:1/api/v4/projects/5/packages/generic/purelb/1.2.3/install.yaml";
     assert!(log.contains(&format!("PUT {package}")), "{log}");
+
     let created = log
         .lines()
         .find_map(|line| line.strip_prefix("POST http://127.0.0.1:1/api/v4/projects/5/releases "));

@@ -1,28 +1,31 @@
-//! Addresses for Services: [`request`] → [`decide`] (over [`ledger`] and [`pool`]) → [`patch`], [`notices`], [`condition`], [`status`].
+//! Addresses for Services: [`request`] → [`decide`] (over [`ledger`] and [`pool`]) → [`patch`], [`events`],
+//! [`condition`], [`group_status`].
 
-pub mod agents;
+pub mod agent_status;
 pub mod claim;
+pub mod cluster_addresses;
 pub mod condition;
+pub mod debouncer;
 pub mod decide;
+pub mod events;
+pub mod foreign_hosts;
+pub mod group_status;
 pub mod groups;
 pub mod history;
-pub mod in_use;
 pub mod ipam;
 pub mod ledger;
 pub mod lint;
 pub mod namespaces;
-pub mod nodes;
-pub mod notices;
+pub mod node_health;
+pub mod node_reports;
 pub mod offers;
-pub mod outside;
+pub mod out_of_range;
+pub mod ownership;
 pub mod patch;
 pub mod pool;
-pub mod record;
 pub mod refusal;
 pub mod request;
 pub mod reserved;
-pub mod sentence;
-pub mod status;
-pub mod strangers;
-pub mod troubles;
+pub mod subnet_detection;
+pub mod text;
 pub mod usage;

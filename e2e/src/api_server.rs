@@ -1,12 +1,12 @@
-//! An API server with its etcd and controllers that labs use one after the other: to start them takes as much as half of the tests do
-//! with them.
+//! An API server with etcd and controllers, which labs reuse one after the other. Starting them takes as long as half
+//! of the tests.
 //!
-//! They live in namespaces of its own. A lab's first node passes on to it what comes to its port 6443, so that for whoever is in the lab
-//! it is on that node. When the lab has ended etcd is made what it was before anything was made in the cluster, which the API server takes
-//! for changes by somebody else. Whoever fails keeps it for himself, and it ends with his lab.
+//! They run in their own sandbox. A lab's first node relays port 6443 to it, so the API server seems to run on that
+//! node. After a lab, etcd is restored to the empty cluster, which the API server sees as ordinary changes. The API
+//! server of a failed lab is not reused.
 //!
-//! The product's definitions stay as labs apply them, unless one changed them: making them takes a quarter of all that the
-//! API server does, since it compiles their rules.
+//! The product's CRDs stay installed unless a lab changed them. Compiling their rules is a quarter of the API server's
+//! work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Seek, SeekFrom};
@@ -20,166 +20,177 @@ use k8s_openapi::ByteString;
 use serde_json::{Value, json};
 use tokio::io::copy_bidirectional;
 
-use crate::anchor::{Anchor, Door, ROOT};
 use crate::apply;
-use crate::control_plane::{self, Credentials, DIRECTORY};
+use crate::control_plane::{self, LAB_DIR, ServerCredentials};
 use crate::lab::{Lab, LogDirectory};
 use crate::process::{Process, Program};
+use crate::sandbox::{NamespaceHandles, ROOT, Sandbox};
 
 /// API servers that no lab uses now.
-static IDLE: Mutex<Vec<ApiServer>> = Mutex::new(Vec::new());
+static IDLE_SERVERS: Mutex<Vec<SharedApiServer>> = Mutex::new(Vec::new());
 
-/// Where it listens.
-const ADDRESS: &str = "10.31.188.1:6443";
-/// All that it keeps: the first key, and the one behind the last.
-const ALL: (&str, &str) = ("/registry/", "/registry0");
-/// The definitions of kinds among that, and how the product's end.
-const DEFINITIONS: (&str, &str) = (
+const LISTEN_ADDRESS: &str = "10.31.188.1:6443";
+/// The range of all etcd keys: the first, and the one after the last.
+const ALL_KEYS: (&str, &str) = ("/registry/", "/registry0");
+/// The range of the CRDs' keys.
+const CRD_KEYS: (&str, &str) = (
     "/registry/apiextensions.k8s.io/customresourcedefinitions/",
     "/registry/apiextensions.k8s.io/customresourcedefinitions0",
 );
-const OURS: &[u8] = b".purelb.io";
+const PRODUCT_CRD_SUFFIX: &[u8] = b".purelb.io";
 /// The namespaces of an empty cluster, in each of which the controllers make two objects.
-const NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
-/// How long that may take.
-const SOON: Duration = Duration::from_mins(1);
-/// How large the file of etcd's data may be in bytes for another lab to use it: it is in memory, and never becomes smaller.
-const MOST: u64 = 256 << 20;
+const INITIAL_NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_mins(1);
+/// A server with a larger etcd file is not reused. The file is in memory and never shrinks.
+const MAX_ETCD_BYTES: u64 = 256 << 20;
 /// Keys that an API server writes now and then about itself and the groups that it serves.
-const ITS_OWN: [&str; 3] = [
+const SELF_MANAGED_PREFIXES: [&str; 3] = [
     "/registry/apiregistration.k8s.io/apiservices/",
     "/registry/leases/kube-system/apiserver-",
     "/registry/masterleases/",
 ];
 
-pub(crate) struct ApiServer {
-    anchor: Anchor,
-    pub(crate) credentials: Credentials,
-    programs: Vec<Process>,
+pub(crate) struct SharedApiServer {
+    sandbox: Sandbox,
+    pub(crate) credentials: ServerCredentials,
+    processes: Vec<Process>,
     logs: LogDirectory,
     /// How long the audit log was when the lab began.
-    audited: u64,
+    audit_offset: u64,
     /// Contents of etcd for a new cluster: value and revision by key.
-    empty: BTreeMap<Vec<u8>, (Value, Value)>,
+    baseline: BTreeMap<Vec<u8>, (Value, Value)>,
 }
 
-impl ApiServer {
-    /// One that no other lab uses.
-    pub(crate) fn take(lab: &Lab) -> Result<Self> {
-        let idle = IDLE.lock().unwrap_or_else(PoisonError::into_inner).pop();
+impl SharedApiServer {
+    /// Takes an idle server, or starts one.
+    pub(crate) fn acquire(lab: &Lab) -> Result<Self> {
+        let idle = IDLE_SERVERS.lock().unwrap_or_else(PoisonError::into_inner).pop();
         idle.map_or_else(|| Self::start(lab), Ok)
     }
 
     fn start(lab: &Lab) -> Result<Self> {
         let logs = LogDirectory::claim("api-server")?;
-        let anchor = Anchor::start()?;
-        let credentials = Credentials::new()?;
-        credentials.write_server(|path| anchor.outside(path))?;
-        let door = anchor.door(ROOT)?;
+        let sandbox = Sandbox::start()?;
+        let credentials = ServerCredentials::new()?;
+        credentials.write_files(|path| sandbox.host_path(path))?;
+
+        let namespaces = sandbox.namespaces(ROOT)?;
         let address = ["ip", "address", "add", "10.31.188.1/32", "dev", "lo"];
-        Program::new(address).output(&door)?.success()?;
+        Program::new(address).output(&namespaces)?.into_stdout()?;
+
         let mut server = Self {
-            anchor,
+            sandbox,
             credentials,
-            programs: Vec::new(),
+            processes: Vec::new(),
             logs,
-            audited: 0,
-            empty: BTreeMap::new(),
+            audit_offset: 0,
+            baseline: BTreeMap::new(),
         };
         let audit_log = server.logs.path.join("audit.log");
-        server.run("etcd", &control_plane::etcd(lab).on_one_thread())?;
-        server.run("kube-apiserver", &control_plane::api_server(lab, &audit_log))?;
+        server.start_program("etcd", &control_plane::etcd_program(lab).single_threaded())?;
+        server.start_program("kube-apiserver", &control_plane::api_server_program(lab, &audit_log))?;
         Ok(server)
     }
 
-    /// Has a lab's first node lead to it, for as long as the lab's runtime lives.
-    pub(crate) fn join(&self, lab: &Lab) -> Result<()> {
+    /// Relays connections from the lab's first node to this server, as long as the lab's runtime lives.
+    pub(crate) fn attach(&self, lab: &Lab) -> Result<()> {
         let first = lab.nodes().first().context("a lab needs a node")?;
-        let listener = lab.in_network(&first.ns, || TcpListener::bind(ADDRESS))??;
+        let listener = lab.in_netns(&first.ns, || TcpListener::bind(LISTEN_ADDRESS))??;
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
-        let door = self.anchor.door(ROOT)?;
+
+        let namespaces = self.sandbox.namespaces(ROOT)?;
         tokio::spawn(async move {
-            while let Ok((near, _)) = listener.accept().await {
-                if let Ok(far) = connect(&door) {
-                    tokio::spawn(pass_on(near, far));
+            while let Ok((client, _)) = listener.accept().await {
+                if let Ok(upstream) = connect(&namespaces) {
+                    tokio::spawn(relay(client, upstream));
                 }
             }
         });
         Ok(())
     }
 
-    /// Starts the controllers of an API server that is ready for the first time, and takes note of what is there before anything is made.
-    pub(crate) async fn learn(&mut self, lab: &Lab) -> Result<()> {
-        if !self.empty.is_empty() {
+    /// On first use, starts the controllers and records the contents of the empty cluster.
+    pub(crate) async fn record_baseline(&mut self, lab: &Lab) -> Result<()> {
+        if !self.baseline.is_empty() {
             return Ok(());
         }
-        self.run("kube-controller-manager", &control_plane::controller_manager(lab))?;
-        let (started, mut before) = (Instant::now(), Value::Null);
+        self.start_program(
+            "kube-controller-manager",
+            &control_plane::controller_manager_program(lab),
+        )?;
+
+        let (started, mut last_revision) = (Instant::now(), Value::Null);
         loop {
-            let now = self.ask("range", &keys(ALL, false))?;
-            let (revision, known) = (&now["header"]["revision"], entries(&now)?);
-            let is_there = |key: String| known.contains_key(key.as_bytes());
-            let is_whole = |namespace: &&str| {
-                is_there(format!("/registry/serviceaccounts/{namespace}/default"))
-                    && is_there(format!("/registry/configmaps/{namespace}/kube-root-ca.crt"))
+            let response = self.call_etcd("range", &range_request(ALL_KEYS, false))?;
+            let (revision, contents) = (&response["header"]["revision"], parse_entries(&response)?);
+            let exists = |key: String| contents.contains_key(key.as_bytes());
+            let is_populated = |namespace: &&str| {
+                exists(format!("/registry/serviceaccounts/{namespace}/default"))
+                    && exists(format!("/registry/configmaps/{namespace}/kube-root-ca.crt"))
             };
-            if *revision == before && NAMESPACES.iter().all(is_whole) {
-                self.empty = known;
+
+            if *revision == last_revision && INITIAL_NAMESPACES.iter().all(is_populated) {
+                self.baseline = contents;
                 return Ok(());
             }
+
             ensure!(
-                started.elapsed() < SOON,
+                started.elapsed() < BOOTSTRAP_TIMEOUT,
                 "the controllers do not make what every cluster has"
             );
-            before = revision.clone();
+            last_revision = revision.clone();
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     }
 
-    fn run(&mut self, name: &str, program: &Program) -> Result<()> {
+    fn start_program(&mut self, name: &str, program: &Program) -> Result<()> {
         let log = self.logs.path.join(format!("{name}.log"));
-        self.programs.push(program.start(&self.anchor.door(ROOT)?, name, &log)?);
+        self.processes
+            .push(program.start(&self.sandbox.namespaces(ROOT)?, name, &log)?);
         Ok(())
     }
 
     /// Fails when one of its programs has ended.
-    pub(crate) fn check(&self) -> Result<()> {
-        self.programs.iter().try_for_each(Process::check)
+    pub(crate) fn ensure_running(&self) -> Result<()> {
+        self.processes.iter().try_for_each(Process::ensure_running)
     }
 
-    /// Adds what it logged for this lab to the lab's logs: what was asked of it, and the rest after a failure.
-    pub(crate) fn tell(&mut self, audit_log: &Path, has_failed: bool) -> Result<()> {
-        let mut audited = std::fs::File::open(self.logs.path.join("audit.log"))?;
-        audited.seek(SeekFrom::Start(self.audited))?;
-        let mut news = Vec::new();
-        audited.read_to_end(&mut news)?;
-        self.audited += u64::try_from(news.len())?;
-        std::fs::write(audit_log, news)?;
-        for program in self.programs.iter().filter(|_| has_failed) {
-            let log = format!("{}.log", program.name());
+    /// Copies this lab's part of the audit log to the lab's logs. After a failure, also copies the other logs.
+    pub(crate) fn export_logs(&mut self, audit_log: &Path, has_failed: bool) -> Result<()> {
+        let mut audit_file = std::fs::File::open(self.logs.path.join("audit.log"))?;
+        audit_file.seek(SeekFrom::Start(self.audit_offset))?;
+        let mut new_entries = Vec::new();
+        audit_file.read_to_end(&mut new_entries)?;
+        self.audit_offset += u64::try_from(new_entries.len())?;
+        std::fs::write(audit_log, new_entries)?;
+
+        for process in self.processes.iter().filter(|_| has_failed) {
+            let log = format!("{}.log", process.name());
             std::fs::copy(self.logs.path.join(&log), audit_log.with_file_name(log))?;
         }
         Ok(())
     }
 
-    /// Makes it what it was when it had just started, for the next lab. One that has kept much ends.
-    pub(crate) fn give_back(mut self) -> Result<()> {
-        let data = self.anchor.outside(format!("{DIRECTORY}/etcd/member/snap/db"));
-        if std::fs::metadata(data)?.len() > MOST {
+    /// Restores the empty cluster for the next lab. A server whose etcd has grown too large is dropped.
+    pub(crate) fn release(mut self) -> Result<()> {
+        let data = self.sandbox.host_path(format!("{LAB_DIR}/etcd/member/snap/db"));
+        if std::fs::metadata(data)?.len() > MAX_ETCD_BYTES {
             return Ok(());
         }
+
         // Its controllers may react to the changes, which takes another round.
         for _ in 0..50 {
-            let (changes, restored) = self.changes()?;
+            let (changes, restored) = self.restore_operations()?;
             if changes.is_empty() {
-                IDLE.lock().unwrap_or_else(PoisonError::into_inner).push(self);
+                IDLE_SERVERS.lock().unwrap_or_else(PoisonError::into_inner).push(self);
                 return Ok(());
             }
-            let done = self.ask("txn", &json!({ "success": changes }))?;
+
+            let response = self.call_etcd("txn", &json!({ "success": changes }))?;
             for key in restored {
-                if let Some((_, revision)) = self.empty.get_mut(&key) {
-                    *revision = done["header"]["revision"].clone();
+                if let Some((_, revision)) = self.baseline.get_mut(&key) {
+                    *revision = response["header"]["revision"].clone();
                 }
             }
             std::thread::sleep(Duration::from_millis(100));
@@ -188,23 +199,31 @@ impl ApiServer {
     }
 
     /// Changes that restore etcd, and the keys that have their old values again then.
-    fn changes(&self) -> Result<(Vec<Value>, Vec<Vec<u8>>)> {
-        let now = entries(&self.ask("range", &keys(ALL, true))?)?;
-        let mut stay = BTreeSet::new();
-        for (key, (value, _)) in entries(&self.ask("range", &keys(DEFINITIONS, false))?)? {
+    fn restore_operations(&self) -> Result<(Vec<Value>, Vec<Vec<u8>>)> {
+        let current = parse_entries(&self.call_etcd("range", &range_request(ALL_KEYS, true))?)?;
+        let mut kept_crds = BTreeSet::new();
+        for (key, (value, _)) in parse_entries(&self.call_etcd("range", &range_request(CRD_KEYS, false))?)? {
             let ByteString(definition) = serde_json::from_value(value)?;
-            if key.ends_with(OURS) && apply::is_as_applied(&definition)? {
-                stay.insert(key);
+            if key.ends_with(PRODUCT_CRD_SUFFIX) && apply::is_unchanged_json(&definition)? {
+                kept_crds.insert(key);
             }
         }
-        let is_its_own = |key: &[u8]| ITS_OWN.iter().any(|prefix| key.starts_with(prefix.as_bytes()));
-        let added = now
+
+        let is_self_managed = |key: &[u8]| {
+            SELF_MANAGED_PREFIXES
+                .iter()
+                .any(|prefix| key.starts_with(prefix.as_bytes()))
+        };
+        let added = current
             .keys()
-            .filter(|key| !self.empty.contains_key(*key) && !stay.contains(*key) && !is_its_own(key));
+            .filter(|key| !self.baseline.contains_key(*key) && !kept_crds.contains(*key) && !is_self_managed(key));
         let added = added.map(|key| json!({"request_delete_range": {"key": ByteString(key.clone())}}));
-        let changed = self.empty.iter().filter(|(key, (_, revision))| {
-            let is_same = now.get(*key).is_some_and(|(_, now)| now == revision);
-            !is_same && !is_its_own(key)
+
+        let changed = self.baseline.iter().filter(|(key, (_, revision))| {
+            let is_same = current
+                .get(*key)
+                .is_some_and(|(_, current_revision)| current_revision == revision);
+            !is_same && !is_self_managed(key)
         });
         let (restored, changed): (Vec<_>, Vec<_>) = changed
             .map(|(key, (value, _))| {
@@ -215,9 +234,9 @@ impl ApiServer {
         Ok((added.chain(changed).collect(), restored))
     }
 
-    /// Asks etcd (its gRPC gateway, whose bytes are base64).
-    fn ask(&self, what: &str, request: &Value) -> Result<Value> {
-        let url = format!("http://127.0.0.1:2379/v3/kv/{what}");
+    /// Calls etcd's gRPC gateway, which encodes bytes as base64.
+    fn call_etcd(&self, method: &str, request: &Value) -> Result<Value> {
+        let url = format!("http://127.0.0.1:2379/v3/kv/{method}");
         let curl = [
             "curl",
             "--silent",
@@ -227,22 +246,23 @@ impl ApiServer {
             "@-",
             &url,
         ];
+
         let program = Program {
             stdin: Some(request.to_string()),
             ..Program::new(curl)
         };
-        let answer = program.output(&self.anchor.door(ROOT)?)?.success()?;
-        serde_json::from_str(&answer).context("reading etcd's answer")
+        let response = program.output(&self.sandbox.namespaces(ROOT)?)?.into_stdout()?;
+        serde_json::from_str(&response).context("reading etcd's answer")
     }
 }
 
-fn keys((first, end): (&str, &str), keys_only: bool) -> Value {
+fn range_request((first, end): (&str, &str), keys_only: bool) -> Value {
     let [first, end] = [first, end].map(|key| ByteString(key.into()));
     json!({"key": first, "range_end": end, "keys_only": keys_only})
 }
 
-fn entries(answer: &Value) -> Result<BTreeMap<Vec<u8>, (Value, Value)>> {
-    let entries = answer["kvs"].as_array().into_iter().flatten();
+fn parse_entries(response: &Value) -> Result<BTreeMap<Vec<u8>, (Value, Value)>> {
+    let entries = response["kvs"].as_array().into_iter().flatten();
     let entries = entries.map(|entry| {
         let ByteString(key) = serde_json::from_value(entry["key"].clone())?;
         Ok((key, (entry["value"].clone(), entry["mod_revision"].clone())))
@@ -250,14 +270,14 @@ fn entries(answer: &Value) -> Result<BTreeMap<Vec<u8>, (Value, Value)>> {
     entries.collect()
 }
 
-fn connect(door: &Door) -> Result<tokio::net::TcpStream> {
-    let address: SocketAddr = ADDRESS.parse()?;
-    let connection = door.in_network(|| TcpStream::connect(address))??;
+fn connect(namespaces: &NamespaceHandles) -> Result<tokio::net::TcpStream> {
+    let address: SocketAddr = LISTEN_ADDRESS.parse()?;
+    let connection = namespaces.in_netns(|| TcpStream::connect(address))??;
     connection.set_nonblocking(true)?;
     Ok(tokio::net::TcpStream::from_std(connection)?)
 }
 
-async fn pass_on(mut near: tokio::net::TcpStream, mut far: tokio::net::TcpStream) {
-    let _ = (near.set_nodelay(true), far.set_nodelay(true));
-    let _ = copy_bidirectional(&mut near, &mut far).await;
+async fn relay(mut client: tokio::net::TcpStream, mut upstream: tokio::net::TcpStream) {
+    let _ = (client.set_nodelay(true), upstream.set_nodelay(true));
+    let _ = copy_bidirectional(&mut client, &mut upstream).await;
 }

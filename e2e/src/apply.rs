@@ -1,5 +1,5 @@
-//! Applying manifests without a process: kubectl asks the API server for the descriptions of all kinds that there are, each time anew,
-//! which is a sixth of what a lab's API server does. Tests of what users see run kubectl itself.
+//! Applies manifests without kubectl, whose discovery of all kinds on each run is a sixth of the API server's work.
+//! Tests of what users see run kubectl itself.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -15,50 +15,53 @@ use serde_json::Value;
 
 use crate::wait::wait_until;
 
-/// Name of the fields' manager for the API server.
-const MANAGER: &str = "lab";
+const FIELD_MANAGER: &str = "lab";
 
 /// Annotation of a definition: the hash of the manifest that was applied.
-const APPLIED: &str = "lab.example.org/manifest";
+const MANIFEST_HASH_ANNOTATION: &str = "lab.example.org/manifest";
 
 /// How long a definition that was just applied takes until its kind is served, at most.
-const SERVED: Duration = Duration::from_secs(30);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Applies manifests, in their order, and returns what they name, a line each. What the API server does not know of is refused.
-pub(crate) async fn apply(client: &Client, manifests: &str) -> Result<String> {
-    // Tests write them: they may be as many as they like.
+/// Applies manifests in order, and returns the objects' names, one per line. Unknown fields are rejected.
+pub(crate) async fn apply_manifests(client: &Client, manifests: &str) -> Result<String> {
+    // Tests may pass any number of manifests.
     let options = serde_saphyr::options! { budget: None };
     let documents: Vec<Value> =
         serde_saphyr::from_multiple_with_options(manifests, options).context("reading manifests")?;
+
     let mut kinds = HashMap::new();
-    let mut named = String::new();
+    let mut applied_names = String::new();
     for document in documents.into_iter().filter(|document| !document.is_null()) {
         let object: DynamicObject = serde_json::from_value(document)?;
         let types = object.types.clone().context("an object without a kind")?;
         let gvk = GroupVersionKind::try_from(&types)?;
         if !kinds.contains_key(&gvk) {
-            kinds.insert(gvk.clone(), served(client, &gvk).await?);
+            kinds.insert(gvk.clone(), discover_kind(client, &gvk).await?);
         }
+
         let (kind, capabilities) = kinds.get(&gvk).context("a kind that was just found")?;
         let api: Api<DynamicObject> = match (&capabilities.scope, object.namespace()) {
             (Scope::Cluster, _) => Api::all_with(client.clone(), kind),
             (Scope::Namespaced, None) => Api::namespaced_with(client.clone(), "default", kind),
             (Scope::Namespaced, Some(namespace)) => Api::namespaced_with(client.clone(), &namespace, kind),
         };
-        let name = write(&api, object).await?;
-        let _ = writeln!(named, "{}/{name}", kind.plural);
+
+        let name = apply_object(&api, object).await?;
+        let _ = writeln!(applied_names, "{}/{name}", kind.plural);
     }
-    Ok(named)
+    Ok(applied_names)
 }
 
-async fn write(api: &Api<DynamicObject>, mut object: DynamicObject) -> Result<String> {
+async fn apply_object(api: &Api<DynamicObject>, mut object: DynamicObject) -> Result<String> {
     let Some(name) = object.metadata.name.clone() else {
-        let how = PostParams {
-            field_manager: Some(MANAGER.into()),
+        let params = PostParams {
+            field_manager: Some(FIELD_MANAGER.into()),
             ..PostParams::default()
         };
-        return Ok(api.create(&how, &object).await?.name_any());
+        return Ok(api.create(&params, &object).await?.name_any());
     };
+
     // The API server compiles all rules of a definition for each write, even if nothing changes.
     if object
         .types
@@ -69,38 +72,42 @@ async fn write(api: &Api<DynamicObject>, mut object: DynamicObject) -> Result<St
         serde_json::to_vec(&object)?.hash(&mut hasher);
         let hash = hasher.finish().to_string();
         let stored = api.get_metadata_opt(&name).await?;
-        if stored
-            .is_some_and(|stored| is_unchanged(&stored.metadata) && stored.annotations().get(APPLIED) == Some(&hash))
-        {
+        if stored.is_some_and(|stored| {
+            is_unchanged(&stored.metadata) && stored.annotations().get(MANIFEST_HASH_ANNOTATION) == Some(&hash)
+        }) {
             return Ok(name);
         }
-        object.annotations_mut().insert(APPLIED.to_owned(), hash);
+        object
+            .annotations_mut()
+            .insert(MANIFEST_HASH_ANNOTATION.to_owned(), hash);
     }
-    let how = PatchParams {
+
+    let params = PatchParams {
         field_validation: Some(ValidationDirective::Strict),
-        ..PatchParams::apply(MANAGER).force()
+        ..PatchParams::apply(FIELD_MANAGER).force()
     };
-    api.patch(&name, &how, &Patch::Apply(&object)).await?;
+    api.patch(&name, &params, &Patch::Apply(&object)).await?;
     Ok(name)
 }
 
-/// Whether an object, as the API server keeps it, is what [`apply`] made: nobody has changed it since.
-pub(crate) fn is_as_applied(object: &[u8]) -> Result<bool> {
+/// Whether a stored object is unchanged since [`apply_manifests`] created it.
+pub(crate) fn is_unchanged_json(object: &[u8]) -> Result<bool> {
     let DynamicObject { metadata, .. } = serde_json::from_slice(object)?;
     Ok(is_unchanged(&metadata))
 }
 
 fn is_unchanged(metadata: &ObjectMeta) -> bool {
     let mut managers = metadata.managed_fields.iter().flatten();
-    let is_ours = managers.all(|entry| entry.subresource.is_some() || entry.manager.as_deref() == Some(MANAGER));
-    is_ours && metadata.generation == Some(1)
+    let has_only_lab_manager =
+        managers.all(|entry| entry.subresource.is_some() || entry.manager.as_deref() == Some(FIELD_MANAGER));
+    has_only_lab_manager && metadata.generation == Some(1)
 }
 
 /// Resource and capabilities of a kind, once it is served.
-async fn served(client: &Client, gvk: &GroupVersionKind) -> Result<(ApiResource, ApiCapabilities)> {
+async fn discover_kind(client: &Client, gvk: &GroupVersionKind) -> Result<(ApiResource, ApiCapabilities)> {
     wait_until(
         &format!("{} is served", gvk.kind),
-        SERVED,
+        DISCOVERY_TIMEOUT,
         async || match pinned_kind(client, gvk).await {
             Ok(found) => Ok(Ok(found)),
             Err(error @ kube::Error::Discovery(_)) => bail!(error),

@@ -1,8 +1,7 @@
 //! Chromium without a window, for tests of a page.
 //!
-//! Tests drive it by the protocol of its developer tools over two pipes (`--remote-debugging-pipe`): messages of JSON,
-//! each with a zero byte at its end, so there is no port and no web socket. What the page complains of on its console,
-//! and what its policy forbids it, is kept.
+//! Tests drive it with the developer tools protocol over two pipes (`--remote-debugging-pipe`), so it needs no port and
+//! no web socket. Each message is JSON followed by a zero byte. Console errors and policy violations are recorded.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -19,22 +18,21 @@ use tokio::time::timeout;
 use crate::lab::Lab;
 use crate::process::Process;
 
-/// Many times what any answer takes.
-const ANSWER: Duration = Duration::from_mins(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A browser with one page.
 #[derive(Debug)]
 pub struct Browser {
     process: Process,
-    orders: File,
-    answers: UnboundedReceiver<Value>,
-    number: u64,
+    requests: File,
+    responses: UnboundedReceiver<Value>,
+    last_id: u64,
     session: Option<String>,
-    complaints: Vec<String>,
+    console_errors: Vec<String>,
 }
 
 /// The part of `Input.dispatchKeyEvent` that names a key.
-fn key(name: &str) -> Value {
+fn key_event(name: &str) -> Value {
     let code = match name {
         "Enter" => 13,
         "Escape" => 27,
@@ -45,32 +43,33 @@ fn key(name: &str) -> Value {
         "Tab" => 9,
         _ => 0,
     };
-    let mut key = json!({"key": name, "windowsVirtualKeyCode": code});
+    let mut event = json!({"key": name, "windowsVirtualKeyCode": code});
     if name == "Enter" {
-        key["text"] = "\r".into();
+        event["text"] = "\r".into();
     } else if name.chars().count() == 1 {
-        key["text"] = name.into();
+        event["text"] = name.into();
     }
-    key
+    event
 }
 
 impl Browser {
     /// Starts one in a namespace of the lab, with an empty page.
     pub async fn start(lab: &Lab, ns: &str) -> Result<Self> {
-        let directory = lab.logs().join("browser");
+        let directory = lab.log_dir().join("browser");
         std::fs::create_dir_all(&directory)?;
-        let [orders, answers] = ["orders", "answers"].map(|name| directory.join(name));
-        for pipe in [&orders, &answers] {
+        let [requests, responses] = ["orders", "answers"].map(|name| directory.join(name));
+        for pipe in [&requests, &responses] {
             mkfifo(pipe, Mode::S_IRUSR | Mode::S_IWUSR).with_context(|| format!("making {}", pipe.display()))?;
         }
         // Open in both directions, so that neither end waits for the other (fifo(7)).
         let open = |path: &Path| File::options().read(true).write(true).open(path);
-        let (to, from) = (open(&orders)?, open(&answers)?);
+        let (request_pipe, response_pipe) = (open(&requests)?, open(&responses)?);
+
         let profile = format!("--user-data-dir={}", directory.join("profile").display());
         let script = format!(
             "exec chromium \"$@\" 3<'{}' 4>'{}'",
-            orders.display(),
-            answers.display()
+            requests.display(),
+            responses.display()
         );
         let argv = [
             "sh",
@@ -92,16 +91,17 @@ impl Browser {
         ];
         let home = directory.display().to_string();
         let process = lab.start_process(ns, "chromium", argv, &[("HOME", &home)])?;
-        let (put, answers) = unbounded_channel();
+
+        let (tx, responses) = unbounded_channel();
         std::thread::Builder::new()
             .name("chromium".to_owned())
             .spawn(move || {
-                let mut from = BufReader::new(from);
+                let mut response_pipe = BufReader::new(response_pipe);
                 let mut message = Vec::new();
-                while from.read_until(0, &mut message).is_ok_and(|length| length > 0) {
+                while response_pipe.read_until(0, &mut message).is_ok_and(|length| length > 0) {
                     message.pop();
                     if let Ok(value) = serde_json::from_slice(&message)
-                        && put.send(value).is_err()
+                        && tx.send(value).is_err()
                     {
                         return;
                     }
@@ -109,20 +109,23 @@ impl Browser {
                 }
             })
             .context("starting a thread")?;
+
         let mut browser = Self {
             process,
-            orders: to,
-            answers,
-            number: 0,
+            requests: request_pipe,
+            responses,
+            last_id: 0,
             session: None,
-            complaints: Vec::new(),
+            console_errors: Vec::new(),
         };
+
         let target = browser
             .call("Target.createTarget", json!({"url": "about:blank"}))
             .await?;
         let attach = json!({"targetId": target["targetId"], "flatten": true});
         let attached = browser.call("Target.attachToTarget", attach).await?;
         browser.session = attached["sessionId"].as_str().map(ToOwned::to_owned);
+
         for domain in ["Runtime.enable", "Log.enable", "Page.enable"] {
             browser.call(domain, json!({})).await?;
         }
@@ -131,54 +134,53 @@ impl Browser {
 
     /// Calls a method of the protocol and returns its result.
     pub async fn call(&mut self, method: &str, parameters: Value) -> Result<Value> {
-        self.number += 1;
-        let number = self.number;
-        let mut order = json!({"id": number, "method": method, "params": parameters});
+        self.last_id += 1;
+        let id = self.last_id;
+        let mut request = json!({"id": id, "method": method, "params": parameters});
         if let Some(session) = &self.session {
-            order["sessionId"] = session.clone().into();
+            request["sessionId"] = session.clone().into();
         }
-        let mut bytes = serde_json::to_vec(&order)?;
+        let mut bytes = serde_json::to_vec(&request)?;
         bytes.push(0);
-        self.orders.write_all(&bytes)?;
+        self.requests.write_all(&bytes)?;
+
         loop {
-            let answer = timeout(ANSWER, self.answers.recv()).await;
-            let Ok(Some(answer)) = answer else {
-                self.process.check()?;
+            let response = timeout(RESPONSE_TIMEOUT, self.responses.recv()).await;
+            let Ok(Some(response)) = response else {
+                self.process.ensure_running()?;
                 bail!("chromium does not answer {method}:\n{}", self.process.log());
             };
-            self.listen(&answer);
-            if answer["id"] == number {
-                let error = &answer["error"];
+            self.record_console_error(&response);
+            if response["id"] == id {
+                let error = &response["error"];
                 ensure!(error.is_null(), "{method}: {error}");
-                return Ok(answer["result"].clone());
+                return Ok(response["result"].clone());
             }
         }
     }
 
-    /// Keeps what the page complains of.
-    fn listen(&mut self, message: &Value) {
-        let about = &message["params"];
-        let complaint = match message["method"].as_str() {
-            Some("Runtime.exceptionThrown") => &about["exceptionDetails"],
-            Some("Log.entryAdded") if about["entry"]["level"] != "info" => &about["entry"],
+    fn record_console_error(&mut self, message: &Value) {
+        let params = &message["params"];
+        let error = match message["method"].as_str() {
+            Some("Runtime.exceptionThrown") => &params["exceptionDetails"],
+            Some("Log.entryAdded") if params["entry"]["level"] != "info" => &params["entry"],
             Some("Runtime.consoleAPICalled")
-                if ["error", "warning", "assert"].contains(&about["type"].as_str().unwrap_or("")) =>
+                if ["error", "warning", "assert"].contains(&params["type"].as_str().unwrap_or("")) =>
             {
-                &about["args"]
+                &params["args"]
             }
             _ => return,
         };
-        self.complaints.push(complaint.to_string());
+        self.console_errors.push(error.to_string());
     }
 
-    /// Complaints of the page so far: errors, warnings, exceptions, and what its policy forbade.
-    pub async fn complaints(&mut self) -> Result<Vec<String>> {
+    /// The page's errors, warnings, exceptions and policy violations so far.
+    pub async fn console_errors(&mut self) -> Result<Vec<String>> {
         // All earlier messages have arrived with this answer.
         self.evaluate("1").await?;
-        Ok(self.complaints.clone())
+        Ok(self.console_errors.clone())
     }
 
-    /// Opens a URL.
     pub async fn open(&mut self, url: &str) -> Result<()> {
         let opened = self.call("Page.navigate", json!({"url": url})).await?;
         ensure!(opened["errorText"].is_null(), "{url}: {opened}");
@@ -188,50 +190,54 @@ impl Browser {
     /// The value of an expression in the page; a promise is waited for.
     pub async fn evaluate(&mut self, expression: &str) -> Result<Value> {
         let parameters = json!({"expression": expression, "awaitPromise": true, "returnByValue": true});
-        let found = self.call("Runtime.evaluate", parameters).await?;
-        let wrong = &found["exceptionDetails"];
-        ensure!(wrong.is_null(), "{expression}: {wrong}");
-        Ok(found["result"]["value"].clone())
+        let result = self.call("Runtime.evaluate", parameters).await?;
+        let exception = &result["exceptionDetails"];
+        ensure!(exception.is_null(), "{expression}: {exception}");
+        Ok(result["result"]["value"].clone())
     }
 
     /// Waits until an expression is true.
-    pub async fn until(&mut self, expression: &str) -> Result<()> {
-        let end = tokio::time::Instant::now() + ANSWER;
+    pub async fn wait_for(&mut self, expression: &str) -> Result<()> {
+        let deadline = tokio::time::Instant::now() + RESPONSE_TIMEOUT;
         loop {
             // A page that is being loaded may have none of it.
-            let found = self.evaluate(expression).await;
-            if matches!(found, Ok(Value::Bool(true))) {
+            let result = self.evaluate(expression).await;
+            if matches!(result, Ok(Value::Bool(true))) {
                 return Ok(());
             }
-            if tokio::time::Instant::now() > end {
+            if tokio::time::Instant::now() > deadline {
                 let text = self.evaluate("document.body.innerText").await?;
-                bail!("not true: {expression} ({found:?})\n{text}\n{:#?}", self.complaints);
+                bail!(
+                    "not true: {expression} ({result:?})\n{text}\n{:#?}",
+                    self.console_errors
+                );
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Clicks on the first element of a selector with the mouse; it has to be where the mouse gets to.
+    /// Clicks the first element that matches a selector. It must not be covered.
     pub async fn click(&mut self, selector: &str) -> Result<()> {
-        let find = format!(
+        let script = format!(
             "(() => {{ const it = document.querySelector({selector:?}); if (!it) return null;
                it.scrollIntoView({{block: 'center', inline: 'center'}}); const box = it.getBoundingClientRect();
                const [x, y] = [box.left + box.width / 2, box.top + box.height / 2];
                const hit = document.elementFromPoint(x, y); return {{x, y, isHit: it.contains(hit) || hit?.contains(it) === true}}; }})()"
         );
-        let place = self.evaluate(&find).await?;
-        ensure!(place["isHit"] == true, "{selector} cannot be clicked: {place}");
+
+        let position = self.evaluate(&script).await?;
+        ensure!(position["isHit"] == true, "{selector} cannot be clicked: {position}");
         for kind in ["mousePressed", "mouseReleased"] {
-            let event = json!({"type": kind, "x": place["x"], "y": place["y"], "button": "left", "clickCount": 1});
+            let event =
+                json!({"type": kind, "x": position["x"], "y": position["y"], "button": "left", "clickCount": 1});
             self.call("Input.dispatchMouseEvent", event).await?;
         }
         Ok(())
     }
 
-    /// Presses a key.
-    pub async fn press(&mut self, name: &str) -> Result<()> {
+    pub async fn press_key(&mut self, name: &str) -> Result<()> {
         for kind in ["keyDown", "keyUp"] {
-            let mut event = key(name);
+            let mut event = key_event(name);
             event["type"] = kind.into();
             self.call("Input.dispatchKeyEvent", event).await?;
         }
@@ -243,26 +249,26 @@ impl Browser {
         self.call("Input.insertText", json!({"text": text})).await.map(drop)
     }
 
-    /// Makes the window so wide, and light or dark.
-    pub async fn look(&mut self, width: u32, scheme: &str) -> Result<()> {
+    /// Sets the window's width and its color scheme, `light` or `dark`.
+    pub async fn set_viewport(&mut self, width: u32, scheme: &str) -> Result<()> {
         let size = json!({"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false});
         self.call("Emulation.setDeviceMetricsOverride", size).await?;
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
         self.call("Emulation.setEmulatedMedia", media).await.map(drop)
     }
 
-    /// Writes a picture of the page to the directory `E2E_SCREENSHOTS`, where that is set; of all of it, or of the window alone.
-    pub async fn picture(&mut self, name: &str, is_whole: bool) -> Result<()> {
+    /// Saves a screenshot of the page or the window to the directory `E2E_SCREENSHOTS`, if that is set.
+    pub async fn save_screenshot(&mut self, name: &str, is_full_page: bool) -> Result<()> {
         let Some(directory) = std::env::var_os("E2E_SCREENSHOTS") else {
             return Ok(());
         };
-        if is_whole {
+        if is_full_page {
             self.evaluate("scrollTo(0, 0)").await?;
         }
-        let parameters = json!({"format": "png", "captureBeyondViewport": is_whole});
-        let taken = self.call("Page.captureScreenshot", parameters).await?;
+        let parameters = json!({"format": "png", "captureBeyondViewport": is_full_page});
+        let screenshot = self.call("Page.captureScreenshot", parameters).await?;
         let path = Path::new(&directory).join(format!("{name}.base64"));
-        std::fs::write(path, taken["data"].as_str().context("no picture")?)?;
+        std::fs::write(path, screenshot["data"].as_str().context("no picture")?)?;
         Ok(())
     }
 }

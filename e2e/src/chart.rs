@@ -13,16 +13,16 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, PodSpec, Secret, Volume};
 use kube::api::{Api, ListParams};
 
-use crate::kubernetes::{self, own_binary};
+use crate::artifacts::{self, workspace_binary};
 use crate::lab::Lab;
-use crate::net::Node;
+use crate::net::LabNode;
 use crate::process::Process;
 use crate::product::NAMESPACE;
 use crate::wait::wait_until;
 
 /// Mounts a container's files over the machine's, in a private namespace: `/etc` gets an overlay. Arguments: pairs of a directory and its
 /// mount point, `--`, and the program.
-const ENTER: &str = r#"set -e
+const MOUNT_SCRIPT: &str = r#"set -e
 mount -t tmpfs tmpfs /mnt
 mkdir /mnt/upper /mnt/work
 mount -t overlay -o lowerdir=/etc,upperdir=/mnt/upper,workdir=/mnt/work overlay /etc
@@ -37,17 +37,19 @@ exec "$@""#;
 /// Renders templates of the chart for the product's namespace with the values in these files.
 pub fn render(templates: &[&str], values: &[&Path]) -> Result<String> {
     let charts = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("charts");
-    let mut command = Command::new(kubernetes::helm()?);
+    let mut command = Command::new(artifacts::helm_path()?);
     command
         .env("KUBECONFIG", "/dev/null")
         .args(["template", "purelb", "--namespace", NAMESPACE])
         .arg(charts.join("purelb"));
+
     for template in templates {
         command.arg("--show-only").arg(format!("templates/{template}"));
     }
     for file in values {
         command.arg("--values").arg(file);
     }
+
     let output = command.output().context("running helm")?;
     ensure!(
         output.status.success(),
@@ -62,7 +64,7 @@ impl Lab {
     /// those of others by node and container: `w11 bgp`.
     pub async fn run_daemon_set(&self, name: &str) -> Result<BTreeMap<String, Process>> {
         let pods = wait_until(&format!("{name} has its Pods"), Duration::from_secs(20), async || {
-            self.pods_of(name).await
+            self.daemon_set_pods(name).await
         })
         .await?;
         let mut processes = BTreeMap::new();
@@ -72,15 +74,15 @@ impl Lab {
         Ok(processes)
     }
 
-    /// The same for the Pod on one node alone.
+    /// Like [`Lab::run_daemon_set`], for the Pod on one node.
     pub async fn run_daemon_pod(&self, name: &str, node: &str) -> Result<BTreeMap<String, Process>> {
         let node = &self.node(node)?.name;
         let pod = wait_until(
             &format!("{name} has a Pod on {node}"),
             Duration::from_secs(20),
             async || {
-                let mut pods = self.pods_of(name).await?.into_iter();
-                pods.find(|pod| meant_for(pod) == Some(node)).context("no such Pod")
+                let mut pods = self.daemon_set_pods(name).await?.into_iter();
+                pods.find(|pod| target_node(pod) == Some(node)).context("no such Pod")
             },
         )
         .await?;
@@ -88,25 +90,26 @@ impl Lab {
     }
 
     async fn run_pod(&self, name: &str, pod: &Pod) -> Result<BTreeMap<String, Process>> {
-        let node = self.node(meant_for(pod).context("a Pod for no node")?)?;
+        let node = self.node(target_node(pod).context("a Pod for no node")?)?;
         let spec = pod.spec.as_ref().context("a Pod without a spec")?;
+
         let mut processes = BTreeMap::new();
         for (index, container) in spec.containers.iter().enumerate() {
             let key = match index {
                 0 => node.ns.clone(),
                 _ => format!("{} {}", node.ns, container.name),
             };
-            let title = format!("{name}-{}", key.replace(' ', "-"));
+            let process_name = format!("{name}-{}", key.replace(' ', "-"));
             let process = self
-                .run_container(&title, spec, container, node)
+                .run_container(&process_name, spec, container, node)
                 .await
-                .with_context(|| title.clone())?;
+                .with_context(|| process_name.clone())?;
             processes.insert(key, process);
         }
         Ok(processes)
     }
 
-    async fn pods_of(&self, name: &str) -> Result<Vec<Pod>> {
+    async fn daemon_set_pods(&self, name: &str) -> Result<Vec<Pod>> {
         let sets = Api::<DaemonSet>::namespaced(self.client(), NAMESPACE);
         let set = sets.get(name).await?;
         let status = set.status.context("no status yet")?;
@@ -114,16 +117,23 @@ impl Lab {
             status.observed_generation == set.metadata.generation,
             "not looked at yet"
         );
+
         let selector = format!("app.kubernetes.io/component={name}");
         let pods = Api::<Pod>::namespaced(self.client(), NAMESPACE);
         let pods = pods.list(&ListParams::default().labels(&selector)).await?.items;
-        let wanted = usize::try_from(status.desired_number_scheduled)?;
-        ensure!(wanted > 0 && pods.len() == wanted, "{} of {wanted} Pods", pods.len());
+        let desired = usize::try_from(status.desired_number_scheduled)?;
+        ensure!(desired > 0 && pods.len() == desired, "{} of {desired} Pods", pods.len());
         Ok(pods)
     }
 
-    async fn run_container(&self, title: &str, spec: &PodSpec, container: &Container, node: &Node) -> Result<Process> {
-        let mut argv: Vec<String> = ["unshare", "--mount", "sh", "-c", ENTER, "sh"]
+    async fn run_container(
+        &self,
+        process_name: &str,
+        spec: &PodSpec,
+        container: &Container,
+        node: &LabNode,
+    ) -> Result<Process> {
+        let mut argv: Vec<String> = ["unshare", "--mount", "sh", "-c", MOUNT_SCRIPT, "sh"]
             .map(ToOwned::to_owned)
             .into();
         for mount in container.volume_mounts.iter().flatten() {
@@ -131,16 +141,17 @@ impl Lab {
             let volume = volumes
                 .find(|volume| volume.name == mount.name)
                 .context("no such volume")?;
-            if let Some(path) = self.provide(volume, node).await? {
+            if let Some(path) = self.prepare_volume(volume, node).await? {
                 argv.extend([path, mount.mount_path.clone()]);
             }
         }
         argv.push("--".to_owned());
-        let mut environment = Self::environment(container, node)?;
+
+        let mut environment = Self::container_env(container, node)?;
         let mut command = container.command.iter().chain(&container.args).flatten().cloned();
         let program = command.next().context("no command")?;
         if program == "/lbnodeagent" {
-            argv.push(own_binary("lbnodeagent")?.to_string_lossy().into_owned());
+            argv.push(workspace_binary("lbnodeagent")?.to_string_lossy().into_owned());
             let account = spec.service_account_name.as_deref().context("no ServiceAccount")?;
             let kubeconfig = self.node_kubeconfig(NAMESPACE, account, &node.name).await?;
             environment.push(("KUBECONFIG".to_owned(), kubeconfig));
@@ -148,17 +159,18 @@ impl Lab {
             argv.push(program);
         }
         argv.extend(command);
+
         let environment: Vec<_> = environment
             .iter()
             .map(|(key, value)| (key.as_str(), value.as_str()))
             .collect();
-        self.start_process(&node.ns, title, argv, &environment)
+        self.start_process(&node.ns, process_name, argv, &environment)
     }
 
     /// Files of a Secret in the product's namespace, as a kubelet writes them into the Pods of a node.
-    pub async fn write_secret(&self, name: &str, node: &Node) -> Result<String> {
-        let path = host_path(node, &format!("/secrets/{name}"));
-        let directory = self.outside(&path);
+    pub async fn write_secret(&self, name: &str, node: &LabNode) -> Result<String> {
+        let path = node_path(node, &format!("/secrets/{name}"));
+        let directory = self.host_path(&path);
         std::fs::create_dir_all(&directory)?;
         let secret = Api::<Secret>::namespaced(self.client(), NAMESPACE)
             .get_opt(name)
@@ -170,12 +182,12 @@ impl Lab {
     }
 
     /// Where a volume's files are in the lab. Programs get a kubeconfig instead of a token.
-    async fn provide(&self, volume: &Volume, node: &Node) -> Result<Option<String>> {
+    async fn prepare_volume(&self, volume: &Volume, node: &LabNode) -> Result<Option<String>> {
         if let Some(host) = &volume.host_path {
-            return Ok(Some(host_path(node, &host.path)));
+            return Ok(Some(node_path(node, &host.path)));
         }
         if volume.empty_dir.is_some() {
-            return Ok(Some(host_path(node, &format!("/empty/{}", volume.name))));
+            return Ok(Some(node_path(node, &format!("/empty/{}", volume.name))));
         }
         if volume.projected.is_some() {
             return Ok(None);
@@ -184,29 +196,30 @@ impl Lab {
             let name = secret.secret_name.as_deref().context("a Secret without a name")?;
             return self.write_secret(name, node).await.map(Some);
         }
+
         let source = volume
             .config_map
             .as_ref()
             .context("a volume of a kind the lab does not know")?;
         let maps = Api::<ConfigMap>::namespaced(self.client(), NAMESPACE);
         let map = maps.get(&source.name).await?;
-        let path = host_path(node, &format!("/config-maps/{}", source.name));
-        std::fs::create_dir_all(self.outside(&path))?;
+        let path = node_path(node, &format!("/config-maps/{}", source.name));
+        std::fs::create_dir_all(self.host_path(&path))?;
         for (file, text) in map.data.iter().flatten() {
-            std::fs::write(self.outside(&format!("{path}/{file}")), text)?;
+            std::fs::write(self.host_path(&format!("{path}/{file}")), text)?;
         }
         Ok(Some(path))
     }
 
-    fn environment(container: &Container, node: &Node) -> Result<Vec<(String, String)>> {
+    fn container_env(container: &Container, node: &LabNode) -> Result<Vec<(String, String)>> {
         let variables = container.env.iter().flatten();
         variables
-            .map(|variable| Ok((variable.name.clone(), value(variable, node)?)))
+            .map(|variable| Ok((variable.name.clone(), env_value(variable, node)?)))
             .collect()
     }
 }
 
-fn value(variable: &EnvVar, node: &Node) -> Result<String> {
+fn env_value(variable: &EnvVar, node: &LabNode) -> Result<String> {
     let Some(source) = &variable.value_from else {
         return Ok(variable.value.clone().unwrap_or_default());
     };
@@ -218,12 +231,12 @@ fn value(variable: &EnvVar, node: &Node) -> Result<String> {
 }
 
 /// A path of a node's own file system: the lab's nodes share one.
-pub fn host_path(node: &Node, path: &str) -> String {
+pub fn node_path(node: &LabNode, path: &str) -> String {
     format!("/run/lab/nodes/{}{path}", node.ns)
 }
 
-/// The node that a `DaemonSet`'s Pod is made for: one of the lab's Pods need not wait for a scheduler.
-fn meant_for(pod: &Pod) -> Option<&str> {
+/// The node that a `DaemonSet`'s Pod is meant for. The lab does not wait for a scheduler to bind it.
+fn target_node(pod: &Pod) -> Option<&str> {
     let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
     let mut fields = required

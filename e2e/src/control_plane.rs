@@ -1,7 +1,7 @@
 //! etcd, kube-apiserver, kube-controller-manager and the kube-proxies, and the credentials for them.
 //!
-//! Of labs with kubelets the control plane lives on the first node, and goes with the lab; others share theirs, see `api_server`.
-//! Credentials are under the lab's private `/run/lab`.
+//! In a lab with kubelets, the control plane runs on the first node and ends with the lab. Other labs share one: see
+//! `api_server`. Credentials are under the lab's private `/run/lab`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,57 +15,57 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
 use serde_json::{Value, json};
 
-use crate::api_server::ApiServer;
+use crate::api_server::SharedApiServer;
 use crate::lab::{Lab, ProxyMode};
-use crate::net::Node;
-use crate::pki::{Authority, key_pair};
+use crate::net::LabNode;
+use crate::pki::{CertificateAuthority, generate_key_pair};
 use crate::process::Program;
-use crate::rights;
+use crate::rbac;
 use crate::wait::wait_until;
 
 /// The private directory of keys, certificates, kubeconfigs and etcd's data.
-pub(crate) const DIRECTORY: &str = "/run/lab";
+pub(crate) const LAB_DIR: &str = "/run/lab";
 /// The networks of the Services, with room for as many as `make bench-scale` is asked for.
 const SERVICE_NETWORKS: &str = "10.188.0.0/16,fd00:10:188::/112";
 /// The networks of all Pods.
 const POD_NETWORKS: &str = "10.244.0.0/16,fd00:10:244::/48";
-const SERVER: &str = "https://10.31.188.1:6443";
+const API_SERVER_URL: &str = "https://10.31.188.1:6443";
 
 /// Address and credentials for the API server.
 #[derive(Clone)]
-pub(crate) struct Access {
+pub(crate) struct ClusterAccess {
     /// The certificate authority's certificate, in PEM.
-    authority: String,
+    ca_certificate: String,
     /// The administrator's kubeconfig, inside the lab's mount namespace.
-    pub(crate) admin: String,
+    pub(crate) admin_kubeconfig: String,
     /// A client with the administrator's rights.
     pub(crate) client: Client,
 }
 
-impl Access {
+impl ClusterAccess {
     /// A kubeconfig for the holder of a bearer token.
-    pub(crate) fn with_token(&self, user: &str, token: &str) -> Value {
-        kubeconfig(&self.authority, user, &json!({ "token": token }))
+    pub(crate) fn token_kubeconfig(&self, user: &str, token: &str) -> Value {
+        kubeconfig(&self.ca_certificate, user, &json!({ "token": token }))
     }
 }
 
 /// Certificates and keys of a cluster's API server.
-pub(crate) struct Credentials {
-    authority: Authority,
+pub(crate) struct ServerCredentials {
+    authority: CertificateAuthority,
     /// The key pair of ServiceAccounts' tokens, private and public.
-    accounts: (String, String),
+    service_account_keys: (String, String),
 }
 
-impl Credentials {
+impl ServerCredentials {
     pub(crate) fn new() -> Result<Self> {
         Ok(Self {
-            authority: Authority::new()?,
-            accounts: key_pair()?,
+            authority: CertificateAuthority::new()?,
+            service_account_keys: generate_key_pair()?,
         })
     }
 
     /// Writes what the API server and the controllers need, and what a lab's other programs have in common with them.
-    pub(crate) fn write_server(&self, outside: impl Fn(&str) -> PathBuf) -> Result<()> {
+    pub(crate) fn write_files(&self, to_host_path: impl Fn(&str) -> PathBuf) -> Result<()> {
         let names = [
             "10.31.188.1",
             "127.0.0.1",
@@ -73,23 +73,24 @@ impl Credentials {
             "kubernetes",
             "kubernetes.default.svc",
         ];
-        let server = self.authority.server("kube-apiserver", &names)?;
+        let server = self.authority.issue_server("kube-apiserver", &names)?;
         // All controllers with one credential, rather than a ServiceAccount each, which would cost start-up time.
-        let controllers = identity(
+        let controllers = certificate_kubeconfig(
             &self.authority,
             "system:kube-controller-manager",
             Some("system:masters"),
         )?;
+
         for (name, text) in [
             ("ca.crt", &self.authority.certificate()),
             ("server.crt", &server.certificate),
             ("server.key", &server.key),
-            ("service-accounts.key", &self.accounts.0),
-            ("service-accounts.pub", &self.accounts.1),
-            ("audit.json", &rights::policy().to_string()),
+            ("service-accounts.key", &self.service_account_keys.0),
+            ("service-accounts.pub", &self.service_account_keys.1),
+            ("audit.json", &rbac::audit_policy().to_string()),
             ("kube-controller-manager.kubeconfig", &controllers),
         ] {
-            let path = outside(&format!("{DIRECTORY}/{name}"));
+            let path = to_host_path(&format!("{LAB_DIR}/{name}"));
             std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
         }
         Ok(())
@@ -97,46 +98,53 @@ impl Credentials {
 }
 
 /// Writes the credentials, starts the programs, waits until the API server is ready and registers the nodes.
-pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<Access> {
+pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<ClusterAccess> {
     let nodes = lab.nodes();
-    let master = nodes.first().context("a lab needs a node")?;
-    // The API server has to reach kubelets, and nobody else.
-    let (mut shared, own) = if lab.options().is_api_server_its_own || lab.options().kubelets {
-        (None, Some(Credentials::new()?))
+    let first_node = nodes.first().context("a lab needs a node")?;
+
+    // The API server must reach the kubelets, so a lab with kubelets needs its own.
+    let (mut shared, dedicated) = if lab.options().dedicated_api_server || lab.options().kubelets {
+        (None, Some(ServerCredentials::new()?))
     } else {
-        (Some(ApiServer::take(lab)?), None)
+        (Some(SharedApiServer::acquire(lab)?), None)
     };
-    let credentials = own.as_ref().or(shared.as_ref().map(|server| &server.credentials));
+    let credentials = dedicated.as_ref().or(shared.as_ref().map(|server| &server.credentials));
     let credentials = credentials.context("one of both")?;
-    credentials.write_server(|path| lab.outside(path))?;
+    credentials.write_files(|path| lab.host_path(path))?;
     let authority = &credentials.authority;
-    write_identities(lab, authority)?;
-    lab.mark("credentials");
+    write_kubeconfigs(lab, authority)?;
+    lab.record_phase("credentials");
 
     if let Some(server) = &shared {
-        server.join(lab)?;
+        server.attach(lab)?;
     } else {
-        lab.start_vital(&master.ns, "etcd", &etcd(lab))?;
-        lab.start_vital(&master.ns, "kube-apiserver", &api_server(lab, &lab.audit_log()))?;
+        lab.start_required(&first_node.ns, "etcd", &etcd_program(lab))?;
+        lab.start_required(
+            &first_node.ns,
+            "kube-apiserver",
+            &api_server_program(lab, &lab.audit_log()),
+        )?;
     }
-    let admin = format!("{DIRECTORY}/admin.kubeconfig");
-    let client = client(&std::fs::read_to_string(lab.outside(&admin))?).await?;
-    let access = Access {
-        authority: authority.certificate(),
-        admin,
+
+    let admin_kubeconfig = format!("{LAB_DIR}/admin.kubeconfig");
+    let client = client_from_kubeconfig(&std::fs::read_to_string(lab.host_path(&admin_kubeconfig))?).await?;
+    let access = ClusterAccess {
+        ca_certificate: authority.certificate(),
+        admin_kubeconfig,
         client,
     };
+
     wait_until("the API server is ready", Duration::from_mins(1), async || {
         lab.check_processes()?;
-        let request = http_get("/readyz")?;
+        let request = get_request("/readyz")?;
         access.client.request_text(request).await.map_err(anyhow::Error::from)
     })
     .await?;
     if let Some(mut server) = shared.take() {
-        server.learn(lab).await?;
-        lab.keep_api_server(server);
+        server.record_baseline(lab).await?;
+        lab.set_api_server(server);
     }
-    lab.mark("API server");
+    lab.record_phase("API server");
 
     let kubelets = lab.options().kubelets;
     let api = Api::all(access.client.clone());
@@ -146,32 +154,38 @@ pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<Access> {
             .await
             .with_context(|| format!("registering {}", node.name))?;
     }
-    if own.is_some() {
-        lab.start_vital(&master.ns, "kube-controller-manager", &controller_manager(lab))?;
+
+    if dedicated.is_some() {
+        lab.start_required(
+            &first_node.ns,
+            "kube-controller-manager",
+            &controller_manager_program(lab),
+        )?;
     }
     if kubelets {
-        start_scheduler(lab, master)?;
+        start_scheduler(lab, first_node)?;
     }
+
     start_proxies(lab, proxy).await?;
-    lab.mark("kube-proxies");
+    lab.record_phase("kube-proxies");
     Ok(access)
 }
 
-fn http_get(path: &str) -> Result<hyper::Request<Vec<u8>>> {
+fn get_request(path: &str) -> Result<hyper::Request<Vec<u8>>> {
     Ok(hyper::Request::get(path).body(Vec::new())?)
 }
 
 /// A client of the API server with the identity of this kubeconfig, in YAML or JSON.
-pub(crate) async fn client(kubeconfig: &str) -> Result<Client> {
+pub(crate) async fn client_from_kubeconfig(kubeconfig: &str) -> Result<Client> {
     let kubeconfig = Kubeconfig::from_yaml(kubeconfig)?;
     let mut config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
     config.proxy_url = None; // whatever proxy the machine has, it is not in the lab
     Client::try_from(config).context("a client of the API server")
 }
 
-fn write_identities(lab: &Lab, authority: &Authority) -> Result<()> {
+fn write_kubeconfigs(lab: &Lab, authority: &CertificateAuthority) -> Result<()> {
     let write = |name: &str, text: &str| {
-        let path = lab.outside(&format!("{DIRECTORY}/{name}"));
+        let path = lab.host_path(&format!("{LAB_DIR}/{name}"));
         std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))
     };
     for (file, user, group) in [
@@ -179,18 +193,23 @@ fn write_identities(lab: &Lab, authority: &Authority) -> Result<()> {
         ("kube-proxy", "system:kube-proxy", None),
         ("kube-scheduler", "system:kube-scheduler", None),
     ] {
-        write(&format!("{file}.kubeconfig"), &identity(authority, user, group)?)?;
+        write(
+            &format!("{file}.kubeconfig"),
+            &certificate_kubeconfig(authority, user, group)?,
+        )?;
     }
+
     for node in lab.nodes().iter().filter(|_| lab.options().kubelets) {
-        let kubeconfig = identity(authority, &format!("system:node:{}", node.name), Some("system:nodes"))?;
+        let kubeconfig =
+            certificate_kubeconfig(authority, &format!("system:node:{}", node.name), Some("system:nodes"))?;
         write(&format!("kubelet-{}.kubeconfig", node.ns), &kubeconfig)?;
     }
     Ok(())
 }
 
 /// A kubeconfig with a new certificate for a user.
-fn identity(authority: &Authority, user: &str, group: Option<&str>) -> Result<String> {
-    let identity = authority.client(user, group)?;
+fn certificate_kubeconfig(authority: &CertificateAuthority, user: &str, group: Option<&str>) -> Result<String> {
+    let identity = authority.issue_client(user, group)?;
     let credentials = json!({
         "client-certificate-data": base64(&identity.certificate),
         "client-key-data": base64(&identity.key),
@@ -199,11 +218,11 @@ fn identity(authority: &Authority, user: &str, group: Option<&str>) -> Result<St
 }
 
 /// A kubeconfig of one cluster, one user and one context. JSON is YAML.
-fn kubeconfig(authority: &str, user: &str, credentials: &Value) -> Value {
+fn kubeconfig(ca_certificate: &str, user: &str, credentials: &Value) -> Value {
     json!({
         "apiVersion": "v1",
         "kind": "Config",
-        "clusters": [{"name": "lab", "cluster": {"server": SERVER, "certificate-authority-data": base64(authority)}}],
+        "clusters": [{"name": "lab", "cluster": {"server": API_SERVER_URL, "certificate-authority-data": base64(ca_certificate)}}],
         "users": [{"name": user, "user": credentials}],
         "contexts": [{"name": "lab", "context": {"cluster": "lab", "user": user}}],
         "current-context": "lab",
@@ -215,11 +234,11 @@ fn base64(text: &str) -> Value {
     json!(k8s_openapi::ByteString(text.as_bytes().to_vec()))
 }
 
-pub(crate) fn etcd(lab: &Lab) -> Program {
+pub(crate) fn etcd_program(lab: &Lab) -> Program {
     Program::new([
-        &lab.kubernetes("etcd"),
+        &lab.kubernetes_binary("etcd"),
         "--name=lab",
-        &format!("--data-dir={DIRECTORY}/etcd"),
+        &format!("--data-dir={LAB_DIR}/etcd"),
         "--unsafe-no-fsync",
         "--log-level=warn",
         "--listen-client-urls=http://127.0.0.1:2379",
@@ -227,15 +246,15 @@ pub(crate) fn etcd(lab: &Lab) -> Program {
         "--listen-peer-urls=http://127.0.0.1:2380",
         "--initial-advertise-peer-urls=http://127.0.0.1:2380",
         "--initial-cluster=lab=http://127.0.0.1:2380",
-        // A lab is tidied up in one go, see `api_server`.
+        // A shared API server is restored in one transaction: see `api_server`.
         "--max-txn-ops=1000000",
         "--max-request-bytes=268435456",
     ])
 }
 
-pub(crate) fn api_server(lab: &Lab, audit_log: &Path) -> Program {
+pub(crate) fn api_server_program(lab: &Lab, audit_log: &Path) -> Program {
     Program::new([
-        lab.kubernetes("kube-apiserver"),
+        lab.kubernetes_binary("kube-apiserver"),
         "--etcd-servers=http://127.0.0.1:2379".to_owned(),
         "--bind-address=10.31.188.1".to_owned(),
         "--advertise-address=10.31.188.1".to_owned(),
@@ -243,25 +262,25 @@ pub(crate) fn api_server(lab: &Lab, audit_log: &Path) -> Program {
         "--authorization-mode=Node,RBAC".to_owned(),
         "--allow-privileged".to_owned(),
         format!("--service-cluster-ip-range={SERVICE_NETWORKS}"),
-        format!("--cert-dir={DIRECTORY}"),
-        format!("--tls-cert-file={DIRECTORY}/server.crt"),
-        format!("--tls-private-key-file={DIRECTORY}/server.key"),
-        format!("--client-ca-file={DIRECTORY}/ca.crt"),
-        format!("--service-account-key-file={DIRECTORY}/service-accounts.pub"),
-        format!("--service-account-signing-key-file={DIRECTORY}/service-accounts.key"),
+        format!("--cert-dir={LAB_DIR}"),
+        format!("--tls-cert-file={LAB_DIR}/server.crt"),
+        format!("--tls-private-key-file={LAB_DIR}/server.key"),
+        format!("--client-ca-file={LAB_DIR}/ca.crt"),
+        format!("--service-account-key-file={LAB_DIR}/service-accounts.pub"),
+        format!("--service-account-signing-key-file={LAB_DIR}/service-accounts.key"),
         "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
         // The nodes have no names that anybody resolves.
         "--kubelet-preferred-address-types=InternalIP".to_owned(),
-        format!("--audit-policy-file={DIRECTORY}/audit.json"),
+        format!("--audit-policy-file={LAB_DIR}/audit.json"),
         format!("--audit-log-path={}", audit_log.display()),
     ])
     // The API server keeps all objects, and some tests have large ones: at its limit a Go program does little but collect garbage.
     .env("GOMEMLIMIT", "2GiB")
 }
 
-pub(crate) fn controller_manager(lab: &Lab) -> Program {
-    // Without kubelets the controllers that watch over nodes would find them all dead; with them they are the ones who take off
-    // the taint not-ready, which keeps every Pod away.
+pub(crate) fn controller_manager_program(lab: &Lab) -> Program {
+    // Without kubelets, the node lifecycle controllers would mark all nodes as dead. With kubelets, they remove the
+    // taint not-ready, which keeps all Pods away.
     let controllers = if lab.options().kubelets {
         "*,-node-ipam-controller,-service-lb-controller"
     } else {
@@ -270,37 +289,37 @@ pub(crate) fn controller_manager(lab: &Lab) -> Program {
          -validatingadmissionpolicy-status-controller"
     };
     Program::new([
-        lab.kubernetes("kube-controller-manager"),
-        format!("--kubeconfig={DIRECTORY}/kube-controller-manager.kubeconfig"),
+        lab.kubernetes_binary("kube-controller-manager"),
+        format!("--kubeconfig={LAB_DIR}/kube-controller-manager.kubeconfig"),
         "--leader-elect=false".to_owned(),
         "--use-service-account-credentials=false".to_owned(),
         format!("--controllers={controllers}"),
-        format!("--service-account-private-key-file={DIRECTORY}/service-accounts.key"),
-        format!("--root-ca-file={DIRECTORY}/ca.crt"),
-        format!("--cert-dir={DIRECTORY}"),
+        format!("--service-account-private-key-file={LAB_DIR}/service-accounts.key"),
+        format!("--root-ca-file={LAB_DIR}/ca.crt"),
+        format!("--cert-dir={LAB_DIR}"),
         "--bind-address=127.0.0.1".to_owned(),
-        // A lab is small and in a hurry.
+        // Higher rate limits make the tests faster.
         "--kube-api-qps=500".to_owned(),
         "--kube-api-burst=1000".to_owned(),
         "--endpointslice-updates-batch-period=0s".to_owned(),
     ])
-    .on_one_thread()
+    .single_threaded()
 }
 
 /// Without kubelets the pod runner places the Pods.
-fn start_scheduler(lab: &Lab, node: &Node) -> Result<()> {
-    let kubeconfig = format!("{DIRECTORY}/kube-scheduler.kubeconfig");
+fn start_scheduler(lab: &Lab, node: &LabNode) -> Result<()> {
+    let kubeconfig = format!("{LAB_DIR}/kube-scheduler.kubeconfig");
     let program = Program::new([
-        lab.kubernetes("kube-scheduler"),
+        lab.kubernetes_binary("kube-scheduler"),
         format!("--kubeconfig={kubeconfig}"),
         format!("--authentication-kubeconfig={kubeconfig}"),
         format!("--authorization-kubeconfig={kubeconfig}"),
         "--authentication-tolerate-lookup-failure".to_owned(),
         "--leader-elect=false".to_owned(),
         "--bind-address=127.0.0.1".to_owned(),
-        format!("--cert-dir={DIRECTORY}"),
+        format!("--cert-dir={LAB_DIR}"),
     ]);
-    lab.start_vital(&node.ns, "kube-scheduler", &program)
+    lab.start_required(&node.ns, "kube-scheduler", &program)
 }
 
 async fn start_proxies(lab: &Lab, mode: ProxyMode) -> Result<()> {
@@ -310,17 +329,18 @@ async fn start_proxies(lab: &Lab, mode: ProxyMode) -> Result<()> {
     for node in lab.nodes() {
         start_proxy(lab, node)?;
     }
+
     for node in lab.nodes() {
-        let what = format!("kube-proxy on {} is healthy", node.ns);
-        wait_until(&what, Duration::from_secs(30), async || {
+        let description = format!("kube-proxy on {} is healthy", node.ns);
+        wait_until(&description, Duration::from_secs(30), async || {
             // kube-proxy may crash when it sees its Node too soon (1.34.4), and a kubelet would start it again.
-            let ended = lab.forget(&proxy_of(node), |process| !process.is_running());
-            if ended.is_some() {
+            let exited = lab.take_required(&proxy_process_name(node), |process| !process.is_running());
+            if exited.is_some() {
                 start_proxy(lab, node)?;
             }
             lab.check_processes()?;
-            let answer = lab.get(&node.ns, "http://127.0.0.1:10256/livez").await?;
-            ensure!(answer.status == 200, "{}", answer.body);
+            let response = lab.http_get(&node.ns, "http://127.0.0.1:10256/livez").await?;
+            ensure!(response.status == 200, "{}", response.body);
             Ok(())
         })
         .await?;
@@ -329,24 +349,25 @@ async fn start_proxies(lab: &Lab, mode: ProxyMode) -> Result<()> {
 }
 
 /// The name of a node's kube-proxy among the lab's processes.
-pub(crate) fn proxy_of(node: &Node) -> String {
+pub(crate) fn proxy_process_name(node: &LabNode) -> String {
     format!("kube-proxy-{}", node.ns)
 }
 
 /// Starts the kube-proxy of a node.
-pub(crate) fn start_proxy(lab: &Lab, node: &Node) -> Result<()> {
+pub(crate) fn start_proxy(lab: &Lab, node: &LabNode) -> Result<()> {
     let mode = match lab.proxy_mode() {
         ProxyMode::Nftables => "nftables",
         ProxyMode::Iptables => "iptables",
         ProxyMode::None => bail!("this lab has no kube-proxy"),
     };
+
     let sync = json!({"minSyncPeriod": "100ms", "syncPeriod": "30s"});
     let config = json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
         "mode": mode,
         "hostnameOverride": node.name,
-        "clientConnection": {"kubeconfig": format!("{DIRECTORY}/kube-proxy.kubeconfig"), "qps": 100, "burst": 200},
+        "clientConnection": {"kubeconfig": format!("{LAB_DIR}/kube-proxy.kubeconfig"), "qps": 100, "burst": 200},
         "clusterCIDR": POD_NETWORKS,
         "healthzBindAddress": "0.0.0.0:10256",
         "metricsBindAddress": "127.0.0.1:10249",
@@ -355,15 +376,16 @@ pub(crate) fn start_proxy(lab: &Lab, node: &Node) -> Result<()> {
         "nftables": sync,
         "iptables": sync,
     });
-    let path = format!("{DIRECTORY}/kube-proxy-{}.json", node.ns);
-    std::fs::write(lab.outside(&path), config.to_string())?;
-    let program = Program::new([lab.kubernetes("kube-proxy"), format!("--config={path}")]).on_one_thread();
-    lab.start_vital(&node.ns, &proxy_of(node), &program)
+
+    let path = format!("{LAB_DIR}/kube-proxy-{}.json", node.ns);
+    std::fs::write(lab.host_path(&path), config.to_string())?;
+    let program = Program::new([lab.kubernetes_binary("kube-proxy"), format!("--config={path}")]).single_threaded();
+    lab.start_required(&node.ns, &proxy_process_name(node), &program)
 }
 
-/// The Node that a kubelet would register. If there is one, it reports the state; the role, its taint and the networks of the Pods are an
-/// administrator's to set, and kube-proxy wants to know the addresses before there is a kubelet.
-fn node_object(node: &Node, kubelet: bool) -> NodeObject {
+/// The Node that a kubelet would register. A real kubelet reports the status itself. The role, its taint and the Pod
+/// networks are the administrator's to set, and kube-proxy needs the addresses before the kubelet starts.
+fn node_object(node: &LabNode, has_kubelet: bool) -> NodeObject {
     let address = |kind: &str, address: String| NodeAddress {
         type_: kind.to_owned(),
         address,
@@ -373,6 +395,7 @@ fn node_object(node: &Node, kubelet: bool) -> NodeObject {
         .map(|(resource, amount)| (resource.to_owned(), Quantity(amount.to_owned())))
         .collect();
     let pod_networks = node.pod_networks();
+
     NodeObject {
         metadata: ObjectMeta {
             name: Some(node.name.clone()),
@@ -382,7 +405,7 @@ fn node_object(node: &Node, kubelet: bool) -> NodeObject {
         spec: Some(NodeSpec {
             pod_cidr: pod_networks.first().cloned(),
             pod_cidrs: Some(pod_networks.to_vec()),
-            taints: (kubelet && node.is_control_plane()).then(|| {
+            taints: (has_kubelet && node.is_control_plane()).then(|| {
                 vec![Taint {
                     key: "node-role.kubernetes.io/control-plane".to_owned(),
                     effect: "NoSchedule".to_owned(),
@@ -397,9 +420,9 @@ fn node_object(node: &Node, kubelet: bool) -> NodeObject {
                 address("InternalIP", node.ipv6.to_string()),
                 address("Hostname", node.name.clone()),
             ]),
-            allocatable: (!kubelet).then(|| capacity.clone()),
-            capacity: (!kubelet).then_some(capacity),
-            conditions: (!kubelet).then(|| {
+            allocatable: (!has_kubelet).then(|| capacity.clone()),
+            capacity: (!has_kubelet).then_some(capacity),
+            conditions: (!has_kubelet).then(|| {
                 vec![NodeCondition {
                     type_: "Ready".to_owned(),
                     status: "True".to_owned(),

@@ -13,29 +13,25 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
-use crate::anchor::ROOT;
-use crate::kubernetes::{self, own_binary};
+use crate::artifacts::{self, workspace_binary};
+use crate::bgp_speaker::SpeakerConfig;
 use crate::lab::Lab;
-use crate::net::{Node, ROUTER_IPV4, ROUTER_IPV6, ip};
+use crate::net::{LabNode, ROUTER_IPV4, ROUTER_IPV6, run_ip_batch};
 use crate::process::Process;
 use crate::product::NAMESPACE;
-use crate::speaker::Config;
+use crate::sandbox::ROOT;
 use crate::wait::wait_until;
 
 /// The node's name.
 pub const NAME: &str = "tiny-cilium-worker-188-12.k8s.tcinternal";
-/// Its address.
 pub const IPV4: Ipv4Addr = Ipv4Addr::new(10, 31, 188, 12);
-/// Its IPv6 address.
 pub const IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x10, 0x31, 0, 0, 0, 0x188, 0x12);
 /// The MAC address of its `eth0`.
 pub const MAC: &str = "02:00:0a:1f:bc:0c";
 /// The MAC address of its `eth1`, where it has a bond.
 pub const SECOND_MAC: &str = "02:00:0a:1f:bd:0c";
-/// The tag of `bond0.7`.
-const VLAN: u8 = 7;
-/// Where QEMU takes commands.
-const MONITOR: &str = "/run/lab/guest.monitor";
+const VLAN_ID: u8 = 7;
+const MONITOR_SOCKET: &str = "/run/lab/guest.monitor";
 
 /// Interface of the guest's addresses and its default route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,30 +53,32 @@ impl Uplink {
     }
 
     /// The commands that bring up links and addresses.
-    fn script(self) -> String {
-        let (link, make) = match self {
+    fn setup_script(self) -> String {
+        let (link, create_link) = match self {
             Self::Nic => ("eth0", String::new()),
             Self::Bond => (
                 "bond0",
-                // With this policy the bond's MAC address is its active port's: neighbours have to be told of a change.
+                // With this policy the bond takes the MAC address of its active port, so a change must be announced.
                 "modprobe 8021q\nmodprobe bonding max_bonds=0\n\
                  ip link add bond0 type bond mode active-backup miimon 100 fail_over_mac active\n\
                  ip link set eth0 master bond0\nip link set eth1 master bond0\n"
                     .to_owned(),
             ),
         };
+
         let mut script = format!(
-            "{make}ip link set {link} up\n\
+            "{create_link}ip link set {link} up\n\
              until [ \"$(cat /sys/class/net/{link}/carrier)\" = 1 ]; do sleep 0.1; done\n\
              ip addr add {IPV4}/16 brd + dev {link}\nip addr add {IPV6}/64 dev {link} nodad\n"
         );
+
         if self == Self::Bond {
             script += "ip netns add far\nip link set eth2 netns far\nip -n far link set eth2 up\n";
-            let ends = [("", "bond0", 12), ("-n far", "eth2", 200)].map(|(at, on, number)| {
+            let ends = [("", "bond0", 12), ("-n far", "eth2", 200)].map(|(netns_flag, parent, number)| {
                 format!(
-                    "ip {at} link add link {on} name {on}.{VLAN} type vlan id {VLAN}\nip {at} link set {on}.{VLAN} up\n\
-                     ip {at} addr add 10.32.0.{number}/16 brd + dev {on}.{VLAN}\n\
-                     ip {at} addr add fd00:10:32::{number}/64 dev {on}.{VLAN} nodad\n"
+                    "ip {netns_flag} link add link {parent} name {parent}.{VLAN_ID} type vlan id {VLAN_ID}\nip {netns_flag} link set {parent}.{VLAN_ID} up\n\
+                     ip {netns_flag} addr add 10.32.0.{number}/16 brd + dev {parent}.{VLAN_ID}\n\
+                     ip {netns_flag} addr add fd00:10:32::{number}/64 dev {parent}.{VLAN_ID} nodad\n"
                 )
             });
             script += &ends.concat();
@@ -91,7 +89,7 @@ impl Uplink {
 
 /// A running guest with kube-proxy in IPVS mode, the node agent and BIRD. It ends with the lab.
 #[expect(missing_debug_implementations, reason = "a lab has none")]
-pub struct Guest {
+pub struct GuestVm {
     lab: Lab,
     process: Process,
     uplink: Uplink,
@@ -99,14 +97,15 @@ pub struct Guest {
 
 impl Lab {
     /// Registers the guest's Node, boots it and returns when its shell answers.
-    pub async fn start_guest(&self, uplink: Uplink) -> Result<Guest> {
-        let directory = kubernetes::guest()?;
+    pub async fn start_guest(&self, uplink: Uplink) -> Result<GuestVm> {
+        let directory = artifacts::guest_image_dir()?;
         self.register_guest().await?;
-        let initrd = self.outside("/run/lab/guest.initrd");
-        self.pack_guest(&directory, &initrd, uplink).await?;
+        let initrd = self.host_path("/run/lab/guest.initrd");
+        self.build_initrd(&directory, &initrd, uplink).await?;
+
         let (kernel, monitor) = (
             format!("{directory}/vmlinuz"),
-            format!("unix:{MONITOR},server=on,wait=off"),
+            format!("unix:{MONITOR_SOCKET},server=on,wait=off"),
         );
         let mut argv: Vec<String> = [
             "qemu-system-x86_64",
@@ -131,12 +130,13 @@ impl Lab {
         ]
         .map(ToOwned::to_owned)
         .to_vec();
+
         for (port, mac) in uplink.nics() {
-            let plug_in = [
+            let tap_commands = [
                 format!("tuntap add dev {port} mode tap"),
                 format!("link set dev {port} master lan up"),
             ];
-            ip(self.anchor(), ROOT, plug_in)?;
+            run_ip_batch(self.anchor(), ROOT, tap_commands)?;
             argv.extend([
                 "-netdev".to_owned(),
                 format!("tap,id={port},ifname={port},script=no,downscript=no"),
@@ -144,8 +144,9 @@ impl Lab {
                 format!("virtio-net-pci,netdev={port},mac={mac}"),
             ]);
         }
+
         let process = self.start_process(ROOT, "guest", argv, &[])?;
-        let guest = Guest {
+        let guest = GuestVm {
             lab: self.clone(),
             process,
             uplink,
@@ -172,38 +173,42 @@ impl Lab {
             .map(drop)
     }
 
-    /// The guest's file system: what is the same every time, and the programs and credentials of this lab behind it.
-    async fn pack_guest(&self, directory: &str, initrd: &Path, uplink: Uplink) -> Result<()> {
-        let own = self.outside("/run/lab/guest/opt");
-        std::fs::create_dir_all(&own)?;
+    /// Builds the guest's file system: the cached image, followed by this lab's programs and credentials.
+    async fn build_initrd(&self, directory: &str, initrd: &Path, uplink: Uplink) -> Result<()> {
+        let opt_dir = self.host_path("/run/lab/guest/opt");
+        std::fs::create_dir_all(&opt_dir)?;
+
         let strip = Command::new("strip")
             .arg("-o")
-            .arg(own.join("lbnodeagent"))
-            .arg(own_binary("lbnodeagent")?)
+            .arg(opt_dir.join("lbnodeagent"))
+            .arg(workspace_binary("lbnodeagent")?)
             .status()
             .context("running strip")?;
         ensure!(strip.success(), "strip failed");
-        std::fs::copy(self.kubernetes("kube-proxy"), own.join("kube-proxy"))?;
+
+        std::fs::copy(self.kubernetes_binary("kube-proxy"), opt_dir.join("kube-proxy"))?;
         let agent = self.service_account_kubeconfig(NAMESPACE, "lbnodeagent").await?;
-        std::fs::copy(self.outside(&agent), own.join("lbnodeagent.kubeconfig"))?;
+        std::fs::copy(self.host_path(&agent), opt_dir.join("lbnodeagent.kubeconfig"))?;
         std::fs::copy(
-            self.outside("/run/lab/kube-proxy.kubeconfig"),
-            own.join("kube-proxy.kubeconfig"),
+            self.host_path("/run/lab/kube-proxy.kubeconfig"),
+            opt_dir.join("kube-proxy.kubeconfig"),
         )?;
-        std::fs::write(own.join("kube-proxy.json"), proxy_config().to_string())?;
-        let bird = Config::read("ebgp/node-bird.conf")?
+        std::fs::write(opt_dir.join("kube-proxy.json"), proxy_config().to_string())?;
+
+        let bird = SpeakerConfig::from_file("ebgp/node-bird.conf")?
             .with("IPV4", &IPV4.to_string())
             .with("IPV6", &IPV6.to_string());
-        std::fs::write(own.join("bird.conf"), bird.text())?;
+        std::fs::write(opt_dir.join("bird.conf"), bird.text())?;
         std::fs::write(
-            own.join("start"),
-            start_script(uplink, self.nodes(), &self.members_keys().await?),
+            opt_dir.join("start"),
+            start_script(uplink, self.nodes(), &self.gossip_keys().await?),
         )?;
+
         // Archives may follow one another, each at a multiple of four bytes (the kernel's initramfs buffer format).
         let pack = format!(
             "cp {directory}/initrd {0} && truncate -s %4 {0} && cd {1} && find . | busybox cpio -o -H newc 2>/dev/null >>{0}",
             initrd.display(),
-            own.parent().context("a parent")?.display()
+            opt_dir.parent().context("a parent")?.display()
         );
         let packed = Command::new("sh").args(["-c", &pack]).status()?;
         ensure!(packed.success(), "packing the guest's file system failed");
@@ -211,13 +216,13 @@ impl Lab {
     }
 }
 
-impl Guest {
+impl GuestVm {
     /// Runs a line of shell in the guest and returns what it printed; fails when it does.
     pub async fn run(&self, line: &str) -> Result<String> {
-        self.process.check()?;
+        self.process.ensure_running()?;
         let (lab, script) = (self.lab.clone(), format!("{{ {line}\n}} 2>&1; echo \"=$?\"; exit\n"));
-        let shown = tokio::task::spawn_blocking(move || lab.in_network(ROOT, || ask(&script))).await???;
-        let (text, status) = shown
+        let output = tokio::task::spawn_blocking(move || lab.in_netns(ROOT, || run_in_shell(&script))).await???;
+        let (text, status) = output
             .trim_end()
             .rsplit_once('=')
             .context("the guest's shell said nothing")?;
@@ -225,46 +230,47 @@ impl Guest {
         Ok(text.to_owned())
     }
 
-    /// Pulls the cables of these of its network cards, counted from 0, and plugs the others in: its kernel sees the carrier go, or
-    /// come.
-    pub async fn pull(&self, pulled: &[usize]) -> Result<()> {
+    /// Unplugs these network cards, counted from 0, and plugs the others in. The guest's kernel sees the carrier
+    /// change.
+    pub async fn unplug_nics(&self, unplugged: &[usize]) -> Result<()> {
         let commands = self.uplink.nics().iter().enumerate().map(|(index, (port, _))| {
-            let is_up = !pulled.contains(&index);
+            let is_up = !unplugged.contains(&index);
             json!({"execute": "set_link", "arguments": {"name": port, "up": is_up}})
         });
-        let (commands, socket): (Vec<_>, _) = (commands.collect(), self.lab.outside(MONITOR));
-        tokio::task::spawn_blocking(move || tell_monitor(&socket, &commands)).await?
+        let (commands, socket): (Vec<_>, _) = (commands.collect(), self.lab.host_path(MONITOR_SOCKET));
+        tokio::task::spawn_blocking(move || send_qmp_commands(&socket, &commands)).await?
     }
 }
 
 /// Gives QEMU commands (its machine protocol, one line of JSON each).
-fn tell_monitor(socket: &Path, commands: &[serde_json::Value]) -> Result<()> {
+fn send_qmp_commands(socket: &Path, commands: &[serde_json::Value]) -> Result<()> {
     let mut monitor = UnixStream::connect(socket).context("QEMU's monitor")?;
     monitor.set_read_timeout(Some(Duration::from_secs(30)))?;
     let mut lines = BufReader::new(monitor.try_clone()?).lines();
+
     for command in [&json!({"execute": "qmp_capabilities"})].into_iter().chain(commands) {
         monitor.write_all(format!("{command}\n").as_bytes())?;
         // QEMU also sends a greeting, and events.
-        let answer = loop {
+        let response = loop {
             let line = lines.next().context("QEMU's monitor has closed")??;
             let line: serde_json::Value = serde_json::from_str(&line)?;
             if line.get("return").or(line.get("error")).is_some() {
                 break line;
             }
         };
-        ensure!(answer.get("error").is_none(), "{command}: {answer}");
+        ensure!(response.get("error").is_none(), "{command}: {response}");
     }
     Ok(())
 }
 
-fn ask(script: &str) -> Result<String> {
+fn run_in_shell(script: &str) -> Result<String> {
     let address = SocketAddr::from((IPV4, 2323));
     let mut shell = TcpStream::connect_timeout(&address, Duration::from_secs(2))?;
     shell.set_read_timeout(Some(Duration::from_secs(30)))?;
     shell.write_all(script.as_bytes())?;
-    let mut shown = String::new();
-    shell.read_to_string(&mut shown)?;
-    Ok(shown)
+    let mut output = String::new();
+    shell.read_to_string(&mut output)?;
+    Ok(output)
 }
 
 /// As PureLB's walkthrough has it: IPVS, with strictARP.
@@ -282,14 +288,15 @@ fn proxy_config() -> serde_json::Value {
 }
 
 /// Script of the guest after its boot: addresses, routes to Pods, and the programs.
-fn start_script(uplink: Uplink, nodes: &[Node], keys: &[(&str, String)]) -> String {
+fn start_script(uplink: Uplink, nodes: &[LabNode], keys: &[(&str, String)]) -> String {
     let mut script = format!(
         "hostname {NAME}\n\
          for setting in ipv4/ip_forward ipv6/conf/all/forwarding; do echo 1 >/proc/sys/net/$setting; done\n\
          {}\
          ip route add default via {ROUTER_IPV4}\nip -6 route add default via {ROUTER_IPV6}\n",
-        uplink.script()
+        uplink.setup_script()
     );
+
     for node in nodes {
         let [ipv4, ipv6] = node.pod_networks();
         script += &[
@@ -301,6 +308,7 @@ fn start_script(uplink: Uplink, nodes: &[Node], keys: &[(&str, String)]) -> Stri
     for (variable, key) in keys {
         script += &["export ", variable, "=", key, "\n"].concat();
     }
+
     script
         + &format!(
             "/opt/kube-proxy --config=/opt/kube-proxy.json 2>&1 | sed 's/^/kube-proxy: /' &\n\

@@ -1,7 +1,7 @@
-//! A reference for whoever writes a provider of addresses: `purelb.ipam.v1` with a ledger in a file.
+//! A reference implementation of `purelb.ipam.v1`, with a ledger in a file.
 //!
-//! The provider keeps what the protocol promises: the same question has the same answer, an address is on two Services
-//! only when their sharing keys are equal, and what was answered is on the disk before the answer is sent.
+//! It keeps the protocol's promises. A repeated request gets the same response. Two Services have one address only if
+//! their sharing keys are equal. An allocation is on disk before its response is sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status};
 
 /// Services that have an address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holding {
+pub struct Allocation {
     /// The key its Services share it with; empty: there is one Service.
     pub sharing_key: String,
     /// The Services, as namespace/name.
@@ -31,7 +31,7 @@ pub struct Holding {
 }
 
 /// Addresses in use, by pool.
-pub type Ledger = BTreeMap<String, BTreeMap<IpAddr, Holding>>;
+pub type Ledger = BTreeMap<String, BTreeMap<IpAddr, Allocation>>;
 
 /// Reads a ledger; one that was never written is empty.
 pub fn read_ledger(path: &Path) -> Result<Ledger> {
@@ -44,13 +44,13 @@ pub fn read_ledger(path: &Path) -> Result<Ledger> {
 
 /// A provider of the addresses of some pools.
 #[derive(Debug)]
-pub struct Reference {
+pub struct ReferenceProvider {
     pools: BTreeMap<String, Vec<AddressRange>>,
     path: PathBuf,
     ledger: Mutex<Ledger>,
 }
 
-impl Reference {
+impl ReferenceProvider {
     /// A provider whose ledger is kept in the file `path`.
     pub fn new(pools: BTreeMap<String, Vec<AddressRange>>, path: &Path) -> Result<Self> {
         Ok(Self {
@@ -65,11 +65,11 @@ impl Reference {
         ranges.ok_or_else(|| Status::not_found(format!("there is no pool \"{pool}\" here")))
     }
 
-    /// Changes a pool's ledger; what `change` returns with an error leaves no trace.
-    fn change<T>(
+    /// Updates a pool's ledger. If `change` fails, nothing changes.
+    fn update_pool<T>(
         &self,
         pool: &str,
-        change: impl FnOnce(&mut BTreeMap<IpAddr, Holding>) -> Result<T, Status>,
+        change: impl FnOnce(&mut BTreeMap<IpAddr, Allocation>) -> Result<T, Status>,
     ) -> Result<T, Status> {
         let mut ledger = self.ledger.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = ledger.clone();
@@ -77,20 +77,21 @@ impl Reference {
         if next != *ledger {
             // A rename is all or nothing: a reader, or this program after a crash, sees one whole ledger.
             let text = serde_json::to_vec_pretty(&next).map_err(|error| Status::internal(error.to_string()))?;
-            let draft = self.path.with_extension("draft");
-            let written = std::fs::write(&draft, text).and_then(|()| std::fs::rename(&draft, &self.path));
+            let temp_path = self.path.with_extension("draft");
+            let written = std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, &self.path));
             written.map_err(|error| Status::internal(format!("the ledger cannot be written: {error}")))?;
             *ledger = next;
         }
         Ok(result)
     }
 
-    fn allocate_now(&self, asked: &AllocateRequest) -> Result<Vec<IpAddr>, Status> {
-        let ranges = self.ranges(&asked.pool)?;
-        let want = asked.want.as_ref();
+    fn allocate_addresses(&self, request: &AllocateRequest) -> Result<Vec<IpAddr>, Status> {
+        let ranges = self.ranges(&request.pool)?;
+        let want = request.want.as_ref();
         let want = want.ok_or_else(|| Status::invalid_argument("neither addresses nor families are asked for"))?;
-        self.change(&asked.pool, |held| {
-            let given = match want {
+
+        self.update_pool(&request.pool, |allocations| {
+            let allocated = match want {
                 Want::Explicit(explicit) => {
                     let addresses = explicit.ips.iter().map(|text| {
                         let ip: Option<IpAddr> = text.parse().ok();
@@ -103,79 +104,83 @@ impl Reference {
                     let wanted = [(families.want_ipv4, Family::V4), (families.want_ipv6, Family::V6)];
                     let wanted = wanted.into_iter().filter(|(is_wanted, _)| *is_wanted);
                     let addresses = wanted.map(|(_, family)| {
-                        let found = choose(ranges, held, asked, family);
+                        let found = choose_address(ranges, allocations, request, family);
                         found.ok_or_else(|| Status::resource_exhausted(format!("all {family} addresses are in use")))
                     });
                     addresses.collect::<Result<Vec<_>, _>>()?
                 }
             };
-            for ip in &given {
-                let holding = held.entry(*ip).or_default();
-                let is_shared = !asked.sharing_key.is_empty() && holding.sharing_key == asked.sharing_key;
-                let others = holding.services.iter().any(|service| *service != asked.service);
-                if others && !is_shared {
+
+            for ip in &allocated {
+                let allocation = allocations.entry(*ip).or_default();
+                let is_shared = !request.sharing_key.is_empty() && allocation.sharing_key == request.sharing_key;
+                let has_other_services = allocation.services.iter().any(|service| *service != request.service);
+                if has_other_services && !is_shared {
                     return Err(Status::already_exists(format!("{ip} is in use")));
                 }
-                holding.sharing_key.clone_from(&asked.sharing_key);
-                holding.services.insert(asked.service.clone());
+                allocation.sharing_key.clone_from(&request.sharing_key);
+                allocation.services.insert(request.service.clone());
             }
-            Ok(given)
+            Ok(allocated)
         })
     }
 }
 
-/// The address a Service has, or else that of its sharing key, or else the lowest that nobody has.
-fn choose(
+/// The Service's current address, or that of its sharing key, or the lowest free one.
+fn choose_address(
     ranges: &[AddressRange],
-    held: &BTreeMap<IpAddr, Holding>,
-    asked: &AllocateRequest,
+    allocations: &BTreeMap<IpAddr, Allocation>,
+    request: &AllocateRequest,
     family: Family,
 ) -> Option<IpAddr> {
-    let of_family = || held.iter().filter(|(ip, _)| Family::of(**ip) == family);
-    let own = of_family().find(|(_, holding)| holding.services.contains(&asked.service));
-    let shared =
-        || of_family().find(|(_, holding)| !asked.sharing_key.is_empty() && holding.sharing_key == asked.sharing_key);
-    if let Some((ip, _)) = own.or_else(shared) {
+    let in_family = || allocations.iter().filter(|(ip, _)| Family::of(**ip) == family);
+    let existing = in_family().find(|(_, allocation)| allocation.services.contains(&request.service));
+    let shared = || {
+        in_family()
+            .find(|(_, allocation)| !request.sharing_key.is_empty() && allocation.sharing_key == request.sharing_key)
+    };
+    if let Some((ip, _)) = existing.or_else(shared) {
         return Some(*ip);
     }
+
     let ranges = ranges.iter().filter(|range| range.family() == family);
-    let mut all = ranges.flat_map(addresses);
-    all.find(|ip| !held.contains_key(ip))
+    let mut candidates = ranges.flat_map(range_addresses);
+    candidates.find(|ip| !allocations.contains_key(ip))
 }
 
-fn addresses(range: &AddressRange) -> impl Iterator<Item = IpAddr> + use<> {
-    let number = |ip| match ip {
+fn range_addresses(range: &AddressRange) -> impl Iterator<Item = IpAddr> + use<> {
+    let to_number = |ip| match ip {
         IpAddr::V4(ip) => u128::from(u32::from(ip)),
         IpAddr::V6(ip) => u128::from(ip),
     };
     let family = range.family();
-    (number(range.first())..=number(range.last())).map(move |n| match family {
+    (to_number(range.first())..=to_number(range.last())).map(move |n| match family {
         Family::V4 => IpAddr::V4(u32::try_from(n).unwrap_or_default().into()),
         Family::V6 => IpAddr::V6(n.into()),
     })
 }
 
 #[tonic::async_trait]
-impl Ipam for Reference {
+impl Ipam for ReferenceProvider {
     async fn allocate(&self, request: Request<AllocateRequest>) -> Result<Response<AllocateResponse>, Status> {
-        let given = self.allocate_now(request.get_ref())?;
-        let ips = given.into_iter().map(|ip| Address { ip: ip.to_string() }).collect();
+        let allocated = self.allocate_addresses(request.get_ref())?;
+        let ips = allocated.into_iter().map(|ip| Address { ip: ip.to_string() }).collect();
         Ok(Response::new(AllocateResponse { ips }))
     }
 
     async fn release(&self, request: Request<ReleaseRequest>) -> Result<Response<ReleaseResponse>, Status> {
-        let asked = request.into_inner();
-        self.change(&asked.pool, |held| {
-            held.retain(|ip, holding| {
-                let is_meant = match &asked.what {
+        let request = request.into_inner();
+        self.update_pool(&request.pool, |allocations| {
+            allocations.retain(|ip, allocation| {
+                let is_released = match &request.what {
                     Some(What::All(all)) => *all,
                     Some(What::Ip(text)) => text.parse() == Ok(*ip),
                     None => false,
                 };
-                if is_meant {
-                    holding.services.remove(&asked.service);
+                if is_released {
+                    allocation.services.remove(&request.service);
                 }
-                !holding.services.is_empty()
+                !allocation.services.is_empty()
             });
             Ok(())
         })?;
@@ -186,13 +191,14 @@ impl Ipam for Reference {
         let pool = &request.get_ref().pool;
         let ranges = self.ranges(pool)?;
         let ledger = self.ledger.lock().unwrap_or_else(PoisonError::into_inner);
+
         let in_use = |family| {
-            let held = ledger.get(pool).into_iter().flat_map(BTreeMap::keys);
-            held.filter(|ip| Family::of(**ip) == family).count() as u64
+            let allocations = ledger.get(pool).into_iter().flat_map(BTreeMap::keys);
+            allocations.filter(|ip| Family::of(**ip) == family).count() as u64
         };
         let size = |family| {
             let ranges = ranges.iter().filter(|range| range.family() == family);
-            ranges.map(|range| addresses(range).count() as u64).sum()
+            ranges.map(|range| range_addresses(range).count() as u64).sum()
         };
         Ok(Response::new(StatsResponse {
             in_use_v4: in_use(Family::V4),
@@ -205,12 +211,13 @@ impl Ipam for Reference {
     }
 }
 
-/// Serves a provider, whichever it is, on a Unix socket, which is made anew.
+/// Serves a provider on a Unix socket, which replaces an existing one.
 pub async fn serve(provider: impl Ipam, socket: &Path) -> Result<()> {
     match std::fs::remove_file(socket) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error)?,
         _ => {}
     }
+
     let listener = UnixListener::bind(socket).with_context(|| format!("listening on {}", socket.display()))?;
     let service = TowerToHyperService::new(IpamServer::new(provider));
     loop {

@@ -1,8 +1,8 @@
 //! A container runtime and a kubelet on every node, and a network for the Pods: what makes the lab a whole cluster.
 //!
-//! containerd, its shims and the kubelet run in the node's network namespace. Their data is in the lab's private `/run`, what
-//! they insist on writing elsewhere meets layers that only the lab sees, and the control groups of all containers are in one
-//! group, which the anchor removes at the end. Images are not pulled but imported.
+//! containerd, its shims and the kubelet run in the node's network namespace. Their data is in the lab's private
+//! `/run`, and overlays catch what they write elsewhere. The control groups of all containers are in one group, which
+//! the sandbox removes at the end. Images are imported, not pulled.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,20 +12,20 @@ use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::Api;
 use serde_json::json;
 
-use crate::anchor::ROOT;
-use crate::control_plane::DIRECTORY;
-use crate::kubernetes::images;
+use crate::artifacts::image_archives;
+use crate::control_plane::LAB_DIR;
 use crate::lab::Lab;
-use crate::net::Node;
+use crate::net::LabNode;
 use crate::process::Program;
+use crate::sandbox::ROOT;
 use crate::wait::wait_until;
 
-/// Where a kubelet listens for device plugins, whatever its other directories are. Of several that share it and start at once, each takes
-/// away the others' socket, or fails where it comes second.
-const OWN: &str = "/var/lib/kubelet";
+/// A kubelet always listens for device plugins in this directory. Kubelets that share it remove each other's socket, or
+/// fail to start.
+const KUBELET_DIR: &str = "/var/lib/kubelet";
 
-/// Kernel settings of the whole machine that a kubelet wants to be so, and would make so.
-const SETTINGS: [(&str, &str); 6] = [
+/// Machine-wide kernel settings that a kubelet would change to these values.
+const KUBELET_SYSCTLS: [(&str, &str); 6] = [
     ("vm/overcommit_memory", "1"),
     ("vm/panic_on_oom", "0"),
     ("kernel/panic", "10"),
@@ -36,15 +36,16 @@ const SETTINGS: [(&str, &str); 6] = [
 
 /// Starts containerd and kubelet on every node and waits until the nodes are ready.
 pub(crate) async fn start(lab: &Lab) -> Result<()> {
-    let images = images()?;
-    shield_machine(lab).await.context("a private view of the machine")?;
+    let images = image_archives()?;
+    isolate_host(lab).await.context("a private view of the machine")?;
+
     let mut tasks = tokio::task::JoinSet::new();
     for node in lab.nodes().to_vec() {
         let (lab, images) = (lab.clone(), images.clone());
         tasks.spawn(async move {
-            start_runtime(&lab, &node)?;
+            start_containerd(&lab, &node)?;
             for image in &images {
-                import(&lab, &node, image).await?;
+                import_on_node(&lab, &node, image).await?;
             }
             start_kubelet(&lab, &node)
         });
@@ -52,7 +53,8 @@ pub(crate) async fn start(lab: &Lab) -> Result<()> {
     while let Some(outcome) = tasks.join_next().await {
         outcome??;
     }
-    lab.mark("images");
+    lab.record_phase("images");
+
     let nodes: Api<NodeObject> = Api::all(lab.client());
     for node in lab.nodes() {
         wait_until(&format!("{} is ready", node.name), Duration::from_mins(1), async || {
@@ -62,11 +64,11 @@ pub(crate) async fn start(lab: &Lab) -> Result<()> {
         })
         .await?;
     }
-    lab.mark("kubelets");
+    lab.record_phase("kubelets");
     Ok(())
 }
 
-/// Ready, and the controller that watches over nodes has seen it.
+/// Whether the node is ready, and the node lifecycle controller has removed its taints.
 fn is_ready(node: &NodeObject) -> bool {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
@@ -78,32 +80,34 @@ fn is_ready(node: &NodeObject) -> bool {
             .any(|taint| taint.key.starts_with("node.kubernetes.io/"))
 }
 
-/// Layers over what kubelets and network plugins write to, and copies of the settings they change.
-async fn shield_machine(lab: &Lab) -> Result<()> {
+/// Mounts overlays where kubelets and network plugins write, and copies of the settings that they change.
+async fn isolate_host(lab: &Lab) -> Result<()> {
     let layers = ["var", "usr/libexec"].map(|directory| {
-        let layer = format!("{DIRECTORY}/layers/{directory}");
+        let layer = format!("{LAB_DIR}/layers/{directory}");
         format!(
             "mkdir -p {layer}/upper {layer}/work /{directory}\n\
              mount -t overlay -o lowerdir=/{directory},upperdir={layer}/upper,workdir={layer}/work overlay /{directory}\n"
         )
     });
-    let settings = SETTINGS.map(|(name, value)| {
-        let copy = format!("{DIRECTORY}/settings/{name}");
+
+    let settings = KUBELET_SYSCTLS.map(|(name, value)| {
+        let copy = format!("{LAB_DIR}/settings/{name}");
         format!("mkdir -p $(dirname {copy})\necho {value} >{copy}\nmount --bind {copy} /proc/sys/{name}\n")
     });
-    let group = group(lab);
+
+    let group = cgroup_name(lab);
     // Mounts of a kubelet below /run are seen by its container runtime, though it has a view of its own.
     let script = format!(
-        "set -e\n{}{}mkdir -p {OWN}\nmount --make-shared /run\necho {group} >{DIRECTORY}/cgroup\n: >{DIRECTORY}/resolv.conf\n{WEIGH}",
+        "set -e\n{}{}mkdir -p {KUBELET_DIR}\nmount --make-shared /run\necho {group} >{LAB_DIR}/cgroup\n: >{LAB_DIR}/resolv.conf\n{CPU_WEIGHT_SCRIPT}",
         layers.concat(),
         settings.concat()
     );
     lab.exec(ROOT, ["sh", "-c", &script]).await.map(drop)
 }
 
-/// Gives the control group that containerd puts containers into the weight of many programs (cgroup v1, else v2): it has that of one,
-/// and beside other labs the agents would have no time to answer their probes.
-const WEIGH: &str = "if [ -d /sys/fs/cgroup/cpu ]; then
+/// Gives containerd's control group the CPU weight of many programs (cgroup v1 or v2). With the default weight, agents
+/// would miss their probes while other labs run.
+const CPU_WEIGHT_SCRIPT: &str = "if [ -d /sys/fs/cgroup/cpu ]; then
   mkdir -p /sys/fs/cgroup/cpu/k8s.io
   echo 65536 >/sys/fs/cgroup/cpu/k8s.io/cpu.shares
 else
@@ -113,24 +117,24 @@ fi
 ";
 
 /// The control group of all containers of this lab.
-fn group(lab: &Lab) -> String {
+fn cgroup_name(lab: &Lab) -> String {
     format!("purelb-lab-{}", lab.anchor().pid())
 }
 
-fn directory(node: &Node) -> String {
-    format!("{DIRECTORY}/{}", node.ns)
+fn node_dir(node: &LabNode) -> String {
+    format!("{LAB_DIR}/{}", node.ns)
 }
 
-fn write(lab: &Lab, path: &str, text: &str) -> Result<()> {
-    let path = lab.outside(path);
+fn write_file(lab: &Lab, path: &str, text: &str) -> Result<()> {
+    let path = lab.host_path(path);
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory)?;
     }
     std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))
 }
 
-fn start_runtime(lab: &Lab, node: &Node) -> Result<()> {
-    let directory = directory(node);
+fn start_containerd(lab: &Lab, node: &LabNode) -> Result<()> {
+    let directory = node_dir(node);
     let ranges = node.pod_networks().map(|subnet| json!([{"subnet": subnet}]));
     let network = json!({
         "cniVersion": "1.0.0",
@@ -148,7 +152,8 @@ fn start_runtime(lab: &Lab, node: &Node) -> Result<()> {
             },
         }],
     });
-    write(lab, &format!("{directory}/cni/lab.conflist"), &network.to_string())?;
+    write_file(lab, &format!("{directory}/cni/lab.conflist"), &network.to_string())?;
+
     // Without restrict_oom_score_adj runc fails where CAP_SYS_RESOURCE is missing: in most containers, for example.
     let config = format!(
         r#"
@@ -170,24 +175,25 @@ disabled_plugins = [
     conf_dir = "{directory}/cni"
 "#
     );
+
     let path = format!("{directory}/containerd.toml");
-    write(lab, &path, &config)?;
+    write_file(lab, &path, &config)?;
     let program = Program::new(["containerd", "--config", &path]);
-    lab.start_vital(&node.ns, &format!("containerd-{}", node.ns), &program)
+    lab.start_required(&node.ns, &format!("containerd-{}", node.ns), &program)
 }
 
 impl Lab {
     /// Imports the image of an archive into the container runtime of every node.
     pub async fn import_image(&self, archive: &Path) -> Result<()> {
         for node in self.nodes() {
-            import(self, node, archive).await?;
+            import_on_node(self, node, archive).await?;
         }
         Ok(())
     }
 }
 
-async fn import(lab: &Lab, node: &Node, image: &Path) -> Result<()> {
-    let address = format!("{}/containerd.sock", directory(node));
+async fn import_on_node(lab: &Lab, node: &LabNode, image: &Path) -> Result<()> {
+    let address = format!("{}/containerd.sock", node_dir(node));
     let image = image.to_string_lossy();
     wait_until("containerd imports an image", Duration::from_mins(1), async || {
         lab.check_processes()?;
@@ -207,8 +213,8 @@ async fn import(lab: &Lab, node: &Node, image: &Path) -> Result<()> {
     .map(drop)
 }
 
-fn start_kubelet(lab: &Lab, node: &Node) -> Result<()> {
-    let directory = directory(node);
+fn start_kubelet(lab: &Lab, node: &LabNode) -> Result<()> {
+    let directory = node_dir(node);
     let config = json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -218,10 +224,10 @@ fn start_kubelet(lab: &Lab, node: &Node) -> Result<()> {
         "containerRuntimeEndpoint": format!("unix://{directory}/containerd.sock"),
         "podLogsDir": format!("{directory}/pod-logs"),
         "volumePluginDir": format!("{directory}/volume-plugins"),
-        "resolvConf": format!("{DIRECTORY}/resolv.conf"),
+        "resolvConf": format!("{LAB_DIR}/resolv.conf"),
         // Node allocatable would need groups of the whole machine's.
         "cgroupDriver": "cgroupfs",
-        "cgroupRoot": format!("/{}", group(lab)),
+        "cgroupRoot": format!("/{}", cgroup_name(lab)),
         "cgroupsPerQOS": false,
         "enforceNodeAllocatable": [],
         "failSwapOn": false,
@@ -236,23 +242,24 @@ fn start_kubelet(lab: &Lab, node: &Node) -> Result<()> {
         "nodeStatusUpdateFrequency": "2s",
         "shutdownGracePeriod": "0s",
     });
+
     let path = format!("{directory}/kubelet.json");
-    write(lab, &path, &config.to_string())?;
+    write_file(lab, &path, &config.to_string())?;
     let program = Program::new([
         "unshare".into(),
         "--mount".into(),
         "--propagation=unchanged".into(),
         "sh".into(),
         "-c".into(),
-        format!("mount -t tmpfs tmpfs {OWN} && exec \"$@\""),
+        format!("mount -t tmpfs tmpfs {KUBELET_DIR} && exec \"$@\""),
         "kubelet".into(),
-        lab.kubernetes("kubelet"),
+        lab.kubernetes_binary("kubelet"),
         format!("--config={path}"),
-        format!("--kubeconfig={DIRECTORY}/kubelet-{}.kubeconfig", node.ns),
+        format!("--kubeconfig={LAB_DIR}/kubelet-{}.kubeconfig", node.ns),
         format!("--hostname-override={}", node.name),
         format!("--node-ip={},{}", node.ipv4, node.ipv6),
         format!("--root-dir={directory}/kubelet"),
         format!("--cert-dir={directory}/pki"),
     ]);
-    lab.start_vital(&node.ns, &format!("kubelet-{}", node.ns), &program)
+    lab.start_required(&node.ns, &format!("kubelet-{}", node.ns), &program)
 }

@@ -1,4 +1,4 @@
-//! The lab itself: bringing it up, acting on it, and taking it down whatever happens.
+//! The lab: its start, the actions on it, and its cleanup.
 
 use std::fmt::Write as _;
 use std::fs::{File, TryLockError};
@@ -16,82 +16,79 @@ use k8s_openapi::api::core::v1::{Node as NodeObject, ServiceAccount};
 use kube::api::PostParams;
 use kube::{Api, Client};
 
-use crate::anchor::{Anchor, Door, ROOT, check_root};
-use crate::api_server::ApiServer;
+use crate::api_server::SharedApiServer;
 use crate::apply;
-use crate::control_plane::{self, Access};
-use crate::http::{self, Answer};
+use crate::artifacts;
+use crate::control_plane::{self, ClusterAccess};
+use crate::http::{self, HttpResponse};
 use crate::kubelets;
-use crate::kubernetes;
 use crate::net::calico::{self, Encapsulation};
-use crate::net::{self, Node, PodNetwork, Wiring};
+use crate::net::{self, LabNode, PodNetwork, Topology};
 use crate::pods;
-use crate::process::{Output, Process, Program};
-use crate::rights;
+use crate::process::{Process, ProcessOutput, Program};
+use crate::rbac;
+use crate::sandbox::{NamespaceHandles, ROOT, Sandbox, ensure_root};
 use crate::wait::wait_until;
 
-/// Which rules kube-proxy makes.
+/// The mode of kube-proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ProxyMode {
-    /// nftables.
     #[default]
     Nftables,
-    /// iptables.
     Iptables,
     /// There is no kube-proxy.
     None,
 }
 
-/// The namespaces of the nodes of a lab that has three, as it has unless told otherwise.
+/// The network namespaces of the nodes in a default lab.
 pub const NODES: [&str; 3] = ["m", "w11", "w12"];
 
-/// Options of a lab.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct LabOptions {
     /// Names the directory of the logs; the test's name unless set.
     pub name: Option<String>,
-    /// How many nodes, the control plane's included: 3 unless set.
+    /// Number of nodes, including the control plane. The default is 3.
     pub nodes: u8,
-    /// How they are wired; with racks there are four nodes, whatever `nodes` says.
-    pub wiring: Wiring,
-    /// How Pods reach each other; with `kubelets` a bridge on each node has them, whatever this says.
+    /// With racks there are four nodes, and `nodes` is ignored.
+    pub topology: Topology,
+    /// Ignored with `kubelets`, where each node has a bridge for its Pods.
     pub pods: PodNetwork,
-    /// Which rules kube-proxy makes.
     pub proxy: ProxyMode,
-    /// Whether every node has a container runtime and a kubelet, so that Pods are what they are elsewhere, placed by the real
-    /// scheduler, of images made from the programs under test. Without them the lab's own pod runner runs a web server for every Pod.
+    /// Whether every node runs a container runtime and a kubelet. The real scheduler then places Pods, whose images
+    /// contain the programs under test. Otherwise the lab's Pod runner starts a web server for every Pod.
     pub kubelets: bool,
-    /// Whether an API server is started for this lab alone, as for measuring it. Otherwise it is one that other labs have used.
-    pub is_api_server_its_own: bool,
-    /// Namespaces whose Pods the lab leaves alone: it has no container runtime, and runs a web server for every Pod.
-    pub foreign_namespaces: Vec<String>,
+    /// Whether the lab starts its own API server, for example to measure it. Otherwise it reuses one from an earlier
+    /// lab.
+    pub dedicated_api_server: bool,
+    /// Namespaces whose Pods the Pod runner does not start.
+    pub ignored_namespaces: Vec<String>,
 }
 
-impl Default for Options {
+impl Default for LabOptions {
     fn default() -> Self {
         Self {
             name: None,
             nodes: 3,
-            wiring: Wiring::default(),
+            topology: Topology::default(),
             pods: PodNetwork::default(),
             proxy: ProxyMode::default(),
             kubelets: false,
-            is_api_server_its_own: false,
-            foreign_namespaces: vec!["kube-system".to_owned(), "purelb".to_owned()],
+            dedicated_api_server: false,
+            ignored_namespaces: vec!["kube-system".to_owned(), "purelb".to_owned()],
         }
     }
 }
 
-impl Options {
-    /// Nobody has ever installed anything: other labs leave definitions to the next one.
-    pub fn untouched() -> Self {
+impl LabOptions {
+    /// A cluster in which nothing was ever installed. A reused API server keeps the CRDs of earlier labs.
+    pub fn fresh_api_server() -> Self {
         Self {
-            is_api_server_its_own: true,
+            dedicated_api_server: true,
             ..Self::default()
         }
     }
 
-    /// One node without a proxy: the API server, and what talks to it, are what counts.
+    /// One node without kube-proxy, for tests of the API server and its clients.
     pub fn one_node() -> Self {
         Self {
             nodes: 1,
@@ -103,29 +100,29 @@ impl Options {
 
 /// A running cluster with clients and routers. Clones are handles on the same lab.
 #[derive(Clone)]
-pub struct Lab(Arc<Inner>);
+pub struct Lab(Arc<LabState>);
 
-struct Inner {
-    anchor: Anchor,
-    options: Options,
-    nodes: Vec<Node>,
-    kubernetes: PathBuf,
-    logs: PathBuf,
+struct LabState {
+    anchor: Sandbox,
+    options: LabOptions,
+    nodes: Vec<LabNode>,
+    kubernetes_dir: PathBuf,
+    log_dir: PathBuf,
     started: Instant,
     timeline: Mutex<Vec<(&'static str, Duration)>>,
-    /// The programs without which the lab is not one.
-    vital: Mutex<Vec<Process>>,
-    access: OnceLock<Access>,
-    /// Where it is not among the vital programs.
-    api_server: Mutex<Option<ApiServer>>,
+    /// Processes whose exit fails the lab.
+    required_processes: Mutex<Vec<Process>>,
+    access: OnceLock<ClusterAccess>,
+    /// The shared API server, unless the lab has its own among the required processes.
+    api_server: Mutex<Option<SharedApiServer>>,
 }
 
 impl Lab {
     /// Brings a lab up, runs `test` with it and takes it down again.
     ///
-    /// The test runs on a thread and a tokio runtime of their own, in the lab's root network namespace: whatever it connects
-    /// to is the lab's. When it fails or panics the state of the cluster is added to the logs, which are kept, and the place
-    /// is printed; the logs of a success are removed, unless `E2E_KEEP_LOGS` is set.
+    /// The test runs on its own thread and tokio runtime, in the lab's root network namespace, so all its connections
+    /// stay in the lab. If it fails or panics, the state of the cluster is added to the logs and their path is printed.
+    /// After a success the logs are removed, unless `E2E_KEEP_LOGS` is set.
     ///
     /// ```no_run
     /// # fn main() -> anyhow::Result<()> {
@@ -135,29 +132,33 @@ impl Lab {
     /// })
     /// # }
     /// ```
-    pub fn run<T: Send>(options: Options, test: impl AsyncFnOnce(Lab) -> Result<T> + Send) -> Result<T> {
-        check_root()?;
-        let kubernetes = if options.kubelets {
-            // Packed before there are networks that lead nowhere.
-            kubernetes::images()?;
-            kubernetes::all_binaries()?
+    pub fn run<T: Send>(options: LabOptions, test: impl AsyncFnOnce(Lab) -> Result<T> + Send) -> Result<T> {
+        ensure_root()?;
+        let kubernetes_dir = if options.kubelets {
+            // Build the images before entering the lab, which has no Internet access.
+            artifacts::image_archives()?;
+            artifacts::kubernetes_dir_with_kubelet()?
         } else {
-            kubernetes::binaries()?
+            artifacts::kubernetes_dir()?
         };
+
         let name = options
             .name
             .clone()
             .unwrap_or_else(|| std::thread::current().name().unwrap_or("lab").to_owned());
         let name = name.replace("::", "-").replace('/', "-");
-        // Three kubelets with their Pods leave two processors nothing for another three: what one measures would be the other.
-        let _turn = options.kubelets.then(turn).transpose()?;
+
+        // Two labs with kubelets overload two processors and would disturb each other's measurements.
+        let _kubelet_lock = options.kubelets.then(lock_kubelet_labs).transpose()?;
         let logs = LogDirectory::claim(&name)?;
+
         let thread = std::thread::Builder::new().name(name);
         std::thread::scope(|scope| {
             let body = || {
-                let lab = Lab::prepare(options, kubernetes, logs.path.clone())?;
-                lab.door(ROOT)?.enter_network()?;
-                // Born in the lab's namespace, as its threads will be.
+                let lab = Lab::prepare(options, kubernetes_dir, logs.path.clone())?;
+                lab.namespaces(ROOT)?.enter_netns()?;
+
+                // Created inside the lab's namespace, so that its threads are there too.
                 let runtime = tokio::runtime::Builder::new_multi_thread()
                     .worker_threads(2)
                     .enable_all()
@@ -168,24 +169,30 @@ impl Lab {
                         test(lab.clone()).await
                     })
                 }));
+
                 let has_failed = !matches!(outcome, Ok(Ok(_)));
                 let mut api_server = lab.0.api_server.lock().unwrap_or_else(PoisonError::into_inner).take();
-                if let Some(Err(error)) = api_server.as_mut().map(|it| it.tell(&lab.audit_log(), has_failed)) {
+                if let Some(Err(error)) = api_server
+                    .as_mut()
+                    .map(|server| server.export_logs(&lab.audit_log(), has_failed))
+                {
                     eprintln!("the API server's logs are not among the lab's: {error:#}");
                 }
-                if let Err(error) = rights::keep(&directory_name(&logs.path), &lab.audit_log()) {
+                if let Err(error) = rbac::save_requests(&directory_name(&logs.path), &lab.audit_log()) {
                     eprintln!("what the product asked of the API server is not kept: {error:#}");
                 }
+
                 if has_failed {
-                    runtime.block_on(lab.write_state());
+                    runtime.block_on(lab.dump_state());
                     eprintln!("the lab's logs are in {}", logs.path.display());
                 } else if std::env::var_os("E2E_KEEP_LOGS").is_none() {
                     let _ = std::fs::remove_dir_all(&logs.path);
                 }
-                // Its tasks first, so that none of them complains of the end of the world.
+
+                // Stop the tasks first, so that they log no errors when the lab disappears.
                 runtime.shutdown_background();
-                lab.0.anchor.end();
-                if let Some(Err(error)) = api_server.filter(|_| !has_failed).map(ApiServer::give_back) {
+                lab.0.anchor.shut_down();
+                if let Some(Err(error)) = api_server.filter(|_| !has_failed).map(SharedApiServer::release) {
                     eprintln!("an API server is used no more: {error:#}");
                 }
                 outcome.unwrap_or_else(|panic| resume_unwind(panic))
@@ -197,56 +204,58 @@ impl Lab {
         })
     }
 
-    fn prepare(options: Options, kubernetes: PathBuf, logs: PathBuf) -> Result<Self> {
+    fn prepare(options: LabOptions, kubernetes_dir: PathBuf, log_dir: PathBuf) -> Result<Self> {
         let started = Instant::now();
-        let anchor = Anchor::start()?;
-        let nodes = net::nodes(options.wiring, options.nodes);
-        Ok(Self(Arc::new(Inner {
+        let anchor = Sandbox::start()?;
+        let nodes = net::lab_nodes(options.topology, options.nodes);
+        Ok(Self(Arc::new(LabState {
             anchor,
             options,
             nodes,
-            kubernetes,
-            logs,
+            kubernetes_dir,
+            log_dir,
             started,
             timeline: Mutex::default(),
-            vital: Mutex::default(),
+            required_processes: Mutex::default(),
             access: OnceLock::new(),
             api_server: Mutex::default(),
         })))
     }
 
     async fn bring_up(&self) -> Result<()> {
-        self.mark("namespaces");
-        let Options { wiring, pods, .. } = self.0.options;
-        net::build(&self.0.anchor, wiring, pods, &self.0.nodes).context("wiring up")?;
+        self.record_phase("namespaces");
+
+        let LabOptions { topology, pods, .. } = self.0.options;
+        net::build(&self.0.anchor, topology, pods, &self.0.nodes).context("wiring up")?;
         if pods == PodNetwork::Calico(Encapsulation::IpIp) {
             for node in self.nodes() {
                 let name = format!("ipip-{}", node.ns);
-                self.start_vital(&node.ns, &name, &calico::tunnel(node, self.nodes()))?;
+                self.start_required(&node.ns, &name, &calico::ipip_tunnel(node, self.nodes()))?;
             }
         }
-        self.mark("wires");
+        self.record_phase("wires");
+
         let access = control_plane::start(self, self.0.options.proxy).await?;
         let _ = self.0.access.set(access);
+
         if self.0.options.kubelets {
             kubelets::start(self).await.context("starting the kubelets")?;
         } else {
             pods::start(self)?;
         }
-        self.mark("up");
+        self.record_phase("up");
         Ok(())
     }
 
     // State.
 
-    /// The nodes, the control plane's first.
-    pub fn nodes(&self) -> &[Node] {
+    pub fn nodes(&self) -> &[LabNode] {
         &self.0.nodes
     }
 
     /// The node with this namespace (`w11`) or name.
-    pub fn node(&self, node: &str) -> Result<&Node> {
-        let known = || {
+    pub fn node(&self, node: &str) -> Result<&LabNode> {
+        let node_names = || {
             self.0
                 .nodes
                 .iter()
@@ -257,7 +266,7 @@ impl Lab {
         self.nodes()
             .iter()
             .find(|candidate| candidate.ns == node || candidate.name == node)
-            .ok_or_else(|| anyhow!("no node {node:?} among {}", known()))
+            .ok_or_else(|| anyhow!("no node {node:?} among {}", node_names()))
     }
 
     /// A client of the API server with the administrator's rights.
@@ -267,17 +276,16 @@ impl Lab {
 
     /// The administrator's kubeconfig, a path for programs that run in the lab.
     pub fn admin_kubeconfig(&self) -> &str {
-        &self.access().admin
+        &self.access().admin_kubeconfig
     }
 
-    /// Where this process sees a path of the lab's private `/run`.
-    pub fn outside(&self, path: &str) -> PathBuf {
-        self.0.anchor.outside(path)
+    /// The path at which this process sees a path of the lab's private `/run`.
+    pub fn host_path(&self, path: &str) -> PathBuf {
+        self.0.anchor.host_path(path)
     }
 
-    /// The directory of the logs.
-    pub fn logs(&self) -> &Path {
-        &self.0.logs
+    pub fn log_dir(&self) -> &Path {
+        &self.0.log_dir
     }
 
     /// Times at which the parts of the lab were ready, counted from the start.
@@ -293,53 +301,53 @@ impl Lab {
         } else {
             format!("--net=/proc/{pid}/root/run/netns/{ns}")
         };
-        let (kubeconfig, kubernetes) = (self.admin_kubeconfig(), self.0.kubernetes.display());
-        format!("nsenter -t {pid} -m -p {net} env KUBECONFIG={kubeconfig} PATH=\"{kubernetes}:$PATH\" bash")
+        let (kubeconfig, kubernetes_dir) = (self.admin_kubeconfig(), self.0.kubernetes_dir.display());
+        format!("nsenter -t {pid} -m -p {net} env KUBECONFIG={kubeconfig} PATH=\"{kubernetes_dir}:$PATH\" bash")
     }
 
     // Actions.
 
     /// Runs a program in a namespace to its end.
-    pub async fn try_exec<S: AsRef<str>>(&self, ns: &str, argv: impl IntoIterator<Item = S>) -> Result<Output> {
-        self.output(ns, Program::new(argv)).await
+    pub async fn try_exec<S: AsRef<str>>(&self, ns: &str, argv: impl IntoIterator<Item = S>) -> Result<ProcessOutput> {
+        self.run_program(ns, Program::new(argv)).await
     }
 
     /// Runs a program in a namespace, expects it to succeed and returns what it printed.
     pub async fn exec<S: AsRef<str>>(&self, ns: &str, argv: impl IntoIterator<Item = S>) -> Result<String> {
-        self.try_exec(ns, argv).await?.success()
+        self.try_exec(ns, argv).await?.into_stdout()
     }
 
-    /// The namespaces of the nodes that have an address, on this interface where one is named and on any otherwise.
-    pub async fn holders(&self, address: &str, interface: Option<&str>) -> Result<Vec<String>> {
-        let mut holders = Vec::new();
+    /// The namespaces of the nodes that have an address, on `interface` or on any.
+    pub async fn nodes_with_address(&self, address: &str, interface: Option<&str>) -> Result<Vec<String>> {
+        let mut nodes = Vec::new();
         for node in self.nodes() {
             let show = ["ip", "-brief", "address", "show"].into_iter();
-            let on = interface.into_iter().flat_map(|interface| ["dev", interface]);
+            let device_args = interface.into_iter().flat_map(|interface| ["dev", interface]);
             if self
-                .exec(&node.ns, show.chain(on))
+                .exec(&node.ns, show.chain(device_args))
                 .await?
                 .contains(&format!(" {address}/"))
             {
-                holders.push(node.ns.clone());
+                nodes.push(node.ns.clone());
             }
         }
-        Ok(holders)
+        Ok(nodes)
     }
 
-    /// Waits until exactly these nodes, in the order of [`Lab::nodes`], have an address: see [`Lab::holders`].
-    pub async fn held_by(
+    /// Waits until exactly these nodes, in the order of [`Lab::nodes`], have an address.
+    pub async fn wait_for_holders(
         &self,
         address: &str,
         interface: Option<&str>,
         nodes: &[&str],
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<()> {
-        let on = interface.unwrap_or("any interface");
+        let interface_name = interface.unwrap_or("any interface");
         wait_until(
-            &format!("{address} is on {on} of {nodes:?} alone"),
-            deadline,
+            &format!("{address} is on {interface_name} of {nodes:?} alone"),
+            timeout,
             async || {
-                let holders = self.holders(address, interface).await?;
+                let holders = self.nodes_with_address(address, interface).await?;
                 ensure!(holders == nodes, "{holders:?}");
                 Ok(())
             },
@@ -348,7 +356,7 @@ impl Lab {
     }
 
     /// Runs a program in a namespace to its end with this process's own input and output: a shell, for example.
-    pub async fn interact<S: AsRef<str>>(
+    pub async fn run_interactive<S: AsRef<str>>(
         &self,
         ns: &str,
         argv: impl IntoIterator<Item = S>,
@@ -358,35 +366,40 @@ impl Lab {
         for (name, value) in environment {
             program = program.env(name, *value);
         }
-        let door = self.door(ns)?;
-        tokio::task::spawn_blocking(move || program.interact(&door)).await?
+        let namespaces = self.namespaces(ns)?;
+        tokio::task::spawn_blocking(move || program.run_interactive(&namespaces)).await?
     }
 
     /// Runs kubectl as the administrator and returns what it printed.
     pub async fn kubectl<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> Result<String> {
-        self.output(ROOT, self.kubectl_program(arguments)).await?.success()
+        self.run_program(ROOT, self.kubectl_program(arguments))
+            .await?
+            .into_stdout()
     }
 
     /// Runs a shell script that calls kubectl as the administrator. The first command that fails ends it.
     pub async fn kubectl_script(&self, script: &str) -> Result<String> {
-        let script = format!("PATH=$(dirname '{}'):$PATH\n{script}", self.kubernetes("kubectl"));
+        let script = format!(
+            "PATH=$(dirname '{}'):$PATH\n{script}",
+            self.kubernetes_binary("kubectl")
+        );
         let program = Program::new(["sh", "-ec", &script])
             .env("KUBECONFIG", self.admin_kubeconfig())
             .env("KUBECACHEDIR", "/run/lab/kubectl");
-        self.output(ROOT, program).await?.success()
+        self.run_program(ROOT, program).await?.into_stdout()
     }
 
-    /// Writes into the status of an object what else only a program would: a merge patch, as the administrator.
+    /// Merge-patches the status of an object as the administrator, in place of a controller.
     pub async fn patch_status(&self, kind: &str, namespace: &str, name: &str, status: serde_json::Value) -> Result<()> {
         let patch = serde_json::json!({"status": status}).to_string();
-        let to = ["patch", kind, name, "-n", namespace];
-        let how = ["--subresource=status", "--type=merge", "-p", &patch];
-        self.kubectl(to.into_iter().chain(how)).await.map(drop)
+        let target_args = ["patch", kind, name, "-n", namespace];
+        let patch_args = ["--subresource=status", "--type=merge", "-p", &patch];
+        self.kubectl(target_args.into_iter().chain(patch_args)).await.map(drop)
     }
 
     /// Applies manifests (YAML or JSON), as the administrator, and returns what they name.
     pub async fn apply(&self, manifests: &str) -> Result<String> {
-        apply::apply(&self.access().client, manifests).await
+        apply::apply_manifests(&self.access().client, manifests).await
     }
 
     /// Starts a program that runs on in a namespace; what it prints goes to `NAME.log` among the logs.
@@ -401,40 +414,40 @@ impl Lab {
         for (name, value) in environment {
             program = program.env(name, *value);
         }
-        program.start(&self.door(ns)?, name, &self.log_file(name))
+        program.start(&self.namespaces(ns)?, name, &self.log_file(name))
     }
 
     /// A kubeconfig with a token of a `ServiceAccount`, a path for programs that run in the lab.
     pub async fn service_account_kubeconfig(&self, namespace: &str, name: &str) -> Result<String> {
         let config = self.service_account_config(namespace, name, None).await?;
-        self.keep_kubeconfig(&format!("{namespace}-{name}"), &config)
+        self.write_kubeconfig(&format!("{namespace}-{name}"), &config)
     }
 
-    /// The same with a token that names a node, as that of a Pod on it does (KEP-4193).
+    /// A kubeconfig whose token is bound to a node, like that of a Pod on it (KEP-4193).
     pub async fn node_kubeconfig(&self, namespace: &str, name: &str, node: &str) -> Result<String> {
         let config = self.service_account_config(namespace, name, Some(node)).await?;
-        self.keep_kubeconfig(&format!("{namespace}-{name}-{node}"), &config)
+        self.write_kubeconfig(&format!("{namespace}-{name}-{node}"), &config)
     }
 
-    fn keep_kubeconfig(&self, name: &str, config: &str) -> Result<String> {
-        static NUMBER: AtomicUsize = AtomicUsize::new(0);
+    fn write_kubeconfig(&self, name: &str, config: &str) -> Result<String> {
+        static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
         let path = format!("/run/lab/{name}.kubeconfig");
         // A reader of the file of an earlier call must not find it half written.
-        let unfinished = self.outside(&format!("{path}.{}", NUMBER.fetch_add(1, Ordering::Relaxed)));
-        std::fs::write(&unfinished, config)
-            .and_then(|()| std::fs::rename(&unfinished, self.outside(&path)))
+        let temp_path = self.host_path(&format!("{path}.{}", NEXT_ID.fetch_add(1, Ordering::Relaxed)));
+        std::fs::write(&temp_path, config)
+            .and_then(|()| std::fs::rename(&temp_path, self.host_path(&path)))
             .with_context(|| format!("writing {path}"))?;
         Ok(path)
     }
 
     /// A client of the API server with the rights of a `ServiceAccount`.
     pub async fn service_account_client(&self, namespace: &str, name: &str) -> Result<Client> {
-        control_plane::client(&self.service_account_config(namespace, name, None).await?).await
+        control_plane::client_from_kubeconfig(&self.service_account_config(namespace, name, None).await?).await
     }
 
-    /// The same with a token that names a node, as that of a Pod on it does (KEP-4193).
+    /// A client whose token is bound to a node, like that of a Pod on it (KEP-4193).
     pub async fn node_client(&self, namespace: &str, name: &str, node: &str) -> Result<Client> {
-        control_plane::client(&self.service_account_config(namespace, name, Some(node)).await?).await
+        control_plane::client_from_kubeconfig(&self.service_account_config(namespace, name, Some(node)).await?).await
     }
 
     async fn service_account_config(&self, namespace: &str, name: &str, node: Option<&str>) -> Result<String> {
@@ -451,6 +464,7 @@ impl Lab {
             }
             None => None,
         };
+
         let request = TokenRequest {
             spec: TokenRequestSpec {
                 bound_object_ref,
@@ -459,17 +473,18 @@ impl Lab {
             },
             ..TokenRequest::default()
         };
-        let answer = accounts
+
+        let response = accounts
             .create_token_request(name, &PostParams::default(), &request)
             .await
             .with_context(|| format!("a token of ServiceAccount {namespace}/{name}"))?;
-        let token = answer.status.context("a token request without a token")?.token;
-        Ok(self.access().with_token(name, &token).to_string())
+        let token = response.status.context("a token request without a token")?.token;
+        Ok(self.access().token_kubeconfig(name, &token).to_string())
     }
 
     /// Fetches `http://ADDRESS[:PORT]/…` from a namespace, over a new connection, within 5 s.
-    pub async fn get(&self, ns: &str, url: &str) -> Result<Answer> {
-        http::get(&self.door(ns)?, url).await
+    pub async fn http_get(&self, ns: &str, url: &str) -> Result<HttpResponse> {
+        http::get(&self.namespaces(ns)?, url).await
     }
 
     /// Fetches a URL from a namespace with curl, within 5 s, and returns the body.
@@ -482,55 +497,55 @@ impl Lab {
     }
 
     /// Runs `work` on a thread in a network namespace; sockets it opens stay there.
-    pub fn in_network<T: Send>(&self, ns: &str, work: impl FnOnce() -> T + Send) -> Result<T> {
-        self.door(ns)?.in_network(work)
+    pub fn in_netns<T: Send>(&self, ns: &str, work: impl FnOnce() -> T + Send) -> Result<T> {
+        self.namespaces(ns)?.in_netns(work)
     }
 
     /// Pulls a host's cable: its port on the switch goes down.
-    pub async fn cut(&self, ns: &str) -> Result<()> {
+    pub async fn unplug(&self, ns: &str) -> Result<()> {
         self.exec(ROOT, ["ip", "link", "set", "dev", ns, "down"])
             .await
             .map(drop)
     }
 
     /// Plugs the cable in again.
-    pub async fn uncut(&self, ns: &str) -> Result<()> {
+    pub async fn plug_in(&self, ns: &str) -> Result<()> {
         self.exec(ROOT, ["ip", "link", "set", "dev", ns, "up"]).await.map(drop)
     }
 
     // For the other modules.
 
-    pub(crate) fn options(&self) -> &Options {
+    pub(crate) fn options(&self) -> &LabOptions {
         &self.0.options
     }
 
-    pub(crate) fn anchor(&self) -> &Anchor {
+    pub(crate) fn anchor(&self) -> &Sandbox {
         &self.0.anchor
     }
 
-    pub(crate) fn door(&self, ns: &str) -> Result<Door> {
-        self.0.anchor.door(ns)
+    pub(crate) fn namespaces(&self, ns: &str) -> Result<NamespaceHandles> {
+        self.0.anchor.namespaces(ns)
     }
 
-    /// Where the API server writes what the product asked of it.
+    /// The API server's log of the product's requests.
     pub(crate) fn audit_log(&self) -> PathBuf {
         self.log_file("audit")
     }
 
     pub(crate) fn log_file(&self, name: &str) -> PathBuf {
-        self.0.logs.join(format!("{name}.log"))
+        self.0.log_dir.join(format!("{name}.log"))
     }
 
     /// The path of a Kubernetes program.
-    pub(crate) fn kubernetes(&self, program: &str) -> String {
-        self.0.kubernetes.join(program).to_string_lossy().into_owned()
+    pub(crate) fn kubernetes_binary(&self, program: &str) -> String {
+        self.0.kubernetes_dir.join(program).to_string_lossy().into_owned()
     }
 
-    /// Starts a program without which the lab is not one.
-    pub(crate) fn start_vital(&self, ns: &str, name: &str, program: &Program) -> Result<()> {
-        let process = program.start(&self.door(ns)?, name, &self.log_file(name))?;
+    /// Starts a process whose exit fails the lab.
+    pub(crate) fn start_required(&self, ns: &str, name: &str, program: &Program) -> Result<()> {
+        let process = program.start(&self.namespaces(ns)?, name, &self.log_file(name))?;
         self.0
-            .vital
+            .required_processes
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .push(process);
@@ -543,8 +558,8 @@ impl Lab {
 
     /// Ends the kube-proxy of a node at once. Its rules stay in the kernel.
     pub async fn kill_proxy(&self, node: &str) -> Result<()> {
-        let name = control_plane::proxy_of(self.node(node)?);
-        let process = self.forget(&name, |_| true);
+        let name = control_plane::proxy_process_name(self.node(node)?);
+        let process = self.take_required(&name, |_| true);
         let process = process.with_context(|| format!("{name} does not run"))?;
         process.kill().await.map(|_| ())
     }
@@ -554,99 +569,110 @@ impl Lab {
         control_plane::start_proxy(self, self.node(node)?)
     }
 
-    /// Fails when etcd, a Kubernetes program or another the lab cannot do without has ended.
+    /// Fails if etcd, a Kubernetes program or another required process has exited.
     pub fn check_processes(&self) -> Result<()> {
         self.0
-            .vital
+            .required_processes
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .iter()
-            .try_for_each(Process::check)?;
+            .try_for_each(Process::ensure_running)?;
         let api_server = self.0.api_server.lock().unwrap_or_else(PoisonError::into_inner);
-        api_server.as_ref().map_or(Ok(()), ApiServer::check)
+        api_server.as_ref().map_or(Ok(()), SharedApiServer::ensure_running)
     }
 
     /// Uses this API server until the end.
-    pub(crate) fn keep_api_server(&self, server: ApiServer) {
+    pub(crate) fn set_api_server(&self, server: SharedApiServer) {
         *self.0.api_server.lock().unwrap_or_else(PoisonError::into_inner) = Some(server);
     }
 
-    /// Does without a program from now on, if it `fits`, so that it may end or another take its place.
-    pub(crate) fn forget(&self, name: &str, fits: impl Fn(&Process) -> bool) -> Option<Process> {
-        let mut vital = self.0.vital.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = vital
+    /// Removes a process from the required ones if `predicate` accepts it, so that it may exit or be replaced.
+    pub(crate) fn take_required(&self, name: &str, predicate: impl Fn(&Process) -> bool) -> Option<Process> {
+        let mut required_processes = self.0.required_processes.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = required_processes
             .iter()
-            .position(|process| process.name() == name && fits(process))?;
-        Some(vital.remove(place))
+            .position(|process| process.name() == name && predicate(process))?;
+        Some(required_processes.remove(index))
     }
 
-    pub(crate) fn mark(&self, what: &'static str) {
+    pub(crate) fn record_phase(&self, phase: &'static str) {
         let mut timeline = self.0.timeline.lock().unwrap_or_else(PoisonError::into_inner);
-        timeline.push((what, self.0.started.elapsed()));
+        timeline.push((phase, self.0.started.elapsed()));
     }
 
-    pub(crate) fn output(&self, ns: &str, program: Program) -> impl Future<Output = Result<Output>> + use<> {
-        let door = self.door(ns);
+    pub(crate) fn run_program(
+        &self,
+        ns: &str,
+        program: Program,
+    ) -> impl Future<Output = Result<ProcessOutput>> + use<> {
+        let namespaces = self.namespaces(ns);
         async move {
-            let door = door?;
-            tokio::task::spawn_blocking(move || program.output(&door)).await?
+            let namespaces = namespaces?;
+            tokio::task::spawn_blocking(move || program.output(&namespaces)).await?
         }
     }
 
-    fn access(&self) -> &Access {
+    fn access(&self) -> &ClusterAccess {
         self.0.access.get().expect("set before the test gets hold of the lab")
     }
 
     fn kubectl_program<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> Program {
-        let mut argv = vec![self.kubernetes("kubectl")];
+        let mut argv = vec![self.kubernetes_binary("kubectl")];
         argv.extend(arguments.into_iter().map(|argument| argument.as_ref().to_owned()));
         Program::new(argv)
             .env("KUBECONFIG", self.admin_kubeconfig())
             .env("KUBECACHEDIR", "/run/lab/kubectl")
     }
 
-    /// Adds to the logs what the cluster and the kernel hold, for whoever reads them after a failure.
-    async fn write_state(&self) {
+    /// Adds the state of the cluster and the kernel to the logs, after a failure.
+    async fn dump_state(&self) {
         let mut state = String::new();
-        let mut add = |title: String, outcome: Result<Output>| {
+        let mut append = |title: String, outcome: Result<ProcessOutput>| {
             let text = outcome.map_or_else(|error| format!("{error:#}\n"), |output| output.stdout + &output.stderr);
             let _ = write!(state, "===== {title}\n{text}\n");
         };
+
         if self.0.access.get().is_some() {
-            for what in [
+            for resources in [
                 "nodes,services,endpointslices,pods",
                 "events",
                 "servicegroups,lbnodeagents,lbnodes",
             ] {
-                let program = self.kubectl_program(["--request-timeout=5s", "get", what, "-A", "-o", "wide"]);
-                add(format!("kubectl get {what}"), self.output(ROOT, program).await);
+                let program = self.kubectl_program(["--request-timeout=5s", "get", resources, "-A", "-o", "wide"]);
+                append(
+                    format!("kubectl get {resources}"),
+                    self.run_program(ROOT, program).await,
+                );
             }
         }
+
         let hosts = self
             .nodes()
             .iter()
             .map(|node| node.ns.as_str())
             .chain(["router", "client", "outside"]);
         for ns in hosts {
-            for what in ["addr", "route", "-6 route", "neigh"] {
-                let argv = std::iter::once("ip").chain(what.split(' '));
-                add(format!("{ns}: ip {what}"), self.try_exec(ns, argv).await);
+            for command in ["addr", "route", "-6 route", "neigh"] {
+                let argv = std::iter::once("ip").chain(command.split(' '));
+                append(format!("{ns}: ip {command}"), self.try_exec(ns, argv).await);
             }
         }
+
         for node in self.nodes() {
-            for what in [
+            for command in [
                 "nft list table ip purelb-flows",
                 "nft list table ip6 purelb-flows",
                 "conntrack --dump",
                 "conntrack --dump --family ipv6",
             ] {
-                add(
-                    format!("{}: {what}", node.ns),
-                    self.try_exec(&node.ns, what.split(' ')).await,
+                append(
+                    format!("{}: {command}", node.ns),
+                    self.try_exec(&node.ns, command.split(' ')).await,
                 );
             }
         }
-        let _ = std::fs::write(self.0.logs.join("state.txt"), state);
+
+        let _ = std::fs::write(self.0.log_dir.join("state.txt"), state);
     }
 }
 
@@ -654,26 +680,27 @@ fn directory_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// A directory of logs that no other lab uses, of this process or another: whoever uses it holds the lock beside it.
+/// A log directory that no other lab uses, in any process. A lock file beside it reserves it.
 pub(crate) struct LogDirectory {
     pub(crate) path: PathBuf,
     _lock: File,
 }
 
-/// Waits for its turn among the labs with kubelets; it is over when the file is closed.
-fn turn() -> Result<File> {
-    let base = kubernetes::log_directory()?;
+/// Waits until no other lab with kubelets runs. Closing the file releases the lock.
+fn lock_kubelet_labs() -> Result<File> {
+    let base = artifacts::log_directory()?;
     std::fs::create_dir_all(&base).with_context(|| format!("making {}", base.display()))?;
     let path = base.join(".kubelets.lock");
-    let turn = File::create(&path).with_context(|| format!("making {}", path.display()))?;
-    turn.lock().context("waiting for another lab with kubelets")?;
-    Ok(turn)
+    let lock = File::create(&path).with_context(|| format!("making {}", path.display()))?;
+    lock.lock().context("waiting for another lab with kubelets")?;
+    Ok(lock)
 }
 
 impl LogDirectory {
     pub(crate) fn claim(name: &str) -> Result<Self> {
-        let base = kubernetes::log_directory()?;
+        let base = artifacts::log_directory()?;
         std::fs::create_dir_all(&base).with_context(|| format!("making {}", base.display()))?;
+
         let names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}-{number}")));
         for name in names {
             let lock = base.join(format!(".{name}.lock"));
@@ -683,6 +710,7 @@ impl LogDirectory {
                 Err(TryLockError::WouldBlock) => continue,
                 Err(TryLockError::Error(error)) => return Err(error).context("locking a directory of logs"),
             }
+
             let path = base.join(name);
             let _ = std::fs::remove_dir_all(&path);
             std::fs::create_dir_all(&path).with_context(|| format!("making {}", path.display()))?;

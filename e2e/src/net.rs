@@ -1,4 +1,4 @@
-//! The lab's wires: a switch, the hosts on it, a router with an outside behind it, and the addresses of all of them.
+//! The lab's network: a switch, its hosts, a router with an outside host behind it, and their addresses.
 //!
 //! ```text
 //!   outside 172.31.0.2 ── router 10.31.254.251 ─┐
@@ -13,8 +13,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context, Result};
 
-use crate::anchor::{Anchor, ROOT};
 use crate::process::Program;
+use crate::sandbox::{ROOT, Sandbox};
 
 pub mod calico;
 pub mod racks;
@@ -40,7 +40,7 @@ const OUTSIDE_GATEWAY_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x172, 0x31, 0, 0, 
 
 /// A node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
+pub struct LabNode {
     /// The name of its Node object, for example `tiny-cilium-worker-188-11.k8s.tcinternal`.
     pub name: String,
     /// The name of its network namespace and of its port on the switch: `m`, `w11`, `w12` …
@@ -53,9 +53,9 @@ pub struct Node {
     index: u8,
 }
 
-impl Node {
+impl LabNode {
     /// The node with this last byte of its IPv4 address: the control plane is 1, the workers count from 11.
-    fn numbered(number: u8) -> Self {
+    fn from_number(number: u8) -> Self {
         let (name, ns) = match number {
             1 => ("tiny-cilium-master-188-1.k8s.tcinternal".to_owned(), "m".to_owned()),
             _ => (
@@ -75,11 +75,11 @@ impl Node {
     }
 
     /// `count` nodes, the control plane first.
-    pub(crate) fn first(count: u8) -> Vec<Self> {
+    pub(crate) fn first_n(count: u8) -> Vec<Self> {
         std::iter::once(1)
             .chain(11..)
             .take(count.into())
-            .map(Self::numbered)
+            .map(Self::from_number)
             .collect()
     }
 
@@ -102,7 +102,7 @@ impl Node {
 
     /// The MAC address of its `eth0`.
     pub fn mac(&self) -> String {
-        mac_of(self.ipv4)
+        mac_for(self.ipv4)
     }
 
     /// The labels of its Node object.
@@ -121,22 +121,20 @@ impl Node {
         .collect()
     }
 
-    /// Is it the node of the control plane?
     pub fn is_control_plane(&self) -> bool {
         self.index == 1
     }
 }
 
-/// A host on the LAN: what its `eth0` is made of.
-struct Host<'a> {
+/// A host on the LAN, with the addresses of its `eth0`.
+struct LanHost<'a> {
     ns: &'a str,
     ipv4: Ipv4Addr,
     ipv6: Ipv6Addr,
 }
 
-/// How the hosts are wired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Wiring {
+pub enum Topology {
     /// All on one switch.
     #[default]
     Lan,
@@ -144,12 +142,14 @@ pub enum Wiring {
     Racks,
 }
 
-impl Wiring {
-    /// Can these nodes reach each other without a router?
-    fn is_one_subnet(self, one: &Node, other: &Node) -> bool {
+impl Topology {
+    /// Whether the nodes reach each other without a router.
+    fn share_subnet(self, node: &LabNode, other: &LabNode) -> bool {
         match self {
             Self::Lan => true,
-            Self::Racks => racks::RACKS.iter().any(|rack| rack.has(one) && rack.has(other)),
+            Self::Racks => racks::RACKS
+                .iter()
+                .any(|rack| rack.contains(node) && rack.contains(other)),
         }
     }
 }
@@ -165,25 +165,27 @@ pub enum PodNetwork {
 }
 
 /// The nodes of a lab, the control plane first.
-pub(crate) fn nodes(wiring: Wiring, count: u8) -> Vec<Node> {
-    match wiring {
-        Wiring::Lan => Node::first(count),
-        Wiring::Racks => racks::nodes(),
+pub(crate) fn lab_nodes(topology: Topology, count: u8) -> Vec<LabNode> {
+    match topology {
+        Topology::Lan => LabNode::first_n(count),
+        Topology::Racks => racks::nodes(),
     }
 }
 
 /// Wires up all hosts.
-pub(crate) fn build(anchor: &Anchor, wiring: Wiring, pods: PodNetwork, nodes: &[Node]) -> Result<()> {
-    match wiring {
-        Wiring::Lan => build_lan(anchor, pods, nodes),
-        Wiring::Racks => racks::build(anchor, pods, nodes),
+pub(crate) fn build(anchor: &Sandbox, topology: Topology, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
+    match topology {
+        Topology::Lan => build_lan(anchor, pods, nodes),
+        Topology::Racks => racks::build(anchor, pods, nodes),
     }?;
+
     if let PodNetwork::Calico(encapsulation) = pods {
-        calico::build(anchor, encapsulation, wiring, nodes).context("wiring up as Calico does")?;
+        calico::build(anchor, encapsulation, topology, nodes).context("wiring up as Calico does")?;
     }
-    // From here on the nodes are as the kernel makes them: what is tested meets duplicate address detection.
+
+    // Restore the kernel's default, so that the product is tested with duplicate address detection.
     for node in nodes {
-        sysctl(
+        set_sysctls(
             anchor,
             &node.ns,
             &[
@@ -196,127 +198,137 @@ pub(crate) fn build(anchor: &Anchor, wiring: Wiring, pods: PodNetwork, nodes: &[
 }
 
 /// Wires up the switch, the nodes, the client, the router and the outside.
-fn build_lan(anchor: &Anchor, pods: PodNetwork, nodes: &[Node]) -> Result<()> {
+fn build_lan(anchor: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
     let mut hosts: Vec<_> = nodes
         .iter()
-        .map(|node| Host {
+        .map(|node| LanHost {
             ns: &node.ns,
             ipv4: node.ipv4,
             ipv6: node.ipv6,
         })
         .collect();
-    hosts.push(Host {
+    hosts.push(LanHost {
         ns: "client",
         ipv4: CLIENT_IPV4,
         ipv6: CLIENT_IPV6,
     });
-    hosts.push(Host {
+    hosts.push(LanHost {
         ns: "router",
         ipv4: ROUTER_IPV4,
         ipv6: ROUTER_IPV6,
     });
 
-    make_namespaces(anchor, nodes, &hosts, &["router"])?;
-    let ports = hosts.iter().flat_map(|Host { ns, ipv4, .. }| {
-        let mac = mac_of(*ipv4);
+    create_namespaces(anchor, nodes, &hosts, &["router"])?;
+    let ports = hosts.iter().flat_map(|LanHost { ns, ipv4, .. }| {
+        let mac = mac_for(*ipv4);
         [
             format!("link add name {ns} type veth peer name eth0 address {mac} netns {ns}"),
             format!("link set dev {ns} master lan up"),
         ]
     });
-    ip(anchor, ROOT, switch().into_iter().chain(ports))?;
+    run_ip_batch(anchor, ROOT, switch_commands().into_iter().chain(ports))?;
+
     for host in &hosts {
         let is_node = nodes.iter().any(|node| node.ns == host.ns);
-        let mut commands = addresses("eth0", (host.ipv4, 16), host.ipv6).to_vec();
+        let mut commands = address_commands("eth0", (host.ipv4, 16), host.ipv6).to_vec();
         if host.ns != "router" {
-            commands.extend(default_routes(ROUTER_IPV4.into(), ROUTER_IPV6.into()));
+            commands.extend(default_route_commands(ROUTER_IPV4.into(), ROUTER_IPV6.into()));
         }
         // The pod networks are known to the nodes only, as with most network plugins.
-        let is_node = is_node && pods == PodNetwork::Static;
-        for node in nodes.iter().filter(|node| is_node && node.ns != host.ns) {
+        let needs_pod_routes = is_node && pods == PodNetwork::Static;
+        for node in nodes.iter().filter(|node| needs_pod_routes && node.ns != host.ns) {
             let [ipv4, ipv6] = node.pod_networks();
             commands.push(format!("route add {ipv4} via {}", node.ipv4));
             commands.push(format!("route add {ipv6} via {}", node.ipv6));
         }
-        ip(anchor, host.ns, commands)?;
+        run_ip_batch(anchor, host.ns, commands)?;
     }
-    wire_outside(anchor, "router")?;
-    ip(anchor, ROOT, default_routes(ROUTER_IPV4.into(), ROUTER_IPV6.into()))
+
+    connect_outside(anchor, "router")?;
+    run_ip_batch(
+        anchor,
+        ROOT,
+        default_route_commands(ROUTER_IPV4.into(), ROUTER_IPV6.into()),
+    )
 }
 
 /// The link between a router and the outside.
-fn wire_outside(anchor: &Anchor, router: &str) -> Result<()> {
-    let mac = mac_of(OUTSIDE_IPV4);
+fn connect_outside(anchor: &Sandbox, router: &str) -> Result<()> {
+    let mac = mac_for(OUTSIDE_IPV4);
     let mut commands = vec![format!(
         "link add name outside type veth peer name eth0 address {mac} netns outside"
     )];
-    commands.extend(addresses("outside", (OUTSIDE_GATEWAY_IPV4, 24), OUTSIDE_GATEWAY_IPV6));
-    ip(anchor, router, commands)?;
-    let gateways = default_routes(OUTSIDE_GATEWAY_IPV4.into(), OUTSIDE_GATEWAY_IPV6.into());
-    let own = addresses("eth0", (OUTSIDE_IPV4, 24), OUTSIDE_IPV6);
-    ip(anchor, "outside", own.into_iter().chain(gateways))
+    commands.extend(address_commands(
+        "outside",
+        (OUTSIDE_GATEWAY_IPV4, 24),
+        OUTSIDE_GATEWAY_IPV6,
+    ));
+    run_ip_batch(anchor, router, commands)?;
+    let gateways = default_route_commands(OUTSIDE_GATEWAY_IPV4.into(), OUTSIDE_GATEWAY_IPV6.into());
+    let host_addresses = address_commands("eth0", (OUTSIDE_IPV4, 24), OUTSIDE_IPV6);
+    run_ip_batch(anchor, "outside", host_addresses.into_iter().chain(gateways))
 }
 
 /// Makes the namespaces and sets what has to be set before they have links.
-fn make_namespaces<'a>(
-    anchor: &Anchor,
-    nodes: &[Node],
-    hosts: impl IntoIterator<Item = &'a Host<'a>>,
+fn create_namespaces<'a>(
+    anchor: &Sandbox,
+    nodes: &[LabNode],
+    hosts: impl IntoIterator<Item = &'a LanHost<'a>>,
     routers: &[&str],
 ) -> Result<()> {
     let namespaces: Vec<_> = hosts.into_iter().map(|host| host.ns).chain(["outside"]).collect();
-    ip(anchor, ROOT, namespaces.iter().map(|ns| format!("netns add {ns}")))?;
+    run_ip_batch(anchor, ROOT, namespaces.iter().map(|ns| format!("netns add {ns}")))?;
+
     for ns in namespaces.into_iter().chain([ROOT]) {
         // Duplicate address detection would hold every address up for a second or two; there are no duplicates yet.
-        sysctl(anchor, ns, &[("ipv6/conf/default/accept_dad", "0")])?;
+        set_sysctls(anchor, ns, &[("ipv6/conf/default/accept_dad", "0")])?;
         if ns != ROOT {
-            ip(anchor, ns, ["link set dev lo up"])?;
+            run_ip_batch(anchor, ns, ["link set dev lo up"])?;
         }
     }
+
     for ns in nodes.iter().map(|node| node.ns.as_str()).chain(routers.iter().copied()) {
-        sysctl(anchor, ns, &FORWARDING)?;
+        set_sysctls(anchor, ns, &FORWARDING_SYSCTLS)?;
     }
     for router in routers {
-        sysctl(anchor, router, &ROUTING)?;
+        set_sysctls(anchor, router, &ROUTER_SYSCTLS)?;
     }
     Ok(())
 }
 
-/// Settings that make a host forward.
-pub(crate) const FORWARDING: [(&str, &str); 4] = [
+pub(crate) const FORWARDING_SYSCTLS: [(&str, &str); 4] = [
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
     ("ipv4/conf/all/rp_filter", "0"),
     ("ipv4/conf/default/rp_filter", "0"),
 ];
 
-/// Further settings of a router.
-pub(crate) const ROUTING: [(&str, &str); 4] = [
+pub(crate) const ROUTER_SYSCTLS: [(&str, &str); 4] = [
     // By addresses and ports, so that the connections of one client spread.
     ("ipv4/fib_multipath_hash_policy", "1"),
     ("ipv6/fib_multipath_hash_policy", "1"),
-    // The clients are to keep to the router, although some destinations are next to them.
+    // Clients must keep using the router, although some destinations are on their link.
     ("ipv4/conf/all/send_redirects", "0"),
     ("ipv4/conf/default/send_redirects", "0"),
 ];
 
 /// The bridge that is the switch, and the address on it of the tests themselves.
-fn switch() -> Vec<String> {
+fn switch_commands() -> Vec<String> {
     let mut commands = vec!["link add name lan type bridge stp_state 0 forward_delay 0 mcast_snooping 0".to_owned()];
-    commands.extend(addresses("lan", (ADMIN_IPV4, 16), ADMIN_IPV6));
+    commands.extend(address_commands("lan", (ADMIN_IPV4, 16), ADMIN_IPV6));
     commands
 }
 
-/// A link comes up with an address of each family.
-pub(crate) fn addresses(link: &str, (ipv4, length): (Ipv4Addr, u8), ipv6: Ipv6Addr) -> [String; 3] {
+/// Commands that bring a link up with an address of each family.
+pub(crate) fn address_commands(link: &str, (ipv4, prefix_len): (Ipv4Addr, u8), ipv6: Ipv6Addr) -> [String; 3] {
     [
         format!("link set dev {link} up"),
-        format!("addr add {ipv4}/{length} brd + dev {link}"),
+        format!("addr add {ipv4}/{prefix_len} brd + dev {link}"),
         format!("addr add {ipv6}/64 dev {link} nodad"),
     ]
 }
 
-pub(crate) fn default_routes(ipv4: IpAddr, ipv6: IpAddr) -> [String; 2] {
+pub(crate) fn default_route_commands(ipv4: IpAddr, ipv6: IpAddr) -> [String; 2] {
     [
         format!("route add default via {ipv4}"),
         format!("route add default via {ipv6}"),
@@ -324,30 +336,35 @@ pub(crate) fn default_routes(ipv4: IpAddr, ipv6: IpAddr) -> [String; 2] {
 }
 
 /// A locally administered MAC address that shows the IPv4 address.
-pub(crate) fn mac_of(address: Ipv4Addr) -> String {
+pub(crate) fn mac_for(address: Ipv4Addr) -> String {
     let [a, b, c, d] = address.octets();
     format!("02:00:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
 /// Runs commands of `ip`, in one process.
-pub(crate) fn ip<S: AsRef<str>>(anchor: &Anchor, ns: &str, commands: impl IntoIterator<Item = S>) -> Result<()> {
+pub(crate) fn run_ip_batch<S: AsRef<str>>(
+    anchor: &Sandbox,
+    ns: &str,
+    commands: impl IntoIterator<Item = S>,
+) -> Result<()> {
     let mut batch = String::new();
     for command in commands {
         batch.push_str(command.as_ref());
         batch.push('\n');
     }
+
     let mut program = Program::new(["ip", "-batch", "-"]);
     program.stdin = Some(batch.clone());
     program
-        .output(&anchor.door(ns)?)?
-        .success()
+        .output(&anchor.namespaces(ns)?)?
+        .into_stdout()
         .with_context(|| format!("in namespace {ns}, of the commands\n{batch}"))?;
     Ok(())
 }
 
 /// Sets values under `/proc/sys/net` of a namespace.
-pub(crate) fn sysctl(anchor: &Anchor, ns: &str, values: &[(&str, &str)]) -> Result<()> {
-    anchor.door(ns)?.in_network(|| {
+pub(crate) fn set_sysctls(anchor: &Sandbox, ns: &str, values: &[(&str, &str)]) -> Result<()> {
+    anchor.namespaces(ns)?.in_netns(|| {
         for (name, value) in values {
             let path = format!("/proc/sys/net/{name}");
             std::fs::write(&path, value).with_context(|| format!("writing {value} to {path} in namespace {ns}"))?;
@@ -361,22 +378,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_have_the_walkthroughs_names_and_addresses() {
-        let nodes = Node::first(4);
-        let shown: Vec<_> = nodes
+    fn node_names_and_addresses_match_walkthrough() {
+        let nodes = LabNode::first_n(4);
+        let actual: Vec<_> = nodes
             .iter()
             .map(|node| (node.ns.as_str(), node.ipv4.to_string(), node.ipv6.to_string()))
             .collect();
+
         let expected = [("m", "1"), ("w11", "11"), ("w12", "12"), ("w13", "13")]
             .map(|(ns, number)| (ns, format!("10.31.188.{number}"), format!("fd00:10:31::188:{number}")));
-        assert_eq!(shown, expected);
+        assert_eq!(actual, expected);
         assert_eq!(nodes[1].name, "tiny-cilium-worker-188-11.k8s.tcinternal");
         assert_eq!(nodes[1].pod_networks(), ["10.244.11.0/24", "fd00:10:244:11::/64"]);
+
         let (ipv4, ipv6) = nodes[1].pod_addresses(2);
         assert_eq!(
             (ipv4.to_string(), ipv6.to_string()),
             ("10.244.11.2".to_owned(), "fd00:10:244:11::2".to_owned())
         );
-        assert_eq!(mac_of(nodes[1].ipv4), "02:00:0a:1f:bc:0b");
+        assert_eq!(mac_for(nodes[1].ipv4), "02:00:0a:1f:bc:0b");
     }
 }

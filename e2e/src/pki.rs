@@ -6,16 +6,15 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
-/// A certificate authority.
-pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
+pub(crate) struct CertificateAuthority(CertifiedIssuer<'static, KeyPair>);
 
 /// A certificate and its private key, in PEM.
-pub(crate) struct Identity {
+pub(crate) struct CertifiedKey {
     pub(crate) certificate: String,
     pub(crate) key: String,
 }
 
-impl Authority {
+impl CertificateAuthority {
     pub(crate) fn new() -> Result<Self> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "lab");
@@ -30,7 +29,7 @@ impl Authority {
     }
 
     /// A server's identity, valid for these names and addresses.
-    pub(crate) fn server(&self, name: &str, subjects: &[&str]) -> Result<Identity> {
+    pub(crate) fn issue_server(&self, name: &str, subjects: &[&str]) -> Result<CertifiedKey> {
         let subjects: Vec<String> = subjects.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(subjects)?;
         params.distinguished_name.push(DnType::CommonName, name);
@@ -39,7 +38,7 @@ impl Authority {
     }
 
     /// A client's identity: its user name and the group it belongs to.
-    pub(crate) fn client(&self, user: &str, group: Option<&str>) -> Result<Identity> {
+    pub(crate) fn issue_client(&self, user: &str, group: Option<&str>) -> Result<CertifiedKey> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, user);
         if let Some(group) = group {
@@ -49,10 +48,10 @@ impl Authority {
         self.sign(params)
     }
 
-    fn sign(&self, mut params: CertificateParams) -> Result<Identity> {
+    fn sign(&self, mut params: CertificateParams) -> Result<CertifiedKey> {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let key = KeyPair::generate()?;
-        Ok(Identity {
+        Ok(CertifiedKey {
             certificate: params.signed_by(&key, &self.0)?.pem(),
             key: key.serialize_pem(),
         })
@@ -60,7 +59,7 @@ impl Authority {
 }
 
 /// A key pair in PEM, private and public.
-pub(crate) fn key_pair() -> Result<(String, String)> {
+pub(crate) fn generate_key_pair() -> Result<(String, String)> {
     let pair = KeyPair::generate()?;
     Ok((pair.serialize_pem(), pair.public_key_pem()))
 }

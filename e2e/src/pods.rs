@@ -1,10 +1,10 @@
-//! Scheduler, kubelet, container runtime and network plugin of the lab, in small.
+//! A small stand-in for scheduler, kubelet, container runtime and network plugin.
 //!
-//! Every Pod that is bound to a node gets a network namespace, addresses of both families, a /32 and
-//! a /128 at the end of a veth pair without a bridge (where the lab is to be as Calico's nodes, exactly as there: [`calico`]), and `e2e-backend` as its only program, whatever its containers say. Its status
-//! becomes Running and Ready once that answers, so that `EndpointSlices` come from the real controllers. Of a container's
-//! lifecycle only `preStop.sleep` counts. Pods of the host
-//! network and of [`Options::foreign_namespaces`](crate::Options) are left alone.
+//! Every Pod that is bound to a node gets a network namespace, with a /32 and a /128 on a veth pair. With Calico's Pod
+//! network, the links are those of [`calico`]. The Pod's only program is `e2e-backend`, whatever its containers
+//! specify. Once that responds, the Pod becomes Running and Ready, so the real controllers write the `EndpointSlices`.
+//! Of a container's lifecycle, only `preStop.sleep` is implemented. Pods of the host network and of
+//! [`LabOptions::ignored_namespaces`](crate::LabOptions) are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -19,9 +19,9 @@ use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
-use crate::kubernetes::own_binary;
+use crate::artifacts::workspace_binary;
 use crate::lab::Lab;
-use crate::net::{Node, PodNetwork, calico, ip};
+use crate::net::{LabNode, PodNetwork, calico, run_ip_batch};
 use crate::process::Process;
 use crate::wait::wait_until;
 
@@ -31,51 +31,52 @@ const GATEWAY_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 const GATEWAY_MAC: &str = "ee:ee:ee:ee:ee:ee";
 
 /// The number on the first node that is kept for the allocator, which the lab starts by itself.
-const ALLOCATOR: u8 = 62;
+const ALLOCATOR_POD_NUMBER: u8 = 62;
 
-/// A Pod's place: which node, which of the node's addresses, and the namespace and cable named after both.
+/// A Pod's node, the number of its addresses on that node, and the name of its namespace and veth.
 #[derive(Debug, Clone)]
-struct Place {
-    node: Node,
+struct PodSlot {
+    node: LabNode,
     number: u8,
     ns: String,
 }
 
-/// The task that runs the Pods. It owns what is known of them.
-struct Runner {
+/// The task that runs the Pods.
+struct PodRunner {
     lab: Lab,
-    /// By UID: where a Pod runs, and the task that runs it until it is told to stop.
-    running: HashMap<String, Running>,
+    /// By UID.
+    running: HashMap<String, RunningPod>,
     /// The UIDs of Pods that pause before they stop.
-    ending: BTreeSet<String>,
+    terminating: BTreeSet<String>,
     /// The numbers taken on each node.
-    taken: BTreeMap<String, BTreeSet<u8>>,
+    used_numbers: BTreeMap<String, BTreeSet<u8>>,
     /// Number of the node that gets the next Pod that may run anywhere.
-    turn: usize,
+    next_node: usize,
 }
 
-struct Running {
-    place: Place,
+struct RunningPod {
+    slot: PodSlot,
     process: tokio::task::JoinHandle<Option<Process>>,
 }
 
 /// Starts the pod runner, which ends with the lab.
 pub(crate) fn start(lab: &Lab) -> Result<()> {
-    own_binary("e2e-backend")?;
-    let mut runner = Runner {
+    workspace_binary("e2e-backend")?;
+    let mut runner = PodRunner {
         lab: lab.clone(),
         running: HashMap::new(),
-        ending: BTreeSet::new(),
-        taken: BTreeMap::new(),
-        turn: 0,
+        terminating: BTreeSet::new(),
+        used_numbers: BTreeMap::new(),
+        next_node: 0,
     };
+
     tokio::spawn(async move {
         let pods: Api<Pod> = Api::all(runner.lab.client());
         let mut events = std::pin::pin!(watcher(pods, watcher::Config::default()));
         loop {
             match events.try_next().await {
                 Ok(Some(event)) => {
-                    if let Err(error) = runner.handle(event).await {
+                    if let Err(error) = runner.apply_event(event).await {
                         eprintln!("pod runner: {error:#}");
                     }
                 }
@@ -88,36 +89,37 @@ pub(crate) fn start(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-impl Runner {
-    async fn handle(&mut self, event: Event<Pod>) -> Result<()> {
+impl PodRunner {
+    async fn apply_event(&mut self, event: Event<Pod>) -> Result<()> {
         match event {
-            Event::Apply(pod) | Event::InitApply(pod) if self.is_ours(&pod) => {
+            Event::Apply(pod) | Event::InitApply(pod) if self.is_managed(&pod) => {
                 let name = pod.name_any();
-                self.apply(&pod).await.with_context(|| format!("Pod {name}"))
+                self.reconcile_pod(&pod).await.with_context(|| format!("Pod {name}"))
             }
-            Event::Delete(pod) => self.stop(&pod).await,
+            Event::Delete(pod) => self.stop_pod(&pod).await,
             _ => Ok(()),
         }
     }
 
-    fn is_ours(&self, pod: &Pod) -> bool {
+    fn is_managed(&self, pod: &Pod) -> bool {
         let namespace = pod.namespace().unwrap_or_default();
         let host_network = pod.spec.as_ref().and_then(|spec| spec.host_network).unwrap_or_default();
-        !host_network && !self.lab.options().foreign_namespaces.contains(&namespace)
+        !host_network && !self.lab.options().ignored_namespaces.contains(&namespace)
     }
 
-    async fn apply(&mut self, pod: &Pod) -> Result<()> {
+    async fn reconcile_pod(&mut self, pod: &Pod) -> Result<()> {
         let uid = pod.uid().context("a Pod without a UID")?;
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+
         if pod.metadata.deletion_timestamp.is_some() {
-            if let Some(pause) = pause_before_stop(pod)
+            if let Some(delay) = pre_stop_delay(pod)
                 && self.running.contains_key(&uid)
             {
                 // The Pod goes on serving meanwhile, and ends with its object.
-                if self.ending.insert(uid.clone()) {
+                if self.terminating.insert(uid.clone()) {
                     let (lab, pod) = (self.lab.clone(), pod.clone());
                     tokio::spawn(async move {
-                        tokio::time::sleep(pause).await;
+                        tokio::time::sleep(delay).await;
                         if let Err(error) = confirm_deletion(&lab, &pod, uid).await {
                             eprintln!("pod runner: {error:#}");
                         }
@@ -125,23 +127,24 @@ impl Runner {
                 }
                 return Ok(());
             }
-            self.stop(pod).await?;
+            self.stop_pod(pod).await?;
             return confirm_deletion(&self.lab, pod, uid).await;
         }
+
         match node {
-            None => self.bind(pod).await,
+            None => self.bind_pod(pod).await,
             Some(node) if !self.running.contains_key(&uid) => {
-                let place = self.place(&node)?;
+                let slot = self.allocate_slot(&node)?;
                 let process = tokio::spawn({
-                    let (lab, pod, place) = (self.lab.clone(), pod.clone(), place.clone());
+                    let (lab, pod, slot) = (self.lab.clone(), pod.clone(), slot.clone());
                     async move {
-                        run(&lab, &pod, &place)
+                        start_pod(&lab, &pod, &slot)
                             .await
                             .inspect_err(|error| eprintln!("pod runner: {error:#}"))
                             .ok()
                     }
                 });
-                self.running.insert(uid, Running { place, process });
+                self.running.insert(uid, RunningPod { slot, process });
                 Ok(())
             }
             Some(_) => Ok(()),
@@ -149,13 +152,14 @@ impl Runner {
     }
 
     /// Binds a Pod to a node, as a scheduler does.
-    async fn bind(&mut self, pod: &Pod) -> Result<()> {
+    async fn bind_pod(&mut self, pod: &Pod) -> Result<()> {
         let objects: Api<NodeObject> = Api::all(self.lab.client());
         let objects = objects.list(&ListParams::default()).await?.items;
-        let is_cordoned = |node: &Node| {
+        let is_cordoned = |node: &LabNode| {
             let object = objects.iter().find(|object| object.name_any() == node.name);
             object.and_then(|object| object.spec.as_ref()?.unschedulable) == Some(true)
         };
+
         let candidates: Vec<_> = self
             .lab
             .nodes()
@@ -163,8 +167,9 @@ impl Runner {
             .filter(|node| may_run_on(pod, node) && !is_cordoned(node))
             .collect();
         ensure!(!candidates.is_empty(), "no node matches its selector");
-        let node = candidates[self.turn % candidates.len()];
-        self.turn += 1;
+        let node = candidates[self.next_node % candidates.len()];
+        self.next_node += 1;
+
         let binding = Binding {
             metadata: ObjectMeta {
                 name: Some(pod.name_any()),
@@ -177,88 +182,93 @@ impl Runner {
                 ..ObjectReference::default()
             },
         };
-        let api = pods_beside(&self.lab, pod);
-        let answer: kube::Result<serde_json::Value> = api
+
+        let api = pod_api(&self.lab, pod);
+        let response: kube::Result<serde_json::Value> = api
             .create_subresource("binding", &pod.name_any(), &PostParams::default(), &binding)
             .await;
-        match answer {
+        match response {
             // An event from before the binding, or the Pod has gone.
             Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
             other => other.map(drop).context("binding it to a node"),
         }
     }
 
-    fn place(&mut self, node: &str) -> Result<Place> {
+    fn allocate_slot(&mut self, node: &str) -> Result<PodSlot> {
         let node = self.lab.node(node)?.clone();
-        let taken = self.taken.entry(node.name.clone()).or_default();
+        let used_numbers = self.used_numbers.entry(node.name.clone()).or_default();
         let last = match self.lab.options().pods {
             PodNetwork::Static => 254,
             // Its one block.
             PodNetwork::Calico(_) => 61,
         };
+
         let number = (2..=last)
-            .find(|number| *number != ALLOCATOR && !taken.contains(number))
+            .find(|number| *number != ALLOCATOR_POD_NUMBER && !used_numbers.contains(number))
             .context("the node is full")?;
-        taken.insert(number);
+        used_numbers.insert(number);
         let ns = format!("{}-pod{number}", node.ns);
-        Ok(Place { node, number, ns })
+        Ok(PodSlot { node, number, ns })
     }
 
-    async fn stop(&mut self, pod: &Pod) -> Result<()> {
+    async fn stop_pod(&mut self, pod: &Pod) -> Result<()> {
         let Some(running) = self.running.remove(&pod.uid().unwrap_or_default()) else {
             return Ok(());
         };
         if let Some(process) = running.process.await? {
             process.kill().await?;
         }
-        let place = running.place;
+
+        let slot = running.slot;
         let lab = self.lab.clone();
-        let freed = place.clone();
+        let freed = slot.clone();
         let device = match lab.options().pods {
-            PodNetwork::Static => place.ns.clone(),
-            PodNetwork::Calico(_) => calico::device_of(&place.ns),
+            PodNetwork::Static => slot.ns.clone(),
+            PodNetwork::Calico(_) => calico::pod_device(&slot.ns),
         };
         tokio::task::spawn_blocking(move || {
-            ip(
+            run_ip_batch(
                 lab.anchor(),
-                &place.node.ns,
-                [format!("link del dev {device}"), format!("netns del {}", place.ns)],
+                &slot.node.ns,
+                [format!("link del dev {device}"), format!("netns del {}", slot.ns)],
             )
         })
         .await??;
-        if let Some(taken) = self.taken.get_mut(&freed.node.name) {
-            taken.remove(&freed.number);
+
+        if let Some(used_numbers) = self.used_numbers.get_mut(&freed.node.name) {
+            used_numbers.remove(&freed.number);
         }
         Ok(())
     }
 }
 
-fn pods_beside(lab: &Lab, pod: &Pod) -> Api<Pod> {
+fn pod_api(lab: &Lab, pod: &Pod) -> Api<Pod> {
     Api::namespaced(lab.client(), &pod.namespace().unwrap_or_default())
 }
 
 /// How long a Pod serves on before it stops: `lifecycle.preStop.sleep` of its first container (KEP-3960).
-fn pause_before_stop(pod: &Pod) -> Option<Duration> {
+fn pre_stop_delay(pod: &Pod) -> Option<Duration> {
     let container = pod.spec.as_ref()?.containers.first()?;
     let sleep = container.lifecycle.as_ref()?.pre_stop.as_ref()?.sleep.as_ref()?;
     u64::try_from(sleep.seconds).ok().map(Duration::from_secs)
 }
 
 /// Does the Pod's node selector, or the affinity that a `DaemonSet` gives it, allow this node?
-fn may_run_on(pod: &Pod, node: &Node) -> bool {
+fn may_run_on(pod: &Pod, node: &LabNode) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let labels = node.labels();
-    let selected = spec
+    let matches_selector = spec
         .node_selector
         .iter()
         .flatten()
         .all(|(key, value)| labels.get(key) == Some(value));
+
     let required = spec
         .affinity
         .as_ref()
         .and_then(|affinity| affinity.node_affinity.as_ref())
         .and_then(|affinity| affinity.required_during_scheduling_ignored_during_execution.as_ref());
-    let named = required.is_none_or(|required| {
+    let matches_affinity = required.is_none_or(|required| {
         required.node_selector_terms.iter().any(|term| {
             term.match_fields
                 .iter()
@@ -266,37 +276,41 @@ fn may_run_on(pod: &Pod, node: &Node) -> bool {
                 .all(|field| field.values.iter().flatten().any(|name| *name == node.name))
         })
     });
-    selected && named
+
+    matches_selector && matches_affinity
 }
 
 /// Wires a Pod up, starts its program and reports it ready once that answers.
-async fn run(lab: &Lab, pod: &Pod, place: &Place) -> Result<Process> {
+async fn start_pod(lab: &Lab, pod: &Pod, slot: &PodSlot) -> Result<Process> {
     let name = format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any());
-    wire(lab, place)
+    connect_pod(lab, slot)
         .await
         .with_context(|| format!("wiring up Pod {name}"))?;
-    let ports = ports(pod);
-    let first = ports.first().copied().unwrap_or(80);
+
+    let ports = container_ports(pod);
+    let first_port = ports.first().copied().unwrap_or(80);
     let mut argv = vec![
-        own_binary("e2e-backend")?.to_string_lossy().into_owned(),
+        workspace_binary("e2e-backend")?.to_string_lossy().into_owned(),
         name.clone(),
-        place.node.name.clone(),
+        slot.node.name.clone(),
     ];
     argv.extend(ports.iter().map(ToString::to_string));
-    let process = lab.start_process(&place.ns, &format!("pod-{}", name.replace('/', "-")), argv, &[])?;
+    let process = lab.start_process(&slot.ns, &format!("pod-{}", name.replace('/', "-")), argv, &[])?;
+
     wait_until(&format!("Pod {name} answers"), Duration::from_secs(20), async || {
-        process.check()?;
-        lab.get(&place.ns, &format!("http://127.0.0.1:{first}/")).await
+        process.ensure_running()?;
+        lab.http_get(&slot.ns, &format!("http://127.0.0.1:{first_port}/")).await
     })
     .await?;
-    report_ready(lab, pod, place)
+
+    report_ready(lab, pod, slot)
         .await
         .with_context(|| format!("reporting Pod {name} ready"))?;
     Ok(process)
 }
 
 /// The ports its containers name; 80 where they name none.
-fn ports(pod: &Pod) -> BTreeSet<u16> {
+fn container_ports(pod: &Pod) -> BTreeSet<u16> {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let ports: BTreeSet<u16> = containers
         .flat_map(|container| container.ports.iter().flatten())
@@ -306,32 +320,33 @@ fn ports(pod: &Pod) -> BTreeSet<u16> {
 }
 
 /// Wires up the network namespace that a Pod of the allocator would have, unless it is there already.
-pub(crate) async fn wire_allocator(lab: &Lab, ns: &str) -> Result<()> {
-    if lab.outside(&format!("/run/netns/{ns}")).exists() {
+pub(crate) async fn connect_allocator(lab: &Lab, ns: &str) -> Result<()> {
+    if lab.host_path(&format!("/run/netns/{ns}")).exists() {
         return Ok(());
     }
     let node = lab.nodes().first().context("a lab has a node")?.clone();
-    wire(
+    connect_pod(
         lab,
-        &Place {
+        &PodSlot {
             node,
-            number: ALLOCATOR,
+            number: ALLOCATOR_POD_NUMBER,
             ns: ns.to_owned(),
         },
     )
     .await
 }
 
-async fn wire(lab: &Lab, place: &Place) -> Result<()> {
-    let (lab, Place { node, number, ns }) = (lab.clone(), place.clone());
+async fn connect_pod(lab: &Lab, slot: &PodSlot) -> Result<()> {
+    let (lab, PodSlot { node, number, ns }) = (lab.clone(), slot.clone());
     let (ipv4, ipv6) = node.pod_addresses(number);
-    let mac = crate::net::mac_of(ipv4);
+    let mac = crate::net::mac_for(ipv4);
     tokio::task::spawn_blocking(move || {
         if let PodNetwork::Calico(encapsulation) = lab.options().pods {
-            ip(lab.anchor(), &node.ns, [format!("netns add {ns}")])?;
-            return calico::wire_pod(lab.anchor(), encapsulation, &node, &ns, number);
+            run_ip_batch(lab.anchor(), &node.ns, [format!("netns add {ns}")])?;
+            return calico::connect_pod(lab.anchor(), encapsulation, &node, &ns, number);
         }
-        ip(
+
+        run_ip_batch(
             lab.anchor(),
             &node.ns,
             [
@@ -345,7 +360,8 @@ async fn wire(lab: &Lab, place: &Place) -> Result<()> {
                 format!("neigh add {ipv6} lladdr {mac} dev {ns} nud permanent"),
             ],
         )?;
-        ip(
+
+        run_ip_batch(
             lab.anchor(),
             &ns,
             [
@@ -365,12 +381,13 @@ async fn wire(lab: &Lab, place: &Place) -> Result<()> {
 }
 
 /// Writes the status that a kubelet writes when all containers are ready.
-async fn report_ready(lab: &Lab, pod: &Pod, place: &Place) -> Result<()> {
-    let (ipv4, ipv6) = place.node.pod_addresses(place.number);
+async fn report_ready(lab: &Lab, pod: &Pod, slot: &PodSlot) -> Result<()> {
+    let (ipv4, ipv6) = slot.node.pod_addresses(slot.number);
     let now = Timestamp::now().to_string();
     let conditions: Vec<_> = ["PodScheduled", "Initialized", "ContainersReady", "Ready"]
         .map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": now}))
         .to_vec();
+
     let containers: Vec<_> = pod
         .spec
         .iter()
@@ -387,23 +404,25 @@ async fn report_ready(lab: &Lab, pod: &Pod, place: &Place) -> Result<()> {
             })
         })
         .collect();
+
     let status = json!({"status": {
         "phase": "Running",
         "startTime": now,
-        "hostIP": place.node.ipv4,
-        "hostIPs": [{"ip": place.node.ipv4}, {"ip": place.node.ipv6}],
+        "hostIP": slot.node.ipv4,
+        "hostIPs": [{"ip": slot.node.ipv4}, {"ip": slot.node.ipv6}],
         "podIP": ipv4,
         "podIPs": [{"ip": ipv4}, {"ip": ipv6}],
         "conditions": conditions,
         "containerStatuses": containers,
     }});
-    let api = pods_beside(lab, pod);
+
+    let api = pod_api(lab, pod);
     api.patch_status(&pod.name_any(), &PatchParams::default(), &Patch::Merge(status))
         .await?;
     Ok(())
 }
 
-/// The last word of a kubelet: a Pod bound to a node stays until it says that the containers have ended.
+/// Deletes a Pod finally, as a kubelet does when its containers have exited.
 async fn confirm_deletion(lab: &Lab, pod: &Pod, uid: String) -> Result<()> {
     let parameters = DeleteParams {
         grace_period_seconds: Some(0),
@@ -413,7 +432,7 @@ async fn confirm_deletion(lab: &Lab, pod: &Pod, uid: String) -> Result<()> {
         }),
         ..DeleteParams::default()
     };
-    match pods_beside(lab, pod).delete(&pod.name_any(), &parameters).await {
+    match pod_api(lab, pod).delete(&pod.name_any(), &parameters).await {
         Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
         other => other.map(drop).context("confirming its deletion"),
     }
@@ -421,11 +440,11 @@ async fn confirm_deletion(lab: &Lab, pod: &Pod, uid: String) -> Result<()> {
 
 impl Lab {
     /// Waits until exactly `count` Pods match the label selector and all of them are ready, and returns them.
-    pub async fn ready_pods(&self, namespace: &str, selector: &str, count: usize) -> Result<Vec<Pod>> {
+    pub async fn wait_for_ready_pods(&self, namespace: &str, selector: &str, count: usize) -> Result<Vec<Pod>> {
         let api: Api<Pod> = Api::namespaced(self.client(), namespace);
         let parameters = ListParams::default().labels(selector);
-        let what = format!("{count} Pods {selector} are ready in {namespace}");
-        wait_until(&what, Duration::from_secs(30), async || {
+        let description = format!("{count} Pods {selector} are ready in {namespace}");
+        wait_until(&description, Duration::from_secs(30), async || {
             let pods = api.list(&parameters).await?.items;
             let ready = pods.iter().filter(|pod| is_ready(pod)).count();
             ensure!(pods.len() == count && ready == count, "{ready} of {} are", pods.len());

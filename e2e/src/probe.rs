@@ -1,7 +1,7 @@
-//! Measuring for how long a client loses a service: a request every few milliseconds, each from a socket of its own.
+//! Measures how long a client cannot reach a Service, with a request every few milliseconds.
 //!
-//! Every request is a new flow, as kernels and proxies remember the way of an old one; but for [`Protocol::Flow`] and
-//! [`Protocol::Sessions`], which are old ones.
+//! Kernels and proxies remember the path of a flow, so every request uses a new socket. [`ProbeProtocol::Flow`] and
+//! [`ProbeProtocol::Sessions`] measure existing flows.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,42 +18,40 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::anchor::Door;
 use crate::http;
 use crate::lab::Lab;
+use crate::sandbox::NamespaceHandles;
 
 /// A request that was not answered for this long is lost.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bytes a socket holds until they are read: ten seconds' worth.
-const ROOM: usize = 16 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 16 << 20;
 
-/// Protocol of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
+pub enum ProbeProtocol {
     /// An HTTP request over a new TCP connection.
     Http,
     /// A datagram, which the lab's backends echo.
     Udp,
-    /// The same, but all from one socket: a single flow.
+    /// Datagrams from one socket: a single flow.
     Flow,
-    /// HTTP requests over TCP connections that were all opened at the start, each in its turn. One that breaks stays broken.
+    /// HTTP requests that rotate over TCP connections opened at the start. A broken connection is not reopened.
     Sessions,
 }
 
-/// The connections of [`Protocol::Sessions`].
-const SESSIONS: usize = 20;
+const SESSION_COUNT: usize = 20;
 
 /// A running probe. Dropping it stops it.
 #[derive(Debug)]
-pub struct Probe {
+pub struct TrafficProbe {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<Result<()>>>,
-    record: Arc<Mutex<Record>>,
+    log: Arc<Mutex<ProbeLog>>,
 }
 
 #[derive(Debug)]
-struct Record {
+struct ProbeLog {
     started: Instant,
     stopped: Option<Instant>,
     sent: usize,
@@ -63,86 +61,85 @@ struct Record {
     losses: Vec<Instant>,
 }
 
-/// Result of a probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
-    /// Requests sent.
+pub struct ProbeReport {
     pub sent: usize,
-    /// Requests answered.
     pub answered: usize,
     /// Requests that got no answer within a second.
     pub lost: usize,
     /// The longest time without any answer, counting from the probe's start and to its end.
-    pub longest_silence: Duration,
-    /// How long after the probe's start that silence began.
-    pub silence_began: Duration,
+    pub longest_outage: Duration,
+    /// Time from the probe's start to the start of the longest outage.
+    pub outage_start: Duration,
     /// How long after the probe's start the requests were sent that are known to be lost.
     pub lost_at: Vec<Duration>,
     /// How often each node's backends answered.
     pub nodes: BTreeMap<String, usize>,
 }
 
-impl fmt::Display for Report {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl fmt::Display for ProbeReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
-            out,
+            f,
             "sent {}, lost {}, longest silence {} ms ({:.1} s after the start)",
             self.sent,
             self.lost,
-            self.longest_silence.as_millis(),
-            self.silence_began.as_secs_f64()
+            self.longest_outage.as_millis(),
+            self.outage_start.as_secs_f64()
         )?;
         if let (Some(first), Some(last)) = (self.lost_at.first(), self.lost_at.last()) {
             let (first, last) = (first.as_secs_f64(), last.as_secs_f64());
-            write!(out, ", lost from {first:.2} to {last:.2} s")?;
+            write!(f, ", lost from {first:.2} to {last:.2} s")?;
         }
         Ok(())
     }
 }
 
-impl Probe {
+impl TrafficProbe {
     /// Starts to send a request from namespace `ns` to `address:port` every `interval`.
     pub fn start(
         lab: &Lab,
         ns: &str,
-        protocol: Protocol,
+        protocol: ProbeProtocol,
         address: IpAddr,
         port: u16,
         interval: Duration,
     ) -> Result<Self> {
-        let door = lab.door(ns)?;
-        let record = Arc::new(Mutex::new(Record {
+        let namespaces = lab.namespaces(ns)?;
+        let log = Arc::new(Mutex::new(ProbeLog {
             started: Instant::now(),
             stopped: None,
             sent: 0,
             answers: Vec::new(),
             losses: Vec::new(),
         }));
+
         let (stop, stopped) = oneshot::channel();
-        let target = Target {
+        let target = ProbeTarget {
             protocol,
             server: SocketAddr::new(address, port),
             interval,
         };
-        let shared = Arc::clone(&record);
+        let shared = Arc::clone(&log);
         let thread = std::thread::Builder::new()
             .name(format!("probe {address}"))
-            .spawn(move || run(&door, target, &shared, stopped))
+            .spawn(move || run_probe(&namespaces, target, &shared, stopped))
             .context("starting a thread")?;
+
         Ok(Self {
             stop: Some(stop),
             thread: Some(thread),
-            record,
+            log,
         })
     }
 
     /// The result so far; requests under way count as lost.
-    pub fn report(&self) -> Report {
-        lock(&self.record).report()
+    pub fn report(&self) -> ProbeReport {
+        lock(&self.log).report()
     }
 
     /// Stops sending, waits for the answers under way, at most a second, and reports.
-    pub async fn stop(mut self) -> Result<Report> {
+    pub async fn stop(mut self) -> Result<ProbeReport> {
         self.stop.take();
         if let Some(thread) = self.thread.take() {
             tokio::task::spawn_blocking(|| thread.join())
@@ -153,179 +150,192 @@ impl Probe {
     }
 }
 
-impl Record {
-    fn report(&self) -> Report {
+impl ProbeLog {
+    fn report(&self) -> ProbeReport {
         let end = self.stopped.unwrap_or_else(Instant::now);
         let mut last = self.started;
-        let (mut longest_silence, mut silence_began) = (Duration::ZERO, Duration::ZERO);
-        let arrivals = self.answers.iter().map(|(when, _)| *when);
-        for arrival in arrivals.filter(|when| *when <= end).chain([end]) {
-            let silence = arrival.saturating_duration_since(last);
-            if silence > longest_silence {
-                longest_silence = silence;
-                silence_began = last - self.started;
+        let (mut longest_outage, mut outage_start) = (Duration::ZERO, Duration::ZERO);
+        let arrivals = self.answers.iter().map(|(time, _)| *time);
+        for arrival in arrivals.filter(|time| *time <= end).chain([end]) {
+            let outage = arrival.saturating_duration_since(last);
+            if outage > longest_outage {
+                longest_outage = outage;
+                outage_start = last - self.started;
             }
             last = arrival;
         }
+
         let mut nodes = BTreeMap::new();
         for (_, node) in &self.answers {
             *nodes.entry(node.clone()).or_default() += 1;
         }
+
         let answered = self.answers.len();
-        Report {
+        ProbeReport {
             sent: self.sent,
             answered,
             lost: self.sent - answered,
-            longest_silence,
-            silence_began,
+            longest_outage,
+            outage_start,
             lost_at: self
                 .losses
                 .iter()
-                .map(|when| when.duration_since(self.started))
+                .map(|time| time.duration_since(self.started))
                 .collect(),
             nodes,
         }
     }
 }
 
-fn lock(record: &Mutex<Record>) -> std::sync::MutexGuard<'_, Record> {
-    record.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(log: &Mutex<ProbeLog>) -> std::sync::MutexGuard<'_, ProbeLog> {
+    log.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Target {
-    protocol: Protocol,
+struct ProbeTarget {
+    protocol: ProbeProtocol,
     server: SocketAddr,
     interval: Duration,
 }
 
-fn run(door: &Door, target: Target, record: &Arc<Mutex<Record>>, stopped: oneshot::Receiver<()>) -> Result<()> {
-    door.enter_network()?;
+fn run_probe(
+    namespaces: &NamespaceHandles,
+    target: ProbeTarget,
+    log: &Arc<Mutex<ProbeLog>>,
+    stopped: oneshot::Receiver<()>,
+) -> Result<()> {
+    namespaces.enter_netns()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     match target.protocol {
-        Protocol::Flow => runtime.block_on(flow(target, record, stopped)),
-        Protocol::Http | Protocol::Udp | Protocol::Sessions => {
-            runtime.block_on(send(target, record, stopped));
+        ProbeProtocol::Flow => runtime.block_on(send_udp_flow(target, log, stopped)),
+        ProbeProtocol::Http | ProbeProtocol::Udp | ProbeProtocol::Sessions => {
+            runtime.block_on(send_requests(target, log, stopped));
             Ok(())
         }
     }
 }
 
 /// Sends numbered datagrams from one socket, and takes note of those that come back.
-async fn flow(target: Target, record: &Arc<Mutex<Record>>, mut stopped: oneshot::Receiver<()>) -> Result<()> {
-    let socket = udp(target.server).await?;
-    let mut ticks = steady(target.interval);
+async fn send_udp_flow(
+    target: ProbeTarget,
+    log: &Arc<Mutex<ProbeLog>>,
+    mut stopped: oneshot::Receiver<()>,
+) -> Result<()> {
+    let socket = connect_udp(target.server).await?;
+    let mut ticks = steady_interval(target.interval);
     // When each was sent; nothing once it is back.
-    let mut out: Vec<Option<Instant>> = Vec::new();
-    let mut answer = [0; 512];
-    let mut waits_until = None;
+    let mut in_flight: Vec<Option<Instant>> = Vec::new();
+    let mut buffer = [0; 512];
+    let mut drain_deadline = None;
+
     loop {
-        let is_over = waits_until.is_some();
+        let is_draining = drain_deadline.is_some();
         tokio::select! {
-            _ = &mut stopped, if !is_over => {
-                lock(record).stopped = Some(Instant::now());
-                waits_until = Some(tokio::time::Instant::now() + PATIENCE);
+            _ = &mut stopped, if !is_draining => {
+                lock(log).stopped = Some(Instant::now());
+                drain_deadline = Some(tokio::time::Instant::now() + REQUEST_TIMEOUT);
             }
-            // Whatever the network says of one datagram, the next may pass.
-            Ok(length) = socket.recv(&mut answer) => {
-                let text = String::from_utf8_lossy(answer.get(..length).unwrap_or_default());
+            // Ignore errors: the next datagram may pass.
+            Ok(length) = socket.recv(&mut buffer) => {
+                let text = String::from_utf8_lossy(buffer.get(..length).unwrap_or_default());
                 let mut words = text.split_whitespace().skip(2);
                 let (node, number) = (words.next().unwrap_or_default(), words.next().and_then(|word| word.parse().ok()));
-                if number.and_then(|number: usize| out.get_mut(number)).and_then(Option::take).is_some() {
-                    lock(record).answers.push((Instant::now(), node.to_owned()));
+                if number.and_then(|number: usize| in_flight.get_mut(number)).and_then(Option::take).is_some() {
+                    lock(log).answers.push((Instant::now(), node.to_owned()));
                 }
             }
-            _ = ticks.tick(), if !is_over => {
-                lock(record).sent += 1;
-                let _ = socket.try_send(out.len().to_string().as_bytes());
-                out.push(Some(Instant::now()));
+            _ = ticks.tick(), if !is_draining => {
+                lock(log).sent += 1;
+                let _ = socket.try_send(in_flight.len().to_string().as_bytes());
+                in_flight.push(Some(Instant::now()));
             }
-            () = tokio::time::sleep_until(waits_until.unwrap_or_else(tokio::time::Instant::now)), if is_over => break,
+            () = tokio::time::sleep_until(drain_deadline.unwrap_or_else(tokio::time::Instant::now)), if is_draining => break,
         }
-        if waits_until.is_some() && out.iter().all(Option::is_none) {
+        if drain_deadline.is_some() && in_flight.iter().all(Option::is_none) {
             break;
         }
     }
-    lock(record).losses.extend(out.into_iter().flatten());
+
+    lock(log).losses.extend(in_flight.into_iter().flatten());
     Ok(())
 }
 
-async fn udp(server: SocketAddr) -> Result<UdpSocket> {
-    let any: SocketAddr = if server.is_ipv4() {
+async fn connect_udp(server: SocketAddr) -> Result<UdpSocket> {
+    let any_address: SocketAddr = if server.is_ipv4() {
         ([0; 4], 0).into()
     } else {
         ([0; 16], 0).into()
     };
-    let socket = UdpSocket::bind(any).await?;
-    widen(&socket);
+    let socket = UdpSocket::bind(any_address).await?;
+    enlarge_receive_buffer(&socket);
     socket.connect(server).await?;
     Ok(socket)
 }
 
-/// A tick that a busy machine has missed is not made up for: a burst would fill the sockets' buffers and lose requests that nobody
-/// but the probe is to blame for.
-fn steady(interval: Duration) -> Interval {
+/// An interval that skips missed ticks. A burst would fill the socket buffers, and the probe itself would cause losses.
+fn steady_interval(interval: Duration) -> Interval {
     let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
 }
 
-/// Gives a socket room for what arrives while this process gets no processor, so that a busy machine is not taken for a
-/// loss.
-pub fn widen(socket: &UdpSocket) {
-    // Without the right to do so it keeps what it has.
-    let _ = nix::sys::socket::setsockopt(socket, nix::sys::socket::sockopt::RcvBufForce, &ROOM);
+/// Makes room for what arrives while this process is not scheduled, so that a busy machine causes no losses.
+pub fn enlarge_receive_buffer(socket: &UdpSocket) {
+    // Without the capability, the buffer keeps its size.
+    let _ = nix::sys::socket::setsockopt(socket, nix::sys::socket::sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
 }
 
-async fn send(target: Target, record: &Arc<Mutex<Record>>, mut stopped: oneshot::Receiver<()>) {
-    let sessions = (0..SESSIONS).filter(|_| target.protocol == Protocol::Sessions);
-    let sessions = join_all(sessions.map(|_| session(target.server))).await;
-    let sessions: Vec<Session> = sessions
+async fn send_requests(target: ProbeTarget, log: &Arc<Mutex<ProbeLog>>, mut stopped: oneshot::Receiver<()>) {
+    let sessions = (0..SESSION_COUNT).filter(|_| target.protocol == ProbeProtocol::Sessions);
+    let sessions = join_all(sessions.map(|_| open_connection(target.server))).await;
+    let sessions: Vec<SharedConnection> = sessions
         .into_iter()
         .map(|opened| Arc::new(opened.ok().into()))
         .collect();
-    let mut turns = sessions.iter().cycle();
-    let mut ticks = steady(target.interval);
+
+    let mut next_sessions = sessions.iter().cycle();
+    let mut ticks = steady_interval(target.interval);
     let mut requests = JoinSet::new();
     loop {
         tokio::select! {
             _ = &mut stopped => break,
             Some(_) = requests.join_next() => {}
             _ = ticks.tick() => {
-                lock(record).sent += 1;
-                let record = Arc::clone(record);
+                lock(log).sent += 1;
+                let log = Arc::clone(log);
                 let sent = Instant::now();
-                let session = turns.next().cloned();
+                let session = next_sessions.next().cloned();
                 requests.spawn(async move {
                     let answer = async {
                         match session {
-                            Some(session) => ask_again(target, &session).await,
-                            None => ask(target).await,
+                            Some(session) => request_on_connection(target, &session).await,
+                            None => request_once(target).await,
                         }
                     };
-                    match tokio::time::timeout(PATIENCE, answer).await {
-                        Ok(Ok(node)) => lock(&record).answers.push((Instant::now(), node)),
-                        _ => lock(&record).losses.push(sent),
+                    match tokio::time::timeout(REQUEST_TIMEOUT, answer).await {
+                        Ok(Ok(node)) => lock(&log).answers.push((Instant::now(), node)),
+                        _ => lock(&log).losses.push(sent),
                     }
                 });
             }
         }
     }
-    lock(record).stopped = Some(Instant::now());
+
+    lock(log).stopped = Some(Instant::now());
     requests.join_all().await;
 }
 
 /// A connection, as long as it has not broken.
-type Session = Arc<tokio::sync::Mutex<Option<http::Connection>>>;
+type SharedConnection = Arc<tokio::sync::Mutex<Option<http::HttpConnection>>>;
 
-async fn session(server: SocketAddr) -> Result<http::Connection> {
+async fn open_connection(server: SocketAddr) -> Result<http::HttpConnection> {
     // A lost SYN is repeated after a second. It must not count as a connection that has broken.
-    let stream = tokio::time::timeout(5 * PATIENCE, TcpStream::connect(server)).await??;
-    http::Connection::begin(stream).await
+    let stream = tokio::time::timeout(5 * REQUEST_TIMEOUT, TcpStream::connect(server)).await??;
+    http::HttpConnection::handshake(stream).await
 }
 
 /// Sends one request over a connection that is there, and returns the node that answered.
-async fn ask_again(target: Target, session: &Session) -> Result<String> {
+async fn request_on_connection(target: ProbeTarget, session: &SharedConnection) -> Result<String> {
     let mut slot = session.lock().await;
     // The connection goes back when the answer is there.
     let mut connection = slot.take().context("it broke before")?;
@@ -336,20 +346,20 @@ async fn ask_again(target: Target, session: &Session) -> Result<String> {
 }
 
 /// Sends one request and returns the node that answered.
-async fn ask(target: Target) -> Result<String> {
+async fn request_once(target: ProbeTarget) -> Result<String> {
     match target.protocol {
-        Protocol::Http | Protocol::Sessions => {
+        ProbeProtocol::Http | ProbeProtocol::Sessions => {
             let started = Instant::now();
             let stream = TcpStream::connect(target.server).await?;
             let uri: Uri = format!("http://{}/", target.server).parse()?;
-            Ok(http::request(stream, &uri, started).await?.node)
+            Ok(http::request_once(stream, &uri, started).await?.node)
         }
-        Protocol::Udp | Protocol::Flow => {
-            let socket = udp(target.server).await?;
+        ProbeProtocol::Udp | ProbeProtocol::Flow => {
+            let socket = connect_udp(target.server).await?;
             socket.send(b"probe").await?;
-            let mut answer = [0; 512];
-            let length = socket.recv(&mut answer).await?;
-            let text = String::from_utf8_lossy(answer.get(..length).unwrap_or_default()).into_owned();
+            let mut buffer = [0; 512];
+            let length = socket.recv(&mut buffer).await?;
+            let text = String::from_utf8_lossy(buffer.get(..length).unwrap_or_default()).into_owned();
             Ok(text.split_whitespace().nth(2).unwrap_or_default().to_owned())
         }
     }
@@ -360,31 +370,34 @@ mod tests {
     use super::*;
 
     /// Report of a probe that ran for `end` ms, sent a request each 10 ms and was answered at these times.
-    fn report(end: u64, answers: &[u64]) -> Report {
+    fn report_for(end: u64, answers: &[u64]) -> ProbeReport {
         let started = Instant::now();
-        let at = |milliseconds: u64| started + Duration::from_millis(milliseconds);
-        Record {
+        let instant_at = |milliseconds: u64| started + Duration::from_millis(milliseconds);
+        ProbeLog {
             started,
-            stopped: Some(at(end)),
+            stopped: Some(instant_at(end)),
             sent: usize::try_from(end / 10).unwrap(),
-            answers: answers.iter().map(|answer| (at(*answer), "w11".to_owned())).collect(),
+            answers: answers
+                .iter()
+                .map(|answer| (instant_at(*answer), "w11".to_owned()))
+                .collect(),
             losses: Vec::new(),
         }
         .report()
     }
 
     #[test]
-    fn the_longest_silence_counts_from_the_start_between_answers_and_to_the_end() {
-        for (name, end, answers, silence, began) in [
+    fn longest_outage_includes_start_and_end() {
+        for (name, end, answers, outage, began) in [
             ("no answer at all", 500, &[][..], 500, 0),
             ("before the first answer", 500, &[300, 400, 450], 300, 0),
             ("between two answers", 500, &[10, 20, 320, 400], 300, 20),
             ("after the last answer", 500, &[10, 20, 30], 470, 30),
             ("answers after the end do not shorten it", 500, &[10, 20, 700], 480, 20),
         ] {
-            let report = report(end, answers);
-            assert_eq!(report.longest_silence, Duration::from_millis(silence), "{name}");
-            assert_eq!(report.silence_began, Duration::from_millis(began), "{name}");
+            let report = report_for(end, answers);
+            assert_eq!(report.longest_outage, Duration::from_millis(outage), "{name}");
+            assert_eq!(report.outage_start, Duration::from_millis(began), "{name}");
             assert_eq!(report.lost, 50 - answers.len(), "{name}");
         }
     }

@@ -15,7 +15,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::sync::watch;
 
-use crate::anchor::Door;
+use crate::sandbox::NamespaceHandles;
 
 /// Arguments and environment of a program of the lab.
 #[derive(Debug, Clone, Default)]
@@ -31,7 +31,7 @@ pub(crate) struct Program {
 impl Program {
     pub(crate) fn new<S: AsRef<str>>(argv: impl IntoIterator<Item = S>) -> Self {
         Self {
-            argv: argv.into_iter().map(|word| word.as_ref().into()).collect(),
+            argv: argv.into_iter().map(|arg| arg.as_ref().into()).collect(),
             ..Self::default()
         }
     }
@@ -42,7 +42,7 @@ impl Program {
     }
 
     /// Limits a mostly idle Go program to one thread: with more, it spends half of its time waking them up.
-    pub(crate) fn on_one_thread(self) -> Self {
+    pub(crate) fn single_threaded(self) -> Self {
         self.env("GOMAXPROCS", "1")
     }
 
@@ -51,11 +51,12 @@ impl Program {
         let mut command = Command::new(program);
         command
             .args(arguments)
-            // Memory is cheaper here than a processor: Go's programs, Kubernetes' above all, need not tidy up until they are large.
+            // Memory is cheaper here than processor time, so Go programs collect garbage only when they are large.
             .envs([("GOGC", "off"), ("GOMEMLIMIT", "512MiB")])
             .envs(&self.environment)
             .current_dir(std::env::current_dir()?);
-        // Whatever proxy the machine has, it is not in the lab.
+
+        // The machine's proxy is not reachable from the lab.
         for variable in [
             "http_proxy",
             "https_proxy",
@@ -70,7 +71,7 @@ impl Program {
     }
 
     /// Runs the program to its end.
-    pub(crate) fn output(&self, door: &Door) -> Result<Output> {
+    pub(crate) fn output(&self, namespaces: &NamespaceHandles) -> Result<ProcessOutput> {
         let mut command = self.command()?;
         command
             .process_group(0) // Ctrl-C is for this process, which decides what it ends
@@ -80,53 +81,59 @@ impl Program {
         if let Some(text) = &self.stdin {
             command.stdin(stdin_file(text)?);
         }
+
         // Reading two pipes takes no thread: the standard library polls them.
-        let output = door
-            .in_all(|| command.output())?
-            .with_context(|| format!("running {}", self.line()))?;
-        Ok(Output {
-            line: self.line(),
+        let output = namespaces
+            .in_all_namespaces(|| command.output())?
+            .with_context(|| format!("running {}", self.command_line()))?;
+        Ok(ProcessOutput {
+            command_line: self.command_line(),
             status: output.status,
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         })
     }
 
-    /// Runs the program to its end with this process's own input and output, for whoever sits at the keyboard.
-    pub(crate) fn interact(&self, door: &Door) -> Result<ExitStatus> {
+    /// Runs the program to its end on this process's terminal.
+    pub(crate) fn run_interactive(&self, namespaces: &NamespaceHandles) -> Result<ExitStatus> {
         let mut command = self.command()?;
-        let mut child = door
-            .in_all(|| command.spawn())?
-            .with_context(|| format!("starting {}", self.line()))?;
-        child.wait().with_context(|| format!("waiting for {}", self.line()))
+        let mut child = namespaces
+            .in_all_namespaces(|| command.spawn())?
+            .with_context(|| format!("starting {}", self.command_line()))?;
+        child
+            .wait()
+            .with_context(|| format!("waiting for {}", self.command_line()))
     }
 
     /// Starts the program; what it prints is appended to `log`.
-    pub(crate) fn start(&self, door: &Door, name: &str, log: &Path) -> Result<Process> {
+    pub(crate) fn start(&self, namespaces: &NamespaceHandles, name: &str, log: &Path) -> Result<Process> {
         let file = File::options()
             .create(true)
             .append(true)
             .open(log)
             .with_context(|| format!("opening {}", log.display()))?;
+
         let mut command = self.command()?;
         command
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(file.try_clone()?)
             .stderr(file);
-        let mut child = door
-            .in_all(|| command.spawn())?
-            .with_context(|| format!("starting {name}: {}", self.line()))?;
+        let mut child = namespaces
+            .in_all_namespaces(|| command.spawn())?
+            .with_context(|| format!("starting {name}: {}", self.command_line()))?;
         let pid = i32::try_from(child.id()).context("pid out of range")?;
-        let (ended, status) = watch::channel(None);
+
+        let (status_tx, status) = watch::channel(None);
         std::thread::Builder::new()
             .name(format!("wait {name}"))
             .spawn(move || {
                 if let Ok(status) = child.wait() {
-                    ended.send_replace(Some(status));
+                    status_tx.send_replace(Some(status));
                 }
             })
             .context("starting a thread")?;
+
         Ok(Process {
             name: name.to_owned(),
             pid: Pid::from_raw(pid),
@@ -135,9 +142,9 @@ impl Program {
         })
     }
 
-    fn line(&self) -> String {
-        let words: Vec<_> = self.argv.iter().map(|word| word.to_string_lossy()).collect();
-        words.join(" ")
+    fn command_line(&self) -> String {
+        let args: Vec<_> = self.argv.iter().map(|arg| arg.to_string_lossy()).collect();
+        args.join(" ")
     }
 }
 
@@ -151,25 +158,22 @@ fn stdin_file(text: &str) -> Result<File> {
 
 /// Result of a program that ran to its end.
 #[derive(Debug, Clone)]
-pub struct Output {
-    line: String,
-    /// How it ended.
+pub struct ProcessOutput {
+    command_line: String,
     pub status: ExitStatus,
-    /// Its standard output.
     pub stdout: String,
-    /// Its standard error.
     pub stderr: String,
 }
 
-impl Output {
-    /// The standard output of a program that succeeded; for any other an error with all it said.
-    pub fn success(self) -> Result<String> {
+impl ProcessOutput {
+    /// The standard output if the program succeeded, or an error with all its output.
+    pub fn into_stdout(self) -> Result<String> {
         if self.status.success() {
             return Ok(self.stdout);
         }
         bail!(
             "{} failed ({}):\n{}{}",
-            self.line,
+            self.command_line,
             self.status,
             self.stdout,
             self.stderr
@@ -187,7 +191,6 @@ pub struct Process {
 }
 
 impl Process {
-    /// The name it was started with.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -210,40 +213,39 @@ impl Process {
     }
 
     /// The processor time that it has taken.
-    pub fn cpu(&self) -> Result<Duration> {
-        let (own, kernel) = self.cpu_parts()?;
-        Ok(own + kernel)
+    pub fn cpu_time(&self) -> Result<Duration> {
+        let (user, system) = self.user_and_system_time()?;
+        Ok(user + system)
     }
 
     /// The processor time in its own code, and in the kernel for it, to a hundredth of a second each (`proc_pid_stat(5)`).
-    pub fn cpu_parts(&self) -> Result<(Duration, Duration)> {
+    pub fn user_and_system_time(&self) -> Result<(Duration, Duration)> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()))?;
         let (_, fields) = stat.rsplit_once(')').context("no name in stat")?;
         let ticks: Vec<&str> = fields.split_whitespace().collect();
-        let of = |at: usize| -> Result<Duration> {
-            let ticks: u64 = ticks.get(at).context("a field of stat")?.parse()?;
+        let field_time = |index: usize| -> Result<Duration> {
+            let ticks: u64 = ticks.get(index).context("a field of stat")?.parse()?;
             Ok(Duration::from_millis(ticks * 10))
         };
         // utime and stime.
-        Ok((of(11)?, of(12)?))
+        Ok((field_time(11)?, field_time(12)?))
     }
 
     /// The most memory that it has had at once, in MiB (`proc_pid_status(5)`).
-    pub fn peak(&self) -> Result<f64> {
+    pub fn peak_memory_mib(&self) -> Result<f64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
         let kib: f64 = line.context("no VmHWM")?.trim().trim_end_matches(" kB").parse()?;
         Ok(kib / 1024.0)
     }
 
-    /// Is it still running?
     pub fn is_running(&self) -> bool {
         self.status.borrow().is_none()
     }
 
     /// Sends a signal; one to a process that has ended is lost.
     pub fn signal(&self, signal: Signal) {
-        // Between its end and the news of it the pid could be another's: as long as it takes a thread to wake up.
+        // The pid could be reused between the exit and the waiting thread's report, which is a very short time.
         if self.is_running() {
             let _ = kill(self.pid, signal);
         }
@@ -266,18 +268,19 @@ impl Process {
     /// Waits for its end.
     pub async fn wait(&self) -> Result<ExitStatus> {
         let mut status = self.status.clone();
-        let ended = status
+        let exit_status = status
             .wait_for(Option::is_some)
             .await
             .context("its waiting thread is gone")?;
-        Ok(ended.unwrap_or_else(|| ExitStatus::from_raw(0)))
+        Ok(exit_status.unwrap_or_else(|| ExitStatus::from_raw(0)))
     }
 
-    /// Fails, with the end of its log, when it is not running any more.
-    pub fn check(&self) -> Result<()> {
+    /// Fails with the end of the log if the process has exited.
+    pub fn ensure_running(&self) -> Result<()> {
         if self.is_running() {
             return Ok(());
         }
+
         let log = self.log();
         let lines: Vec<_> = log.lines().collect();
         let tail = lines
@@ -288,6 +291,7 @@ impl Process {
             .status
             .borrow()
             .map_or_else(String::new, |status| status.to_string());
+
         bail!(
             "{} ended ({status}); {} ends with\n{tail}",
             self.name,

@@ -4,12 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Shortest pause between two checks of a condition.
-const PAUSE: Duration = Duration::from_millis(25);
-/// Longest pause.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Looks at a condition until it holds and returns what it found; fails with the last reason when `deadline` has passed.
+/// Polls a condition until it holds, and returns its value. After `timeout`, fails with the last error.
 ///
 /// ```no_run
 /// # async fn example(lab: e2e::Lab) -> anyhow::Result<()> {
@@ -22,47 +20,61 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// .await
 /// # }
 /// ```
-pub async fn wait_until<T, Answer>(what: &str, deadline: Duration, mut condition: impl FnMut() -> Answer) -> Result<T>
+pub async fn wait_until<T, Check>(
+    description: &str,
+    timeout: Duration,
+    mut condition: impl FnMut() -> Check,
+) -> Result<T>
 where
-    Answer: Future<Output = Result<T>>,
+    Check: Future<Output = Result<T>>,
 {
     let started = Instant::now();
-    let mut last = String::from("it never answered");
+    let mut last_error = String::from("it never answered");
+
     loop {
-        let left = deadline.saturating_sub(started.elapsed());
-        let check = Instant::now();
-        match tokio::time::timeout(left, condition()).await {
-            Ok(Ok(found)) => return Ok(found),
-            Ok(Err(reason)) => last = format!("{reason:#}"),
+        let remaining = timeout.saturating_sub(started.elapsed());
+        let check_started = Instant::now();
+        match tokio::time::timeout(remaining, condition()).await {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(reason)) => last_error = format!("{reason:#}"),
             Err(_) => {}
         }
-        if started.elapsed() >= deadline {
-            bail!("waited {:.1} s in vain until {what}: {last}", deadline.as_secs_f64());
+
+        if started.elapsed() >= timeout {
+            bail!(
+                "waited {:.1} s in vain until {description}: {last_error}",
+                timeout.as_secs_f64()
+            );
         }
+
         // An expensive check, such as a run of kubectl, must leave the processor to the program that it waits for. Pauses stay short at the
         // start and near the deadline.
         let waited = started.elapsed();
-        let pause = (check.elapsed() * 3)
+        let pause = (check_started.elapsed() * 3)
             .min(waited / 4)
-            .min(deadline.saturating_sub(waited) / 8);
-        tokio::time::sleep(pause.clamp(PAUSE, LONGEST_PAUSE)).await;
+            .min(timeout.saturating_sub(waited) / 8);
+        tokio::time::sleep(pause.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
 }
 
-/// Checks that a condition keeps holding for all of `span`, and fails as soon as it does not.
-pub async fn stays<Answer>(what: &str, span: Duration, mut condition: impl FnMut() -> Answer) -> Result<()>
+/// Checks that a condition holds for all of `duration`, and fails as soon as it does not.
+pub async fn assert_stays<Check>(
+    description: &str,
+    duration: Duration,
+    mut condition: impl FnMut() -> Check,
+) -> Result<()>
 where
-    Answer: Future<Output = Result<()>>,
+    Check: Future<Output = Result<()>>,
 {
     let started = Instant::now();
-    while started.elapsed() < span {
+    while started.elapsed() < duration {
         if let Err(reason) = condition().await {
             bail!(
-                "after {:.1} s no longer {what}: {reason:#}",
+                "after {:.1} s no longer {description}: {reason:#}",
                 started.elapsed().as_secs_f64()
             );
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(MIN_POLL_INTERVAL).await;
     }
     Ok(())
 }

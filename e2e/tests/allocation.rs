@@ -1,4 +1,4 @@
-//! Addresses given, kept, shared and given back, on a real API server.
+//! Allocation, sharing and release of addresses, on a real API server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,13 +7,13 @@ use anyhow::{Result, ensure};
 use crds::record::Granted;
 use crds::{annotations, service};
 use e2e::product::ALLOCATOR_NS;
-use e2e::{Lab, Options, stays, wait_until};
+use e2e::{Lab, LabOptions, assert_stays, wait_until};
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams};
 use serde_json::json;
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const GROUPS: &str = "
 apiVersion: purelb.io/v2
@@ -32,104 +32,117 @@ spec:
     v4pool: {pool: 10.200.0.1, subnet: 10.200.0.0/24}
 ";
 
-async fn create(lab: &Lab, name: &str, annotations: &[(&str, &str)], spec: serde_json::Value) -> Result<()> {
-    let usual = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 80}]});
+async fn create_service(lab: &Lab, name: &str, annotations: &[(&str, &str)], spec: serde_json::Value) -> Result<()> {
+    let defaults = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 80}]});
     let fields = |value: &serde_json::Value| value.as_object().cloned().unwrap_or_default();
-    let whole: serde_json::Map<_, _> = fields(&usual).into_iter().chain(fields(&spec)).collect();
+    let merged_spec: serde_json::Map<_, _> = fields(&defaults).into_iter().chain(fields(&spec)).collect();
     let annotations: BTreeMap<_, _> = annotations.iter().copied().collect();
+
     let object = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"name": name, "namespace": "default", "annotations": annotations},
-        "spec": whole,
+        "spec": merged_spec,
     });
     lab.apply(&object.to_string()).await.map(|_| ())
 }
 
-fn services(lab: &Lab) -> Api<Service> {
+fn service_api(lab: &Lab) -> Api<Service> {
     Api::namespaced(lab.client(), "default")
 }
 
-async fn addresses(lab: &Lab, name: &str) -> Result<Vec<String>> {
-    let service = services(lab).get(name).await?;
+async fn ingress_ips(lab: &Lab, name: &str) -> Result<Vec<String>> {
+    let service = service_api(lab).get(name).await?;
     Ok(service::ingress(&service).iter().map(ToString::to_string).collect())
 }
 
 /// Waits until a Service has exactly these addresses.
-async fn has(lab: &Lab, name: &str, expected: &[&str]) -> Result<()> {
-    wait_until(&format!("{name} has {expected:?}"), SOON, async || {
-        let found = addresses(lab, name).await?;
-        ensure!(found == expected, "{found:?}");
+async fn wait_for_ingress(lab: &Lab, name: &str, expected: &[&str]) -> Result<()> {
+    wait_until(&format!("{name} has {expected:?}"), WAIT_TIMEOUT, async || {
+        let ips = ingress_ips(lab, name).await?;
+        ensure!(ips == expected, "{ips:?}");
         Ok(())
     })
     .await
 }
 
-async fn event(lab: &Lab, name: &str, text: &str) -> Result<()> {
-    wait_until(&format!("an event of {name} says {text:?}"), SOON, async || {
-        let shown = lab.kubectl(["describe", "service", name]).await?;
-        ensure!(shown.contains(text), "{shown}");
+async fn wait_for_event(lab: &Lab, name: &str, text: &str) -> Result<()> {
+    wait_until(&format!("an event of {name} says {text:?}"), WAIT_TIMEOUT, async || {
+        let output = lab.kubectl(["describe", "service", name]).await?;
+        ensure!(output.contains(text), "{output}");
         Ok(())
     })
     .await
 }
 
-async fn patch(lab: &Lab, name: &str, patch: serde_json::Value) -> Result<()> {
-    services(lab)
-        .patch(name, &PatchParams::default(), &Patch::Merge(patch))
+async fn patch_service(lab: &Lab, name: &str, patch_service: serde_json::Value) -> Result<()> {
+    service_api(lab)
+        .patch(name, &PatchParams::default(), &Patch::Merge(patch_service))
         .await?;
     Ok(())
 }
 
 #[test]
-fn families_pins_and_classes() -> Result<()> {
+fn families_pinned_ips_and_classes_are_honored() -> Result<()> {
     Lab::with_allocator(GROUPS, async |lab, _| {
-        create(lab, "v4", &[], json!({})).await?;
-        has(lab, "v4", &["10.31.200.1"]).await?;
-        create(lab, "v6", &[], json!({"ipFamilies": ["IPv6"]})).await?;
-        has(lab, "v6", &["fd00:10:31::c8:1"]).await?;
-        create(
+        create_service(lab, "v4", &[], json!({})).await?;
+        wait_for_ingress(lab, "v4", &["10.31.200.1"]).await?;
+        create_service(lab, "v6", &[], json!({"ipFamilies": ["IPv6"]})).await?;
+        wait_for_ingress(lab, "v6", &["fd00:10:31::c8:1"]).await?;
+
+        create_service(
             lab,
             "dual",
             &[],
             json!({"ipFamilyPolicy": "RequireDualStack", "ipFamilies": ["IPv6", "IPv4"]}),
         )
         .await?;
-        has(lab, "dual", &["fd00:10:31::c8:2", "10.31.200.2"]).await?;
-        let pair = [(annotations::ADDRESSES, "10.31.200.20, fd00:10:31::c8:14")];
-        create(lab, "pair", &pair, json!({"ipFamilyPolicy": "RequireDualStack"})).await?;
-        has(lab, "pair", &["10.31.200.20", "fd00:10:31::c8:14"]).await?;
-        create(lab, "old-class", &[], json!({"loadBalancerClass": "purelb.io/purelb"})).await?;
-        has(lab, "old-class", &["10.31.200.3"]).await?;
-        create(
+        wait_for_ingress(lab, "dual", &["fd00:10:31::c8:2", "10.31.200.2"]).await?;
+
+        let pinned_pair = [(annotations::ADDRESSES, "10.31.200.20, fd00:10:31::c8:14")];
+        create_service(lab, "pair", &pinned_pair, json!({"ipFamilyPolicy": "RequireDualStack"})).await?;
+        wait_for_ingress(lab, "pair", &["10.31.200.20", "fd00:10:31::c8:14"]).await?;
+
+        create_service(lab, "old-class", &[], json!({"loadBalancerClass": "purelb.io/purelb"})).await?;
+        wait_for_ingress(lab, "old-class", &["10.31.200.3"]).await?;
+        create_service(
             lab,
             "new-class",
             &[],
             json!({"loadBalancerClass": "purelb.io/purelbv2"}),
         )
         .await?;
-        has(lab, "new-class", &["10.31.200.4"]).await?;
-        create(lab, "foreign", &[], json!({"loadBalancerClass": "example.com/other"})).await?;
-        let degrades = [(annotations::SERVICE_GROUP, "tiny")];
-        create(lab, "degrades", &degrades, json!({"ipFamilyPolicy": "PreferDualStack"})).await?;
-        has(lab, "degrades", &["10.200.0.1"]).await?;
-        event(lab, "degrades", "pool \"tiny\" has no IPv6 range").await?;
-        let written = services(lab).get("degrades").await?;
+        wait_for_ingress(lab, "new-class", &["10.31.200.4"]).await?;
+
+        create_service(lab, "foreign", &[], json!({"loadBalancerClass": "example.com/other"})).await?;
+
+        let single_family_group = [(annotations::SERVICE_GROUP, "tiny")];
+        create_service(
+            lab,
+            "degrades",
+            &single_family_group,
+            json!({"ipFamilyPolicy": "PreferDualStack"}),
+        )
+        .await?;
+        wait_for_ingress(lab, "degrades", &["10.200.0.1"]).await?;
+        wait_for_event(lab, "degrades", "pool \"tiny\" has no IPv6 range").await?;
+        let stored = service_api(lab).get("degrades").await?;
         ensure!(
-            service::annotation(&written, annotations::POOL_TYPE) == Some("remote"),
-            "{written:?}"
+            service::annotation(&stored, annotations::POOL_TYPE) == Some("remote"),
+            "{stored:?}"
         );
+
         ensure!(
-            addresses(lab, "foreign").await?.is_empty(),
+            ingress_ips(lab, "foreign").await?.is_empty(),
             "another controller's Service was touched"
         );
         Ok(())
     })
 }
 
-const CLASSES: &str = "PURELB_LOAD_BALANCER_CLASSES";
+const CLASSES_ENV: &str = "PURELB_LOAD_BALANCER_CLASSES";
 
 /// A ServiceGroup of another installation.
-const SECOND: &str = "
+const SECOND_INSTALLATION: &str = "
 apiVersion: v1
 kind: Namespace
 metadata: {name: second}
@@ -142,85 +155,100 @@ spec:
 ";
 
 #[test]
-fn further_classes_are_served_while_their_list_changes_and_each_by_one_installation() -> Result<()> {
-    let options = Options {
+fn extra_classes_are_served_by_one_installation() -> Result<()> {
+    let options = LabOptions {
         nodes: 1,
-        ..Options::default()
+        ..LabOptions::default()
     };
+
     Lab::run(options, async |lab| {
         let lab = &lab;
-        let of_class =
-            async |name: &str, class: &str| create(lab, name, &[], json!({"loadBalancerClass": class})).await;
-        let is_announced = async |name: &str| {
-            wait_until(&format!("{name} is announced"), SOON, async || {
+        let create_with_class =
+            async |name: &str, class: &str| create_service(lab, name, &[], json!({"loadBalancerClass": class})).await;
+        let wait_until_announced = async |name: &str| {
+            wait_until(&format!("{name} is announced"), WAIT_TIMEOUT, async || {
                 let path = "jsonpath={.status.conditions[?(@.type==\"purelb.io/Announced\")].message}";
-                let said = lab.kubectl(["get", "service", name, "-o", path]).await?;
-                ensure!(said.ends_with("(eth0)"), "{said}");
+                let message = lab.kubectl(["get", "service", name, "-o", path]).await?;
+                ensure!(message.ends_with("(eth0)"), "{message}");
                 Ok(())
             })
             .await
         };
+
         lab.install().await?;
         let allocator = lab
-            .start_replica(ALLOCATOR_NS, &[(CLASSES, "purelb.io/purelb,metallb.io/metallb")])
+            .start_allocator_replica(ALLOCATOR_NS, &[(CLASSES_ENV, "purelb.io/purelb,metallb.io/metallb")])
             .await?;
-        wait_until("the definitions are served", SOON, async || lab.apply(GROUPS).await).await?;
+        wait_until("the definitions are served", WAIT_TIMEOUT, async || {
+            lab.apply(GROUPS).await
+        })
+        .await?;
         lab.start_agent("m").await?;
-        of_class("first", "metallb.io/metallb").await?;
-        has(lab, "first", &["10.31.200.1"]).await?;
-        is_announced("first").await?;
 
-        // Another list, for the same agent. The Service whose class is not in it keeps its address.
+        create_with_class("first", "metallb.io/metallb").await?;
+        wait_for_ingress(lab, "first", &["10.31.200.1"]).await?;
+        wait_until_announced("first").await?;
+
+        // The class list changes while the agent keeps running. A Service whose class is dropped keeps its address.
         allocator.stop().await?;
-        lab.start_replica(ALLOCATOR_NS, &[(CLASSES, "purelb.io/purelb,example.org/lb")])
+        lab.start_allocator_replica(ALLOCATOR_NS, &[(CLASSES_ENV, "purelb.io/purelb,example.org/lb")])
             .await?;
-        of_class("late", "metallb.io/metallb").await?;
-        of_class("next", "example.org/lb").await?;
-        has(lab, "next", &["10.31.200.2"]).await?;
-        is_announced("next").await?;
-        is_announced("first").await?;
-        ensure!(addresses(lab, "late").await?.is_empty(), "its class is not served");
+        create_with_class("late", "metallb.io/metallb").await?;
+        create_with_class("next", "example.org/lb").await?;
+        wait_for_ingress(lab, "next", &["10.31.200.2"]).await?;
+        wait_until_announced("next").await?;
+        wait_until_announced("first").await?;
+        ensure!(ingress_ips(lab, "late").await?.is_empty(), "its class is not served");
 
         // Another installation serves one more class.
-        lab.apply(SECOND).await?;
+        lab.apply(SECOND_INSTALLATION).await?;
         let environment = [
             ("KUBECONFIG", lab.admin_kubeconfig()),
             ("PURELB_NAMESPACE", "second"),
             ("DEFAULT_ANNOUNCER", "none"),
-            (CLASSES, "example.org/second"),
+            (CLASSES_ENV, "example.org/second"),
         ];
-        lab.start_replica("second", &environment).await?;
-        of_class("second", "example.org/second").await?;
-        has(lab, "second", &["10.31.210.1"]).await?;
-        let lost = [(annotations::SERVICE_GROUP, "nowhere")];
-        create(lab, "lost", &lost, json!({"loadBalancerClass": "example.org/second"})).await?;
-        event(lab, "lost", "unknown pool \"nowhere\"").await?;
-        create(lab, "plain", &[], json!({})).await?;
-        has(lab, "plain", &["10.31.200.3"]).await?;
-        is_announced("plain").await?;
-        let versions = async || -> Result<BTreeMap<String, Option<String>>> {
-            let all = services(lab).list(&ListParams::default()).await?.items;
+        lab.start_allocator_replica("second", &environment).await?;
+        create_with_class("second", "example.org/second").await?;
+        wait_for_ingress(lab, "second", &["10.31.210.1"]).await?;
+
+        let unknown_group = [(annotations::SERVICE_GROUP, "nowhere")];
+        create_service(
+            lab,
+            "lost",
+            &unknown_group,
+            json!({"loadBalancerClass": "example.org/second"}),
+        )
+        .await?;
+        wait_for_event(lab, "lost", "unknown pool \"nowhere\"").await?;
+        create_service(lab, "plain", &[], json!({})).await?;
+        wait_for_ingress(lab, "plain", &["10.31.200.3"]).await?;
+        wait_until_announced("plain").await?;
+
+        let resource_versions = async || -> Result<BTreeMap<String, Option<String>>> {
+            let items = service_api(lab).list(&ListParams::default()).await?.items;
             let version = |service: Service| (service.name_any(), service.metadata.resource_version);
-            Ok(all.into_iter().map(version).collect())
+            Ok(items.into_iter().map(version).collect())
         };
-        let before = versions().await?;
-        stays("no Service is written", Duration::from_secs(3), async || {
-            let now = versions().await?;
-            ensure!(now == before, "{before:?}, then {now:?}");
+        let before = resource_versions().await?;
+        assert_stays("no Service is written", Duration::from_secs(3), async || {
+            let after = resource_versions().await?;
+            ensure!(after == before, "{before:?}, then {after:?}");
             Ok(())
         })
         .await?;
-        let held = lab.exec("m", ["ip", "-4", "address"]).await?;
+
+        let node_addresses = lab.exec("m", ["ip", "-4", "address"]).await?;
         ensure!(
-            held.contains("10.31.200.3/") && !held.contains("10.31.210.1/"),
-            "{held}"
+            node_addresses.contains("10.31.200.3/") && !node_addresses.contains("10.31.210.1/"),
+            "{node_addresses}"
         );
         Ok(())
     })
 }
 
 /// Groups for Services that name none: one for a Gateway, two in order, and the default.
-const CHOSEN: &str = "
+const SELECTING_GROUPS: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: gateways, namespace: purelb}
@@ -250,8 +278,8 @@ spec:
 ";
 
 #[test]
-fn services_that_name_no_group_get_it_by_their_labels_and_by_order() -> Result<()> {
-    Lab::with_allocator(CHOSEN, async |lab, _| {
+fn group_is_chosen_by_labels_then_order() -> Result<()> {
+    Lab::with_allocator(SELECTING_GROUPS, async |lab, _| {
         for (name, gateway) in [("gateway", "public"), ("late", "public"), ("private", "private")] {
             let label = format!("gateway.networking.k8s.io/gateway-name: {gateway}");
             let service = format!(
@@ -260,21 +288,23 @@ fn services_that_name_no_group_get_it_by_their_labels_and_by_order() -> Result<(
             );
             lab.apply(&service).await?;
         }
-        has(lab, "gateway", &["10.31.201.1"]).await?;
-        event(
+
+        wait_for_ingress(lab, "gateway", &["10.31.201.1"]).await?;
+        wait_for_event(
             lab,
             "gateway",
             "from pool gateways, whose serviceSelector selects this Service",
         )
         .await?;
-        event(lab, "late", "pool \"gateways\" exhausted").await?;
-        has(lab, "private", &["10.31.202.1"]).await?;
-        create(lab, "next", &[], json!({})).await?;
-        has(lab, "next", &["10.31.203.1"]).await?;
-        event(lab, "next", "from pool second, of order 2, because \"first\" is full").await?;
+        wait_for_event(lab, "late", "pool \"gateways\" exhausted").await?;
+        wait_for_ingress(lab, "private", &["10.31.202.1"]).await?;
+
+        create_service(lab, "next", &[], json!({})).await?;
+        wait_for_ingress(lab, "next", &["10.31.203.1"]).await?;
+        wait_for_event(lab, "next", "from pool second, of order 2, because \"first\" is full").await?;
 
         // Both versions of the API have each field.
-        let fields = async |resource: &str, path: &str| {
+        let get_spec_field = async |resource: &str, path: &str| {
             let path = format!("jsonpath={{.spec.{path}}}");
             lab.kubectl(["get", resource, "first", "-n", "purelb", "-o", &path])
                 .await
@@ -292,43 +322,47 @@ fn services_that_name_no_group_get_it_by_their_labels_and_by_order() -> Result<(
         ])
         .await?;
         for resource in ["servicegroups.v1.purelb.io", "servicegroups.v2.purelb.io"] {
-            ensure!(fields(resource, "order").await? == "1", "{resource}");
+            ensure!(get_spec_field(resource, "order").await? == "1", "{resource}");
         }
-        wait_until("a disabled group gives out nothing", SOON, async || {
-            let shown = lab
+        wait_until("a disabled group gives out nothing", WAIT_TIMEOUT, async || {
+            let output = lab
                 .kubectl(["get", "sg", "second", "-n", "purelb", "-o", "wide"])
                 .await?;
-            ensure!(shown.contains("true"), "{shown}");
+            ensure!(output.contains("true"), "{output}");
             Ok(())
         })
         .await?;
-        create(lab, "last", &[], json!({})).await?;
-        has(lab, "last", &["10.31.204.1"]).await?;
-        has(lab, "next", &["10.31.203.1"]).await?;
-        create(lab, "named", &[(annotations::SERVICE_GROUP, "second")], json!({})).await?;
-        event(lab, "named", "pool \"second\" is disabled").await
+
+        create_service(lab, "last", &[], json!({})).await?;
+        wait_for_ingress(lab, "last", &["10.31.204.1"]).await?;
+        wait_for_ingress(lab, "next", &["10.31.203.1"]).await?;
+
+        create_service(lab, "named", &[(annotations::SERVICE_GROUP, "second")], json!({})).await?;
+        wait_for_event(lab, "named", "pool \"second\" is disabled").await
     })
 }
 
 #[test]
-fn a_service_gets_an_address_of_each_group_and_each_address_that_it_names() -> Result<()> {
-    Lab::with_allocator(CHOSEN, async |lab, _| {
+fn service_gets_every_listed_group_and_address() -> Result<()> {
+    Lab::with_allocator(SELECTING_GROUPS, async |lab, _| {
         let groups = [(annotations::SERVICE_GROUP, "second, default,")];
-        create(lab, "groups", &groups, json!({})).await?;
-        has(lab, "groups", &["10.31.203.1", "10.31.204.1"]).await?;
-        event(lab, "groups", "from pool second, default").await?;
+        create_service(lab, "groups", &groups, json!({})).await?;
+        wait_for_ingress(lab, "groups", &["10.31.203.1", "10.31.204.1"]).await?;
+        wait_for_event(lab, "groups", "from pool second, default").await?;
+
         let addresses = [(annotations::ADDRESSES, "10.31.203.7 ,10.31.203.8")];
-        create(lab, "addresses", &addresses, json!({})).await?;
-        has(lab, "addresses", &["10.31.203.7", "10.31.203.8"]).await?;
-        let more = json!({"metadata": {"annotations": {annotations::SERVICE_GROUP: "second,default,first"}}});
-        patch(lab, "groups", more).await?;
-        has(lab, "groups", &["10.31.203.1", "10.31.204.1", "10.31.202.1"]).await
+        create_service(lab, "addresses", &addresses, json!({})).await?;
+        wait_for_ingress(lab, "addresses", &["10.31.203.7", "10.31.203.8"]).await?;
+
+        let third_group = json!({"metadata": {"annotations": {annotations::SERVICE_GROUP: "second,default,first"}}});
+        patch_service(lab, "groups", third_group).await?;
+        wait_for_ingress(lab, "groups", &["10.31.203.1", "10.31.204.1", "10.31.202.1"]).await
     })
 }
 
 #[test]
-fn rules_for_services_that_make_no_sense_are_rejected_with_the_field() -> Result<()> {
-    Lab::with_allocator(CHOSEN, async |lab, _| {
+fn invalid_selector_or_order_is_rejected() -> Result<()> {
+    Lab::with_allocator(SELECTING_GROUPS, async |lab, _| {
         let group = |version: &str, rule: &str| {
             format!(
                 "{{apiVersion: purelb.io/{version}, kind: ServiceGroup, metadata: {{name: odd, namespace: purelb}}, \
@@ -336,6 +370,7 @@ fn rules_for_services_that_make_no_sense_are_rejected_with_the_field() -> Result
             )
         };
         let requirement = |rest: &str| format!("serviceSelector: {{matchExpressions: [{{{rest}}}]}}");
+
         for (rule, field) in [
             ("order: -1".to_owned(), "spec.order"),
             ("order: 1000001".to_owned(), "spec.order"),
@@ -363,10 +398,11 @@ fn rules_for_services_that_make_no_sense_are_rejected_with_the_field() -> Result
                 }
             }
         }
+
         // The API server cannot check the names of labels.
         lab.apply(&group("v2", "serviceSelector: {matchLabels: {'my app': web}}"))
             .await?;
-        wait_until("the group says what is wrong", SOON, async || {
+        wait_until("the group says what is wrong", WAIT_TIMEOUT, async || {
             let path = "jsonpath={.status.problem}";
             let problem = lab.kubectl(["get", "sg", "odd", "-n", "purelb", "-o", path]).await?;
             ensure!(
@@ -380,40 +416,43 @@ fn rules_for_services_that_make_no_sense_are_rejected_with_the_field() -> Result
 }
 
 #[test]
-fn what_is_given_back_serves_who_waits() -> Result<()> {
+fn released_address_goes_to_pending_service() -> Result<()> {
     Lab::with_allocator(GROUPS, async |lab, _| {
         let tiny = [(annotations::SERVICE_GROUP, "tiny")];
-        create(lab, "first", &tiny, json!({})).await?;
-        has(lab, "first", &["10.200.0.1"]).await?;
-        create(lab, "second", &tiny, json!({})).await?;
-        event(
+        create_service(lab, "first", &tiny, json!({})).await?;
+        wait_for_ingress(lab, "first", &["10.200.0.1"]).await?;
+        create_service(lab, "second", &tiny, json!({})).await?;
+        wait_for_event(
             lab,
             "second",
             "pool \"tiny\" exhausted: no available addresses for default/second",
         )
         .await?;
-        create(lab, "lost", &[(annotations::SERVICE_GROUP, "nowhere")], json!({})).await?;
-        event(
+
+        create_service(lab, "lost", &[(annotations::SERVICE_GROUP, "nowhere")], json!({})).await?;
+        wait_for_event(
             lab,
             "lost",
             "unknown pool \"nowhere\": the ServiceGroups are default, tiny",
         )
         .await?;
 
-        // Its type changes: everything of ours is taken off it.
-        patch(lab, "first", json!({"spec": {"type": "ClusterIP", "allocateLoadBalancerNodePorts": null, "externalTrafficPolicy": null}})).await?;
-        has(lab, "second", &["10.200.0.1"]).await?;
-        event(lab, "first", "Service is Type ClusterIP, not LoadBalancer").await?;
-        wait_until("nothing of ours is left on it", SOON, async || {
-            let first = services(lab).get("first").await?;
+        // The type changes: the allocator removes its address and annotations.
+        patch_service(lab, "first", json!({"spec": {"type": "ClusterIP", "allocateLoadBalancerNodePorts": null, "externalTrafficPolicy": null}})).await?;
+        wait_for_ingress(lab, "second", &["10.200.0.1"]).await?;
+        wait_for_event(lab, "first", "Service is Type ClusterIP, not LoadBalancer").await?;
+        wait_until("nothing of ours is left on it", WAIT_TIMEOUT, async || {
+            let first = service_api(lab).get("first").await?;
             ensure!(service::ingress(&first).is_empty(), "{first:?}");
-            let ours = [
+            let managed_annotations = [
                 annotations::ALLOCATED_BY,
                 annotations::ALLOCATED_FROM,
                 annotations::POOL_TYPE,
             ];
             ensure!(
-                ours.iter().all(|key| !first.annotations().contains_key(*key)),
+                managed_annotations
+                    .iter()
+                    .all(|key| !first.annotations().contains_key(*key)),
                 "{:?}",
                 first.annotations()
             );
@@ -422,11 +461,11 @@ fn what_is_given_back_serves_who_waits() -> Result<()> {
         .await?;
 
         // The next Service gets the address of a deleted one.
-        create(lab, "third", &tiny, json!({})).await?;
-        services(lab).delete("second", &DeleteParams::default()).await?;
-        has(lab, "third", &["10.200.0.1"]).await?;
+        create_service(lab, "third", &tiny, json!({})).await?;
+        service_api(lab).delete("second", &DeleteParams::default()).await?;
+        wait_for_ingress(lab, "third", &["10.200.0.1"]).await?;
 
-        // Its group appears: it is served without being touched.
+        // The missing group appears: the pending Service gets an address without being edited.
         let group = GROUPS
             .split("---")
             .next()
@@ -438,7 +477,7 @@ fn what_is_given_back_serves_who_waits() -> Result<()> {
                 .replace("c8:1-fd00:10:31::c8:1e", "c9:1-fd00:10:31::c9:9"),
         )
         .await?;
-        has(lab, "lost", &["10.31.201.1"]).await
+        wait_for_ingress(lab, "lost", &["10.31.201.1"]).await
     })
 }
 
@@ -446,57 +485,61 @@ fn what_is_given_back_serves_who_waits() -> Result<()> {
 fn sharing_needs_equal_keys_and_different_ports() -> Result<()> {
     Lab::with_allocator(GROUPS, async |lab, _| {
         let key = [(annotations::ALLOW_SHARED_IP, "web")];
-        create(lab, "a", &key, json!({"ports": [{"port": 80}]})).await?;
-        has(lab, "a", &["10.31.200.1"]).await?;
-        create(lab, "b", &key, json!({"ports": [{"port": 443}]})).await?;
-        has(lab, "b", &["10.31.200.1"]).await?;
-        create(lab, "c", &key, json!({"ports": [{"port": 80}]})).await?;
-        event(
+        create_service(lab, "a", &key, json!({"ports": [{"port": 80}]})).await?;
+        wait_for_ingress(lab, "a", &["10.31.200.1"]).await?;
+        create_service(lab, "b", &key, json!({"ports": [{"port": 443}]})).await?;
+        wait_for_ingress(lab, "b", &["10.31.200.1"]).await?;
+
+        create_service(lab, "c", &key, json!({"ports": [{"port": 80}]})).await?;
+        wait_for_event(
             lab,
             "c",
             "port TCP/80 on \"10.31.200.1\" is already in use by default/a",
         )
         .await?;
-        create(
+
+        create_service(
             lab,
             "alone",
             &[(annotations::ADDRESSES, "10.31.200.1")],
             json!({"ports": [{"port": 8080}]}),
         )
         .await?;
-        event(
+        wait_for_event(
             lab,
             "alone",
             "can't change sharing key for \"default/alone\", address also in use by default/a,default/b",
         )
         .await?;
-        services(lab).delete("a", &DeleteParams::default()).await?;
-        has(lab, "c", &["10.31.200.1"]).await
+
+        service_api(lab).delete("a", &DeleteParams::default()).await?;
+        wait_for_ingress(lab, "c", &["10.31.200.1"]).await
     })
 }
 
 #[test]
-fn a_restart_gives_no_address_twice_and_loses_none() -> Result<()> {
+fn restart_never_duplicates_or_leaks_addresses() -> Result<()> {
     Lab::with_allocator(GROUPS, async |lab, allocator| {
         let mut allocator = allocator;
         for round in 0..4 {
             for n in 0..5 {
-                create(lab, &format!("s{round}-{n}"), &[], json!({})).await?;
+                create_service(lab, &format!("s{round}-{n}"), &[], json!({})).await?;
             }
-            // In the middle of its work.
+            // Kill the allocator in the middle of its work.
             allocator.kill().await?;
             if round > 0 {
-                services(lab)
+                service_api(lab)
                     .delete(&format!("s{}-0", round - 1), &DeleteParams::default())
                     .await?;
             }
             allocator = lab.start_allocator().await?;
         }
-        let all = wait_until("every Service has an address", SOON, async || {
-            let all = services(lab).list(&ListParams::default()).await?.items;
-            let ours: Vec<Service> = all.into_iter().filter(service::is_load_balancer).collect();
-            ensure!(ours.len() == 17, "{} Services", ours.len());
-            for service in &ours {
+
+        let services = wait_until("every Service has an address", WAIT_TIMEOUT, async || {
+            let items = service_api(lab).list(&ListParams::default()).await?.items;
+            let load_balancers: Vec<Service> = items.into_iter().filter(service::is_load_balancer).collect();
+            ensure!(load_balancers.len() == 17, "{} Services", load_balancers.len());
+            for service in &load_balancers {
                 ensure!(
                     service::ingress(service).len() == 1,
                     "{} has no address",
@@ -508,32 +551,35 @@ fn a_restart_gives_no_address_twice_and_loses_none() -> Result<()> {
                     service.name_any()
                 );
             }
-            Ok(ours)
+            Ok(load_balancers)
         })
         .await?;
+
         let mut holders = BTreeMap::new();
-        for service in &all {
+        for service in &services {
             for ip in service::ingress(service) {
                 let other = holders.insert(ip, service.name_any());
                 ensure!(other.is_none(), "{ip} is on {} and {other:?}", service.name_any());
             }
         }
-        let used = async |expected: &str| {
-            wait_until("the group shows how full it is", SOON, async || {
+
+        let wait_for_usage = async |expected: &str| {
+            wait_until("the group shows how full it is", WAIT_TIMEOUT, async || {
                 let path = "jsonpath={.status.allocatedIPv4} {.status.availableIPv4}";
-                let counted = lab
+                let usage = lab
                     .kubectl(["get", "sg", "default", "-n", "purelb", "-o", path])
                     .await?;
-                ensure!(counted == expected, "{counted}");
+                ensure!(usage == expected, "{usage}");
                 Ok(())
             })
             .await
         };
-        used("17 13").await?;
-        // None was lost: the rest of the pool is there to be given out.
+        wait_for_usage("17 13").await?;
+
+        // No address leaked: the rest of the pool can be allocated.
         for n in 0..13 {
-            create(lab, &format!("rest-{n}"), &[], json!({})).await?;
+            create_service(lab, &format!("rest-{n}"), &[], json!({})).await?;
         }
-        used("30 0").await
+        wait_for_usage("30 0").await
     })
 }

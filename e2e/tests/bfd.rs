@@ -9,25 +9,26 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use e2e::product::NAMESPACE;
-use e2e::{Config, Daemon, Lab, Options, Process, Speaker, chart, wait_until};
+use e2e::{BgpSpeaker, Lab, LabOptions, Process, SpeakerConfig, SpeakerKind, chart, wait_until};
 
-const SOON: Duration = Duration::from_mins(2);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 const PASSWORD: &str = "correct-horse";
 
 #[test]
-fn bird_has_bfd_with_every_kind_of_neighbor() -> Result<()> {
-    has_bfd_with_every_kind_of_neighbor("bird")
+fn bird_runs_bfd_with_every_neighbor_kind() -> Result<()> {
+    check_bfd_sessions("bird")
 }
 
 #[test]
-fn frr_has_bfd_with_every_kind_of_neighbor() -> Result<()> {
-    has_bfd_with_every_kind_of_neighbor("frr")
+fn frr_runs_bfd_with_every_neighbor_kind() -> Result<()> {
+    check_bfd_sessions("frr")
 }
 
-fn has_bfd_with_every_kind_of_neighbor(daemon: &str) -> Result<()> {
-    Lab::run(Options::one_node(), async |lab| {
+fn check_bfd_sessions(daemon: &str) -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
         lab.install().await?;
         let routers = start_routers(&lab).await?;
+
         // Secrets that are made of files end with a newline.
         let secret = serde_json::json!({
             "apiVersion": "v1",
@@ -36,7 +37,8 @@ fn has_bfd_with_every_kind_of_neighbor(daemon: &str) -> Result<()> {
             "stringData": {"router": format!("{PASSWORD}\n")},
         });
         lab.apply(&secret.to_string()).await?;
-        let enabled = lab.outside("/run/lab/enabled.yaml");
+
+        let enabled = lab.host_path("/run/lab/enabled.yaml");
         std::fs::write(&enabled, format!("{{{daemon}: {{enabled: true}}}}"))?;
         let neighbors = Path::new(env!("CARGO_MANIFEST_DIR")).join("topologies/bfd/values.yaml");
         let template = format!("{daemon}.yaml");
@@ -44,33 +46,34 @@ fn has_bfd_with_every_kind_of_neighbor(daemon: &str) -> Result<()> {
         lab.apply(&manifest).await?;
         let processes = lab.run_daemon_set(daemon).await?;
 
-        let shows = async |router: &Speaker, command: &str, expected: &str, count: usize| {
+        let wait_for_count = async |router: &BgpSpeaker, command: &str, expected: &str, count: usize| {
             wait_until(
                 &format!("`{command}` shows {count} times {expected}"),
-                SOON,
+                WAIT_TIMEOUT,
                 async || {
-                    processes.values().try_for_each(Process::check)?;
-                    let shown = router.shell(command).await?;
-                    let found = shown.split_whitespace().filter(|word| *word == expected).count();
-                    ensure!(found == count, "{shown}");
+                    processes.values().try_for_each(Process::ensure_running)?;
+                    let output = router.run_cli(command).await?;
+                    let found = output.split_whitespace().filter(|word| *word == expected).count();
+                    ensure!(found == count, "{output}");
                     Ok(())
                 },
             )
             .await
         };
-        for router in &routers.with_frr {
-            shows(router, "show bfd peers brief", "up", 2).await?;
+
+        for router in &routers.frr {
+            wait_for_count(router, "show bfd peers brief", "up", 2).await?;
         }
-        shows(&routers.with_bird, "show protocols", "Established", 2).await?;
-        shows(&routers.with_bird, "show bfd sessions", "Up", 1).await
+        wait_for_count(&routers.bird, "show protocols", "Established", 2).await?;
+        wait_for_count(&routers.bird, "show bfd sessions", "Up", 1).await
     })
 }
 
 struct Routers {
     /// A router of another AS, a switch of the node's AS, and a route reflector that is two hops away. Each has BFD by IPv4 and IPv6.
-    with_frr: Vec<Speaker>,
+    frr: Vec<BgpSpeaker>,
     /// A router on port 1179, with BFD by IPv6 as for several hops.
-    with_bird: Speaker,
+    bird: BgpSpeaker,
 }
 
 async fn start_routers(lab: &Lab) -> Result<Routers> {
@@ -81,23 +84,25 @@ async fn start_routers(lab: &Lab) -> Result<Routers> {
         let ipv6 = Ipv6Addr::new(0xfd00, 0x10, 0x31, 0, 0, 0, 0x254, digits);
         lab.add_host(ns, Ipv4Addr::new(10, 31, 254, host), ipv6).await?;
     }
-    let mut with_frr = Vec::new();
+
+    let mut frr = Vec::new();
     for (ns, autonomous_system, ipv4) in [
         ("router", "64512", "10.31.254.251"),
         ("switch", "64515", "10.31.254.252"),
         ("outside", "64515", "172.31.0.2"),
     ] {
-        let mut config = Config::read("bfd/router.conf")?
+        let mut config = SpeakerConfig::from_file("bfd/router.conf")?
             .with("AS", autonomous_system)
             .with("IPV4", ipv4);
         if ns == "router" {
             let remote = format!(" neighbor {} remote-as 64515\n", node.ipv4);
             let password = format!(" neighbor {} password {PASSWORD}\n", node.ipv4);
-            config = config.edited(&remote, &format!("{remote}{password}"));
+            config = config.with_replacement(&remote, &format!("{remote}{password}"));
         }
-        with_frr.push(lab.start_speaker(Daemon::Frr, ns, &config).await?);
+        frr.push(lab.start_speaker(SpeakerKind::Frr, ns, &config).await?);
     }
-    let config = Config::read("bfd/other-port.conf")?.of(node);
-    let with_bird = lab.start_speaker(Daemon::Bird, "other", &config).await?;
-    Ok(Routers { with_frr, with_bird })
+
+    let config = SpeakerConfig::from_file("bfd/other-port.conf")?.for_node(node);
+    let bird = lab.start_speaker(SpeakerKind::Bird, "other", &config).await?;
+    Ok(Routers { frr, bird })
 }

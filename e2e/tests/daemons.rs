@@ -3,44 +3,48 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::{CHART, NAMESPACE};
-use e2e::{Config, Daemon, Lab, Options, chart, routing_images, wait_until};
+use e2e::product::{CHART_DIR, NAMESPACE};
+use e2e::{Lab, LabOptions, SpeakerConfig, SpeakerKind, chart, routing_images, wait_until};
 
-use crate::install::cluster::{SOON, address, answers, manifest, with_kubelets};
+use crate::install::cluster::{WAIT_TIMEOUT, manifest_path, wait_for_address, wait_for_http, with_kubelets};
 
 #[test]
-fn the_charts_routing_daemons_run_in_their_images_and_agents_may_ask_them() -> Result<()> {
-    let options = Options {
+fn bird_and_frr_images_route_and_answer_agents() -> Result<()> {
+    let options = LabOptions {
         nodes: 2,
         ..with_kubelets()
     };
+
     Lab::run(options, async |lab| {
         for image in routing_images()? {
             lab.import_image(&image).await?;
         }
         let worker = lab.node("w11")?;
-        let config = Config::read("ebgp/router.conf")?
+        let config = SpeakerConfig::from_file("ebgp/router.conf")?
             .with_nodes([worker])
-            .permitting("10.189.0.0/16");
+            .with_permitted_prefix("10.189.0.0/16");
+
         for (daemon, name) in [("bird", "BIRD"), ("frr", "FRR")] {
-            let upstream = lab.start_speaker(Daemon::Frr, "router", &config).await?;
+            let upstream = lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;
             install_with(&lab, daemon).await.context(daemon)?;
-            lab.kubectl(["apply", "-f", &manifest("web.yaml")]).await?;
-            let routed = address(&lab, "routed").await?;
-            answers(&lab, "outside", &routed).await.context(daemon)?;
+            lab.kubectl(["apply", "-f", &manifest_path("web.yaml")]).await?;
+            let routed = wait_for_address(&lab, "routed").await?;
+            wait_for_http(&lab, "outside", &routed).await.context(daemon)?;
             let hops = lab.next_hops("router", &format!("{routed}/32")).await?;
             ensure!(hops == [worker.ipv4], "{daemon}: {routed} leads to {hops:?}");
+
             // Its container starts again where it has been before.
-            restarted(&lab, daemon).await.context(daemon)?;
+            crash_daemon(&lab, daemon).await.context(daemon)?;
+
             upstream.stop().await?;
             // The agent queries the daemon through a shared socket. While the daemon restarts, the agent may report that nothing listens
             // there.
-            wait_until(&format!("the agent asks {name}"), 2 * SOON, async || {
+            wait_until(&format!("the agent asks {name}"), 2 * WAIT_TIMEOUT, async || {
                 let events = lab
                     .kubectl(["get", "events", "-n", "web", "-o", "custom-columns=:message"])
                     .await?;
-                let said = format!("no BGP session of {name} for IPv4 is established (10.31.254.251");
-                ensure!(events.contains(&said), "{events}");
+                let expected = format!("no BGP session of {name} for IPv4 is established (10.31.254.251");
+                ensure!(events.contains(&expected), "{events}");
                 let mut unanswered = events.lines().filter(|event| event.contains("does not answer"));
                 ensure!(
                     unanswered.all(|event| event.contains("no program listens there")),
@@ -62,7 +66,7 @@ async fn install_with(lab: &Lab, daemon: &str) -> Result<()> {
         "upgrade",
         "--install",
         "purelb",
-        CHART,
+        CHART_DIR,
         "--namespace",
         NAMESPACE,
         "--create-namespace",
@@ -72,26 +76,28 @@ async fn install_with(lab: &Lab, daemon: &str) -> Result<()> {
 }
 
 /// Ends the daemon in its container, as a crash would, and waits until it is ready again.
-async fn restarted(lab: &Lab, daemon: &str) -> Result<()> {
+async fn crash_daemon(lab: &Lab, daemon: &str) -> Result<()> {
     let component = format!("app.kubernetes.io/component={daemon}");
     // The container `bgp` runs beside it.
     let container = format!(r#".items[0].status.containerStatuses[?(@.name=="{daemon}")]"#);
     let status = format!("jsonpath={{{container}.restartCount}} {{{container}.ready}}");
-    let look = ["get", "pods", "-n", NAMESPACE, "-l", &component, "-o", &status];
-    let killed = if daemon == "frr" { "bgpd" } else { "bird" };
+    let get_status = ["get", "pods", "-n", NAMESPACE, "-l", &component, "-o", &status];
+
+    let program = if daemon == "frr" { "bgpd" } else { "bird" };
     let kill = "for pid in $(pgrep -x \"$0\"); do readlink /proc/$pid/ns/net | grep -Fqx \"$(readlink /proc/self/ns/net)\" && kill -9 $pid; done";
-    lab.exec("w11", ["sh", "-c", kill, killed]).await?;
-    wait_until(&format!("{daemon} is back"), SOON, async || {
-        let shown = lab.kubectl(look).await?;
-        ensure!(shown == "1 true", "{shown}");
+    lab.exec("w11", ["sh", "-c", kill, program]).await?;
+
+    wait_until(&format!("{daemon} is back"), WAIT_TIMEOUT, async || {
+        let output = lab.kubectl(get_status).await?;
+        ensure!(output == "1 true", "{output}");
         Ok(())
     })
     .await
 }
 
-/// Values of a chart with one of the daemons, and the neighbors of `topologies/bfd`.
-fn render(lab: &Lab, daemon: &str) -> Result<String> {
-    let enabled = lab.outside(&format!("/run/lab/{daemon}.yaml"));
+/// Renders the chart with one of the daemons and the neighbors of `topologies/bfd`.
+fn render_chart(lab: &Lab, daemon: &str) -> Result<String> {
+    let enabled = lab.host_path(&format!("/run/lab/{daemon}.yaml"));
     std::fs::write(&enabled, format!("{{{daemon}: {{enabled: true}}}}"))?;
     let neighbors = Path::new(env!("CARGO_MANIFEST_DIR")).join("topologies/bfd/values.yaml");
     chart::render(
@@ -109,24 +115,25 @@ async fn set_password(lab: &Lab, password: &str) -> Result<()> {
 
 /// BIRD's configuration has no way to write a double quote in a text. The other neighbors are configured.
 #[test]
-fn a_password_that_bird_cannot_read_is_refused_by_name() -> Result<()> {
-    Lab::run(Options::one_node(), async |lab| {
+fn unsupported_bird_password_is_rejected() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
         lab.install().await?;
         let node = lab.node("m")?;
         set_password(&lab, "correct\"horse").await?;
-        lab.apply(&render(&lab, "bird")?).await?;
+        lab.apply(&render_chart(&lab, "bird")?).await?;
         let processes = lab.run_daemon_set("bird").await?;
         let log = |name: &str| processes.get(name).context("no such process").map(e2e::Process::log);
-        for (password, why) in [
+
+        for (password, cause) in [
             ("correct\"horse", "a double quote"),
             ("correct\nhorse", "a control character"),
         ] {
             set_password(&lab, password).await?;
             lab.write_secret("bgp", node).await?;
-            let sentence =
-                format!("bgp.neighbors[0] (10.31.254.251): the password (key router of Secret bgp) has {why}");
-            wait_until(&sentence, SOON, async || {
-                ensure!(log("m bgp")?.contains(&sentence), "{}", log("m bgp")?);
+            let message =
+                format!("bgp.neighbors[0] (10.31.254.251): the password (key router of Secret bgp) has {cause}");
+            wait_until(&message, WAIT_TIMEOUT, async || {
+                ensure!(log("m bgp")?.contains(&message), "{}", log("m bgp")?);
                 Ok(())
             })
             .await?;
@@ -135,36 +142,38 @@ fn a_password_that_bird_cannot_read_is_refused_by_name() -> Result<()> {
             !log("m bgp")?.contains("horse") && !log("m")?.contains("horse"),
             "a log has the password"
         );
-        let shown = lab
+
+        let output = lab
             .exec(
                 "m",
                 [
                     "birdc",
                     "-s",
-                    &chart::host_path(node, "/run/purelb/bird/bird.ctl"),
+                    &chart::node_path(node, "/run/purelb/bird/bird.ctl"),
                     "show",
                     "protocols",
                 ],
             )
             .await?;
-        ensure!(shown.matches(" BGP ").count() == 7, "{shown}");
-        // With a password that it can read, there is a session more.
+        ensure!(output.matches(" BGP ").count() == 7, "{output}");
+
+        // With a supported password, there is one more session.
         set_password(&lab, "correct-horse").await?;
         lab.write_secret("bgp", node).await?;
-        wait_until("the neighbor is configured", SOON, async || {
-            let shown = lab
+        wait_until("the neighbor is configured", WAIT_TIMEOUT, async || {
+            let output = lab
                 .exec(
                     "m",
                     [
                         "birdc",
                         "-s",
-                        &chart::host_path(node, "/run/purelb/bird/bird.ctl"),
+                        &chart::node_path(node, "/run/purelb/bird/bird.ctl"),
                         "show",
                         "protocols",
                     ],
                 )
                 .await?;
-            ensure!(shown.matches(" BGP ").count() == 8, "{shown}");
+            ensure!(output.matches(" BGP ").count() == 8, "{output}");
             Ok(())
         })
         .await

@@ -1,26 +1,29 @@
 //! A node dies that has endpoints of a VIP and does not announce it: new connections bypass its Pods.
 //!
-//! Figures are printed, with and without; what is asserted leaves room, since a busy machine is no fault of the product.
+//! The tests print figures with and without the bypass. The assertions leave room for a busy machine.
 
-mod measured;
-mod open;
+mod benchmarks;
+mod open_connections;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, NODES, Options, Probe, Process, Protocol, ProxyMode, Report, scene, scene::VIP, stays, wait_until};
+use e2e::{
+    Lab, LabOptions, NODES, ProbeProtocol, ProbeReport, Process, ProxyMode, TrafficProbe, assert_stays, fixture,
+    fixture::VIP, wait_until,
+};
 use futures::future::join_all;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-const SOON: Duration = Duration::from_mins(1);
-/// How long a node is cut off, and a client goes on to open connections.
-const CUT: Duration = Duration::from_secs(10);
-const BETWEEN: Duration = Duration::from_millis(20);
-/// An answer that took so long took a repetition of the first segment.
-const LATE: Duration = Duration::from_millis(900);
-const FLOWS: usize = 6;
-const TABLE: &str = "purelb-bypass";
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long a node is cut off while a client opens connections.
+const CUT_DURATION: Duration = Duration::from_secs(10);
+const CONNECT_INTERVAL: Duration = Duration::from_millis(20);
+/// A slower response needed a retransmission of the first segment.
+const LATE_THRESHOLD: Duration = Duration::from_millis(900);
+const UDP_FLOWS: usize = 6;
+const BYPASS_TABLE: &str = "purelb-bypass";
 
 /// w11 announces the address; the lab puts a Pod on every node.
 const OBJECTS: &str = "
@@ -44,20 +47,20 @@ spec:
 ";
 
 #[test]
-fn new_connections_bypass_the_pods_of_a_dead_node() -> Result<()> {
-    bypassed(ProxyMode::Nftables)
+fn dead_pods_are_bypassed_with_nftables() -> Result<()> {
+    check_bypass(ProxyMode::Nftables)
 }
 
 #[test]
-fn they_do_so_with_iptables_too() -> Result<()> {
-    bypassed(ProxyMode::Iptables)
+fn dead_pods_are_bypassed_with_iptables() -> Result<()> {
+    check_bypass(ProxyMode::Iptables)
 }
 
 /// The chart's values with which Pods of dead nodes are marked.
-const MARKING: &str = "{plainManifest: true, allocator: {markPodsOfDeadNodes: true}}";
+const MARK_PODS_VALUES: &str = "{plainManifest: true, allocator: {markPodsOfDeadNodes: true}}";
 
 /// `kubectl patch` reads first, which the allocator may not do.
-const READING: &str = "
+const POD_READER_RBAC: &str = "
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: reading}
@@ -71,71 +74,85 @@ subjects: [{kind: ServiceAccount, name: allocator, namespace: purelb}]
 ";
 
 #[test]
-fn most_agents_together_have_the_pods_of_a_dead_node_marked_not_ready() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn agent_majority_marks_dead_pods_not_ready() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
-        let values = lab.outside("/run/lab/marking.yaml");
-        std::fs::write(&values, MARKING)?;
+        let values = lab.host_path("/run/lab/marking.yaml");
+        std::fs::write(&values, MARK_PODS_VALUES)?;
         let manifest = e2e::chart::render(&["allocator-rbac.yaml", "admission.yaml"], &[&values])?;
         lab.apply(&manifest).await?;
-        let marking = [("PURELB_MARK_PODS_OF_DEAD_NODES", "true")];
-        let _allocator = lab.start_replica("allocator", &marking).await?;
-        let agents = start_agents(&lab, "true").await?;
-        lab.apply(&format!("{}---{OBJECTS}", scene::web("default", 3))).await?;
-        lab.ready_pods("default", "app=web", 3).await?;
-        settled(&lab).await?;
-        may_do_nothing_else(&lab).await?;
 
-        // One agent that hears nobody is cut off itself, and its node's Pods are what the others speak of.
-        let (began, cut) = (Instant::now(), "w12");
-        lab.cut(cut).await?;
+        let environment = [("PURELB_MARK_PODS_OF_DEAD_NODES", "true")];
+        let _allocator = lab.start_allocator_replica("allocator", &environment).await?;
+        let agents = start_agents(&lab, "true").await?;
+
+        lab.apply(&format!("{}---{OBJECTS}", fixture::web_deployment("default", 3)))
+            .await?;
+        lab.wait_for_ready_pods("default", "app=web", 3).await?;
+        wait_until_settled(&lab).await?;
+        check_other_pod_patches_denied(&lab).await?;
+
+        // The agent that is cut off suspects all peers. Only its own node's Pods are marked, since the majority reports
+        // that node.
+        let (start, cut) = (Instant::now(), "w12");
+        lab.unplug(cut).await?;
         let dead = lab.node(cut)?.name.clone();
-        wait_until("its Pod is not ready, and those of the others are", SOON, async || {
-            let ready = ready_on(&lab).await?;
-            ensure!(ready.len() == 2 && !ready.contains(&dead), "{ready:?}");
-            Ok(())
-        })
+        wait_until(
+            "its Pod is not ready, and those of the others are",
+            WAIT_TIMEOUT,
+            async || {
+                let ready = nodes_with_ready_pods(&lab).await?;
+                ensure!(ready.len() == 2 && !ready.contains(&dead), "{ready:?}");
+                Ok(())
+            },
+        )
         .await?;
-        println!("marked {:?} after the cut", began.elapsed());
-        wait_until("it is told, and why", SOON, async || {
-            let look = "custom-columns=:reason,:regarding.name,:note";
+        println!("marked {:?} after the cut", start.elapsed());
+
+        wait_until("it is told, and why", WAIT_TIMEOUT, async || {
+            let columns = "custom-columns=:reason,:regarding.name,:note";
             let events = lab
-                .kubectl(["get", "events.events.k8s.io", "-n", "purelb", "-o", look])
+                .kubectl(["get", "events.events.k8s.io", "-n", "purelb", "-o", columns])
                 .await?;
-            let said = format!("2 of 3 agents cannot reach node {dead}. The allocator marked the Pod on it");
+            let expected = format!("2 of 3 agents cannot reach node {dead}. The allocator marked the Pod on it");
             ensure!(
-                events.contains("PodsMarkedNotReady") && events.contains(&said),
+                events.contains("PodsMarkedNotReady") && events.contains(&expected),
                 "{events}"
             );
             Ok(())
         })
         .await?;
-        // By its cluster IP the Service is as good as new, from a node that lives.
+
+        // From a live node, the cluster IP works as before.
         let ip = lab
             .kubectl(["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"])
             .await?;
-        wait_until("nothing goes to the dead Pod", SOON, async || {
+        wait_until("nothing goes to the dead Pod", WAIT_TIMEOUT, async || {
             for _ in 0..20 {
-                let answer = lab.get("w11", &format!("http://{ip}/")).await?;
-                ensure!(answer.took < LATE, "{:?}", answer.took);
+                let answer = lab.http_get("w11", &format!("http://{ip}/")).await?;
+                ensure!(answer.elapsed < LATE_THRESHOLD, "{:?}", answer.elapsed);
             }
             Ok(())
         })
         .await?;
 
-        // A kubelet, or what stands in for it, has the last word.
-        lab.uncut(cut).await?;
-        wait_until("the agents hear each other again", SOON, async || no_table(&lab).await).await?;
-        let pod = pod_on(&lab, &dead).await?;
-        let again = r#"{"status":{"conditions":[{"type":"Ready","status":"True"}]}}"#;
-        lab.kubectl(["patch", "pod", &pod, "--subresource=status", "-p", again])
+        // The kubelet, or its stand-in, marks the Pod ready again.
+        lab.plug_in(cut).await?;
+        wait_until("the agents hear each other again", WAIT_TIMEOUT, async || {
+            check_no_bypass_table(&lab).await
+        })
+        .await?;
+        let pod = pod_on_node(&lab, &dead).await?;
+        let ready_patch = r#"{"status":{"conditions":[{"type":"Ready","status":"True"}]}}"#;
+        lab.kubectl(["patch", "pod", &pod, "--subresource=status", "-p", ready_patch])
             .await?;
+
         agents.get("w12").context("an agent")?.kill().await?;
-        stays(
+        assert_stays(
             "an agent that is killed marks nothing",
             Duration::from_secs(4),
             async || {
-                let ready = ready_on(&lab).await?;
+                let ready = nodes_with_ready_pods(&lab).await?;
                 ensure!(ready.len() == 3, "{ready:?}");
                 Ok(())
             },
@@ -145,26 +162,27 @@ fn most_agents_together_have_the_pods_of_a_dead_node_marked_not_ready() -> Resul
 }
 
 /// The nodes whose Pods are ready.
-async fn ready_on(lab: &Lab) -> Result<Vec<String>> {
+async fn nodes_with_ready_pods(lab: &Lab) -> Result<Vec<String>> {
     let path = r#"jsonpath={range .items[*]}{.spec.nodeName}={.status.conditions[?(@.type=="Ready")].status} {end}"#;
-    let shown = lab.kubectl(["get", "pods", "-l", "app=web", "-o", path]).await?;
-    let ready = shown.split_whitespace().filter_map(|pod| pod.strip_suffix("=True"));
+    let output = lab.kubectl(["get", "pods", "-l", "app=web", "-o", path]).await?;
+    let ready = output.split_whitespace().filter_map(|pod| pod.strip_suffix("=True"));
     Ok(ready.map(ToOwned::to_owned).collect())
 }
 
-async fn pod_on(lab: &Lab, node: &str) -> Result<String> {
-    let on = format!("--field-selector=spec.nodeName={node}");
+async fn pod_on_node(lab: &Lab, node: &str) -> Result<String> {
+    let selector = format!("--field-selector=spec.nodeName={node}");
     let path = "jsonpath={.items[0].metadata.name}";
-    lab.kubectl(["get", "pods", "-l", "app=web", &on, "-o", path]).await
+    lab.kubectl(["get", "pods", "-l", "app=web", &selector, "-o", path])
+        .await
 }
 
 /// The allocator's token allows marking Pods as not ready, and no other change to them.
-async fn may_do_nothing_else(lab: &Lab) -> Result<()> {
-    lab.apply(READING).await?;
+async fn check_other_pod_patches_denied(lab: &Lab) -> Result<()> {
+    lab.apply(POD_READER_RBAC).await?;
     let kubeconfig = lab.service_account_kubeconfig("purelb", "allocator").await?;
-    let pod = pod_on(lab, &lab.node("m")?.name).await?;
+    let pod = pod_on_node(lab, &lab.node("m")?.name).await?;
     let patch = async |resource: &[&str], patch: &str| {
-        let how = [
+        let arguments = [
             "--kubeconfig",
             &kubeconfig,
             "patch",
@@ -175,8 +193,9 @@ async fn may_do_nothing_else(lab: &Lab) -> Result<()> {
             "-p",
             patch,
         ];
-        lab.kubectl(how.iter().chain(resource)).await
+        lab.kubectl(arguments.iter().chain(resource)).await
     };
+
     let status = ["--subresource=status"];
     for (resource, change) in [
         (
@@ -201,9 +220,9 @@ async fn may_do_nothing_else(lab: &Lab) -> Result<()> {
         ),
         (&[], r#"{"metadata":{"labels":{"app":"bank"}}}"#),
     ] {
-        wait_until(&format!("{change} is refused"), SOON, async || {
+        wait_until(&format!("{change} is refused"), WAIT_TIMEOUT, async || {
             match patch(resource, change).await {
-                Ok(done) => anyhow::bail!("{done}"),
+                Ok(output) => anyhow::bail!("{output}"),
                 Err(error) => {
                     let error = format!("{error:#}");
                     ensure!(
@@ -216,67 +235,72 @@ async fn may_do_nothing_else(lab: &Lab) -> Result<()> {
         })
         .await?;
     }
-    let is_ready = |status: &str| format!(r#"{{"status":{{"conditions":[{{"type":"Ready","status":"{status}"}}]}}}}"#);
-    patch(&status, &is_ready("False")).await?;
+
+    let ready_patch =
+        |status: &str| format!(r#"{{"status":{{"conditions":[{{"type":"Ready","status":"{status}"}}]}}}}"#);
+    patch(&status, &ready_patch("False")).await?;
     ensure!(
-        patch(&status, &is_ready("True")).await.is_err(),
+        patch(&status, &ready_patch("True")).await.is_err(),
         "it marked a Pod ready"
     );
-    lab.kubectl(["patch", "pod", &pod, "--subresource=status", "-p", &is_ready("True")])
+    lab.kubectl(["patch", "pod", &pod, "--subresource=status", "-p", &ready_patch("True")])
         .await?;
-    lab.ready_pods("default", "app=web", 3).await.map(drop)
+    lab.wait_for_ready_pods("default", "app=web", 3).await.map(drop)
 }
 
 /// Results of a client that opened connections while a node was cut off.
-struct Seen {
+struct OutageStats {
     opened: usize,
     failed: usize,
     late: usize,
-    /// When the last one was opened that failed.
-    last: Duration,
-    flows: Vec<Report>,
+    /// When the last failed connection was opened.
+    last_failure: Duration,
+    flows: Vec<ProbeReport>,
 }
 
-impl std::fmt::Display for Seen {
+impl std::fmt::Display for OutageStats {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self {
             opened,
             failed,
             late,
-            last,
+            last_failure,
             ..
         } = self;
         write!(
             f,
-            "{failed} of {opened} failed, the last one opened {last:?} after the cut; {late} late; longest silence of UDP flows:"
+            "{failed} of {opened} failed, the last one opened {last_failure:?} after the cut; {late} late; longest silence of UDP flows:"
         )?;
         for flow in &self.flows {
-            write!(f, " {:?}", flow.longest_silence)?;
+            write!(f, " {:?}", flow.longest_outage)?;
         }
         Ok(())
     }
 }
 
-fn bypassed(proxy: ProxyMode) -> Result<()> {
-    let options = Options {
+fn check_bypass(proxy: ProxyMode) -> Result<()> {
+    let options = LabOptions {
         proxy,
-        ..Options::default()
+        ..LabOptions::default()
     };
+
     Lab::run(options, async |lab| {
         lab.install().await?;
         let _allocator = lab.start_allocator().await?;
         let agents = start_agents(&lab, "false").await?;
-        lab.apply(&format!("{}---{OBJECTS}", scene::web("default", 3))).await?;
-        lab.ready_pods("default", "app=web", 3).await?;
-        settled(&lab).await?;
+        lab.apply(&format!("{}---{OBJECTS}", fixture::web_deployment("default", 3)))
+            .await?;
+        lab.wait_for_ready_pods("default", "app=web", 3).await?;
+        wait_until_settled(&lab).await?;
 
-        let without = cut_off(&lab, "without", false).await?;
+        let without = measure_outage(&lab, "without", false).await?;
         for agent in agents.values() {
             agent.stop().await?;
         }
         let agents = start_agents(&lab, "true").await?;
-        settled(&lab).await?;
-        let with = cut_off(&lab, "with", true).await?;
+        wait_until_settled(&lab).await?;
+        let with = measure_outage(&lab, "with", true).await?;
+
         ensure!(
             without.failed >= 20,
             "too few failed to compare with: {}",
@@ -289,122 +313,142 @@ fn bypassed(proxy: ProxyMode) -> Result<()> {
             without.failed
         );
         for flow in &with.flows {
-            ensure!(flow.longest_silence < CUT / 2, "a flow stayed with a dead Pod: {flow}");
+            ensure!(
+                flow.longest_outage < CUT_DURATION / 2,
+                "a flow stayed with a dead Pod: {flow}"
+            );
         }
 
         // An agent that is killed is no dead node: its kernel answers.
         agents.get("w12").context("an agent")?.kill().await?;
-        stays("nothing is bypassed", Duration::from_secs(4), async || {
-            no_table(&lab).await
+        assert_stays("nothing is bypassed", Duration::from_secs(4), async || {
+            check_no_bypass_table(&lab).await
         })
         .await?;
         Ok(())
     })
 }
 
-/// Starts all agents, with all that keeps connections from dead nodes on or off.
-async fn start_agents(lab: &Lab, is_on: &str) -> Result<BTreeMap<&'static str, Process>> {
+/// Starts all agents, with both features that keep connections away from dead nodes on or off.
+async fn start_agents(lab: &Lab, enabled: &str) -> Result<BTreeMap<&'static str, Process>> {
     let mut agents = BTreeMap::new();
     for node in NODES {
-        let environment = [("PURELB_BYPASS_DEAD_NODES", is_on), ("PURELB_SEND_FLOWS_ON", is_on)];
-        agents.insert(node, lab.start_agent_with(node, &environment).await?);
+        let environment = [("PURELB_BYPASS_DEAD_NODES", enabled), ("PURELB_SEND_FLOWS_ON", enabled)];
+        agents.insert(node, lab.start_agent_with_env(node, &environment).await?);
     }
     Ok(agents)
 }
 
-async fn settled(lab: &Lab) -> Result<()> {
-    lab.held_by(&VIP.to_string(), None, &["w11"], SOON).await?;
-    wait_until("the agents know each other, and every Pod answers", SOON, async || {
-        for node in NODES {
-            let host = lab.node(node)?.ipv4;
-            let text = lab.get(node, &format!("http://{host}:7472/metrics")).await?.body;
-            let mut lines = text.lines();
-            ensure!(
-                lines.any(|line| line.starts_with("purelb_election_member_count") && line.ends_with(" 3")),
-                "{node}"
-            );
-        }
-        let mut pods = BTreeSet::new();
-        for _ in 0..20 {
-            pods.insert(lab.get("client", &format!("http://{VIP}/")).await?.pod);
-        }
-        ensure!(pods.len() == 3, "{pods:?}");
-        Ok(())
-    })
+async fn wait_until_settled(lab: &Lab) -> Result<()> {
+    lab.wait_for_holders(&VIP.to_string(), None, &["w11"], WAIT_TIMEOUT)
+        .await?;
+    wait_until(
+        "the agents know each other, and every Pod answers",
+        WAIT_TIMEOUT,
+        async || {
+            for node in NODES {
+                let host = lab.node(node)?.ipv4;
+                let text = lab.http_get(node, &format!("http://{host}:7472/metrics")).await?.body;
+                let mut lines = text.lines();
+                ensure!(
+                    lines.any(|line| line.starts_with("purelb_election_member_count") && line.ends_with(" 3")),
+                    "{node}"
+                );
+            }
+
+            let mut pods = BTreeSet::new();
+            for _ in 0..20 {
+                pods.insert(lab.http_get("client", &format!("http://{VIP}/")).await?.pod);
+            }
+            ensure!(pods.len() == 3, "{pods:?}");
+            Ok(())
+        },
+    )
     .await
 }
 
-/// Cuts w12 off while a client opens connections, has it back, and sees to it that nothing is left.
-async fn cut_off(lab: &Lab, name: &str, is_bypassed: bool) -> Result<Seen> {
-    let flow = || Probe::start(lab, "client", Protocol::Flow, VIP.into(), 80, 2 * BETWEEN);
-    let flows = (0..FLOWS).map(|_| flow()).collect::<Result<Vec<_>>>()?;
+/// Cuts w12 off while a client opens connections, reconnects it, and waits until the bypass table is gone.
+async fn measure_outage(lab: &Lab, name: &str, is_bypassed: bool) -> Result<OutageStats> {
+    let flow = || TrafficProbe::start(lab, "client", ProbeProtocol::Flow, VIP.into(), 80, 2 * CONNECT_INTERVAL);
+    let flows = (0..UDP_FLOWS).map(|_| flow()).collect::<Result<Vec<_>>>()?;
     sleep(Duration::from_millis(300)).await;
-    lab.cut("w12").await?;
-    let looked = async {
-        sleep(CUT / 2).await;
-        let tables = tables(lab, "w11").await?;
+
+    lab.unplug("w12").await?;
+    let table_check = async {
+        sleep(CUT_DURATION / 2).await;
+        let tables = list_tables(lab, "w11").await?;
         println!("{tables}");
-        ensure!(tables.contains(TABLE) == is_bypassed, "{name}, on w11:\n{tables}");
+        ensure!(
+            tables.contains(BYPASS_TABLE) == is_bypassed,
+            "{name}, on w11:\n{tables}"
+        );
         Ok(())
     };
-    let (opened, looked) = tokio::join!(connections(lab, CUT, BETWEEN), looked);
-    looked?;
-    let mut seen = opened?;
+    let (opened, table_check) = tokio::join!(open_connections(lab, CUT_DURATION, CONNECT_INTERVAL), table_check);
+    table_check?;
+
+    let mut stats = opened?;
     for flow in flows {
-        seen.flows.push(flow.stop().await?);
+        stats.flows.push(flow.stop().await?);
     }
-    println!("{name}: {seen}");
-    lab.uncut("w12").await?;
-    wait_until("nothing is left", SOON, async || no_table(lab).await).await?;
-    settled(lab).await?;
-    Ok(seen)
+    println!("{name}: {stats}");
+
+    lab.plug_in("w12").await?;
+    wait_until("nothing is left", WAIT_TIMEOUT, async || {
+        check_no_bypass_table(lab).await
+    })
+    .await?;
+    wait_until_settled(lab).await?;
+    Ok(stats)
 }
 
-/// Opens a connection each time for as long as the cut lasts.
-async fn connections(lab: &Lab, cut: Duration, between: Duration) -> Result<Seen> {
-    let began = Instant::now();
-    let mut ticks = interval(between);
+/// Opens one connection each `period` for the duration of the cut.
+async fn open_connections(lab: &Lab, duration: Duration, period: Duration) -> Result<OutageStats> {
+    let start = Instant::now();
+    let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut opened = Vec::new();
-    while began.elapsed() < cut {
+
+    while start.elapsed() < duration {
         ticks.tick().await;
-        let (lab, at) = (lab.clone(), began.elapsed());
+        let (lab, opened_at) = (lab.clone(), start.elapsed());
         opened.push(tokio::spawn(async move {
-            let answer = lab.get("client", &format!("http://{VIP}/")).await;
-            (at, answer.map(|answer| answer.took).ok())
+            let answer = lab.http_get("client", &format!("http://{VIP}/")).await;
+            (opened_at, answer.map(|answer| answer.elapsed).ok())
         }));
     }
-    let mut seen = Seen {
+
+    let mut stats = OutageStats {
         opened: opened.len(),
         failed: 0,
         late: 0,
-        last: Duration::ZERO,
+        last_failure: Duration::ZERO,
         flows: Vec::new(),
     };
     for outcome in join_all(opened).await {
         match outcome? {
-            (_, Some(took)) => seen.late += usize::from(took > LATE),
-            (at, None) => {
-                seen.failed += 1;
-                seen.last = at;
+            (_, Some(took)) => stats.late += usize::from(took > LATE_THRESHOLD),
+            (opened_at, None) => {
+                stats.failed += 1;
+                stats.last_failure = opened_at;
             }
         }
     }
-    Ok(seen)
+    Ok(stats)
 }
 
-async fn no_table(lab: &Lab) -> Result<()> {
+async fn check_no_bypass_table(lab: &Lab) -> Result<()> {
     for node in NODES {
-        let tables = tables(lab, node).await?;
-        ensure!(!tables.contains(TABLE), "{node}: {tables}");
+        let tables = list_tables(lab, node).await?;
+        ensure!(!tables.contains(BYPASS_TABLE), "{node}: {tables}");
     }
     Ok(())
 }
 
-async fn tables(lab: &Lab, node: &str) -> Result<String> {
+async fn list_tables(lab: &Lab, node: &str) -> Result<String> {
     let tables = lab.exec(node, ["nft", "list", "tables"]).await?;
-    if !tables.contains(TABLE) {
+    if !tables.contains(BYPASS_TABLE) {
         return Ok(tables);
     }
-    lab.exec(node, ["nft", "list", "table", "ip", TABLE]).await
+    lab.exec(node, ["nft", "list", "table", "ip", BYPASS_TABLE]).await
 }

@@ -1,12 +1,12 @@
-//! Where a Service's endpoints are decides who announces it, for those that ask for it.
+//! For Services that ask for it, the location of their endpoints decides which node announces them.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::{Lab, Options, stays, wait_until};
+use e2e::{Lab, LabOptions, assert_stays, wait_until};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 const OBJECTS: &str = "
 apiVersion: purelb.io/v2
@@ -72,36 +72,48 @@ metadata: {name: needy, annotations: {purelb.io/announce-without-endpoints: 'fal
 spec: {type: LoadBalancer, allocateLoadBalancerNodePorts: false, selector: {app: web}, ports: [{port: 80}]}
 ";
 
-const LOCAL: &str = "10.31.200.1";
-const DRAWN: &str = "10.31.200.2";
-const EMPTY: &str = "10.31.200.3";
-const NEEDY: &str = "10.31.200.4";
-const ROUTED: &str = "10.200.0.1";
-const ANYWHERE: &str = "10.200.0.2";
+const POLICY_LOCAL_VIP: &str = "10.31.200.1";
+const AFFINITY_VIP: &str = "10.31.200.2";
+const NO_ENDPOINTS_VIP: &str = "10.31.200.3";
+const NEEDS_ENDPOINTS_VIP: &str = "10.31.200.4";
+const ROUTED_LOCAL_VIP: &str = "10.200.0.1";
+const ROUTED_CLUSTER_VIP: &str = "10.200.0.2";
 
-/// The nodes that have an address, on whatever interface.
-async fn only_on(lab: &Lab, vip: &str, node: &str) -> Result<()> {
-    lab.held_by(vip, None, &[node], SOON).await
+/// Waits until only this node has the address, on any interface.
+async fn wait_until_only_on(lab: &Lab, vip: &str, node: &str) -> Result<()> {
+    lab.wait_for_holders(vip, None, &[node], WAIT_TIMEOUT).await
 }
 
 #[test]
-fn vips_go_where_the_endpoints_are_and_follow_them() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn vips_follow_endpoints() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         lab.start_product().await?;
         lab.apply(OBJECTS).await?;
-        lab.ready_pods("default", "app=web", 1).await?;
+        lab.wait_for_ready_pods("default", "app=web", 1).await?;
+
         // By the election alone m has .1 and w11 has .2 and .4. It decides about .1, since all nodes forward packets to the Pod.
-        only_on(&lab, LOCAL, "m").await?;
-        let alone = r#"{"spec":{"directServerReturn":false}}"#;
-        lab.kubectl(["patch", "sg", "default", "-n", "purelb", "--type=merge", "-p", alone])
-            .await?;
-        for vip in [LOCAL, DRAWN, ROUTED] {
-            only_on(&lab, vip, "w12").await?;
+        wait_until_only_on(&lab, POLICY_LOCAL_VIP, "m").await?;
+
+        let no_forwarding = r#"{"spec":{"directServerReturn":false}}"#;
+        lab.kubectl([
+            "patch",
+            "sg",
+            "default",
+            "-n",
+            "purelb",
+            "--type=merge",
+            "-p",
+            no_forwarding,
+        ])
+        .await?;
+        for vip in [POLICY_LOCAL_VIP, AFFINITY_VIP, ROUTED_LOCAL_VIP] {
+            wait_until_only_on(&lab, vip, "w12").await?;
         }
-        only_on(&lab, NEEDY, "w11").await?;
-        let answer = wait_until("it answers", SOON, async || {
-            lab.get("client", &format!("http://{LOCAL}/")).await
+        wait_until_only_on(&lab, NEEDS_ENDPOINTS_VIP, "w11").await?;
+
+        let answer = wait_until("it answers", WAIT_TIMEOUT, async || {
+            lab.http_get("client", &format!("http://{POLICY_LOCAL_VIP}/")).await
         })
         .await?;
         let client: IpAddr = "10.31.188.200".parse()?;
@@ -110,14 +122,14 @@ fn vips_go_where_the_endpoints_are_and_follow_them() -> Result<()> {
             "the Pod sees who asks: {answer:?}"
         );
 
-        // The Pod moves to m, and the VIPs behind it.
-        let moved = r#"{"spec":{"template":{"spec":{"nodeSelector":{"kubernetes.io/hostname":"tiny-cilium-master-188-1.k8s.tcinternal"}}}}}"#;
-        lab.kubectl(["patch", "deployment", "web", "-p", moved]).await?;
-        for vip in [LOCAL, DRAWN, ROUTED] {
-            only_on(&lab, vip, "m").await?;
+        // The Pod moves to m, and the VIPs follow.
+        let move_patch = r#"{"spec":{"template":{"spec":{"nodeSelector":{"kubernetes.io/hostname":"tiny-cilium-master-188-1.k8s.tcinternal"}}}}}"#;
+        lab.kubectl(["patch", "deployment", "web", "-p", move_patch]).await?;
+        for vip in [POLICY_LOCAL_VIP, AFFINITY_VIP, ROUTED_LOCAL_VIP] {
+            wait_until_only_on(&lab, vip, "m").await?;
         }
-        wait_until("it answers from there", SOON, async || {
-            let answer = lab.get("client", &format!("http://{LOCAL}/")).await?;
+        wait_until("it answers from there", WAIT_TIMEOUT, async || {
+            let answer = lab.http_get("client", &format!("http://{POLICY_LOCAL_VIP}/")).await?;
             ensure!(answer.client.map(|peer| peer.ip()) == Some(client), "{answer:?}");
             Ok(())
         })
@@ -125,38 +137,42 @@ fn vips_go_where_the_endpoints_are_and_follow_them() -> Result<()> {
 
         // No endpoint is left.
         lab.kubectl(["scale", "deployment", "web", "--replicas=0"]).await?;
-        wait_until("what needs endpoints is withdrawn", SOON, async || {
-            let holders = lab.holders(NEEDY, None).await?;
+        wait_until("what needs endpoints is withdrawn", WAIT_TIMEOUT, async || {
+            let holders = lab.nodes_with_address(NEEDS_ENDPOINTS_VIP, None).await?;
             ensure!(holders.is_empty(), "{holders:?}");
             Ok(())
         })
         .await?;
-        wait_until("the rest is announced all the same", SOON, async || {
-            for vip in [LOCAL, DRAWN, EMPTY] {
-                let holders = lab.holders(vip, None).await?;
+        wait_until("the rest is announced all the same", WAIT_TIMEOUT, async || {
+            for vip in [POLICY_LOCAL_VIP, AFFINITY_VIP, NO_ENDPOINTS_VIP] {
+                let holders = lab.nodes_with_address(vip, None).await?;
                 ensure!(holders.len() == 1, "{vip}: {holders:?}");
             }
-            // The traffic policy Cluster does not mind where.
-            let holders = lab.holders(ANYWHERE, None).await?;
+            // With the traffic policy Cluster, every node keeps the address.
+            let holders = lab.nodes_with_address(ROUTED_CLUSTER_VIP, None).await?;
             ensure!(holders.len() == 3, "{holders:?}");
             Ok(())
         })
         .await?;
         wait_until(
             "a routed VIP of the traffic policy Local is withdrawn",
-            SOON,
+            WAIT_TIMEOUT,
             async || {
-                let holders = lab.holders(ROUTED, None).await?;
+                let holders = lab.nodes_with_address(ROUTED_LOCAL_VIP, None).await?;
                 ensure!(holders.is_empty(), "{holders:?}");
                 Ok(())
             },
         )
         .await?;
+
         lab.kubectl(["scale", "deployment", "web", "--replicas=1"]).await?;
-        only_on(&lab, ROUTED, "m").await?;
-        only_on(&lab, NEEDY, "w11").await?;
-        stays("it stays so", Duration::from_secs(1), async || {
-            ensure!(lab.holders(LOCAL, None).await? == ["m"], "it does not");
+        wait_until_only_on(&lab, ROUTED_LOCAL_VIP, "m").await?;
+        wait_until_only_on(&lab, NEEDS_ENDPOINTS_VIP, "w11").await?;
+        assert_stays("it stays so", Duration::from_secs(1), async || {
+            ensure!(
+                lab.nodes_with_address(POLICY_LOCAL_VIP, None).await? == ["m"],
+                "it does not"
+            );
             Ok(())
         })
         .await

@@ -1,26 +1,24 @@
-//! All nodes serve the connections of an address, and outlive the one that receives their packets.
+//! All nodes serve the connections of an address, and those connections outlive its owner.
 
+mod benchmarks;
 mod changes;
-mod measured;
+mod fixture;
 mod networks;
-mod site;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::scene::{self, IPV6_SERVICE, VIP, VIP6};
-use e2e::{Lab, Options, ProxyMode, Session, wait_until};
+use e2e::fixture::{IPV6_SERVICE, VIP, VIP6, web_deployment};
+use e2e::{HttpSession, Lab, LabOptions, ProxyMode, wait_until};
 use tokio::time::sleep;
 
-const SOON: Duration = Duration::from_mins(1);
-/// Connections of each family that are kept open.
-const OPEN: usize = 45;
-/// Fewer of them at a node than this are no fair share.
-const FEW: usize = 4;
-/// How long an answer may take: what was sent while a node was cut off is repeated more and more seldom.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+const SESSIONS_PER_FAMILY: usize = 45;
+const MIN_SESSIONS_PER_NODE: usize = 4;
+/// Long, because TCP backs off its retransmissions while a node is cut off.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// w11 announces the address, and the lab puts a Pod on every node.
 const OBJECTS: &str = "
@@ -41,21 +39,25 @@ spec:
   ports: [{port: 80}]
 ";
 
-/// The product, and a Service with a Pod on every node.
-async fn start(lab: &Lab, policy: &str) -> Result<()> {
+/// Starts the product, and a Service with a Pod on every node.
+async fn start_cluster(lab: &Lab, policy: &str) -> Result<()> {
     lab.install().await?;
     lab.start_product().await?;
-    prepare(lab, policy).await?;
-    all_serve(lab).await
+    deploy_services(lab, policy).await?;
+    wait_until_all_nodes_serve(lab).await
 }
 
-async fn all_serve(lab: &Lab) -> Result<()> {
-    wait_until("every node serves", SOON, async || {
-        let all = Clients::open(lab)?;
-        for (vip, sessions) in &all.0 {
+async fn wait_until_all_nodes_serve(lab: &Lab) -> Result<()> {
+    wait_until("every node serves", WAIT_TIMEOUT, async || {
+        let clients = OpenSessions::open(lab)?;
+        for (vip, sessions) in &clients.0 {
             for node in lab.nodes() {
                 let count = sessions.iter().filter(|session| session.node == node.name).count();
-                ensure!(count >= FEW, "{} serves {count} connections of {vip}", node.ns);
+                ensure!(
+                    count >= MIN_SESSIONS_PER_NODE,
+                    "{} serves {count} connections of {vip}",
+                    node.ns
+                );
             }
         }
         Ok(())
@@ -63,20 +65,22 @@ async fn all_serve(lab: &Lab) -> Result<()> {
     .await
 }
 
-async fn prepare(lab: &Lab, policy: &str) -> Result<()> {
+async fn deploy_services(lab: &Lab, policy: &str) -> Result<()> {
     let count = lab.nodes().len();
-    let pods = scene::web("default", u8::try_from(count)?);
+    let pods = web_deployment("default", u8::try_from(count)?);
     let objects = format!("{pods}---{OBJECTS}---{IPV6_SERVICE}");
     lab.apply(&objects).await?;
+
     let allow = ["annotate", "service", "six", "purelb.io/allow-local="];
     lab.kubectl(allow).await?;
     let policy = format!(r#"{{"spec":{{"externalTrafficPolicy":"{policy}"}}}}"#);
     for service in ["web", "six"] {
         lab.kubectl(["patch", "service", service, "-p", &policy]).await?;
     }
-    lab.ready_pods("default", "app=web", count).await?;
-    wait_until("a node announces the address", SOON, async || {
-        let holders = lab.holders(&VIP.to_string(), None).await?;
+
+    lab.wait_for_ready_pods("default", "app=web", count).await?;
+    wait_until("a node announces the address", WAIT_TIMEOUT, async || {
+        let holders = lab.nodes_with_address(&VIP.to_string(), None).await?;
         ensure!(holders.len() == 1, "{holders:?}");
         Ok(())
     })
@@ -84,20 +88,21 @@ async fn prepare(lab: &Lab, policy: &str) -> Result<()> {
 }
 
 /// Open connections to both addresses.
-struct Clients(BTreeMap<IpAddr, Vec<Session>>);
+struct OpenSessions(BTreeMap<IpAddr, Vec<HttpSession>>);
 
-impl Clients {
+impl OpenSessions {
     fn open(lab: &Lab) -> Result<Self> {
-        let open = |vip: IpAddr| -> Result<Vec<Session>> {
+        let open = |vip: IpAddr| -> Result<Vec<HttpSession>> {
             let server = SocketAddr::from((vip, 80));
-            let all = || {
-                (0..OPEN)
-                    .map(|_| Session::open(server, PATIENCE))
+            let open_all = || {
+                (0..SESSIONS_PER_FAMILY)
+                    .map(|_| HttpSession::open(server, RESPONSE_TIMEOUT))
                     .collect::<Result<_, _>>()
             };
-            lab.in_network("client", all)?
+            lab.in_netns("client", open_all)?
                 .with_context(|| format!("connections to {vip}"))
         };
+
         let vips = [IpAddr::from(VIP), VIP6.into()];
         Ok(Self(
             vips.into_iter()
@@ -107,85 +112,93 @@ impl Clients {
     }
 
     /// Separates the connections to Pods of a node from the others.
-    fn split(self, node: &str) -> (Self, Self) {
-        let split = |(vip, sessions): (IpAddr, Vec<Session>)| {
-            let (of, others): (Vec<_>, Vec<_>) = sessions.into_iter().partition(|session| session.node == node);
-            ((vip, of), (vip, others))
+    fn split_by_node(self, node: &str) -> (Self, Self) {
+        let split = |(vip, sessions): (IpAddr, Vec<HttpSession>)| {
+            let (on_node, others): (Vec<_>, Vec<_>) = sessions.into_iter().partition(|session| session.node == node);
+            ((vip, on_node), (vip, others))
         };
-        let (of, others) = self.0.into_iter().map(split).unzip();
-        (Self(of), Self(others))
+        let (on_node, others) = self.0.into_iter().map(split).unzip();
+        (Self(on_node), Self(others))
     }
 
     /// Sends a request over each of them.
-    fn go_on(&mut self, what: &str) -> Result<()> {
+    fn check_alive(&mut self, stage: &str) -> Result<()> {
         tokio::task::block_in_place(|| {
             for (vip, sessions) in &mut self.0 {
-                // All at once, since each may wait for a repetition.
-                let sent: Vec<_> = sessions.iter_mut().map(Session::request).collect();
+                // Send all requests first, since each may wait for a retransmission.
+                let sent: Vec<_> = sessions.iter_mut().map(HttpSession::send_request).collect();
                 let answers = sessions
                     .iter_mut()
                     .zip(sent)
-                    .map(|(session, sent)| sent.and_then(|()| session.answer()));
+                    .map(|(session, sent)| sent.and_then(|()| session.read_response()));
                 let broken: Vec<String> = answers.filter_map(|answer| Some(answer.err()?.to_string())).collect();
+
                 println!(
-                    "{what}, {vip}: {} of {} connections broke",
+                    "{stage}, {vip}: {} of {} connections broke",
                     broken.len(),
                     sessions.len()
                 );
-                ensure!(broken.is_empty(), "{what}, {vip}: {broken:?}");
+                ensure!(broken.is_empty(), "{stage}, {vip}: {broken:?}");
             }
             Ok(())
         })
     }
 }
 
-/// The node that has the IPv4 address dies, and another that may have the IPv6 one.
-fn nodes_die(proxy: ProxyMode, policy: &str) -> Result<()> {
-    let options = Options {
+/// Cuts off the owner of the IPv4 address, and another node that may own the IPv6 address.
+fn check_owner_death(proxy: ProxyMode, policy: &str) -> Result<()> {
+    let options = LabOptions {
         proxy,
-        ..Options::default()
+        ..LabOptions::default()
     };
+
     Lab::run(options, async |lab| {
-        start(&lab, policy).await?;
-        let mut clients = Clients::open(&lab)?;
-        // A cut that ends breaks nothing.
+        start_cluster(&lab, policy).await?;
+        let mut clients = OpenSessions::open(&lab)?;
+
+        // A temporary cut breaks nothing.
         for node in ["w11", "w12"] {
-            lab.cut(node).await?;
+            lab.unplug(node).await?;
             sleep(Duration::from_secs(5)).await;
-            lab.uncut(node).await?;
-            clients.go_on(&format!("{node} was cut off"))?;
+            lab.plug_in(node).await?;
+            clients.check_alive(&format!("{node} was cut off"))?;
         }
-        lab.held_by(&VIP.to_string(), None, &["w11"], SOON).await?;
-        clients.go_on("the address is where it was")?;
-        let (_lost, mut living) = clients.split(&lab.node("w11")?.name);
-        lab.cut("w11").await?;
-        living.go_on("w11 is dead")?;
-        let mut later = Clients::open(&lab)?;
-        later.go_on("opened after its death")?;
-        living.go_on("w11 is dead for longer")
+        lab.wait_for_holders(&VIP.to_string(), None, &["w11"], WAIT_TIMEOUT)
+            .await?;
+        clients.check_alive("the address is where it was")?;
+
+        let (_lost, mut living) = clients.split_by_node(&lab.node("w11")?.name);
+        lab.unplug("w11").await?;
+        living.check_alive("w11 is dead")?;
+        let mut later = OpenSessions::open(&lab)?;
+        later.check_alive("opened after its death")?;
+        living.check_alive("w11 is dead for longer")
     })
 }
 
 #[test]
-fn connections_to_living_nodes_go_on_when_the_one_with_the_address_dies() -> Result<()> {
-    nodes_die(ProxyMode::Nftables, "Cluster")
+fn dead_owner_keeps_other_connections() -> Result<()> {
+    check_owner_death(ProxyMode::Nftables, "Cluster")
 }
 
 #[test]
-fn they_do_so_with_the_traffic_policy_local_and_iptables() -> Result<()> {
-    nodes_die(ProxyMode::Iptables, "Local")
+fn dead_owner_keeps_connections_iptables_local() -> Result<()> {
+    check_owner_death(ProxyMode::Iptables, "Local")
 }
 
 /// Makes the Pod of a node ready or unready, and waits until all nodes know it.
 async fn set_ready(lab: &Lab, node: &str, is_ready: bool) -> Result<()> {
     let name = &lab.node(node)?.name;
-    let on = format!("--field-selector=spec.nodeName={name}");
+    let selector = format!("--field-selector=spec.nodeName={name}");
     let path = "jsonpath={.items[0].metadata.name}";
-    let pod = lab.kubectl(["get", "pods", "-l", "app=web", &on, "-o", path]).await?;
+    let pod = lab
+        .kubectl(["get", "pods", "-l", "app=web", &selector, "-o", path])
+        .await?;
     lab.set_pod_ready("default", &pod, is_ready).await?;
+
     let expected = if is_ready { 3 } else { 2 };
-    wait_until("all nodes know it", SOON, async || {
-        let opened = Clients::open(lab)?;
+    wait_until("all nodes know it", WAIT_TIMEOUT, async || {
+        let opened = OpenSessions::open(lab)?;
         let sessions = opened.0.values().flatten();
         let nodes: BTreeSet<&str> = sessions.map(|session| session.node.as_str()).collect();
         ensure!(
@@ -198,39 +211,42 @@ async fn set_ready(lab: &Lab, node: &str, is_ready: bool) -> Result<()> {
 }
 
 #[test]
-fn connections_go_on_while_pods_and_agents_come_and_go() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        start(&lab, "Local").await?;
-        let mut clients = Clients::open(&lab)?;
+fn connections_survive_pod_and_owner_changes() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        start_cluster(&lab, "Local").await?;
+        let mut clients = OpenSessions::open(&lab)?;
+
         set_ready(&lab, "w12", false).await?;
-        clients.go_on("the Pod of w12 is not ready")?;
-        let mut later = Clients::open(&lab)?;
+        clients.check_alive("the Pod of w12 is not ready")?;
+        let mut later = OpenSessions::open(&lab)?;
         set_ready(&lab, "w12", true).await?;
-        clients.go_on("it is ready again")?;
-        later.go_on("it is ready again, those opened meanwhile")?;
+        clients.check_alive("it is ready again")?;
+        later.check_alive("it is ready again, those opened meanwhile")?;
+
         let label = "node.kubernetes.io/exclude-from-external-load-balancers";
         let node = lab.node("w11")?.name.clone();
         for (suffix, owner) in [("=", "w12"), ("-", "w11")] {
             lab.kubectl(["label", "node", &node, &format!("{label}{suffix}")])
                 .await?;
-            lab.held_by(&VIP.to_string(), None, &[owner], SOON).await?;
-            clients.go_on(&format!("{owner} has the address"))?;
-            later.go_on(&format!("{owner} has the address, those opened later"))?;
+            lab.wait_for_holders(&VIP.to_string(), None, &[owner], WAIT_TIMEOUT)
+                .await?;
+            clients.check_alive(&format!("{owner} has the address"))?;
+            later.check_alive(&format!("{owner} has the address, those opened later"))?;
         }
         Ok(())
     })
 }
 
 #[test]
-fn connections_go_on_when_a_node_is_added_wires_are_full_and_pods_are_replaced() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn connections_survive_new_node_load_and_rollout() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         lab.start_allocator().await?;
         lab.start_agent("m").await?;
         lab.start_agent("w12").await?;
-        prepare(&lab, "Local").await?;
-        let mut clients = wait_until("two nodes serve", SOON, async || {
-            let clients = Clients::open(&lab)?;
+        deploy_services(&lab, "Local").await?;
+        let mut clients = wait_until("two nodes serve", WAIT_TIMEOUT, async || {
+            let clients = OpenSessions::open(&lab)?;
             for sessions in clients.0.values() {
                 let nodes: BTreeSet<&str> = sessions.iter().map(|session| session.node.as_str()).collect();
                 ensure!(nodes.len() == 2, "{nodes:?}");
@@ -238,25 +254,27 @@ fn connections_go_on_when_a_node_is_added_wires_are_full_and_pods_are_replaced()
             Ok(clients)
         })
         .await?;
+
         lab.start_agent("w11").await?;
-        lab.held_by(&VIP.to_string(), None, &["w11"], SOON).await?;
-        all_serve(&lab).await?;
-        clients.go_on("w11 was added")?;
+        lab.wait_for_holders(&VIP.to_string(), None, &["w11"], WAIT_TIMEOUT)
+            .await?;
+        wait_until_all_nodes_serve(&lab).await?;
+        clients.check_alive("w11 was added")?;
 
         for node in lab.nodes() {
             let limit = "tc qdisc add dev eth0 root tbf rate 200mbit burst 128k latency 80ms";
             lab.exec(&node.ns, limit.split(' ')).await?;
         }
-        tokio::task::block_in_place(|| lab.in_network("client", measured::download))??;
-        clients.go_on("the wires were full")?;
+        tokio::task::block_in_place(|| lab.in_netns("client", benchmarks::measure_throughput))??;
+        clients.check_alive("the wires were full")?;
 
         for node in lab.nodes() {
-            let (_ended, mut others) = Clients::open(&lab)?.split(&node.name);
-            let on = format!("--field-selector=spec.nodeName={}", node.name);
-            lab.kubectl(["delete", "pods", "-l", "app=web", &on]).await?;
-            others.go_on(&format!("the Pod of {} is gone", node.ns))?;
-            all_serve(&lab).await?;
-            others.go_on(&format!("the Pod of {} was replaced", node.ns))?;
+            let (_ended, mut others) = OpenSessions::open(&lab)?.split_by_node(&node.name);
+            let selector = format!("--field-selector=spec.nodeName={}", node.name);
+            lab.kubectl(["delete", "pods", "-l", "app=web", &selector]).await?;
+            others.check_alive(&format!("the Pod of {} is gone", node.ns))?;
+            wait_until_all_nodes_serve(&lab).await?;
+            others.check_alive(&format!("the Pod of {} was replaced", node.ns))?;
         }
         Ok(())
     })
@@ -264,9 +282,9 @@ fn connections_go_on_when_a_node_is_added_wires_are_full_and_pods_are_replaced()
 
 /// As for a network that accepts an address from one Ethernet address only.
 #[test]
-fn one_node_serves_the_addresses_of_a_group_that_wants_it_so() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        start(&lab, "Local").await?;
+fn group_can_disable_forwarding() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        start_cluster(&lab, "Local").await?;
         for (is_direct, expected) in [(false, 1), (true, 3)] {
             let patch = format!(r#"{{"spec":{{"directServerReturn":{is_direct}}}}}"#);
             let argv = [
@@ -280,8 +298,9 @@ fn one_node_serves_the_addresses_of_a_group_that_wants_it_so() -> Result<()> {
                 &patch,
             ];
             lab.kubectl(argv).await?;
-            wait_until(&format!("{expected} nodes serve"), SOON, async || {
-                let clients = Clients::open(&lab)?;
+
+            wait_until(&format!("{expected} nodes serve"), WAIT_TIMEOUT, async || {
+                let clients = OpenSessions::open(&lab)?;
                 let sessions = clients.0.get(&VIP.into()).context("no connections")?;
                 let nodes: BTreeSet<&str> = sessions.iter().map(|session| session.node.as_str()).collect();
                 ensure!(nodes.len() == expected, "{nodes:?}");
@@ -294,7 +313,7 @@ fn one_node_serves_the_addresses_of_a_group_that_wants_it_so() -> Result<()> {
 }
 
 /// A Pod on a node, and its Service on the shared address.
-fn sharing(name: &str, node: &str, port: u16) -> String {
+fn shared_service_yaml(name: &str, node: &str, port: u16) -> String {
     format!(
         "
 apiVersion: v1
@@ -311,17 +330,20 @@ spec: {{type: LoadBalancer, externalTrafficPolicy: Local, selector: {{app: {name
 }
 
 #[test]
-fn pods_of_different_nodes_share_an_address_or_an_event_reports_that_they_cannot() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        start(&lab, "Local").await?;
+fn shared_vip_reaches_all_pods_or_warns() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        start_cluster(&lab, "Local").await?;
         let services = [(lab.node("w11")?, 81), (lab.node("w12")?, 82)];
         for (node, port) in services {
-            lab.apply(&sharing(&node.ns, &node.name, port)).await?;
+            lab.apply(&shared_service_yaml(&node.ns, &node.name, port)).await?;
         }
-        wait_until("both Pods answer", SOON, async || {
+
+        wait_until("both Pods answer", WAIT_TIMEOUT, async || {
             for (node, port) in services {
-                lab.get("client", &format!("http://10.31.188.100:{port}/")).await?;
-                let metrics = lab.get("client", &format!("http://{}:7472/metrics", node.ipv4)).await?;
+                lab.http_get("client", &format!("http://10.31.188.100:{port}/")).await?;
+                let metrics = lab
+                    .http_get("client", &format!("http://{}:7472/metrics", node.ipv4))
+                    .await?;
                 ensure!(
                     metrics.body.contains("\npurelb_lbnodeagent_forwarding 1\n"),
                     "{} does not forward",
@@ -331,16 +353,18 @@ fn pods_of_different_nodes_share_an_address_or_an_event_reports_that_they_cannot
             Ok(())
         })
         .await?;
+
         let events = async || {
             lab.kubectl(["get", "events", "--field-selector=reason=PodsOutOfReach"])
                 .await
         };
         let early = events().await?;
         ensure!(early.is_empty(), "{early}");
+
         let off = r#"{"spec": {"directServerReturn": false}}"#;
         lab.kubectl(["patch", "sg/segment", "-n", "purelb", "--type=merge", "-p", off])
             .await?;
-        wait_until("an event names the cause", SOON, async || {
+        wait_until("an event names the cause", WAIT_TIMEOUT, async || {
             let events = events().await?;
             ensure!(events.contains("have no node in common"), "{events}");
             Ok(())
@@ -350,22 +374,23 @@ fn pods_of_different_nodes_share_an_address_or_an_event_reports_that_they_cannot
 }
 
 /// The client is in 10.31.0.0/16.
-fn forbidden_clients_stay_out(proxy: ProxyMode) -> Result<()> {
-    let options = Options {
+fn check_source_ranges(proxy: ProxyMode) -> Result<()> {
+    let options = LabOptions {
         proxy,
-        ..Options::default()
+        ..LabOptions::default()
     };
     Lab::run(options, async |lab| {
-        start(&lab, "Cluster").await?;
+        start_cluster(&lab, "Cluster").await?;
         for policy in ["Cluster", "Local"] {
             for (range, is_allowed) in [("192.0.2.0/24", false), ("10.31.0.0/16", true)] {
                 let patch = format!(
                     r#"{{"spec":{{"externalTrafficPolicy":"{policy}","loadBalancerSourceRanges":["{range}"]}}}}"#
                 );
                 lab.kubectl(["patch", "service", "web", "-p", &patch]).await?;
-                let connect = || Session::open((VIP, 80).into(), Duration::from_millis(500)).is_ok();
+
+                let connect = || HttpSession::open((VIP, 80).into(), Duration::from_millis(500)).is_ok();
                 let count = async |count: usize| {
-                    let connected = lab.in_network("client", || (0..count).filter(|_| connect()).count())?;
+                    let connected = lab.in_netns("client", || (0..count).filter(|_| connect()).count())?;
                     let expected = if is_allowed { count } else { 0 };
                     ensure!(
                         connected == expected,
@@ -373,7 +398,7 @@ fn forbidden_clients_stay_out(proxy: ProxyMode) -> Result<()> {
                     );
                     Ok(())
                 };
-                wait_until("kube-proxy knows the range", SOON, async || count(6).await).await?;
+                wait_until("kube-proxy knows the range", WAIT_TIMEOUT, async || count(6).await).await?;
                 count(20).await?;
             }
         }
@@ -382,11 +407,11 @@ fn forbidden_clients_stay_out(proxy: ProxyMode) -> Result<()> {
 }
 
 #[test]
-fn forbidden_clients_stay_out_with_nftables() -> Result<()> {
-    forbidden_clients_stay_out(ProxyMode::Nftables)
+fn source_ranges_apply_with_nftables() -> Result<()> {
+    check_source_ranges(ProxyMode::Nftables)
 }
 
 #[test]
-fn forbidden_clients_stay_out_with_iptables() -> Result<()> {
-    forbidden_clients_stay_out(ProxyMode::Iptables)
+fn source_ranges_apply_with_iptables() -> Result<()> {
+    check_source_ranges(ProxyMode::Iptables)
 }

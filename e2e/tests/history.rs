@@ -1,4 +1,4 @@
-//! The address history survives restarts of the allocator, costs few writes, and is written by nobody else.
+//! The address history survives restarts of the allocator and costs few writes. Only the allocator may write it.
 #![allow(clippy::indexing_slicing, reason = "a test may panic")]
 
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use kube::runtime::{WatchStreamExt, watcher};
 use serde_json::{Value, json};
 
 /// Far more than anything here takes: the machine may be busy.
-const SOON: Duration = Duration::from_mins(1);
-/// More than an object of the history has entries for.
-const MANY: usize = 1_200;
-/// No agents: else each Service would be told that nobody announces it.
-const ALONE: (&str, &str) = ("PURELB_AGENTS", "false");
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+/// More entries than one ConfigMap of the history holds.
+const SERVICE_COUNT: usize = 1_200;
+/// Otherwise each Service would get an event that no node announces it.
+const NO_AGENTS: (&str, &str) = ("PURELB_AGENTS", "false");
 
 const GROUP: &str = "
 apiVersion: purelb.io/v2
@@ -29,7 +29,7 @@ metadata: {name: default, namespace: purelb}
 spec: {remote: {v4pool: {pool: 10.210.0.1-10.210.255.254, subnet: 10.210.0.0/16}}}
 ";
 
-async fn create(client: Client, name: &str, annotations: Value) -> Result<()> {
+async fn create_service(client: Client, name: &str, annotations: Value) -> Result<()> {
     let object = json!({
         "metadata": {"name": name, "annotations": annotations},
         "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 80}]},
@@ -41,15 +41,18 @@ async fn create(client: Client, name: &str, annotations: Value) -> Result<()> {
 }
 
 /// Output of `history`, as JSON.
-async fn history(lab: &Lab, what: &str) -> Result<Value> {
-    let said = lab.purelb(["history", what, "-o", "json"]).await?.success()?;
-    serde_json::from_str(&said).context("no JSON")
+async fn history_json(lab: &Lab, subject: &str) -> Result<Value> {
+    let stdout = lab
+        .run_plugin(["history", subject, "-o", "json"])
+        .await?
+        .into_stdout()?;
+    serde_json::from_str(&stdout).context("no JSON")
 }
 
-/// The Services that had an address, with whether they have it no more, in the order of time.
+/// The Services that held an address, oldest first, each with whether it has released the address.
 async fn holders(lab: &Lab, ip: &str) -> Result<Vec<(String, bool)>> {
-    let said = history(lab, ip).await?;
-    let holders = said["holders"].as_array().context("no holders")?.iter();
+    let history = history_json(lab, ip).await?;
+    let holders = history["holders"].as_array().context("no holders")?.iter();
     let holder = |holder: &Value| {
         let service = holder["service"].as_str().unwrap_or_default().to_owned();
         (service, !holder["until"].is_null())
@@ -57,48 +60,53 @@ async fn holders(lab: &Lab, ip: &str) -> Result<Vec<(String, bool)>> {
     Ok(holders.map(holder).collect())
 }
 
-/// How many entries the API server has that say so.
-async fn kept(lab: &Lab, word: &str) -> Result<usize> {
+/// Counts the stored entries of one kind.
+async fn count_entries(lab: &Lab, kind: &str) -> Result<usize> {
     let api: Api<ConfigMap> = Api::namespaced(lab.client(), "purelb");
     let objects = api.list(&ListParams::default().labels("app=purelb")).await?;
     let texts = objects
         .items
         .iter()
         .filter_map(|object| object.data.as_ref()?.get("entries"));
-    let word = format!("\"what\":\"{word}\"");
-    Ok(texts.map(|text| text.matches(&word).count()).sum())
+    let kind = format!("\"what\":\"{kind}\"");
+    Ok(texts.map(|text| text.matches(&kind).count()).sum())
 }
 
 #[test]
-fn who_had_an_address_is_kept_over_restarts_and_costs_few_writes() -> Result<()> {
-    Lab::with_allocator_set(&[ALONE], GROUP, async |lab, allocator| {
+fn history_survives_restart_with_few_writes() -> Result<()> {
+    Lab::with_allocator_env(&[NO_AGENTS], GROUP, async |lab, allocator| {
         let writes = Arc::new(AtomicUsize::new(0));
-        let (counted, api) = (writes.clone(), Api::<ConfigMap>::namespaced(lab.client(), "purelb"));
-        let counting = tokio::spawn(async move {
+        let (counter, api) = (writes.clone(), Api::<ConfigMap>::namespaced(lab.client(), "purelb"));
+        let watch_task = tokio::spawn(async move {
             let mut changes = std::pin::pin!(watcher(api, watcher::Config::default()).applied_objects());
             while let Ok(Some(object)) = changes.try_next().await {
                 let name = object.metadata.name.unwrap_or_default();
                 if name.starts_with("purelb-history-") {
-                    counted.fetch_add(1, Ordering::Relaxed);
+                    counter.fetch_add(1, Ordering::Relaxed);
                 }
             }
         });
-        stream::iter(0..MANY)
-            .map(|number| async move { create(lab.client(), &format!("s{number}"), json!({})).await })
+
+        stream::iter(0..SERVICE_COUNT)
+            .map(|number| async move { create_service(lab.client(), &format!("s{number}"), json!({})).await })
             .buffer_unordered(64)
             .try_collect::<()>()
             .await?;
-        wait_until("each is remembered", 3 * SOON, async || {
-            let kept = kept(lab, "given").await?;
-            ensure!(kept == MANY, "{kept} entries");
+        wait_until("each is remembered", 3 * WAIT_TIMEOUT, async || {
+            let entries = count_entries(lab, "given").await?;
+            ensure!(entries == SERVICE_COUNT, "{entries} entries");
             Ok(())
         })
         .await?;
-        let count = writes.load(Ordering::Relaxed);
-        ensure!((2..MANY / 10).contains(&count), "{count} writes for {MANY} Services");
-        counting.abort();
 
-        // An address goes from one to the next, and the allocator dies before it has written that.
+        let count = writes.load(Ordering::Relaxed);
+        ensure!(
+            (2..SERVICE_COUNT / 10).contains(&count),
+            "{count} writes for {SERVICE_COUNT} Services"
+        );
+        watch_task.abort();
+
+        // An address passes to another Service, and the allocator dies before it has recorded that.
         let services: Api<Service> = Api::namespaced(lab.client(), "default");
         let ip = *ingress(&services.get("s7").await?)
             .first()
@@ -106,30 +114,35 @@ fn who_had_an_address_is_kept_over_restarts_and_costs_few_writes() -> Result<()>
         let text = ip.to_string();
         ensure!(holders(lab, &text).await? == [("default/s7".to_owned(), false)]);
         services.delete("s7", &DeleteParams::default()).await?;
-        create(lab.client(), "heir", json!({"purelb.io/addresses": text})).await?;
-        wait_until("the heir has it", SOON, async || {
-            let has = ingress(&services.get("heir").await?);
-            ensure!(has == [ip], "{has:?}");
+        create_service(lab.client(), "heir", json!({"purelb.io/addresses": text})).await?;
+        wait_until("the heir has it", WAIT_TIMEOUT, async || {
+            let ips = ingress(&services.get("heir").await?);
+            ensure!(ips == [ip], "{ips:?}");
             Ok(())
         })
         .await?;
+
         allocator.kill().await?;
-        let again = [ALONE, ("PURELB_POD_NAME", "allocator")];
-        let again = lab.start_replica("allocator-again", &again).await?;
-        let both = [("default/s7".to_owned(), true), ("default/heir".to_owned(), false)];
+        let environment = [NO_AGENTS, ("PURELB_POD_NAME", "allocator")];
+        let restarted = lab.start_allocator_replica("allocator-again", &environment).await?;
+        let expected = [("default/s7".to_owned(), true), ("default/heir".to_owned(), false)];
         // All these Services are read again first.
-        wait_until("both are remembered", 3 * SOON, async || {
-            let known = holders(lab, &text).await?;
-            let written = kept(lab, "taken").await?;
-            ensure!(known == both && written == 1, "{known:?}, {written} taken");
+        wait_until("both are remembered", 3 * WAIT_TIMEOUT, async || {
+            let recorded = holders(lab, &text).await?;
+            let written = count_entries(lab, "taken").await?;
+            ensure!(recorded == expected && written == 1, "{recorded:?}, {written} taken");
             Ok(())
         })
         .await?;
-        ensure!(kept(lab, "given").await? == MANY + 1, "something was given twice");
-        let of_service = lab.purelb(["history", "heir"]).await?.success()?;
+
         ensure!(
-            of_service.contains("given") && !of_service.contains("s7"),
-            "{of_service}"
+            count_entries(lab, "given").await? == SERVICE_COUNT + 1,
+            "something was given twice"
+        );
+        let service_history = lab.run_plugin(["history", "heir"]).await?.into_stdout()?;
+        ensure!(
+            service_history.contains("given") && !service_history.contains("s7"),
+            "{service_history}"
         );
 
         // The administrator reads it, and nobody but the allocator writes it.
@@ -152,6 +165,7 @@ fn who_had_an_address_is_kept_over_restarts_and_costs_few_writes() -> Result<()>
             format!("{refused:#}").contains("only the allocator writes"),
             "{refused:#}"
         );
+
         let configmap = ["create", "configmap", "-n", "purelb"];
         let kubeconfig = lab.service_account_kubeconfig("purelb", "allocator").await?;
         let as_allocator = ["--kubeconfig", &kubeconfig, "by-the-allocator"];
@@ -159,16 +173,17 @@ fn who_had_an_address_is_kept_over_restarts_and_costs_few_writes() -> Result<()>
         let refused = refused.err().context("the allocator may write any ConfigMap")?;
         ensure!(format!("{refused:#}").contains("of its history only"), "{refused:#}");
         lab.kubectl(configmap.into_iter().chain(["others"])).await?;
-        // Deleted, it begins anew with what there is.
+
+        // A deleted history is rebuilt from the current state.
         lab.kubectl(["delete", "configmap", "-n", "purelb", "-l", "app=purelb"])
             .await?;
-        create(lab.client(), "later", json!({})).await?;
-        wait_until("it is kept again", SOON, async || {
-            let kept = kept(lab, "given").await?;
-            ensure!(kept > MANY, "{kept} entries");
+        create_service(lab.client(), "later", json!({})).await?;
+        wait_until("it is kept again", WAIT_TIMEOUT, async || {
+            let entries = count_entries(lab, "given").await?;
+            ensure!(entries > SERVICE_COUNT, "{entries} entries");
             Ok(())
         })
         .await?;
-        again.check()
+        restarted.ensure_running()
     })
 }

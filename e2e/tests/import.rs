@@ -1,27 +1,27 @@
-//! `kubectl purelb import` on a cluster that MetalLB had: what it prints is applied, and every Service keeps its address.
+//! `kubectl purelb import` on a MetalLB cluster: its output is applied, and every Service keeps its address.
 #![allow(clippy::indexing_slicing, reason = "a test may panic")]
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::CHART;
-use e2e::{Lab, Options, scene, wait_until};
+use e2e::product::CHART_DIR;
+use e2e::{Lab, LabOptions, fixture, wait_until};
 use k8s_openapi::api::core::v1::Service;
 use kube::Api;
 use serde_json::{Value, json};
 
 /// Far more than anything here takes: the machine may be busy.
-const SOON: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// MetalLB's kinds as far as their objects need them.
-const KINDS: [(&str, &str, &str); 4] = [
+const METALLB_KINDS: [(&str, &str, &str); 4] = [
     ("IPAddressPool", "ipaddresspools", "v1beta1"),
     ("L2Advertisement", "l2advertisements", "v1beta1"),
     ("BGPAdvertisement", "bgpadvertisements", "v1beta1"),
     ("BGPPeer", "bgppeers", "v1beta2"),
 ];
 
-const OBJECTS: &str = "
+const METALLB_OBJECTS: &str = "
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
 metadata: {name: first, namespace: metallb-system}
@@ -99,7 +99,7 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
 ";
 
 /// Each Service with its address and the port it answers at.
-const KEPT: [(&str, &str, u16); 6] = [
+const IMPORTED_SERVICES: [(&str, &str, u16); 6] = [
     ("any", "10.31.188.66", 80),
     ("asks", "10.31.188.65", 81),
     ("shares", "10.31.188.65", 82),
@@ -109,10 +109,10 @@ const KEPT: [(&str, &str, u16); 6] = [
 ];
 
 /// Services that stay with the other load balancer until they are moved one by one.
-const LEFT: [(&str, &str); 2] = [("fixed", "10.31.188.72"), ("later", "10.31.188.73")];
+const DEFERRED_SERVICES: [(&str, &str); 2] = [("fixed", "10.31.188.72"), ("later", "10.31.188.73")];
 
-fn definition((kind, plural, version): (&str, &str, &str)) -> String {
-    let any = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+fn crd_manifest((kind, plural, version): (&str, &str, &str)) -> String {
+    let open_schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     let object = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": format!("{plural}.metallb.io")},
@@ -120,7 +120,7 @@ fn definition((kind, plural, version): (&str, &str, &str)) -> String {
             "group": "metallb.io", "scope": "Namespaced",
             "names": {"kind": kind, "plural": plural, "singular": kind.to_lowercase(), "listKind": format!("{kind}List")},
             "versions": [{"name": version, "served": true, "storage": true,
-                "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": any}}}}],
+                "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": open_schema}}}}],
         },
     });
     format!("{object}\n---\n")
@@ -128,25 +128,34 @@ fn definition((kind, plural, version): (&str, &str, &str)) -> String {
 
 /// Runs the commands of the page Migrate in their order, on a cluster that has only MetalLB's objects.
 #[test]
-fn the_documented_commands_migrate_from_metallb() -> Result<()> {
+fn documented_commands_migrate_from_metallb() -> Result<()> {
     let page = include_str!("../../docs/coming-from.md");
     let (steps, _) = page.split_once("\n## 3.").context("the page has no third step")?;
-    let steps = steps.replace("charts/purelb", CHART).replace("-f ", "-f /run/lab/");
-    Lab::run(Options::one_node(), async |lab| {
+    let steps = steps.replace("charts/purelb", CHART_DIR).replace("-f ", "-f /run/lab/");
+
+    Lab::run(LabOptions::one_node(), async |lab| {
         lab.kubectl(["create", "namespace", "metallb-system"]).await?;
         lab.kubectl(["create", "namespace", "web"]).await?;
-        lab.apply(&KINDS.map(definition).concat()).await?;
-        wait_until("MetalLB's kinds are served", SOON, async || lab.apply(OBJECTS).await).await?;
+        lab.apply(&METALLB_KINDS.map(crd_manifest).concat()).await?;
+        wait_until("MetalLB's kinds are served", WAIT_TIMEOUT, async || {
+            lab.apply(METALLB_OBJECTS).await
+        })
+        .await?;
+
         // A server-side apply takes over the fields of a client-side one, and removes those that its file lacks.
-        std::fs::write(lab.outside("/run/lab/services.yaml"), SERVICES)?;
+        std::fs::write(lab.host_path("/run/lab/services.yaml"), SERVICES)?;
         lab.kubectl(["apply", "-f", "/run/lab/services.yaml"]).await?;
         let edit = r#"[{"op": "replace", "path": "/spec/ports/0/port", "value": 443}]"#;
         lab.kubectl(["patch", "service/any", "-n", "web", "--type=json", "-p", edit])
             .await?;
-        for (service, ip, _) in KEPT.into_iter().chain(LEFT.map(|(service, ip)| (service, ip, 80))) {
+        for (service, ip, _) in IMPORTED_SERVICES
+            .into_iter()
+            .chain(DEFERRED_SERVICES.map(|(service, ip)| (service, ip, 80)))
+        {
             let status = json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}});
             lab.patch_status("service", "web", service, status).await?;
         }
+
         let specs = async || {
             let path = "jsonpath={.items[*].spec}";
             lab.kubectl(["get", "services", "-n", "web", "-o", path]).await
@@ -161,17 +170,18 @@ fn the_documented_commands_migrate_from_metallb() -> Result<()> {
                     lab.start_product().await?;
                 }
                 ["kubectl", "purelb", arguments @ .., ">", file] => {
-                    let output = lab.purelb(arguments).await?.success()?;
-                    std::fs::write(lab.outside(&format!("/run/lab/{file}")), output)?;
+                    let output = lab.run_plugin(arguments).await?.into_stdout()?;
+                    std::fs::write(lab.host_path(&format!("/run/lab/{file}")), output)?;
                 }
                 ["kubectl", arguments @ ..] => drop(lab.kubectl(arguments).await?),
                 ["sh", file] => drop(lab.kubectl_script(&format!("sh -e /run/lab/{file}")).await?),
                 _ => anyhow::bail!("unknown command: {command}"),
             }
         }
+
         let granted = r#"jsonpath={.status.conditions[?(@.type=="purelb.io/Granted")].message}"#;
-        for (name, ip, _) in KEPT {
-            wait_until(&format!("{name} keeps {ip}"), SOON, async || {
+        for (name, ip, _) in IMPORTED_SERVICES {
+            wait_until(&format!("{name} keeps {ip}"), WAIT_TIMEOUT, async || {
                 let record = lab
                     .kubectl(["get", "service", name, "-n", "web", "-o", granted])
                     .await?;
@@ -180,6 +190,7 @@ fn the_documented_commands_migrate_from_metallb() -> Result<()> {
             })
             .await?;
         }
+
         let interface = "jsonpath={.spec.local.localInterface}";
         let interface = lab
             .kubectl(["get", "lbna/default", "-n", "purelb", "-o", interface])
@@ -187,15 +198,16 @@ fn the_documented_commands_migrate_from_metallb() -> Result<()> {
         ensure!(interface.contains("eth0"), "{interface:?}");
 
         // No output of import or pin harms a Service, however it is applied. Some of it is rejected.
-        lab.kubectl_script(&lab.purelb(["pin", "-A"]).await?.success()?).await?;
+        lab.kubectl_script(&lab.run_plugin(["pin", "-A"]).await?.into_stdout()?)
+            .await?;
         for verb in [
             &["import"][..],
             &["import", "-f", "/run/lab/services.yaml"],
             &["pin", "-A"],
         ] {
             for format in ["table", "yaml"] {
-                let output = lab.purelb(verb.iter().chain(&["-o", format])).await?;
-                std::fs::write(lab.outside("/run/lab/output.yaml"), output.stdout)?;
+                let output = lab.run_plugin(verb.iter().chain(&["-o", format])).await?;
+                std::fs::write(lab.host_path("/run/lab/output.yaml"), output.stdout)?;
                 let apply = [
                     "apply",
                     "--server-side",
@@ -207,16 +219,17 @@ fn the_documented_commands_migrate_from_metallb() -> Result<()> {
                 ensure!(!applied.contains("service/any serverside"), "{verb:?}: {applied}");
             }
         }
+
         let after = specs().await?;
         ensure!(after == before, "Services were changed:\n{before}\n{after}");
 
-        check_agrees_with_the_api_server(&lab).await?;
-        kube_vip_names_its_config_map(&lab).await
+        compare_check_with_api_server(&lab).await?;
+        check_kube_vip_config_map(&lab).await
     })
 }
 
 /// `check -f` rejects the objects that a dry run on the API server rejects, and no others.
-async fn check_agrees_with_the_api_server(lab: &Lab) -> Result<()> {
+async fn compare_check_with_api_server(lab: &Lab) -> Result<()> {
     let object = |version: &str, kind: &str, spec: &str| {
         format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: a, namespace: purelb}}\nspec: {spec}\n")
     };
@@ -259,17 +272,17 @@ async fn check_agrees_with_the_api_server(lab: &Lab) -> Result<()> {
             false,
         ),
     ] {
-        std::fs::write(lab.outside(path), &manifest)?;
+        std::fs::write(lab.host_path(path), &manifest)?;
         let applied = lab.kubectl(["apply", "--dry-run=server", "-f", path]).await;
         ensure!(applied.is_ok() == is_valid, "{manifest}{applied:?}");
-        let checked = lab.purelb(["check", "-f", path]).await?;
+        let checked = lab.run_plugin(["check", "-f", path]).await?;
         ensure!(checked.stdout.contains("PLB50") != is_valid, "{manifest}{checked:?}");
     }
     Ok(())
 }
 
 /// The cloud provider of kube-vip can name any `ConfigMap`, also in another namespace.
-async fn kube_vip_names_its_config_map(lab: &Lab) -> Result<()> {
+async fn check_kube_vip_config_map(lab: &Lab) -> Result<()> {
     let objects = "
 apiVersion: apps/v1
 kind: Deployment
@@ -290,8 +303,9 @@ kind: ConfigMap
 metadata: {name: pools, namespace: web}
 data: {range-shop: 10.31.9.1-10.31.9.9}
 ";
+
     lab.apply(objects).await?;
-    let imported = lab.purelb(["import", "kube-vip"]).await?.success()?;
+    let imported = lab.run_plugin(["import", "kube-vip"]).await?.into_stdout()?;
     ensure!(imported.contains("pool: 10.31.9.1-10.31.9.9"), "{imported}");
     ensure!(!imported.contains("carried over"), "{imported}");
     Ok(())
@@ -299,38 +313,46 @@ data: {range-shop: 10.31.9.1-10.31.9.9}
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "one run from the first line to the last")]
-fn a_cluster_of_metallb_is_imported_and_every_service_keeps_its_address() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn metallb_import_keeps_every_address() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.kubectl(["create", "namespace", "metallb-system"]).await?;
         lab.kubectl(["create", "namespace", "web"]).await?;
-        let nothing = lab.purelb(["import"]).await?;
+        let empty_import = lab.run_plugin(["import"]).await?;
         ensure!(
-            nothing.status.code() == Some(2) && nothing.stderr.contains("there is nothing of MetalLB"),
-            "{nothing:?}"
+            empty_import.status.code() == Some(2) && empty_import.stderr.contains("there is nothing of MetalLB"),
+            "{empty_import:?}"
         );
-        lab.apply(&KINDS.map(definition).concat()).await?;
-        wait_until("MetalLB's kinds are served", SOON, async || lab.apply(OBJECTS).await).await?;
-        lab.apply(&format!("{}---{SERVICES}", scene::web("web", 2))).await?;
-        for (service, ip, _) in KEPT.into_iter().chain(LEFT.map(|(service, ip)| (service, ip, 80))) {
+
+        lab.apply(&METALLB_KINDS.map(crd_manifest).concat()).await?;
+        wait_until("MetalLB's kinds are served", WAIT_TIMEOUT, async || {
+            lab.apply(METALLB_OBJECTS).await
+        })
+        .await?;
+        lab.apply(&format!("{}---{SERVICES}", fixture::web_deployment("web", 2)))
+            .await?;
+        for (service, ip, _) in IMPORTED_SERVICES
+            .into_iter()
+            .chain(DEFERRED_SERVICES.map(|(service, ip)| (service, ip, 80)))
+        {
             let status = json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}});
             lab.patch_status("service", "web", service, status).await?;
         }
-        lab.ready_pods("web", "app=web", 2).await?;
+        lab.wait_for_ready_pods("web", "app=web", 2).await?;
         lab.install().await.context("one apply")?;
 
-        // As files it is the same.
+        // Importing from files gives the same result.
         let exported = lab
             .kubectl(["get", "ipaddresspools,l2advertisements", "-A", "-o", "yaml"])
             .await?;
-        std::fs::write(lab.outside("/run/lab/metallb.yaml"), exported)?;
-        let of_files = lab
-            .purelb(["import", "-f", "/run/lab/metallb.yaml", "-o", "name"])
+        std::fs::write(lab.host_path("/run/lab/metallb.yaml"), exported)?;
+        let from_files = lab
+            .run_plugin(["import", "-f", "/run/lab/metallb.yaml", "-o", "name"])
             .await?
-            .success()?;
-        ensure!(of_files.contains("servicegroup/purelb/default\n"), "{of_files}");
+            .into_stdout()?;
+        ensure!(from_files.contains("servicegroup/purelb/default\n"), "{from_files}");
 
         let import = ["import", "--subnet", "10.31.0.0/16"];
-        let imported = lab.purelb(import).await?;
+        let imported = lab.run_plugin(import).await?;
         for part in [
             "BGPPeer metallb-system/router: it becomes a neighbor of the LBNodeAgent bgp",
             "Service web/fixed: its loadBalancerClass metallb.io/metallb",
@@ -340,27 +362,31 @@ fn a_cluster_of_metallb_is_imported_and_every_service_keeps_its_address() -> Res
                 "{part:?} is missing: {imported:?}"
             );
         }
+
         let diff = [&import[..], &["--dry-run=diff"]].concat();
-        let before = lab.purelb(&diff).await?.success()?;
+        let before = lab.run_plugin(&diff).await?.into_stdout()?;
         ensure!(before.contains("+ ServiceGroup/purelb/default"), "{before}");
-        std::fs::write(lab.outside("/run/lab/imported.yaml"), imported.success()?)?;
-        wait_until("our kinds are served", SOON, async || {
+        std::fs::write(lab.host_path("/run/lab/imported.yaml"), imported.into_stdout()?)?;
+        wait_until("our kinds are served", WAIT_TIMEOUT, async || {
             let apply = ["apply", "--server-side", "--field-manager", "purelb-import"];
             lab.kubectl(apply.into_iter().chain(["-f", "/run/lab/imported.yaml"]))
                 .await
         })
         .await?;
-        let commands = lab.purelb(["import", "--commands"]).await?.success()?;
-        let at_once = commands.lines().filter(|line| !line.contains("service/later "));
-        lab.kubectl_script(&at_once.collect::<Vec<_>>().join("\n")).await?;
+
+        let commands = lab.run_plugin(["import", "--commands"]).await?.into_stdout()?;
+        let immediate_commands = commands.lines().filter(|line| !line.contains("service/later "));
+        lab.kubectl_script(&immediate_commands.collect::<Vec<_>>().join("\n"))
+            .await?;
         let after = lab
-            .purelb(diff.iter().chain(&["--without-services"]))
+            .run_plugin(diff.iter().chain(&["--without-services"]))
             .await?
-            .success()?;
+            .into_stdout()?;
         ensure!(after == "no difference\n", "{after}");
-        for (_, ip) in LEFT {
+
+        for (_, ip) in DEFERRED_SERVICES {
             let add = ["ip", "addr", "add", &format!("{ip}/32"), "dev", "eth0"];
-            lab.exec(OTHERS_NODE, add).await?;
+            lab.exec(FOREIGN_LB_NODE, add).await?;
         }
 
         for (object, path, expected) in [
@@ -368,16 +394,16 @@ fn a_cluster_of_metallb_is_imported_and_every_service_keeps_its_address() -> Res
             ("servicegroup/outside", "{.spec.routes[0].communities[0]}", "64512:1"),
         ] {
             let path = format!("jsonpath={path}");
-            let shown = lab.kubectl(["get", object, "-n", "purelb", "-o", &path]).await?;
-            ensure!(shown == expected, "{object}: {shown}");
+            let output = lab.kubectl(["get", object, "-n", "purelb", "-o", &path]).await?;
+            ensure!(output == expected, "{object}: {output}");
         }
 
         let product = lab.start_product().await?;
-        for (name, ip, port) in KEPT {
+        for (name, ip, port) in IMPORTED_SERVICES {
             let via = if name == "routed" { "w11" } else { "client" };
-            wait_until(&format!("{name} is ours, and answers"), SOON, async || {
-                let shown = lab.kubectl(["get", "service", name, "-n", "web", "-o", "json"]).await?;
-                let service: Value = serde_json::from_str(&shown)?;
+            wait_until(&format!("{name} is ours, and answers"), WAIT_TIMEOUT, async || {
+                let output = lab.kubectl(["get", "service", name, "-n", "web", "-o", "json"]).await?;
+                let service: Value = serde_json::from_str(&output)?;
                 let conditions = service["status"]["conditions"].as_array().into_iter().flatten();
                 let is_granted = conditions
                     .filter(|condition| condition["type"] == "purelb.io/Granted")
@@ -391,12 +417,13 @@ fn a_cluster_of_metallb_is_imported_and_every_service_keeps_its_address() -> Res
                 if name == "near" {
                     ensure!(service["spec"]["externalTrafficPolicy"] == "Local", "{service}");
                 }
-                let answer = lab.get(via, &format!("http://{ip}:{port}/")).await?;
+                let answer = lab.http_get(via, &format!("http://{ip}:{port}/")).await?;
                 ensure!(answer.status == 200, "status {}", answer.status);
                 Ok(())
             })
             .await?;
         }
+
         // The Service of another class is unchanged.
         let fixed = lab
             .kubectl(["get", "service", "fixed", "-n", "web", "-o", "yaml"])
@@ -405,42 +432,46 @@ fn a_cluster_of_metallb_is_imported_and_every_service_keeps_its_address() -> Res
             fixed.contains("10.31.188.72") && !fixed.contains("purelb.io/"),
             "{fixed}"
         );
-        let pools = lab.purelb(["pools", "-o", "json"]).await?.success()?;
+
+        let pools = lab.run_plugin(["pools", "-o", "json"]).await?.into_stdout()?;
         ensure!(
             pools.contains("\"default\"") && pools.contains("\"outside\""),
             "{pools}"
         );
-        one_by_one(&lab).await.context("one by one")?;
-        product.allocator.check()?;
+
+        move_deferred_services(&lab).await.context("one by one")?;
+        product.allocator.ensure_running()?;
         lab.check_processes()
     })
 }
 
 /// The node on which the other load balancer has its addresses.
-const OTHERS_NODE: &str = "w12";
+const FOREIGN_LB_NODE: &str = "w12";
 
-/// Moves the others while the other load balancer runs.
-async fn one_by_one(lab: &Lab) -> Result<()> {
+/// Moves the remaining Services while the foreign load balancer runs.
+async fn move_deferred_services(lab: &Lab) -> Result<()> {
     let service = async |name: &str| -> Result<Value> {
-        let shown = lab.kubectl(["get", "service", name, "-n", "web", "-o", "json"]).await?;
-        Ok(serde_json::from_str(&shown)?)
+        let output = lab.kubectl(["get", "service", name, "-n", "web", "-o", "json"]).await?;
+        Ok(serde_json::from_str(&output)?)
     };
+
     let before = service("fixed").await?;
-    let shown = lab.purelb(["move", "--dry-run"]).await?;
+    let output = lab.run_plugin(["move", "--dry-run"]).await?;
     for part in [
         "web/fixed keeps 10.31.188.72 and gets the class purelb.io/purelb",
         "web/later keeps 10.31.188.73. Both load balancers announce it",
     ] {
-        ensure!(shown.stderr.contains(part), "{part:?} is missing: {shown:?}");
+        ensure!(output.stderr.contains(part), "{part:?} is missing: {output:?}");
     }
     ensure!(service("fixed").await? == before, "a dry run has changed something");
+
     let moved = tokio::select! {
-        moved = lab.purelb(["move", "--yes", "-o", "json"]) => moved?,
-        ended = other_load_balancer(lab) => { ended?; unreachable!() }
+        moved = lab.run_plugin(["move", "--yes", "-o", "json"]) => moved?,
+        ended = run_foreign_load_balancer(lab) => { ended?; unreachable!() }
     };
     println!("{}", moved.stdout);
     ensure!(moved.stderr.contains("web/halfway: finished the move"), "{moved:?}");
-    let report: Value = serde_json::from_str(&moved.clone().success()?)?;
+    let report: Value = serde_json::from_str(&moved.clone().into_stdout()?)?;
     let gaps = report["moved"]
         .as_array()
         .into_iter()
@@ -448,33 +479,37 @@ async fn one_by_one(lab: &Lab) -> Result<()> {
         .map(|moved| &moved["gap"]);
     let is_short = |gap: &Value| gap["measured"] == "byConnections" && gap["milliseconds"].as_u64() < Some(10_000);
     ensure!(gaps.clone().count() == 2 && gaps.clone().all(is_short), "{report}");
-    for (name, ip) in LEFT.into_iter().chain([("halfway", "10.31.188.74")]) {
-        wait_until(&format!("{name} is ours, and answers"), SOON, async || {
+
+    for (name, ip) in DEFERRED_SERVICES.into_iter().chain([("halfway", "10.31.188.74")]) {
+        wait_until(&format!("{name} is ours, and answers"), WAIT_TIMEOUT, async || {
             let service = service(name).await?;
             ensure!(service["status"]["loadBalancer"]["ingress"][0]["ip"] == ip, "{service}");
             ensure!(
                 service["metadata"]["annotations"]["purelb.io/moving"].is_null(),
                 "{service}"
             );
-            let answer = lab.get("client", &format!("http://{ip}/")).await?;
+            let answer = lab.http_get("client", &format!("http://{ip}/")).await?;
             ensure!(answer.status == 200, "status {}", answer.status);
             Ok(())
         })
         .await?;
     }
+
     let after = service("fixed").await?;
     ensure!(after["spec"]["loadBalancerClass"] == "purelb.io/purelb", "{after}");
     ensure!(after["spec"]["ports"] == before["spec"]["ports"], "{after}\n{before}");
+
     // There is nothing left to do.
-    let again = lab.purelb(["move", "--yes"]).await?;
-    ensure!(again.stderr.contains("0 steps to do"), "{again:?}");
+    let rerun = lab.run_plugin(["move", "--yes"]).await?;
+    ensure!(rerun.stderr.contains("0 steps to do"), "{rerun:?}");
     Ok(())
 }
 
-/// Another load balancer, as Services of its see it: once one is no load balancer any more, it takes the address off its node and out of the status.
-async fn other_load_balancer(lab: &Lab) -> Result<()> {
+/// Imitates a foreign load balancer. When a Service is no longer of type LoadBalancer, its address is removed from the
+/// node and from the status.
+async fn run_foreign_load_balancer(lab: &Lab) -> Result<()> {
     let services: Api<Service> = Api::namespaced(lab.client(), "web");
-    let mut served = LEFT.to_vec();
+    let mut served = DEFERRED_SERVICES.to_vec();
     loop {
         for (name, ip) in served.clone() {
             let service = services.get(name).await?;
@@ -482,10 +517,10 @@ async fn other_load_balancer(lab: &Lab) -> Result<()> {
                 continue;
             }
             let delete = ["ip", "addr", "del", &format!("{ip}/32"), "dev", "eth0"];
-            lab.exec(OTHERS_NODE, delete).await?;
+            lab.exec(FOREIGN_LB_NODE, delete).await?;
             lab.patch_status("service", "web", name, json!({"loadBalancer": null}))
                 .await?;
-            served.retain(|(known, _)| *known != name);
+            served.retain(|(served_name, _)| *served_name != name);
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

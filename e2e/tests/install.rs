@@ -1,8 +1,8 @@
-//! Installed as a user does it, on real kubelets: images, the real scheduler, and no second try.
+//! Installation as a user does it: real kubelets, images and scheduler, and no retries.
 
 mod bgp;
 pub(crate) mod cluster;
+mod gossip_key;
 mod helm;
-mod keys;
 pub(crate) mod plugin;
 mod registry;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::{Lab, Options, stays, wait_until};
+use e2e::{Lab, LabOptions, assert_stays, wait_until};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// By the election w11 announces both, and m stands by.
-const ON_ETH0: &str = "10.31.200.2";
-const ON_ETH1: &str = "10.32.0.100";
+const ETH0_VIP: &str = "10.31.200.2";
+const ETH1_VIP: &str = "10.32.0.100";
 
 const OBJECTS: &str = "
 apiVersion: purelb.io/v2
@@ -32,7 +32,7 @@ spec: {type: LoadBalancer, ports: [{port: 80}]}
 ";
 
 /// A second switch, with a cable to every node and to the client.
-async fn wire_up(lab: &Lab) -> Result<()> {
+async fn add_second_switch(lab: &Lab) -> Result<()> {
     lab.exec(
         "root",
         [
@@ -42,81 +42,96 @@ async fn wire_up(lab: &Lab) -> Result<()> {
         ],
     )
     .await?;
+
     let hosts = [("m", 1), ("w11", 11), ("w12", 12), ("client", 200)];
     for (ns, number) in hosts {
         let port = format!("ip link add {ns}-2 type veth peer name eth1 netns {ns}; ip link set {ns}-2 master lan2 up");
         lab.exec("root", ["sh", "-ec", &port]).await?;
-        let own = format!("ip link set eth1 up; ip address add 10.32.0.{number}/16 brd + dev eth1");
-        lab.exec(ns, ["sh", "-ec", &own]).await?;
+        let address_script = format!("ip link set eth1 up; ip address add 10.32.0.{number}/16 brd + dev eth1");
+        lab.exec(ns, ["sh", "-ec", &address_script]).await?;
     }
     Ok(())
 }
 
-async fn only_on(lab: &Lab, vip: &str, node: &str, interface: &str) -> Result<()> {
-    lab.held_by(vip, Some(interface), &[node], SOON).await
+async fn wait_until_only_on(lab: &Lab, vip: &str, node: &str, interface: &str) -> Result<()> {
+    lab.wait_for_holders(vip, Some(interface), &[node], WAIT_TIMEOUT).await
 }
 
 /// Waits until the client's packets for a VIP go to a node.
-async fn reached_at(lab: &Lab, vip: &str, node: &str) -> Result<()> {
-    let shown = lab.exec(node, ["ip", "-brief", "link", "show", "dev", "eth1"]).await?;
-    let mac = shown.split_whitespace().nth(2).unwrap_or_default().to_owned();
-    wait_until(&format!("the client finds {vip} at {node}"), SOON, async || {
+async fn wait_until_resolved_to(lab: &Lab, vip: &str, node: &str) -> Result<()> {
+    let output = lab.exec(node, ["ip", "-brief", "link", "show", "dev", "eth1"]).await?;
+    let mac = output.split_whitespace().nth(2).unwrap_or_default().to_owned();
+    wait_until(&format!("the client finds {vip} at {node}"), WAIT_TIMEOUT, async || {
         lab.exec("client", ["ping", "-c1", "-W1", vip]).await?;
-        let known = lab.exec("client", ["ip", "neigh", "show", vip]).await?;
-        ensure!(known.contains(&mac), "{known}");
+        let neighbor = lab.exec("client", ["ip", "neigh", "show", vip]).await?;
+        ensure!(neighbor.contains(&mac), "{neighbor}");
         Ok(())
     })
     .await
 }
 
 #[test]
-fn an_interface_that_fails_alone_gives_up_its_vips_and_keeps_the_others() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn failed_interface_moves_only_its_vips() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
-        wire_up(&lab).await?;
+        add_second_switch(&lab).await?;
         lab.start_product().await?;
         lab.apply(OBJECTS).await?;
-        only_on(&lab, ON_ETH0, "w11", "eth0").await?;
+
+        wait_until_only_on(&lab, ETH0_VIP, "w11", "eth0").await?;
         ensure!(
-            lab.holders(ON_ETH1, Some("eth1")).await?.is_empty(),
+            lab.nodes_with_address(ETH1_VIP, Some("eth1")).await?.is_empty(),
             "eth1 has no default route"
         );
-        let extra = r#"{"spec":{"local":{"interfaces":["eth1"]}}}"#;
-        lab.kubectl(["patch", "lbna", "default", "-n", "purelb", "--type=merge", "-p", extra])
-            .await?;
-        only_on(&lab, ON_ETH1, "w11", "eth1").await?;
-        reached_at(&lab, ON_ETH1, "w11").await?;
 
-        // Its cable is pulled, while gossip and everything else goes over eth0.
+        let add_eth1 = r#"{"spec":{"local":{"interfaces":["eth1"]}}}"#;
+        lab.kubectl([
+            "patch",
+            "lbna",
+            "default",
+            "-n",
+            "purelb",
+            "--type=merge",
+            "-p",
+            add_eth1,
+        ])
+        .await?;
+        wait_until_only_on(&lab, ETH1_VIP, "w11", "eth1").await?;
+        wait_until_resolved_to(&lab, ETH1_VIP, "w11").await?;
+
+        // The cable of eth1 is pulled, while gossip and everything else uses eth0.
         lab.exec("root", ["ip", "link", "set", "w11-2", "down"]).await?;
-        only_on(&lab, ON_ETH1, "m", "eth1").await?;
-        reached_at(&lab, ON_ETH1, "m").await?;
+        wait_until_only_on(&lab, ETH1_VIP, "m", "eth1").await?;
+        wait_until_resolved_to(&lab, ETH1_VIP, "m").await?;
         ensure!(
-            lab.holders(ON_ETH0, Some("eth0")).await? == ["w11"],
+            lab.nodes_with_address(ETH0_VIP, Some("eth0")).await? == ["w11"],
             "that of eth0 stays"
         );
+
         lab.exec("root", ["ip", "link", "set", "w11-2", "up"]).await?;
-        only_on(&lab, ON_ETH1, "w11", "eth1").await?;
-        reached_at(&lab, ON_ETH1, "w11").await?;
+        wait_until_only_on(&lab, ETH1_VIP, "w11", "eth1").await?;
+        wait_until_resolved_to(&lab, ETH1_VIP, "w11").await?;
 
         // The link is up, but leads nowhere.
         lab.exec("root", ["ip", "link", "set", "w11-2", "nomaster"]).await?;
-        reached_at(&lab, ON_ETH1, "m").await?;
+        wait_until_resolved_to(&lab, ETH1_VIP, "m").await?;
         ensure!(
-            lab.holders(ON_ETH0, Some("eth0")).await? == ["w11"],
+            lab.nodes_with_address(ETH0_VIP, Some("eth0")).await? == ["w11"],
             "that of eth0 stays"
         );
+
         lab.exec("root", ["ip", "link", "set", "w11-2", "master", "lan2"])
             .await?;
-        reached_at(&lab, ON_ETH1, "w11").await?;
-        only_on(&lab, ON_ETH1, "w11", "eth1").await?;
+        wait_until_resolved_to(&lab, ETH1_VIP, "w11").await?;
+        wait_until_only_on(&lab, ETH1_VIP, "w11", "eth1").await?;
 
-        // Somebody takes the interface down, and its address away for good.
+        // The interface is taken down, and then loses its address.
         lab.exec("w11", ["ip", "link", "set", "eth1", "down"]).await?;
-        reached_at(&lab, ON_ETH1, "m").await?;
+        wait_until_resolved_to(&lab, ETH1_VIP, "m").await?;
         lab.exec("w11", ["sh", "-ec", "ip address flush dev eth1; ip link set eth1 up"])
             .await?;
-        only_on(&lab, ON_ETH1, "m", "eth1").await?;
+        wait_until_only_on(&lab, ETH1_VIP, "m", "eth1").await?;
+
         // The node gets another interface with another name.
         lab.exec(
             "w11",
@@ -132,6 +147,7 @@ fn an_interface_that_fails_alone_gives_up_its_vips_and_keeps_the_others() -> Res
             ["ip", "address", "add", "10.32.0.71/16", "brd", "+", "dev", "lan7"],
         )
         .await?;
+
         let renamed = r#"{"spec":{"local":{"interfaces":["eth1","lan7"]}}}"#;
         lab.kubectl([
             "patch",
@@ -144,18 +160,18 @@ fn an_interface_that_fails_alone_gives_up_its_vips_and_keeps_the_others() -> Res
             renamed,
         ])
         .await?;
-        wait_until("w11 announces on it", SOON, async || {
-            let shown = lab
+        wait_until("w11 announces on it", WAIT_TIMEOUT, async || {
+            let output = lab
                 .exec("w11", ["ip", "-brief", "address", "show", "dev", "lan7"])
                 .await?;
-            ensure!(shown.contains(&format!(" {ON_ETH1}/16")), "{shown}");
+            ensure!(output.contains(&format!(" {ETH1_VIP}/16")), "{output}");
             Ok(())
         })
         .await
     })
 }
 
-const SELECTED: &str = "
+const AGENT_CONFIGS: &str = "
 apiVersion: purelb.io/v2
 kind: LBNodeAgent
 metadata: {name: only-w12, namespace: purelb}
@@ -179,29 +195,32 @@ spec:
 ";
 
 #[test]
-fn an_lbnodeagent_applies_to_the_nodes_it_selects() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn lbnodeagent_applies_to_selected_nodes() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
-        wire_up(&lab).await?;
+        add_second_switch(&lab).await?;
         lab.start_product().await?;
         lab.apply(OBJECTS).await?;
-        // Of the default interfaces none is in the second subnet.
-        only_on(&lab, ON_ETH0, "w11", "eth0").await?;
+
+        // None of the default interfaces is in the second subnet.
+        wait_until_only_on(&lab, ETH0_VIP, "w11", "eth0").await?;
         ensure!(
-            lab.holders(ON_ETH1, Some("eth1")).await?.is_empty(),
+            lab.nodes_with_address(ETH1_VIP, Some("eth1")).await?.is_empty(),
             "eth1 has no default route"
         );
-        lab.apply(SELECTED).await?;
-        only_on(&lab, ON_ETH1, "w12", "eth1").await?;
-        let shown = lab.exec("w12", ["ip", "address", "show", "dev", "eth1"]).await?;
-        let lines: Vec<&str> = shown
+
+        lab.apply(AGENT_CONFIGS).await?;
+        wait_until_only_on(&lab, ETH1_VIP, "w12", "eth1").await?;
+        let output = lab.exec("w12", ["ip", "address", "show", "dev", "eth1"]).await?;
+        let lines: Vec<&str> = output
             .lines()
-            .skip_while(|line| !line.contains(ON_ETH1))
+            .skip_while(|line| !line.contains(ETH1_VIP))
             .take(2)
             .collect();
-        ensure!(lines.concat().contains("noprefixroute"), "{shown}");
-        ensure!(lines.concat().contains("sec preferred_lft"), "{shown}");
-        wait_until("those that count for nothing are told", SOON, async || {
+        ensure!(lines.concat().contains("noprefixroute"), "{output}");
+        ensure!(lines.concat().contains("sec preferred_lft"), "{output}");
+
+        wait_until("those that count for nothing are told", WAIT_TIMEOUT, async || {
             let events = lab
                 .kubectl(["get", "events", "-n", "purelb", "-o", "jsonpath={.items[*].message}"])
                 .await?;
@@ -216,62 +235,69 @@ fn an_lbnodeagent_applies_to_the_nodes_it_selects() -> Result<()> {
     })
 }
 
-/// A configuration that is gone or cannot be read takes no VIP away, and neither does a router.
+/// A deleted or invalid configuration withdraws no VIP, and neither does a change of the default route.
 #[test]
-fn vips_stay_without_a_default_route_an_lbnodeagent_or_one_that_reads() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn vips_survive_lost_route_and_bad_config() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         lab.start_product().await?;
         lab.apply(OBJECTS).await?;
-        only_on(&lab, ON_ETH0, "w11", "eth0").await?;
-        let stays_there = async |what: &str| {
-            stays(what, Duration::from_secs(3), async || {
-                let holders = lab.holders(ON_ETH0, Some("eth0")).await?;
-                ensure!(holders == ["w11"], "{what}: {holders:?}");
+        wait_until_only_on(&lab, ETH0_VIP, "w11", "eth0").await?;
+
+        let check_vip_stays = async |stage: &str| {
+            assert_stays(stage, Duration::from_secs(3), async || {
+                let holders = lab.nodes_with_address(ETH0_VIP, Some("eth0")).await?;
+                ensure!(holders == ["w11"], "{stage}: {holders:?}");
                 Ok(())
             })
             .await
         };
-        // As that of a VPN, or of a second network.
-        let another = "via=$(ip -4 route show default | awk '{print $3}'); ip route del default; \
+
+        // A second default route, as of a VPN or of a second network.
+        let second_default_route = "via=$(ip -4 route show default | awk '{print $3}'); ip route del default; \
                        ip route add default via $via dev eth0 metric 100; ip link add wan0 type veth peer name wan1; \
                        ip link set wan1 up; ip link set wan0 up; ip address add 100.64.7.1/24 dev wan0; \
                        ip route add default via 100.64.7.254 dev wan0 metric 50";
         for node in ["m", "w11", "w12"] {
-            lab.exec(node, ["sh", "-ec", another]).await?;
+            lab.exec(node, ["sh", "-ec", second_default_route]).await?;
         }
-        stays_there("with another default route that comes first").await?;
+        check_vip_stays("with another default route that comes first").await?;
+
         for node in ["m", "w11", "w12"] {
             lab.exec(node, ["sh", "-ec", "ip link del wan0; ip route del default"])
                 .await?;
         }
-        stays_there("without a default route").await?;
-        let configure = async |interface: &str| {
+        check_vip_stays("without a default route").await?;
+
+        let set_local_interface = async |interface: &str| {
             let patch = format!(r#"{{"spec":{{"local":{{"localInterface":"{interface}"}}}}}}"#);
             lab.kubectl(["patch", "lbna", "default", "-n", "purelb", "--type=merge", "-p", &patch])
                 .await
         };
-        let told = async |reason: &str, least: usize| {
-            wait_until(&format!("{reason} is told"), SOON, async || {
+        let wait_for_events = async |reason: &str, min_count: usize| {
+            wait_until(&format!("{reason} is told"), WAIT_TIMEOUT, async || {
                 let events = lab.kubectl(["get", "events", "-n", "purelb"]).await?;
-                ensure!(events.matches(reason).count() >= least, "{events}");
+                ensure!(events.matches(reason).count() >= min_count, "{events}");
                 Ok(())
             })
             .await
         };
-        configure("eth(").await?;
-        stays_there("with one that does not read").await?;
-        told("ConfigError", 3).await?;
-        configure("default").await?;
-        told("ConfigRight", 3).await?;
-        configure("^wlan[0-9]$").await?;
-        told("matches no interface of this node, which has eth0", 3).await?;
-        stays_there("with one that names no interface that there is").await?;
-        configure("^eth0$").await?;
-        told("ConfigRight", 6).await?;
-        stays_there("with another name of the same interface").await?;
-        configure("default").await?;
+
+        set_local_interface("eth(").await?;
+        check_vip_stays("with one that does not read").await?;
+        wait_for_events("ConfigError", 3).await?;
+        set_local_interface("default").await?;
+        wait_for_events("ConfigRight", 3).await?;
+
+        set_local_interface("^wlan[0-9]$").await?;
+        wait_for_events("matches no interface of this node, which has eth0", 3).await?;
+        check_vip_stays("with one that names no interface that there is").await?;
+        set_local_interface("^eth0$").await?;
+        wait_for_events("ConfigRight", 6).await?;
+        check_vip_stays("with another name of the same interface").await?;
+
+        set_local_interface("default").await?;
         lab.kubectl(["delete", "lbna", "default", "-n", "purelb"]).await?;
-        stays_there("without an LBNodeAgent").await
+        check_vip_stays("without an LBNodeAgent").await
     })
 }

@@ -1,46 +1,47 @@
-//! All tests that start a cluster, as one program, so that one scheduler fills the processors and one link is waited for.
+//! All tests that start a cluster. They are one program, so that one scheduler fills the processors and only one binary
+//! is linked.
 //!
-//! `e2e/labs failover::` runs those of one file.
+//! `e2e/labs failover::` runs the tests of one file.
 //!
-//! They are started in the order of the alphabet. Those with kubelets, of which one runs at a time, stand apart in it: `daemons`,
-//! `install`, `manifest`. Else they would wait for each other while the processors idle.
+//! Tests start in alphabetical order. Only one lab with kubelets runs at a time, so their modules are far apart in the
+//! alphabet: `daemons`, `install`, `manifest`. Otherwise they would wait for each other while the processors idle.
 
 mod allocation;
+mod allocation_policy;
+mod allocator_crash;
 mod announcing;
 mod bfd;
-mod book;
+mod common_tasks;
 mod conflicts;
-mod corrected;
-mod crash;
+mod crd_validation;
 mod daemons;
 mod dead_nodes;
+mod docs_examples;
 mod endpoints;
 mod failover;
 mod forwarding;
+mod graceful_moves;
+mod harness;
 mod history;
 mod import;
 mod install;
 mod interfaces;
 mod ipam;
-mod lab;
+mod kernel_drift;
 mod lbnodes;
 mod manifest;
 mod many_nodes;
 mod membership;
+mod migration;
 mod monitoring;
 mod partitions;
-mod planned;
 mod plugin;
-mod policy;
 mod ports;
-mod questions;
-mod resources;
+mod problem_reports;
 mod routing;
+mod security;
 mod small_clusters;
-mod strangers;
 mod subnets;
-mod takeover;
-mod told;
 mod ui;
 mod unreadable;
 mod upgrade;

@@ -1,4 +1,4 @@
-//! The LBNodes: what each agent says of its node, and how it writes that.
+//! What each agent reports in its LBNode, and how often it writes.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -6,71 +6,81 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use crds::lbnode::{LBNode, LBNodeStatus};
-use e2e::{Lab, NODES, Options, Process, Scene, scene, wait_until};
+use e2e::{FailoverFixture, Lab, LabOptions, NODES, Process, fixture, wait_until};
 use kube::Api;
 use kube::api::DeleteParams;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const NAMESPACE: &str = "purelb";
 
-fn lbnodes(lab: &Lab) -> Api<LBNode> {
+fn lbnode_api(lab: &Lab) -> Api<LBNode> {
     Api::namespaced(lab.client(), NAMESPACE)
 }
 
-async fn lbnode(lab: &Lab, ns: &str) -> Result<LBNodeStatus> {
-    let node = lbnodes(lab).get(&lab.node(ns)?.name).await?;
+async fn lbnode_status(lab: &Lab, ns: &str) -> Result<LBNodeStatus> {
+    let node = lbnode_api(lab).get(&lab.node(ns)?.name).await?;
     node.status.context("no status")
 }
 
-fn announces(status: &LBNodeStatus) -> BTreeSet<&str> {
-    let addresses = status.announcing.iter().flat_map(|on| &on.addresses);
+fn announced_ips(status: &LBNodeStatus) -> BTreeSet<&str> {
+    let addresses = status.announcing.iter().flat_map(|interface| &interface.addresses);
     addresses.map(|held| held.ip.as_str()).collect()
 }
 
-async fn says(lab: &Lab, ns: &str, what: &str, is_so: impl Fn(&LBNodeStatus) -> bool) -> Result<LBNodeStatus> {
-    wait_until(&format!("the LBNode of {ns} says {what}"), SOON, async || {
-        let status = lbnode(lab, ns).await?;
-        ensure!(is_so(&status), "{status:?}");
-        Ok(status)
-    })
+async fn wait_for_status(
+    lab: &Lab,
+    ns: &str,
+    description: &str,
+    predicate: impl Fn(&LBNodeStatus) -> bool,
+) -> Result<LBNodeStatus> {
+    wait_until(
+        &format!("the LBNode of {ns} says {description}"),
+        WAIT_TIMEOUT,
+        async || {
+            let status = lbnode_status(lab, ns).await?;
+            ensure!(predicate(&status), "{status:?}");
+            Ok(status)
+        },
+    )
     .await
 }
 
 /// How many times LBNodes were written, as the API server counts.
-async fn writes(lab: &Lab) -> Result<u32> {
+async fn count_lbnode_writes(lab: &Lab) -> Result<u32> {
     let metrics = lab.kubectl(["get", "--raw", "/metrics"]).await?;
     let requests = metrics
         .lines()
         .filter(|line| line.starts_with("apiserver_request_total{"));
-    let of_lbnodes = requests.filter(|line| line.contains("resource=\"lbnodes\"") && line.contains("verb=\"APPLY\""));
-    let counts = of_lbnodes.map(|line| Ok(line.rsplit(' ').next().context(line.to_owned())?.parse::<f64>()?));
+    let lbnode_applies =
+        requests.filter(|line| line.contains("resource=\"lbnodes\"") && line.contains("verb=\"APPLY\""));
+    let counts = lbnode_applies.map(|line| Ok(line.rsplit(' ').next().context(line.to_owned())?.parse::<f64>()?));
     let counts: Vec<f64> = counts.collect::<Result<_>>()?;
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a small count")]
     Ok(counts.iter().sum::<f64>() as u32)
 }
 
 /// The condition of a Service that names the announcing nodes.
-async fn announced(lab: &Lab, service: &str) -> Result<String> {
+async fn announced_message(lab: &Lab, service: &str) -> Result<String> {
     let path = "jsonpath={.status.conditions[?(@.type==\"purelb.io/Announced\")].message}";
     lab.kubectl(["get", "service", service, "-o", path]).await
 }
 
 /// The events about a Service that nobody announces.
-async fn silences(lab: &Lab, service: &str) -> Result<Vec<String>> {
-    let of = format!("--field-selector=reason=NotAnnounced,involvedObject.name={service}");
-    let told = lab
+async fn not_announced_events(lab: &Lab, service: &str) -> Result<Vec<String>> {
+    let selector = format!("--field-selector=reason=NotAnnounced,involvedObject.name={service}");
+    let messages = lab
         .kubectl([
             "get",
             "events",
-            &of,
+            &selector,
             "-o",
             "jsonpath={range .items[*]}{.message}{'\\n'}{end}",
         ])
         .await?;
-    Ok(told.lines().map(ToOwned::to_owned).collect())
+    Ok(messages.lines().map(ToOwned::to_owned).collect())
 }
 
-const UNREACHABLE: &str = "
+const UNREACHABLE_OBJECTS: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: elsewhere, namespace: purelb}
@@ -83,64 +93,67 @@ spec: {type: LoadBalancer, ports: [{port: 80}]}
 ";
 
 #[test]
-fn an_address_that_nobody_announces_is_told_with_the_way_out_and_the_end_of_it_too() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        Scene::start(&lab).await?;
-        lab.apply(UNREACHABLE).await?;
-        let vip = scene::VIP.to_string();
-        let is = async |name: &str, what: &str| {
-            wait_until(&format!("{name}: {what}"), SOON, async || {
-                let said = announced(&lab, name).await?;
-                ensure!(said.contains(what), "{said}");
+fn unannounced_vip_is_reported_until_fixed() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        FailoverFixture::start(&lab).await?;
+        lab.apply(UNREACHABLE_OBJECTS).await?;
+        let vip = fixture::VIP.to_string();
+
+        let wait_for_condition = async |name: &str, text: &str| {
+            wait_until(&format!("{name}: {text}"), WAIT_TIMEOUT, async || {
+                let message = announced_message(&lab, name).await?;
+                ensure!(message.contains(text), "{message}");
                 Ok(())
             })
             .await
         };
-        let is_told = async |name: &str, what: &str, times: usize| {
-            wait_until(&format!("{name} is told: {what}"), SOON, async || {
-                let told = silences(&lab, name).await?;
-                let count = told.iter().filter(|told| told.contains(what)).count();
-                ensure!(count == times, "{told:?}");
+        let wait_for_events = async |name: &str, text: &str, times: usize| {
+            wait_until(&format!("{name} is told: {text}"), WAIT_TIMEOUT, async || {
+                let messages = not_announced_events(&lab, name).await?;
+                let count = messages.iter().filter(|message| message.contains(text)).count();
+                ensure!(count == times, "{messages:?}");
                 Ok(())
             })
             .await
         };
+
         // A subnet that no node is in.
-        is(
+        wait_for_condition(
             "lost",
             "10.99.0.1 by nobody: no node has an interface for local addresses",
         )
         .await?;
-        is_told("lost", "10.99.0.1 is not announced: no node has an interface", 1).await?;
+        wait_for_events("lost", "10.99.0.1 is not announced: no node has an interface", 1).await?;
+
         lab.exec("w11", ["ip", "addr", "add", "10.99.0.200/24", "dev", "eth0"])
             .await?;
-        is("lost", &format!("10.99.0.1 by {} (eth0)", lab.node("w11")?.name)).await?;
+        wait_for_condition("lost", &format!("10.99.0.1 by {} (eth0)", lab.node("w11")?.name)).await?;
 
-        // Every node excluded, and one again in use; twice, since an end is an end.
+        // Exclude every node and include them again. The second round shows that the event is emitted again.
         for round in 1..=2 {
             let label = "node.kubernetes.io/exclude-from-external-load-balancers";
             lab.kubectl(["label", "nodes", "--all", &format!("{label}=")]).await?;
-            is("web", &format!("{vip} by nobody: no node can announce addresses")).await?;
-            is_told(
+            wait_for_condition("web", &format!("{vip} by nobody: no node can announce addresses")).await?;
+            wait_for_events(
                 "web",
                 &format!("{vip} is not announced: no node can announce addresses"),
                 round,
             )
             .await?;
             lab.kubectl(["label", "nodes", "--all", &format!("{label}-")]).await?;
-            is("web", "(eth0)").await?;
+            wait_for_condition("web", "(eth0)").await?;
         }
         Ok(())
     })
 }
 
 #[test]
-fn each_node_says_what_it_announces_since_when_and_what_came_to_it() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
-        let vip = scene::VIP.to_string();
-        let w11 = says(&lab, "w11", "the address", |status| {
-            announces(status) == BTreeSet::from([vip.as_str()])
+fn status_lists_vips_and_moves() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+        let vip = fixture::VIP.to_string();
+        let w11 = wait_for_status(&lab, "w11", "the address", |status| {
+            announced_ips(status) == BTreeSet::from([vip.as_str()])
         })
         .await?;
         let since = w11.announcing[0].addresses[0].since.clone();
@@ -150,12 +163,13 @@ fn each_node_says_what_it_announces_since_when_and_what_came_to_it() -> Result<(
             "{w11:?}"
         );
         ensure!(w11.problem.is_none(), "{w11:?}");
-        // A deleted LBNode is made anew, and belongs to the Node.
+
+        // A deleted LBNode is recreated, and is owned by the Node.
         let name = &lab.node("w12")?.name;
-        lbnodes(&lab).delete(name, &DeleteParams::default()).await?;
-        lab.cut("w11").await?;
-        let w12 = says(&lab, "w12", "the address", |status| {
-            announces(status).contains(vip.as_str())
+        lbnode_api(&lab).delete(name, &DeleteParams::default()).await?;
+        lab.unplug("w11").await?;
+        let w12 = wait_for_status(&lab, "w12", "the address", |status| {
+            announced_ips(status).contains(vip.as_str())
         })
         .await?;
         let moved = w12.moves.first().context("no move")?;
@@ -164,19 +178,22 @@ fn each_node_says_what_it_announces_since_when_and_what_came_to_it() -> Result<(
             "{moved:?}"
         );
         ensure!(moved.cause == "silent" && moved.milliseconds.is_some(), "{moved:?}");
-        let object = lbnodes(&lab).get(name).await?;
+
+        let object = lbnode_api(&lab).get(name).await?;
         let owner = object.metadata.owner_references.context("no owner")?;
         ensure!(owner[0].kind == "Node" && owner[0].name == *name, "{owner:?}");
-        lab.uncut("w11").await?;
-        scene.settled("w11").await?;
-        says(&lab, "w12", "nothing", |status| {
-            announces(status).is_empty() && status.local == 0
+
+        lab.plug_in("w11").await?;
+        scene.wait_for_owner("w11").await?;
+        wait_for_status(&lab, "w12", "nothing", |status| {
+            announced_ips(status).is_empty() && status.local == 0
         })
         .await?;
-        // An agent that stops says so.
+
+        // A stopping agent reports that it has withdrawn.
         scene.agent("w11")?.stop().await?;
-        says(&lab, "w11", "that it is withdrawn", |status| {
-            status.withdrawn && announces(status).is_empty()
+        wait_for_status(&lab, "w11", "that it is withdrawn", |status| {
+            status.withdrawn && announced_ips(status).is_empty()
         })
         .await?;
         Ok(())
@@ -184,10 +201,11 @@ fn each_node_says_what_it_announces_since_when_and_what_came_to_it() -> Result<(
 }
 
 #[test]
-fn two_hundred_addresses_that_move_are_a_handful_of_writes() -> Result<()> {
+fn moving_200_vips_costs_few_writes() -> Result<()> {
     const SERVICES: usize = 200;
-    Lab::run(Options::default(), async |lab| {
-        let _scene = Scene::start(&lab).await?;
+    Lab::run(LabOptions::default(), async |lab| {
+        let _scene = FailoverFixture::start(&lab).await?;
+
         let mut objects = String::from(
             "
 apiVersion: purelb.io/v2
@@ -213,28 +231,35 @@ spec:
             )?;
         }
         lab.apply(&objects).await?;
-        let all_said = async |of: &[&str]| {
+
+        let wait_until_all_reported = async |nodes: &[&str]| {
             wait_until(
-                &format!("the LBNodes of {of:?} say all addresses"),
-                4 * SOON,
+                &format!("the LBNodes of {nodes:?} say all addresses"),
+                4 * WAIT_TIMEOUT,
                 async || {
-                    let mut said = 0;
-                    for ns in of {
-                        said += lbnode(&lab, ns).await?.local;
+                    let mut total = 0;
+                    for ns in nodes {
+                        total += lbnode_status(&lab, ns).await?.local;
                     }
-                    // That of the scene, too.
-                    ensure!(usize::try_from(said)? == SERVICES + 1, "{said}");
+                    // The scene has one more address.
+                    ensure!(usize::try_from(total)? == SERVICES + 1, "{total}");
                     Ok(())
                 },
             )
             .await
         };
-        all_said(&NODES).await?;
+
+        wait_until_all_reported(&NODES).await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let (before, moving) = (writes(&lab).await?, lbnode(&lab, "w11").await?.local);
-        lab.cut("w11").await?;
-        all_said(&["m", "w12"]).await?;
-        let written = writes(&lab).await? - before;
+
+        let (before, moving) = (
+            count_lbnode_writes(&lab).await?,
+            lbnode_status(&lab, "w11").await?.local,
+        );
+        lab.unplug("w11").await?;
+        wait_until_all_reported(&["m", "w12"]).await?;
+        let written = count_lbnode_writes(&lab).await? - before;
+
         println!("{moving} addresses moved with {written} writes");
         ensure!(moving > 20, "only {moving} were there");
         ensure!(written <= 20, "{written} writes for {moving} addresses");
@@ -253,43 +278,53 @@ fn processor_time(process: &Process) -> Result<Duration> {
 
 /// The API server is gone for the workers, whose connections are refused, and at the same moment the owner's cable is cut.
 #[test]
-fn without_the_api_server_agents_are_quiet_and_say_what_happened_when_it_is_back() -> Result<()> {
-    const REFUSE: &str = "table inet cut {
+fn api_outage_is_quiet_and_reported_later() -> Result<()> {
+    const REJECT_API_RULES: &str = "table inet cut {
         chain input {
             type filter hook input priority -300
             ip saddr { 10.31.188.11, 10.31.188.12 } tcp dport 6443 reject with tcp reset
         }
     }";
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
-        let vip = scene::VIP.to_string();
-        says(&lab, "w11", "the address", |status| {
-            announces(status).contains(vip.as_str())
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+        let vip = fixture::VIP.to_string();
+        wait_for_status(&lab, "w11", "the address", |status| {
+            announced_ips(status).contains(vip.as_str())
         })
         .await?;
+
         let agent = scene.agent("w12")?;
-        std::fs::write(lab.outside("/run/lab/refuse.nft"), REFUSE)?;
+        std::fs::write(lab.host_path("/run/lab/refuse.nft"), REJECT_API_RULES)?;
         lab.exec("m", ["nft", "-f", "/run/lab/refuse.nft"]).await?;
-        lab.cut("w11").await?;
-        wait_until("w12 takes over", SOON, async || scene.holds("w12", true).await).await?;
+        lab.unplug("w11").await?;
+        wait_until("w12 takes over", WAIT_TIMEOUT, async || {
+            scene.check_vip("w12", true).await
+        })
+        .await?;
+
         let (before, lines) = (processor_time(agent)?, agent.log().lines().count());
         tokio::time::sleep(Duration::from_secs(10)).await;
         let used = processor_time(agent)?.saturating_sub(before);
         let log = agent.log();
-        let new: Vec<&str> = log.lines().skip(lines).collect();
-        println!("in ten seconds {used:?} of processor time and {} lines", new.len());
+        let new_lines: Vec<&str> = log.lines().skip(lines).collect();
+
+        println!(
+            "in ten seconds {used:?} of processor time and {} lines",
+            new_lines.len()
+        );
         ensure!(used < Duration::from_secs(4), "{used:?}");
-        ensure!(new.len() < 40, "{} lines: {new:#?}", new.len());
-        let told = |what: &str| log.lines().filter(|line| line.contains(what)).count();
-        for what in ["LBNode not written", "events not written", "annotation not written"] {
-            ensure!(told(what) <= 1, "{what}: {log}");
+        ensure!(new_lines.len() < 40, "{} lines: {new_lines:#?}", new_lines.len());
+        let count_lines = |text: &str| log.lines().filter(|line| line.contains(text)).count();
+        for text in ["LBNode not written", "events not written", "annotation not written"] {
+            ensure!(count_lines(text) <= 1, "{text}: {log}");
         }
+
         lab.exec("m", ["nft", "delete", "table", "inet", "cut"]).await?;
-        says(&lab, "w12", "the address", |status| {
-            announces(status).contains(vip.as_str())
+        wait_for_status(&lab, "w12", "the address", |status| {
+            announced_ips(status).contains(vip.as_str())
         })
         .await?;
-        wait_until("the event is there", SOON, async || {
+        wait_until("the event is there", WAIT_TIMEOUT, async || {
             let events = lab
                 .kubectl(["get", "events", "--field-selector", "reason=AnnouncingLocal"])
                 .await?;

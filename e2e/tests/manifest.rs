@@ -5,33 +5,36 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, ROOT, wait_until};
 
-use crate::install::cluster::{SOON, address, answers, manifest, with_kubelets};
-use crate::install::plugin::asks_the_programs;
+use crate::install::cluster::{WAIT_TIMEOUT, manifest_path, wait_for_address, wait_for_http, with_kubelets};
+use crate::install::plugin::check_program_queries;
 
 #[test]
-fn one_apply_runs_everything_on_real_kubelets() -> Result<()> {
+fn single_apply_runs_on_real_kubelets() -> Result<()> {
     Lab::run(with_kubelets(), async |lab| {
-        applied_once_and_again(&lab).await.context("T2, T3")?;
-        everything_runs(&lab).await.context("T4 – T6")?;
-        programs_may_do_and_hear_what_the_docs_say(&lab).await?;
-        lab.kubectl(["apply", "-f", &manifest("web.yaml")]).await?;
-        let local = address(&lab, "local").await?;
-        answers(&lab, "client", &local).await?;
-        answers(&lab, "outside", &local).await?;
-        kubectl_says_it_all(&lab).await?;
-        traffic_is_tried(&lab).await.context("check --traffic")?;
-        asks_the_programs(&lab, &local).await.context("kubectl purelb")?;
-        routing_daemons(&lab).await.context("T22")?;
+        check_apply_is_idempotent(&lab).await.context("T2, T3")?;
+        check_workloads_run(&lab).await.context("T4 – T6")?;
+        check_capabilities_and_listeners(&lab).await?;
+
+        lab.kubectl(["apply", "-f", &manifest_path("web.yaml")]).await?;
+        let local = wait_for_address(&lab, "local").await?;
+        wait_for_http(&lab, "client", &local).await?;
+        wait_for_http(&lab, "outside", &local).await?;
+
+        check_kubectl_output(&lab).await?;
+        check_traffic_probe(&lab).await.context("check --traffic")?;
+        check_program_queries(&lab, &local).await.context("kubectl purelb")?;
+
+        check_bird_daemon_set(&lab).await.context("T22")?;
         let frr = lab.start_frr(&["w11", "w12"]).await?;
-        let routed = address(&lab, "routed").await?;
-        answers(&lab, "outside", &routed).await.context("by BGP")?;
+        let routed = wait_for_address(&lab, "routed").await?;
+        wait_for_http(&lab, "outside", &routed).await.context("by BGP")?;
         frr.stop().await?;
         lab.check_processes()
     })
 }
 
-/// Pods connect to the addresses, and nothing is left of them.
-async fn traffic_is_tried(lab: &Lab) -> Result<()> {
+/// Test Pods connect to the addresses, and are removed afterwards.
+async fn check_traffic_probe(lab: &Lab) -> Result<()> {
     let expose = [
         "expose",
         "deployment",
@@ -45,29 +48,35 @@ async fn traffic_is_tried(lab: &Lab) -> Result<()> {
     ];
     lab.kubectl(expose.into_iter().chain(["--port", "80", "--target-port", "1"]))
         .await?;
-    let deaf = address(lab, "deaf").await?;
-    let tried = wait_until("what does not answer is found", SOON, async || {
-        let tried = lab.purelb(["check", "--traffic"]).await?;
+    let closed_vip = wait_for_address(lab, "deaf").await?;
+
+    let output = wait_until("what does not answer is found", WAIT_TIMEOUT, async || {
+        let output = lab.run_plugin(["check", "--traffic"]).await?;
         ensure!(
-            tried.stdout.matches("PLB436 Service web/deaf: ").count() == 2,
-            "{tried:?}"
+            output.stdout.matches("PLB436 Service web/deaf: ").count() == 2,
+            "{output:?}"
         );
-        Ok(tried)
+        Ok(output)
     })
     .await?;
-    let refused = format!("cannot connect to {deaf}:80 (Connection refused");
+    let refused = format!("cannot connect to {closed_vip}:80 (Connection refused");
     ensure!(
-        tried.stdout.contains(&refused) && tried.status.code() == Some(1),
-        "{tried:?}"
+        output.stdout.contains(&refused) && output.status.code() == Some(1),
+        "{output:?}"
     );
-    ensure!(tried.stdout.matches("PLB436").count() == 2, "others answer: {tried:?}");
+    ensure!(
+        output.stdout.matches("PLB436").count() == 2,
+        "others answer: {output:?}"
+    );
+
     lab.kubectl(["delete", "service", "deaf", "-n", "web"]).await?;
-    let tried = lab.purelb(["check", "--traffic"]).await?;
+    let output = lab.run_plugin(["check", "--traffic"]).await?;
     ensure!(
-        tried.stdout.contains("answer a Pod on node ") && tried.stdout.contains("answer node "),
-        "{tried:?}"
+        output.stdout.contains("answer a Pod on node ") && output.stdout.contains("answer node "),
+        "{output:?}"
     );
-    let left = [
+
+    let list_leftovers = [
         "get",
         "jobs,pods",
         "-n",
@@ -77,15 +86,15 @@ async fn traffic_is_tried(lab: &Lab) -> Result<()> {
         "-o",
         "name",
     ];
-    wait_until("nothing is left of it", SOON, async || {
-        let left = lab.kubectl(left).await?;
-        ensure!(left.is_empty(), "{left}");
+    wait_until("nothing is left of it", WAIT_TIMEOUT, async || {
+        let leftovers = lab.kubectl(list_leftovers).await?;
+        ensure!(leftovers.is_empty(), "{leftovers}");
         Ok(())
     })
     .await
 }
 
-async fn applied_once_and_again(lab: &Lab) -> Result<()> {
+async fn check_apply_is_idempotent(lab: &Lab) -> Result<()> {
     let first = lab.install_with_kubectl().await?;
     for line in [
         "namespace/purelb",
@@ -101,20 +110,22 @@ async fn applied_once_and_again(lab: &Lab) -> Result<()> {
     ] {
         ensure!(first.contains(&format!("{line} created\n")), "no {line} in:\n{first}");
     }
-    let again = lab.install_with_kubectl().await?;
-    ensure!(!again.contains("created"), "the second apply is idempotent:\n{again}");
-    wait_until("there is an LBNodeAgent", SOON, async || {
+
+    let second = lab.install_with_kubectl().await?;
+    ensure!(!second.contains("created"), "the second apply is idempotent:\n{second}");
+    wait_until("there is an LBNodeAgent", WAIT_TIMEOUT, async || {
         lab.kubectl(["get", "lbnodeagent", "default", "-n", "purelb"]).await
     })
     .await
     .map(drop)
 }
 
-async fn everything_runs(lab: &Lab) -> Result<()> {
+async fn check_workloads_run(lab: &Lab) -> Result<()> {
     for workload in ["deployment/allocator", "daemonset/lbnodeagent"] {
         lab.kubectl(["rollout", "status", "-n", "purelb", workload, "--timeout=120s"])
             .await?;
     }
+
     let pods = lab
         .kubectl(["get", "pods", "-n", "purelb", "-o", "wide", "--no-headers"])
         .await?;
@@ -138,14 +149,15 @@ async fn everything_runs(lab: &Lab) -> Result<()> {
         "one agent on each node: {pods}"
     );
 
-    let shown = lab
+    let output = lab
         .kubectl(["get", "ds", "-n", "purelb", "lbnodeagent", "--no-headers"])
         .await?;
-    let fields: Vec<_> = shown.split_whitespace().take(7).collect();
+    let fields: Vec<_> = output.split_whitespace().take(7).collect();
     ensure!(
         fields == ["lbnodeagent", "3", "3", "3", "3", "3", "kubernetes.io/os=linux"],
-        "{shown}"
+        "{output}"
     );
+
     let crds = lab.kubectl(["get", "crd", "-o", "name"]).await?;
     for name in ["lbnodeagents.purelb.io", "lbnodes.purelb.io", "servicegroups.purelb.io"] {
         ensure!(crds.lines().any(|line| line.ends_with(name)), "{crds}");
@@ -154,16 +166,17 @@ async fn everything_runs(lab: &Lab) -> Result<()> {
 }
 
 /// The capabilities of the running programs, and where they listen, as `docs/security.md` lists them.
-async fn programs_may_do_and_hear_what_the_docs_say(lab: &Lab) -> Result<()> {
+async fn check_capabilities_and_listeners(lab: &Lab) -> Result<()> {
     const NET_ADMIN: u64 = 1 << 12;
     const NET_RAW: u64 = 1 << 13;
     let documented = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/security.md"))?;
     for (program, capabilities) in [("allocator", 0), ("lbnodeagent", NET_ADMIN | NET_RAW)] {
-        let look =
+        let script =
             "for pid in $(pgrep -x \"$0\"); do grep Cap.*: /proc/$pid/status; nsenter -t $pid -n ss -Hlntup; done";
-        let shown = lab.exec(ROOT, ["sh", "-c", look, program]).await?;
-        let sets: BTreeSet<_> = shown.lines().filter_map(|line| line.strip_prefix("CapBnd:")).collect();
-        ensure!(sets.len() == 1, "{program}: {shown}");
+        let output = lab.exec(ROOT, ["sh", "-c", script, program]).await?;
+
+        let sets: BTreeSet<_> = output.lines().filter_map(|line| line.strip_prefix("CapBnd:")).collect();
+        ensure!(sets.len() == 1, "{program}: {output}");
         for set in sets {
             let set = u64::from_str_radix(set.trim(), 16)?;
             ensure!(
@@ -171,32 +184,33 @@ async fn programs_may_do_and_hear_what_the_docs_say(lab: &Lab) -> Result<()> {
                 "{program} has the capabilities {set:#x}, not {capabilities:#x}"
             );
         }
-        let listeners: BTreeSet<_> = shown
+
+        let listeners: BTreeSet<_> = output
             .lines()
             .filter(|line| line.contains(&format!("\"{program}\"")))
-            .filter_map(listener)
+            .filter_map(parse_listener)
             .collect();
         let expected: BTreeSet<_> = documented
             .lines()
-            .flat_map(|line| listeners_of(line, program))
+            .flat_map(|line| documented_listeners(line, program))
             .collect();
         ensure!(
             listeners == expected,
-            "{program} listens on {listeners:?}, and docs/security.md says {expected:?}:\n{shown}"
+            "{program} listens on {listeners:?}, and docs/security.md says {expected:?}:\n{output}"
         );
     }
     Ok(())
 }
 
 /// Protocol and port of a line of `ss`.
-fn listener(line: &str) -> Option<(String, u16)> {
+fn parse_listener(line: &str) -> Option<(String, u16)> {
     let fields: Vec<_> = line.split_whitespace().collect();
     let port = fields.get(4)?.rsplit_once(':')?.1.parse().ok()?;
     Some((fields.first()?.to_uppercase(), port))
 }
 
 /// Listeners in a row of the table: program, port, protocols …
-fn listeners_of(line: &str, program: &str) -> Vec<(String, u16)> {
+fn documented_listeners(line: &str, program: &str) -> Vec<(String, u16)> {
     let cells: Vec<_> = line.split('|').map(str::trim).collect();
     let [_, name, port, protocols, ..] = cells[..] else {
         return Vec::new();
@@ -210,12 +224,13 @@ fn listeners_of(line: &str, program: &str) -> Vec<(String, u16)> {
     }
 }
 
-/// Both kinds by one word, every field explained, and a Service that tells its story.
-async fn kubectl_says_it_all(lab: &Lab) -> Result<()> {
-    let all = lab.kubectl(["get", "purelb", "-n", "purelb", "-o", "name"]).await?;
+/// `kubectl get purelb` lists both kinds, fields are explained, and a Service shows its annotations and events.
+async fn check_kubectl_output(lab: &Lab) -> Result<()> {
+    let names = lab.kubectl(["get", "purelb", "-n", "purelb", "-o", "name"]).await?;
     for name in ["lbnodeagent.purelb.io/default", "servicegroup.purelb.io/default"] {
-        ensure!(all.lines().any(|line| line == name), "kubectl get purelb: {all}");
+        ensure!(names.lines().any(|line| line == name), "kubectl get purelb: {names}");
     }
+
     for field in [
         "sg.spec.local.v4pool.pool",
         "sg.status.availableIPv4",
@@ -224,15 +239,16 @@ async fn kubectl_says_it_all(lab: &Lab) -> Result<()> {
         let explained = lab.kubectl(["explain", field]).await?;
         ensure!(!explained.contains("<empty>"), "kubectl explain {field}: {explained}");
     }
-    let told = [
+
+    let expected = [
         "purelb.io/allocated-from: default",
         "AddressAssigned",
         "AnnouncingLocal",
         "purelb-lbnodeagent",
     ];
-    wait_until("a Service tells its story", SOON, async || {
+    wait_until("a Service tells its story", WAIT_TIMEOUT, async || {
         let described = lab.kubectl(["describe", "service", "local", "-n", "web"]).await?;
-        for text in told {
+        for text in expected {
             ensure!(described.contains(text), "no {text}: {described}");
         }
         Ok(())
@@ -241,23 +257,23 @@ async fn kubectl_says_it_all(lab: &Lab) -> Result<()> {
 }
 
 /// A routing daemon on the workers; on the control plane too once it tolerates its taint.
-async fn routing_daemons(lab: &Lab) -> Result<()> {
-    lab.kubectl(["apply", "-f", &manifest("bird.yaml")]).await?;
-    bird_runs_on(lab, 2).await?;
+async fn check_bird_daemon_set(lab: &Lab) -> Result<()> {
+    lab.kubectl(["apply", "-f", &manifest_path("bird.yaml")]).await?;
+    wait_for_bird_nodes(lab, 2).await?;
     let toleration = r#"{"spec":{"template":{"spec":{"tolerations":[
         {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}]}}}}"#;
     lab.kubectl(["patch", "ds", "bird", "-n", "purelb", "-p", toleration])
         .await?;
-    bird_runs_on(lab, 3).await
+    wait_for_bird_nodes(lab, 3).await
 }
 
-async fn bird_runs_on(lab: &Lab, nodes: usize) -> Result<()> {
+async fn wait_for_bird_nodes(lab: &Lab, nodes: usize) -> Result<()> {
     let status = "{.status.desiredNumberScheduled} {.status.currentNumberScheduled} {.status.numberReady} \
                   {.status.updatedNumberScheduled}";
     let path = format!("jsonpath={status}");
-    wait_until(&format!("bird runs on {nodes} nodes"), SOON, async || {
-        let shown = lab.kubectl(["get", "ds", "bird", "-n", "purelb", "-o", &path]).await?;
-        ensure!(shown == [nodes.to_string().as_str(); 4].join(" "), "{shown}");
+    wait_until(&format!("bird runs on {nodes} nodes"), WAIT_TIMEOUT, async || {
+        let output = lab.kubectl(["get", "ds", "bird", "-n", "purelb", "-o", &path]).await?;
+        ensure!(output == [nodes.to_string().as_str(); 4].join(" "), "{output}");
         Ok(())
     })
     .await

@@ -5,19 +5,19 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, Options, Protocol, Scene, stays, wait_until};
+use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, assert_stays, wait_until};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 use serde_json::json;
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Many times what a take-over takes.
-const FAILED_OVER: Duration = Duration::from_secs(3);
+const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
 const W12: &str = "tiny-cilium-worker-188-12.k8s.tcinternal";
-const KEY: &str = "another gossip key, 32 bytes too";
+const OTHER_KEY: &str = "another gossip key, 32 bytes too";
 
 /// Services whose addresses spread over all nodes.
-const MORE: u8 = 6;
+const EXTRA_SERVICES: u8 = 6;
 
 async fn add_services(lab: &Lab) -> Result<()> {
     let service = |number| {
@@ -27,39 +27,48 @@ async fn add_services(lab: &Lab) -> Result<()> {
             "spec": {"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": 80}]},
         })
     };
-    let services: Vec<String> = (0..MORE).map(|number| service(number).to_string()).collect();
+    let services: Vec<String> = (0..EXTRA_SERVICES).map(|number| service(number).to_string()).collect();
     lab.apply(&services.join("\n---\n")).await.map(drop)
 }
 
 /// Waits until each address is on one node alone, and checks that it stays so for longer than gossip takes to miss a member.
-async fn each_address_is_on_one_node(lab: &Lab, when: &str) -> Result<()> {
+async fn check_single_owners(lab: &Lab, when: &str) -> Result<()> {
     let check = async || {
         let mut held = BTreeMap::<IpAddr, Vec<&str>>::new();
         for node in lab.nodes() {
-            let shown = lab
+            let output = lab
                 .exec(&node.ns, ["ip", "-4", "-brief", "address", "show", "dev", "eth0"])
                 .await?;
-            for address in shown
+            for address in output
                 .split_whitespace()
                 .filter_map(|word| word.split('/').next()?.parse().ok())
             {
                 held.entry(address).or_default().push(&node.ns);
             }
         }
+
         // Nodes have addresses of their own.
         let shared: Vec<_> = held.iter().filter(|(_, nodes)| nodes.len() > 1).collect();
         ensure!(shared.is_empty(), "on several nodes: {shared:?}");
-        ensure!(held.len() == lab.nodes().len() + 1 + usize::from(MORE), "{held:?}");
+        ensure!(
+            held.len() == lab.nodes().len() + 1 + usize::from(EXTRA_SERVICES),
+            "{held:?}"
+        );
         Ok(())
     };
-    wait_until(&format!("each address is on one node: {when}"), SOON, async || {
-        check().await?;
-        // An agent that has just become ready takes its addresses back now.
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        check().await
-    })
+
+    wait_until(
+        &format!("each address is on one node: {when}"),
+        WAIT_TIMEOUT,
+        async || {
+            check().await?;
+            // An agent that has just become ready takes its addresses back now.
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            check().await
+        },
+    )
     .await?;
-    stays("it stays there", Duration::from_secs(4), check).await
+    assert_stays("it stays there", Duration::from_secs(4), check).await
 }
 
 /// Puts keys into the Secret, as an operator does.
@@ -77,41 +86,48 @@ async fn set_keys(lab: &Lab, primary: &str, secondary: Option<&str>) -> Result<(
     lab.apply(&secret.to_string()).await.map(drop)
 }
 
-/// W11 keeps the address while all is well, loses it to w12 with its cable, and has it again afterwards.
-async fn holds_and_fails_over(lab: &Lab, scene: &Scene<'_>) -> Result<()> {
-    stays("w11 alone holds it", Duration::from_secs(1), async || {
-        scene.is_held_by("w11").await
+/// Checks that w11 owns the address, loses it to w12 while it is cut off, and gets it back.
+async fn check_failover(lab: &Lab, scene: &FailoverFixture<'_>) -> Result<()> {
+    assert_stays("w11 alone holds it", Duration::from_secs(1), async || {
+        scene.check_sole_owner("w11").await
     })
     .await?;
-    lab.cut("w11").await?;
-    let taken_over = async || scene.holds("w12", true).await;
-    wait_until("w12 takes over", FAILED_OVER, taken_over).await?;
-    lab.uncut("w11").await?;
-    scene.settled("w11").await
+
+    lab.unplug("w11").await?;
+    let taken_over = async || scene.check_vip("w12", true).await;
+    wait_until("w12 takes over", MAX_FAILOVER_TIME, taken_over).await?;
+    lab.plug_in("w11").await?;
+    scene.wait_for_owner("w11").await
 }
 
 #[test]
-fn keys_are_changed_under_a_client_that_loses_nothing() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
+fn key_rotation_loses_no_packets() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
         let secrets = Api::<Secret>::namespaced(lab.client(), "purelb");
-        let mut made = secrets
+        let mut secret_data = secrets
             .get("purelb-memberlist")
             .await?
             .data
             .context("an empty Secret")?;
-        let made = made.remove("secretkey").context("no secretkey")?;
-        let made = String::from_utf8(made.0)?;
-        let probe = scene.probe(Protocol::Flow, Duration::from_millis(1))?;
+        let generated_key = secret_data.remove("secretkey").context("no secretkey")?;
+        let generated_key = String::from_utf8(generated_key.0)?;
+
+        let probe = scene.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?;
         let mut agents = scene.product.agents.clone();
-        for (primary, secondary) in [(made.as_str(), Some(KEY)), (KEY, Some(&made)), (KEY, None)] {
+        for (primary, secondary) in [
+            (generated_key.as_str(), Some(OTHER_KEY)),
+            (OTHER_KEY, Some(&generated_key)),
+            (OTHER_KEY, None),
+        ] {
             set_keys(&lab, primary, secondary).await?;
             for (node, agent) in &mut agents {
                 agent.stop().await?;
                 *agent = lab.start_agent(node).await?;
             }
-            scene.settled("w11").await?;
+            scene.wait_for_owner("w11").await?;
         }
+
         let report = probe.stop().await?;
         println!("keys changed: {report}");
         ensure!(report.lost == 0, "{report}");
@@ -124,10 +140,11 @@ fn keys_are_changed_under_a_client_that_loses_nothing() -> Result<()> {
 }
 
 #[test]
-fn a_node_that_comes_back_with_another_address_stands_by_as_before() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
+fn node_restarted_with_new_ip_stays_standby() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
         scene.agent("w12")?.stop().await?;
+
         lab.exec("w12", ["ip", "address", "del", "10.31.188.12/16", "dev", "eth0"])
             .await?;
         lab.exec("w12", ["ip", "address", "add", "10.31.188.112/16", "dev", "eth0"])
@@ -136,47 +153,54 @@ fn a_node_that_comes_back_with_another_address_stands_by_as_before() -> Result<(
             .await?;
         let status = json!({"addresses": [{"type": "InternalIP", "address": "10.31.188.112"}]});
         lab.patch_status("node", "", W12, status).await?;
-        let agent = lab.start_agent_with("w12", &[("PURELB_HOST", "10.31.188.112")]).await?;
+
+        let agent = lab
+            .start_agent_with_env("w12", &[("PURELB_HOST", "10.31.188.112")])
+            .await?;
         let ready = async || {
             ensure!(agent.log().contains("ready members="), "not ready");
             Ok(())
         };
-        wait_until("w12 is back", SOON, ready).await?;
-        holds_and_fails_over(&lab, &scene).await
+        wait_until("w12 is back", WAIT_TIMEOUT, ready).await?;
+        check_failover(&lab, &scene).await
     })
 }
 
 /// As with DHCP. The kubelet reports the new address some time later.
 #[test]
-fn a_node_whose_address_changes_under_its_agent_stays_a_member() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
+fn node_ip_change_keeps_membership() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
         add_services(&lab).await?;
-        each_address_is_on_one_node(&lab, "at first").await?;
+        check_single_owners(&lab, "at first").await?;
+
         let renew = "ip address del 10.31.188.11/16 dev eth0; ip address add 10.31.188.111/16 dev eth0
             ip route replace default via 10.31.254.251";
         lab.exec("w11", ["sh", "-ec", renew]).await?;
-        each_address_is_on_one_node(&lab, "w11 has another address").await?;
+        check_single_owners(&lab, "w11 has another address").await?;
+
         let status = json!({"addresses": [{"type": "InternalIP", "address": "10.31.188.111"}]});
         lab.patch_status("node", "", &lab.node("w11")?.name, status).await?;
-        each_address_is_on_one_node(&lab, "its Node says so").await?;
-        // Agents that start join it there.
+        check_single_owners(&lab, "its Node says so").await?;
+
+        // An agent that starts joins w11 at the new address.
         scene.agent("w12")?.stop().await?;
         lab.start_agent("w12").await?;
-        each_address_is_on_one_node(&lab, "w12's agent is another one").await?;
-        let gone = format!("member gone node={}", lab.node("w11")?.name);
+        check_single_owners(&lab, "w12's agent is another one").await?;
+
+        let gone_message = format!("member gone node={}", lab.node("w11")?.name);
         for node in ["m", "w12"] {
             let log = scene.agent(node)?.log();
-            ensure!(!log.contains(&gone), "{node}:\n{log}");
+            ensure!(!log.contains(&gone_message), "{node}:\n{log}");
         }
-        holds_and_fails_over(&lab, &scene).await
+        check_failover(&lab, &scene).await
     })
 }
 
 #[test]
-fn nodes_that_turn_to_ipv6_first_one_by_one_stay_members() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
+fn rolling_switch_to_ipv6_keeps_membership() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
         add_services(&lab).await?;
         for node in lab.nodes() {
             let addresses = [node.ipv6.to_string(), node.ipv4.to_string()];
@@ -185,75 +209,82 @@ fn nodes_that_turn_to_ipv6_first_one_by_one_stay_members() -> Result<()> {
                 .await?;
             scene.agent(&node.ns)?.stop().await?;
             let host = node.ipv6.to_string();
-            lab.start_agent_with(&node.ns, &[("PURELB_HOST", &host)]).await?;
-            wait_until("its agent is ready", SOON, async || {
-                let ready = scene.agent_says(&node.ns, "/readyz").await?;
+            lab.start_agent_with_env(&node.ns, &[("PURELB_HOST", &host)]).await?;
+
+            wait_until("its agent is ready", WAIT_TIMEOUT, async || {
+                let ready = scene.agent_health(&node.ns, "/readyz").await?;
                 ensure!(ready.status == 200, "{ready:?}");
                 Ok(())
             })
             .await?;
-            each_address_is_on_one_node(&lab, &format!("{} has turned", node.ns)).await?;
+            check_single_owners(&lab, &format!("{} has turned", node.ns)).await?;
         }
-        holds_and_fails_over(&lab, &scene).await
+        check_failover(&lab, &scene).await
     })
 }
 
 #[test]
-fn nodes_with_ipv6_addresses_only_fail_over_alike() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
+fn ipv6_only_nodes_fail_over() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
         for node in lab.nodes() {
             scene.agent(&node.ns)?.stop().await?;
             let status = json!({"addresses": [{"type": "InternalIP", "address": node.ipv6}]});
             lab.patch_status("node", "", &node.name, status).await?;
         }
+
         let mut agents = Vec::new();
         for node in lab.nodes() {
             let host = node.ipv6.to_string();
-            agents.push(lab.start_agent_with(&node.ns, &[("PURELB_HOST", &host)]).await?);
+            agents.push(lab.start_agent_with_env(&node.ns, &[("PURELB_HOST", &host)]).await?);
         }
-        scene.settled("w11").await?;
-        // They started at once, and agreed before any of them took it.
+        scene.wait_for_owner("w11").await?;
+
+        // The agents started together, and agreed on the owner before one announced the address.
         let logs: Vec<String> = agents.iter().map(e2e::Process::log).collect();
         let since_start = logs.iter().filter_map(|log| log.rsplit(" starts version=").next());
         let announced = since_start.filter(|log| log.contains("announcing service=default/web"));
         ensure!(announced.count() == 1, "{}", logs.join("\n"));
-        holds_and_fails_over(&lab, &scene).await
+        check_failover(&lab, &scene).await
     })
 }
 
 #[test]
-fn an_agent_with_another_key_is_let_in_by_nobody_and_announces_nothing() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
+fn agent_with_wrong_key_announces_nothing() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
         // The rightful owner may be the one with the wrong key.
         scene.agent("w11")?.stop().await?;
-        scene.settled("w12").await?;
-        let probe = scene.probe(Protocol::Flow, Duration::from_millis(1))?;
-        let stranger = lab.start_agent_with("w11", &[("ML_GROUP", KEY)]).await?;
-        let told = async || {
+        scene.wait_for_owner("w12").await?;
+        let probe = scene.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?;
+
+        let wrong_key_agent = lab.start_agent_with_env("w11", &[("ML_GROUP", OTHER_KEY)]).await?;
+        let logs_rejection = async || {
             ensure!(
-                stranger.log().contains("does not let this node in"),
+                wrong_key_agent.log().contains("does not let this node in"),
                 "{}",
-                stranger.log()
+                wrong_key_agent.log()
             );
             Ok(())
         };
-        wait_until("it says why", SOON, told).await?;
-        stays("w12 alone holds it", Duration::from_secs(6), async || {
-            scene.is_held_by("w12").await
+        wait_until("it says why", WAIT_TIMEOUT, logs_rejection).await?;
+
+        assert_stays("w12 alone holds it", Duration::from_secs(6), async || {
+            scene.check_sole_owner("w12").await
         })
         .await?;
-        let ready = scene.agent_says("w11", "/readyz").await?;
+
+        let ready = scene.agent_health("w11", "/readyz").await?;
         ensure!(ready.status == 503 && ready.body.contains("ML_GROUP"), "{ready:?}");
         ensure!(
-            scene.agent_says("w12", "/readyz").await?.status == 200,
+            scene.agent_health("w12", "/readyz").await?.status == 200,
             "w12 is not ready"
         );
         ensure!(
-            scene.agent_says("w11", "/healthz").await?.status == 200,
+            scene.agent_health("w11", "/healthz").await?.status == 200,
             "w11 is not healthy"
         );
+
         let refused = scene.metric("w12", "purelb_gossip_refused_total").await?;
         ensure!(refused > 0.0, "w12 counted no packet of the stranger");
         ensure!(
@@ -263,13 +294,19 @@ fn an_agent_with_another_key_is_let_in_by_nobody_and_announces_nothing() -> Resu
         let log = scene.agent("w12")?.log();
         let times = log.matches("gossip packet that does not decrypt").count();
         ensure!(times == 1, "w12 told it {times} times:\n{log}");
+
         let report = probe.stop().await?;
         println!("beside a stranger: {report}");
         ensure!(report.lost == 0, "{report}");
-        let times = stranger.log().matches("does not let this node in").count();
-        ensure!(times == 2, "told {times} times of two peers:\n{}", stranger.log());
-        stranger.stop().await?;
+        let times = wrong_key_agent.log().matches("does not let this node in").count();
+        ensure!(
+            times == 2,
+            "told {times} times of two peers:\n{}",
+            wrong_key_agent.log()
+        );
+
+        wrong_key_agent.stop().await?;
         lab.start_agent("w11").await?;
-        scene.settled("w11").await
+        scene.wait_for_owner("w11").await
     })
 }

@@ -1,6 +1,6 @@
-//! Networks that fail by halves: who announces meanwhile, and that it ends with one owner.
+//! Partial network failures: which nodes announce meanwhile, and that one owner remains afterwards.
 //!
-//! Rules in the nodes' own firewalls cut single conversations here: cables that are cut are in `failover`.
+//! Rules in the nodes' firewalls block single conversations. Cut cables are tested in `failover`.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -8,48 +8,49 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, Options, Process, Protocol, Scene, stays, wait_until};
+use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, Process, assert_stays, wait_until};
 
 use crate::conflicts;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Many times what a take-over takes.
-const FAILED_OVER: Duration = Duration::from_secs(3);
-const TICK: Duration = Duration::from_millis(5);
+const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Gossip and the standby watch; what asks kernels, ARP, is cut with them.
-const PEERS: &[&str] = &[
+/// Gossip and heartbeats. ARP probes of the peers' kernels are blocked with them.
+const PEER_TRAFFIC: &[&str] = &[
     "meta l4proto { tcp, udp } th dport { 7934, 7935 }",
     "meta l4proto { tcp, udp } th sport { 7934, 7935 }",
 ];
 /// Packets from the API server.
-const API: &[&str] = &["tcp sport 6443"];
-const EVERYTHING: &[&str] = &[""];
+const API_TRAFFIC: &[&str] = &["tcp sport 6443"];
+const ALL_TRAFFIC: &[&str] = &[""];
 
-/// From now on a node's firewall drops what it gets from other nodes, as far as one of `parts` says. What it forwards for
-/// others goes on.
-async fn drop_from(lab: &Lab, node: &str, sources: &[&str], parts: &[&str]) -> Result<()> {
+/// Makes a node's firewall drop packets from other nodes that fit one of `matches`. Forwarded packets still pass.
+async fn drop_from(lab: &Lab, node: &str, sources: &[&str], matches: &[&str]) -> Result<()> {
     let mut rules = String::from("table inet cut {\n chain input {\n type filter hook input priority -300\n");
     for source in sources {
         let source = lab.node(source)?.ipv4;
-        for part in parts {
-            writeln!(rules, "ip saddr {source} {part} drop")?;
+        for expression in matches {
+            writeln!(rules, "ip saddr {source} {expression} drop")?;
         }
     }
     rules.push_str("}\n}\n");
-    if parts != API {
+
+    if matches != API_TRAFFIC {
         rules.push_str("table arp cut {\n chain input {\n type filter hook input priority 0\n");
         for source in sources {
             writeln!(rules, "arp saddr ether {} drop", lab.node(source)?.mac())?;
         }
         rules.push_str("}\n}\n");
     }
+
     let file = format!("/run/lab/cut-{node}.nft");
-    std::fs::write(lab.outside(&file), rules)?;
+    std::fs::write(lab.host_path(&file), rules)?;
     lab.exec(node, ["nft", "-f", &file]).await.map(drop)
 }
 
-async fn mend(lab: &Lab, nodes: &[&str]) -> Result<()> {
+async fn heal_partition(lab: &Lab, nodes: &[&str]) -> Result<()> {
     for node in nodes {
         lab.exec(node, ["nft", "delete", "table", "inet", "cut"]).await?;
         lab.exec(node, ["sh", "-c", "nft delete table arp cut 2>/dev/null || true"])
@@ -58,22 +59,23 @@ async fn mend(lab: &Lab, nodes: &[&str]) -> Result<()> {
     Ok(())
 }
 
-async fn version(lab: &Lab) -> Result<String> {
+async fn service_resource_version(lab: &Lab) -> Result<String> {
     lab.kubectl(["get", "service", "web", "-o", "jsonpath={.metadata.resourceVersion}"])
         .await
 }
 
 #[test]
-fn each_half_of_a_split_cluster_has_an_owner_and_the_whole_one_again() -> Result<()> {
-    let four = Options {
+fn split_cluster_heals_to_one_owner() -> Result<()> {
+    let options = LabOptions {
         nodes: 4,
-        ..Options::default()
+        ..LabOptions::default()
     };
-    Lab::run(four, async |lab| {
-        let scene = Scene::start(&lab).await?;
+    Lab::run(options, async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+
         let names: Vec<&str> = lab.nodes().iter().map(|node| node.name.as_str()).collect();
-        let vip = IpAddr::V4(e2e::scene::VIP);
-        let order = decisions::placement::election::order(names.iter().copied(), vip);
+        let vip = IpAddr::V4(e2e::fixture::VIP);
+        let order = decisions::placement::election::rank_nodes(names.iter().copied(), vip);
         let ns = |name: &str| {
             lab.nodes()
                 .iter()
@@ -84,47 +86,52 @@ fn each_half_of_a_split_cluster_has_an_owner_and_the_whole_one_again() -> Result
         let [first, second, third, fourth] = &order[..] else {
             unreachable!("four nodes")
         };
-        scene.settled(first).await?;
-        // The best two are torn apart.
+        scene.wait_for_owner(first).await?;
+
+        // Separate the two best candidates.
         for (node, others) in [
             (first, [second.as_str(), fourth]),
             (third, [second, fourth]),
             (second, [first, third]),
             (fourth, [first, third]),
         ] {
-            drop_from(&lab, node, &others, PEERS).await?;
+            drop_from(&lab, node, &others, PEER_TRAFFIC).await?;
         }
-        wait_until("the other half has an owner", FAILED_OVER, async || {
-            scene.holds(second, true).await
+        wait_until("the other half has an owner", MAX_FAILOVER_TIME, async || {
+            scene.check_vip(second, true).await
         })
         .await?;
-        // The last announcing node is written once, and not by turns.
+
+        // The annotation is written once, and does not flap between the two owners.
         let name = &lab.node(second)?.name;
-        wait_until("the Service says so", SOON, async || {
+        wait_until("the Service says so", WAIT_TIMEOUT, async || {
             let path = r"jsonpath={.metadata.annotations.purelb\.io/announcing-IPv4}";
-            let said = lab.kubectl(["get", "service", "web", "-o", path]).await?;
-            ensure!(said.contains(name.as_str()), "{said}");
+            let annotation = lab.kubectl(["get", "service", "web", "-o", path]).await?;
+            ensure!(annotation.contains(name.as_str()), "{annotation}");
             Ok(())
         })
         .await?;
-        let before = version(&lab).await?;
-        stays("each half has its own", Duration::from_secs(4), async || {
+
+        let before = service_resource_version(&lab).await?;
+        assert_stays("each half has its own", Duration::from_secs(4), async || {
             for (node, expected) in [(first, true), (second, true), (third, false), (fourth, false)] {
-                scene.holds(node, expected).await?;
+                scene.check_vip(node, expected).await?;
             }
             Ok(())
         })
         .await?;
-        let after = version(&lab).await?;
+        let after = service_resource_version(&lab).await?;
         ensure!(before == after, "it is written by turns: {before}, {after}");
-        mend(&lab, &order.iter().map(String::as_str).collect::<Vec<_>>()).await?;
-        scene.settled(first).await?;
-        stays("there is one owner", Duration::from_secs(2), async || {
-            scene.is_held_by(first).await
+
+        heal_partition(&lab, &order.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+        scene.wait_for_owner(first).await?;
+        assert_stays("there is one owner", Duration::from_secs(2), async || {
+            scene.check_sole_owner(first).await
         })
         .await?;
-        // The client is where the owner is, whomever it heard last meanwhile.
-        let probe = scene.probe(Protocol::Udp, TICK)?;
+
+        // The client reaches the owner, whichever node it last received gratuitous ARP from.
+        let probe = scene.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let report = probe.stop().await?;
         println!("whole again: {report}");
@@ -134,38 +141,43 @@ fn each_half_of_a_split_cluster_has_an_owner_and_the_whole_one_again() -> Result
 }
 
 #[test]
-fn without_the_api_server_addresses_stay_and_still_fail_over() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
-        // One node alone has lost it: nothing moves.
-        let probe = scene.probe(Protocol::Udp, TICK)?;
-        drop_from(&lab, "w11", &["m"], API).await?;
-        stays("w11 alone holds it", Duration::from_secs(3), async || {
-            scene.is_held_by("w11").await
+fn failover_works_without_api_server() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+
+        // Only one node loses the API server: nothing moves.
+        let probe = scene.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        drop_from(&lab, "w11", &["m"], API_TRAFFIC).await?;
+        assert_stays("w11 alone holds it", Duration::from_secs(3), async || {
+            scene.check_sole_owner("w11").await
         })
         .await?;
-        // All have, as when it is down, and a node dies.
+
+        // All nodes lose it, as when it is down, and then a node dies.
         for node in ["m", "w12"] {
-            drop_from(&lab, node, &["m"], API).await?;
+            drop_from(&lab, node, &["m"], API_TRAFFIC).await?;
         }
-        stays("w11 alone holds it", Duration::from_secs(1), async || {
-            scene.is_held_by("w11").await
+        assert_stays("w11 alone holds it", Duration::from_secs(1), async || {
+            scene.check_sole_owner("w11").await
         })
         .await?;
+
         let report = probe.stop().await?;
         println!("API server out of reach: {report}");
         ensure!(report.lost == 0, "{report}");
-        lab.cut("w11").await?;
-        let taken_over = async || scene.holds("w12", true).await;
-        wait_until("w12 takes over", FAILED_OVER, taken_over).await?;
-        lab.uncut("w11").await?;
-        scene.settled("w11").await?;
-        mend(&lab, &["m", "w11", "w12"]).await?;
-        wait_until("the Service says who announces", SOON, async || {
-            let shown = lab
+
+        lab.unplug("w11").await?;
+        let taken_over = async || scene.check_vip("w12", true).await;
+        wait_until("w12 takes over", MAX_FAILOVER_TIME, taken_over).await?;
+        lab.plug_in("w11").await?;
+        scene.wait_for_owner("w11").await?;
+
+        heal_partition(&lab, &["m", "w11", "w12"]).await?;
+        wait_until("the Service says who announces", WAIT_TIMEOUT, async || {
+            let annotations = lab
                 .kubectl(["get", "service", "web", "-o", "jsonpath={.metadata.annotations}"])
                 .await?;
-            ensure!(shown.contains("188-11.k8s.tcinternal,eth0"), "{shown}");
+            ensure!(annotations.contains("188-11.k8s.tcinternal,eth0"), "{annotations}");
             Ok(())
         })
         .await
@@ -174,16 +186,17 @@ fn without_the_api_server_addresses_stay_and_still_fail_over() -> Result<()> {
 
 /// The local ports of a program's connections to the API server.
 fn ports_to_api_server(program: &Process) -> Result<Vec<u16>> {
-    let own = format!("/proc/{}", program.pid());
+    let proc_dir = format!("/proc/{}", program.pid());
     let mut sockets = BTreeSet::new();
-    for file in std::fs::read_dir(format!("{own}/fd"))? {
+    for file in std::fs::read_dir(format!("{proc_dir}/fd"))? {
         // A file may be closed meanwhile.
         if let Ok(target) = std::fs::read_link(file?.path()) {
             sockets.insert(target.to_string_lossy().into_owned());
         }
     }
+
     let mut ports = Vec::new();
-    for line in std::fs::read_to_string(format!("{own}/net/tcp"))?.lines().skip(1) {
+    for line in std::fs::read_to_string(format!("{proc_dir}/net/tcp"))?.lines().skip(1) {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [_, local, remote, state, ..] = fields[..] else {
             continue;
@@ -198,31 +211,33 @@ fn ports_to_api_server(program: &Process) -> Result<Vec<u16>> {
     Ok(ports)
 }
 
-/// From now on a program hears nothing over the connections to the API server that it has, as if the server had lost power: nobody closes
+/// Drops all packets of a program's open connections to the API server, as if the server had lost power without closing
 /// them. New connections work, as they do when another API server takes over.
 async fn silence_connections(lab: &Lab, ns: &str, program: &Process) -> Result<()> {
     let ports = ports_to_api_server(program)?;
     ensure!(ports.len() >= 4, "{} has few connections: {ports:?}", program.name());
     let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
+
     let rules = format!(
         "table inet silence {{ chain input {{ type filter hook input priority -300\n tcp sport 6443 tcp dport {{ {} }} drop\n}}\n}}\n",
         ports.join(", ")
     );
     let file = format!("/run/lab/silence-{ns}.nft");
-    std::fs::write(lab.outside(&file), rules)?;
+    std::fs::write(lab.host_path(&file), rules)?;
     lab.exec(ns, ["nft", "-f", &file]).await.map(drop)
 }
 
 /// The watches of the Lease, the Services and everything else are dead, and none ends with an error. The kernel finds out within 20 s.
 #[test]
-fn a_service_gets_its_address_soon_after_an_api_server_lost_power() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
+fn allocation_resumes_after_api_power_loss() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
         silence_connections(&lab, "allocator", &scene.product.allocator).await?;
         for (node, agent) in &scene.product.agents {
             silence_connections(&lab, node, agent).await?;
         }
-        let began = std::time::Instant::now();
+
+        let started = std::time::Instant::now();
         lab.apply(
             "{apiVersion: v1, kind: Service, metadata: {name: late, annotations: {purelb.io/service-group: segment}}, \
              spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80}]}}",
@@ -235,12 +250,14 @@ fn a_service_gets_its_address_soon_after_an_api_server_lost_power() -> Result<()
             Ok(address)
         })
         .await?;
-        println!("an address after {:?}", began.elapsed());
+        println!("an address after {:?}", started.elapsed());
+
         wait_until("a node announces it", Duration::from_mins(1), async || {
-            lab.get("client", &format!("http://{address}/")).await
+            lab.http_get("client", &format!("http://{address}/")).await
         })
         .await?;
-        println!("announced after {:?}", began.elapsed());
+        println!("announced after {:?}", started.elapsed());
+
         let log = scene.product.allocator.log();
         ensure!(!log.contains("lost the Lease"), "{log}");
         Ok(())
@@ -263,18 +280,19 @@ webhooks:
 
 /// The API server drops a write if its client hangs up. So a client that gives up before the server never writes anything.
 #[test]
-fn a_service_gets_its_address_though_each_write_takes_over_ten_seconds() -> Result<()> {
-    let options = Options {
-        is_api_server_its_own: true,
-        ..Options::one_node()
+fn allocation_survives_slow_webhooks() -> Result<()> {
+    let options = LabOptions {
+        dedicated_api_server: true,
+        ..LabOptions::one_node()
     };
     Lab::run(options, async |lab| {
-        let _webhook = lab.in_network("m", || std::net::TcpListener::bind("127.0.0.1:9443"))??;
+        let _webhook = lab.in_netns("m", || std::net::TcpListener::bind("127.0.0.1:9443"))??;
         // Validating webhooks run after mutating ones, so their delays add up.
         for kind in ["Mutating", "Validating"] {
             let webhook = SILENT_WEBHOOK.replace("Validating", kind);
             lab.apply(&format!("{webhook}  timeoutSeconds: 6")).await?;
         }
+
         lab.install().await?;
         lab.apply(
             "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: default, namespace: purelb}, \
@@ -282,7 +300,8 @@ fn a_service_gets_its_address_though_each_write_takes_over_ten_seconds() -> Resu
         )
         .await?;
         lab.start_allocator().await?;
-        let began = std::time::Instant::now();
+
+        let started = std::time::Instant::now();
         lab.apply(
             "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {type: LoadBalancer, ports: [{port: 80}]}}",
         )
@@ -290,7 +309,7 @@ fn a_service_gets_its_address_though_each_write_takes_over_ten_seconds() -> Resu
         let assigned = "--for=jsonpath={.status.loadBalancer.ingress[0].ip}=10.200.0.1";
         lab.kubectl(["wait", "service/web", assigned, "--timeout=60s"]).await?;
         ensure!(
-            began.elapsed() >= Duration::from_secs(12),
+            started.elapsed() >= Duration::from_secs(12),
             "the webhooks delayed nothing"
         );
         Ok(())
@@ -299,15 +318,16 @@ fn a_service_gets_its_address_though_each_write_takes_over_ten_seconds() -> Resu
 
 /// The API server answers 500 if it cannot call a required webhook.
 #[test]
-fn a_broken_webhook_of_one_namespace_delays_no_other_service() -> Result<()> {
-    let options = Options {
-        is_api_server_its_own: true,
-        ..Options::one_node()
+fn broken_webhook_delays_only_its_namespace() -> Result<()> {
+    let options = LabOptions {
+        dedicated_api_server: true,
+        ..LabOptions::one_node()
     };
     Lab::run(options, async |lab| {
         let webhook = SILENT_WEBHOOK.replace("Ignore", "Fail");
         let selector = "namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: broken}}";
         lab.apply(&format!("{webhook}  {selector}")).await?;
+
         lab.install().await?;
         lab.kubectl(["create", "namespace", "broken"]).await?;
         lab.apply(
@@ -315,6 +335,7 @@ fn a_broken_webhook_of_one_namespace_delays_no_other_service() -> Result<()> {
              spec: {remote: {v4pool: {subnet: 10.200.0.0/24, pool: 10.200.0.0/24}}}}",
         )
         .await?;
+
         let service = |namespace: &str, number: u32| {
             format!(
                 "{{apiVersion: v1, kind: Service, metadata: {{name: web-{number}, namespace: {namespace}}}, \
@@ -325,11 +346,13 @@ fn a_broken_webhook_of_one_namespace_delays_no_other_service() -> Result<()> {
             lab.apply(&service("broken", number)).await?;
         }
         lab.apply(&service("default", 0)).await?;
+
         lab.start_allocator().await?;
         let assigned = "--for=jsonpath={.status.loadBalancer.ingress[0].ip}";
         lab.kubectl(["wait", "service/web-0", assigned, "--timeout=40s"])
             .await?;
-        wait_until("an event names the webhook", SOON, async || {
+
+        wait_until("an event names the webhook", WAIT_TIMEOUT, async || {
             let events = lab
                 .kubectl(["get", "events", "-n", "broken", "--field-selector=reason=NotWritten"])
                 .await?;
@@ -337,6 +360,7 @@ fn a_broken_webhook_of_one_namespace_delays_no_other_service() -> Result<()> {
             Ok(())
         })
         .await?;
+
         lab.kubectl(["delete", "validatingwebhookconfiguration", "silent"])
             .await?;
         lab.kubectl(["wait", "services", "--all", "-n", "broken", assigned, "--timeout=90s"])
@@ -347,15 +371,15 @@ fn a_broken_webhook_of_one_namespace_delays_no_other_service() -> Result<()> {
 
 /// As when a DHCP server gives a node another address.
 #[test]
-fn metrics_are_served_on_the_address_that_a_node_has_now() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
+fn metrics_follow_node_ip_change() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
         scene.metric("w12", "purelb_k8s_client_updates_total").await?;
         let change = "ip address del 10.31.188.12/16 dev eth0; ip address add 10.31.188.112/16 brd + dev eth0; \
                       ip route replace default via 10.31.254.251";
         lab.exec("w12", ["sh", "-ec", change]).await?;
-        wait_until("metrics have moved", SOON, async || {
-            let answer = lab.get("client", "http://10.31.188.112:7472/metrics").await?;
+        wait_until("metrics have moved", WAIT_TIMEOUT, async || {
+            let answer = lab.http_get("client", "http://10.31.188.112:7472/metrics").await?;
             ensure!(answer.status == 200, "{}", answer.body);
             Ok(())
         })
@@ -364,21 +388,24 @@ fn metrics_are_served_on_the_address_that_a_node_has_now() -> Result<()> {
 }
 
 #[test]
-fn an_owner_that_lost_its_peers_keeps_its_address_beside_theirs_until_they_meet() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
-        drop_from(&lab, "w11", &["m", "w12"], PEERS).await?;
-        let taken_over = async || scene.holds("w12", true).await;
-        wait_until("w12 takes over", FAILED_OVER, taken_over).await?;
-        stays(
+fn owner_without_peers_keeps_vip() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+
+        drop_from(&lab, "w11", &["m", "w12"], PEER_TRAFFIC).await?;
+        let taken_over = async || scene.check_vip("w12", true).await;
+        wait_until("w12 takes over", MAX_FAILOVER_TIME, taken_over).await?;
+        assert_stays(
             "w11 has the API server and keeps it",
             Duration::from_secs(3),
-            async || scene.holds("w11", true).await,
+            async || scene.check_vip("w11", true).await,
         )
         .await?;
-        mend(&lab, &["w11"]).await?;
-        scene.settled("w11").await?;
-        let probe = scene.probe(Protocol::Udp, TICK)?;
+
+        heal_partition(&lab, &["w11"]).await?;
+        scene.wait_for_owner("w11").await?;
+
+        let probe = scene.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let report = probe.stop().await?;
         println!("met again: {report}");
@@ -387,26 +414,28 @@ fn an_owner_that_lost_its_peers_keeps_its_address_beside_theirs_until_they_meet(
     })
 }
 
-/// Takes most of a minute: half of one is what an agent waits.
+/// Takes most of a minute, since an isolated agent waits for 30 s.
 #[test]
-fn an_owner_that_reaches_nobody_lets_go_and_comes_back() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
-        drop_from(&lab, "w11", &["m", "w12"], EVERYTHING).await?;
-        let taken_over = async || scene.holds("w12", true).await;
-        wait_until("w12 takes over", FAILED_OVER, taken_over).await?;
-        stays("w11 waits", Duration::from_secs(10), async || {
-            scene.holds("w11", true).await
+fn isolated_owner_withdraws_and_returns() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+        drop_from(&lab, "w11", &["m", "w12"], ALL_TRAFFIC).await?;
+        let taken_over = async || scene.check_vip("w12", true).await;
+        wait_until("w12 takes over", MAX_FAILOVER_TIME, taken_over).await?;
+
+        assert_stays("w11 waits", Duration::from_secs(10), async || {
+            scene.check_vip("w11", true).await
         })
         .await?;
-        let let_go = async || scene.holds("w11", false).await;
-        wait_until("w11 lets go", Duration::from_mins(1), let_go).await?;
-        mend(&lab, &["w11"]).await?;
-        scene.settled("w11").await
+
+        let withdrawn = async || scene.check_vip("w11", false).await;
+        wait_until("w11 lets go", Duration::from_mins(1), withdrawn).await?;
+        heal_partition(&lab, &["w11"]).await?;
+        scene.wait_for_owner("w11").await
     })
 }
 
-const DUAL: &str = "
+const MULTI_SUBNET_GROUP: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: default, namespace: purelb}
@@ -418,12 +447,12 @@ spec:
     v6pool: {pool: 'fd00:10:31::c000-fd00:10:31::c0ff', subnet: 'fd00:10:31::/64'}
 ";
 
-/// The first address of a pool that w11 announces, by the election, with w12 or m standing by.
-fn first_of_w11(lab: &Lab, base: &str) -> Result<(IpAddr, String)> {
+/// Returns the first address of a pool that the election gives to w11, and its standby.
+fn first_vip_won_by_w11(lab: &Lab, base: &str) -> Result<(IpAddr, String)> {
     let names: Vec<&str> = lab.nodes().iter().map(|node| node.name.as_str()).collect();
     for last in 1..30_u32 {
         let vip: IpAddr = format!("{base}{last}").parse()?;
-        let order = decisions::placement::election::order(names.iter().copied(), vip);
+        let order = decisions::placement::election::rank_nodes(names.iter().copied(), vip);
         let ns = |name: Option<&&str>| {
             let mut nodes = lab.nodes().iter();
             nodes
@@ -439,19 +468,21 @@ fn first_of_w11(lab: &Lab, base: &str) -> Result<(IpAddr, String)> {
 
 /// A node loses all addresses of a family, or of one of two subnets on a link: IPv4 is the family of the gossip.
 #[test]
-fn a_family_or_subnet_that_a_node_loses_moves_its_vips_alone_and_comes_back() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn lost_family_or_subnet_moves_only_its_vips() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         for (node, last) in [("m", 1), ("w11", 11), ("w12", 12), ("client", 200)] {
             let second = format!("10.33.188.{last}/16");
             lab.exec(node, ["ip", "address", "add", &second, "brd", "+", "dev", "eth0"])
                 .await?;
         }
+
         lab.start_product().await?;
-        lab.apply(DUAL).await?;
-        let (v4, of_v4) = first_of_w11(&lab, "10.31.200.")?;
-        let (second, of_second) = first_of_w11(&lab, "10.33.200.")?;
-        let (v6, of_v6) = first_of_w11(&lab, "fd00:10:31::c00")?;
+        lab.apply(MULTI_SUBNET_GROUP).await?;
+
+        let (v4, v4_standby) = first_vip_won_by_w11(&lab, "10.31.200.")?;
+        let (second, second_standby) = first_vip_won_by_w11(&lab, "10.33.200.")?;
+        let (v6, v6_standby) = first_vip_won_by_w11(&lab, "fd00:10:31::c00")?;
         for (name, vip) in [("four", v4), ("second", second), ("six", v6)] {
             let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
             lab.apply(&format!(
@@ -460,90 +491,100 @@ fn a_family_or_subnet_that_a_node_loses_moves_its_vips_alone_and_comes_back() ->
             ))
             .await?;
         }
-        let held = async |vip: IpAddr, node: &str| lab.held_by(&vip.to_string(), Some("eth0"), &[node], SOON).await;
-        let settled = async || {
+
+        let wait_for_holder = async |vip: IpAddr, node: &str| {
+            lab.wait_for_holders(&vip.to_string(), Some("eth0"), &[node], WAIT_TIMEOUT)
+                .await
+        };
+        let wait_for_w11 = async || {
             for vip in [v4, second, v6] {
-                held(vip, "w11").await?;
+                wait_for_holder(vip, "w11").await?;
             }
             Ok::<_, anyhow::Error>(())
         };
-        settled().await?;
+        wait_for_w11().await?;
+
         // The loss, its repair, and the nodes of the three addresses meanwhile.
-        let back_v4 = "ip address add 10.31.188.11/16 brd + dev eth0; ip address add 10.33.188.11/16 brd + dev eth0; \
+        let restore_v4 = "ip address add 10.31.188.11/16 brd + dev eth0; ip address add 10.33.188.11/16 brd + dev eth0; \
                        ip route replace default via 10.31.254.251";
-        let back_v6 = "ip address add fd00:10:31::188:11/64 dev eth0 nodad; \
+        let restore_v6 = "ip address add fd00:10:31::188:11/64 dev eth0 nodad; \
                        ip -6 route replace default via fd00:10:31::254:251";
-        for (name, lost, back, at) in [
+        for (name, remove, restore, expected_holders) in [
             (
                 "IPv4, the gossip's",
                 "ip -4 address flush dev eth0",
-                back_v4,
-                [&*of_v4, &*of_second, "w11"],
+                restore_v4,
+                [&*v4_standby, &*second_standby, "w11"],
             ),
             (
                 "IPv6",
                 "ip -6 address flush dev eth0 scope global",
-                back_v6,
-                ["w11", "w11", &*of_v6],
+                restore_v6,
+                ["w11", "w11", &*v6_standby],
             ),
             (
                 "the second subnet",
                 "ip address del 10.33.188.11/16 dev eth0",
                 "ip address add 10.33.188.11/16 brd + dev eth0",
-                ["w11", &*of_second, "w11"],
+                ["w11", &*second_standby, "w11"],
             ),
         ] {
             println!("{name} is lost");
-            lab.exec("w11", ["sh", "-ec", lost]).await?;
-            for (vip, node) in [v4, second, v6].into_iter().zip(at) {
-                held(vip, node).await?;
+            lab.exec("w11", ["sh", "-ec", remove]).await?;
+            for (vip, node) in [v4, second, v6].into_iter().zip(expected_holders) {
+                wait_for_holder(vip, node).await?;
             }
-            stays("each is on one node", Duration::from_secs(4), async || {
-                for (vip, node) in [v4, second, v6].into_iter().zip(at) {
-                    let holders = lab.holders(&vip.to_string(), Some("eth0")).await?;
+
+            assert_stays("each is on one node", Duration::from_secs(4), async || {
+                for (vip, node) in [v4, second, v6].into_iter().zip(expected_holders) {
+                    let holders = lab.nodes_with_address(&vip.to_string(), Some("eth0")).await?;
                     ensure!(holders == [node], "{name}: {vip} on {holders:?}, not on {node}");
                 }
                 Ok(())
             })
             .await?;
-            lab.exec("w11", ["sh", "-ec", back]).await?;
-            settled().await?;
+
+            lab.exec("w11", ["sh", "-ec", restore]).await?;
+            wait_for_w11().await?;
         }
         Ok(())
     })
 }
 
-/// Somebody who is given the dead node's address, or takes it, answers pings for it: he has not its Ethernet address, nor the VIP.
+/// A host that has a dead node's IP address answers pings for it, but has neither its MAC address nor the VIP.
 #[test]
-fn a_host_with_the_address_of_a_dead_node_does_not_keep_its_vips() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = Scene::start(&lab).await?;
+fn host_with_dead_nodes_ip_cannot_block_failover() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
         let owner = lab.node("w11")?.ipv4;
-        let take = format!("sysctl -qw net.ipv4.conf.all.arp_ignore=1; ip address add {owner}/32 dev lo");
-        lab.exec("client", ["sh", "-ec", &take]).await?;
-        let shown = lab
+        let take_ip_script = format!("sysctl -qw net.ipv4.conf.all.arp_ignore=1; ip address add {owner}/32 dev lo");
+        lab.exec("client", ["sh", "-ec", &take_ip_script]).await?;
+
+        let link = lab
             .exec("client", ["ip", "-brief", "link", "show", "dev", "eth0"])
             .await?;
-        let shown = shown.split_whitespace().nth(2).context("no Ethernet address")?;
+        let mac_text = link.split_whitespace().nth(2).context("no Ethernet address")?;
         let mut mac = [0; 6];
-        for (byte, text) in mac.iter_mut().zip(shown.split(':')) {
+        for (byte, text) in mac.iter_mut().zip(mac_text.split(':')) {
             *byte = u8::from_str_radix(text, 16)?;
         }
         let claim = lbnodeagent::vips::neighbor::gratuitous_arp_request(mac, owner);
+
         let claiming = async {
             loop {
-                // Before the standby has judged the owner, and for as long as this takes.
-                if let Err(error) = conflicts::send(&lab, "client", &claim) {
+                // Begins before the standby declares the owner dead, and lasts until the test ends.
+                if let Err(error) = conflicts::send_frame(&lab, "client", &claim) {
                     return error;
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        lab.cut("w11").await?;
-        let taken_over = async || scene.holds("w12", true).await;
+
+        lab.unplug("w11").await?;
+        let taken_over = async || scene.check_vip("w12", true).await;
         tokio::select! {
             error = claiming => Err(error),
-            result = wait_until("w12 takes over", FAILED_OVER, taken_over) => result,
+            result = wait_until("w12 takes over", MAX_FAILOVER_TIME, taken_over) => result,
         }
     })
 }

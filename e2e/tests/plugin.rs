@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, Options, wait_until};
+use e2e::{Lab, LabOptions, wait_until};
 use serde_json::Value;
 
 /// Far more than anything here takes: the machine may be busy.
-const SOON: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 const OBJECTS: &str = "
 apiVersion: purelb.io/v2
@@ -44,7 +44,7 @@ spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 53, protocol: UD
 ";
 
 /// Objects with one fault each.
-const BROKEN: &str = "
+const BROKEN_OBJECTS: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: misspelt, annotations: {purelb.io/service-groups: routed}}
@@ -126,37 +126,40 @@ spec:
     spec: {containers: [{name: controller, image: quay.io/metallb/controller}]}
 ";
 
-/// Asks for more than there is; applied when the one address is taken.
-const SECOND: &str = "
+/// Requests an address from a full pool. Applied after the pool's only address is taken.
+const OVERFLOW_SERVICE: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: second, annotations: {purelb.io/service-group: small}}
 spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80}]}
 ";
 
-/// Findings of `check`: code, object and sentence of each.
-async fn check(lab: &Lab) -> Result<(Vec<(String, String, String)>, i32)> {
-    let output = lab.purelb(["check", "-o", "json"]).await?;
+/// Returns the code, object and message of each finding of `check`, and its exit code.
+async fn run_check(lab: &Lab) -> Result<(Vec<(String, String, String)>, i32)> {
+    let output = lab.run_plugin(["check", "-o", "json"]).await?;
     let report: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
     let text = |finding: &Value, field: &str| finding[field].as_str().unwrap_or_default().to_owned();
     let findings = report["findings"].as_array().context("no findings")?.iter();
     let findings = findings.map(|finding| (text(finding, "code"), text(finding, "object"), text(finding, "message")));
-    Ok((findings.collect(), code(&output)?))
+    Ok((findings.collect(), exit_code(&output)?))
 }
 
-fn code(output: &e2e::Output) -> Result<i32> {
+fn exit_code(output: &e2e::ProcessOutput) -> Result<i32> {
     output.status.code().context("it was ended by a signal")
 }
 
-/// Waits until `check` finds all of these, each a code, an object and a part of the sentence.
-async fn finds(lab: &Lab, expected: &[(&str, &str, &str)]) -> Result<()> {
-    wait_until(&format!("check finds {expected:?}"), SOON, async || {
-        let (found, code) = check(lab).await?;
+/// Waits until `check` reports all of these, each a code, an object and a part of the message.
+async fn wait_for_findings(lab: &Lab, expected: &[(&str, &str, &str)]) -> Result<()> {
+    wait_until(&format!("check finds {expected:?}"), WAIT_TIMEOUT, async || {
+        let (found, code) = run_check(lab).await?;
         for (name, object, part) in expected {
-            let is_it = |(code, of, message): &(String, String, String)| {
-                code == name && of.contains(object) && message.contains(part)
+            let matches = |(code, subject, message): &(String, String, String)| {
+                code == name && subject.contains(object) && message.contains(part)
             };
-            ensure!(found.iter().any(is_it), "{name} {object} {part} is missing: {found:#?}");
+            ensure!(
+                found.iter().any(matches),
+                "{name} {object} {part} is missing: {found:#?}"
+            );
         }
         ensure!(code == 1, "exit code {code}");
         Ok(())
@@ -164,22 +167,22 @@ async fn finds(lab: &Lab, expected: &[(&str, &str, &str)]) -> Result<()> {
     .await
 }
 
-/// Waits until nothing is found, not so much as a note.
-async fn is_well(lab: &Lab) -> Result<()> {
-    wait_until("check finds nothing", SOON, async || {
-        let (found, code) = check(lab).await?;
+/// Waits until `check` reports nothing, not even a note.
+async fn wait_until_no_findings(lab: &Lab) -> Result<()> {
+    wait_until("check finds nothing", WAIT_TIMEOUT, async || {
+        let (found, code) = run_check(lab).await?;
         ensure!(found.is_empty() && code == 0, "{code}: {found:#?}");
         Ok(())
     })
     .await
 }
 
-/// Waits until `explain` says so, with this exit code: what has just been made may not be announced yet.
-async fn explain(lab: &Lab, what: &str, expected: i32, parts: &[&str]) -> Result<()> {
-    wait_until(&format!("{what} is explained"), SOON, async || {
-        let output = lab.purelb(["explain", what]).await?;
-        let said = code(&output)?;
-        ensure!(said == expected, "exit code {said}: {output:?}");
+/// Waits until `explain` prints these parts with this exit code. A new Service may not be announced yet.
+async fn wait_for_explanation(lab: &Lab, target: &str, expected: i32, parts: &[&str]) -> Result<()> {
+    wait_until(&format!("{target} is explained"), WAIT_TIMEOUT, async || {
+        let output = lab.run_plugin(["explain", target]).await?;
+        let actual = exit_code(&output)?;
+        ensure!(actual == expected, "exit code {actual}: {output:?}");
         for part in parts {
             ensure!(output.stdout.contains(part), "{part:?} is missing:\n{}", output.stdout);
         }
@@ -188,8 +191,8 @@ async fn explain(lab: &Lab, what: &str, expected: i32, parts: &[&str]) -> Result
     .await
 }
 
-async fn says(lab: &Lab, arguments: &[&str], parts: &[&str]) -> Result<String> {
-    let output = lab.purelb(arguments).await?.success()?;
+async fn check_output(lab: &Lab, arguments: &[&str], parts: &[&str]) -> Result<String> {
+    let output = lab.run_plugin(arguments).await?.into_stdout()?;
     for part in parts {
         ensure!(output.contains(part), "{arguments:?}: {part:?} is missing:\n{output}");
     }
@@ -197,36 +200,42 @@ async fn says(lab: &Lab, arguments: &[&str], parts: &[&str]) -> Result<String> {
 }
 
 #[test]
-fn a_healthy_cluster_is_called_so_and_what_is_broken_is_named() -> Result<()> {
-    Lab::run(Options::untouched(), async |lab| {
-        let nothing = lab.purelb(["status"]).await?;
+fn verbs_diagnose_healthy_and_broken_cluster() -> Result<()> {
+    Lab::run(LabOptions::fresh_api_server(), async |lab| {
+        let uninstalled = lab.run_plugin(["status"]).await?;
         ensure!(
-            code(&nothing)? == 2 && nothing.stderr.contains("nothing is installed"),
-            "{nothing:?}"
+            exit_code(&uninstalled)? == 2 && uninstalled.stderr.contains("nothing is installed"),
+            "{uninstalled:?}"
         );
-        says(&lab, &["check", "--pre"], &["is new enough", "all is well"]).await?;
+        check_output(&lab, &["check", "--pre"], &["is new enough", "all is well"]).await?;
+
         lab.install().await?;
         let product = lab.start_product().await?;
-        wait_until("the definitions are served", SOON, async || lab.apply(OBJECTS).await).await?;
-        lab.ready_pods("default", "app=web", 1).await?;
-        says(&lab, &["status", "--wait=60s"], &["all is well", "3/3 running"]).await?;
-        is_well(&lab).await?;
-        healthy(&lab).await?;
-        files(&lab).await?;
-        objects(&lab).await?;
-        configuration(&lab).await?;
-        // Programs that go, last: they do not come back.
+        wait_until("the definitions are served", WAIT_TIMEOUT, async || {
+            lab.apply(OBJECTS).await
+        })
+        .await?;
+        lab.wait_for_ready_pods("default", "app=web", 1).await?;
+        check_output(&lab, &["status", "--wait=60s"], &["all is well", "3/3 running"]).await?;
+
+        wait_until_no_findings(&lab).await?;
+        check_healthy_verbs(&lab).await?;
+        check_manifest_files(&lab).await?;
+        check_object_findings(&lab).await?;
+        check_agent_config_findings(&lab).await?;
+
+        // Stop programs last, since they do not come back.
         let w12 = &product.agents["w12"];
         w12.stop().await?;
         let name = lab.node("w12")?.name.clone();
-        finds(&lab, &[("PLB104", &name, "has stopped")]).await?;
+        wait_for_findings(&lab, &[("PLB104", &name, "has stopped")]).await?;
         product.agents["w11"].kill().await?;
-        finds(&lab, &[("PLB201", "tiny", "receive")]).await?;
+        wait_for_findings(&lab, &[("PLB201", "tiny", "receive")]).await?;
         product.allocator.kill().await?;
-        finds(&lab, &[("PLB102", "purelb-allocator", "renewed the Lease")]).await?;
-        let status = lab.purelb(["status"]).await?;
+        wait_for_findings(&lab, &[("PLB102", "purelb-allocator", "renewed the Lease")]).await?;
+        let status = lab.run_plugin(["status"]).await?;
         ensure!(
-            code(&status)? == 1 && status.stdout.contains("none is active"),
+            exit_code(&status)? == 1 && status.stdout.contains("none is active"),
             "{status:?}"
         );
         Ok(())
@@ -235,7 +244,7 @@ fn a_healthy_cluster_is_called_so_and_what_is_broken_is_named() -> Result<()> {
 
 /// Every verb on the healthy cluster.
 #[expect(clippy::too_many_lines, reason = "a list")]
-async fn healthy(lab: &Lab) -> Result<()> {
+async fn check_healthy_verbs(lab: &Lab) -> Result<()> {
     let vip = lab
         .kubectl([
             "get",
@@ -245,23 +254,31 @@ async fn healthy(lab: &Lab) -> Result<()> {
             "jsonpath={.status.loadBalancer.ingress[0].ip}",
         ])
         .await?;
-    says(
+
+    check_output(
         lab,
         &["vips"],
         &[&vip, "default/web", "default/dns-tcp +1", "shared (key dns)", "ok"],
     )
     .await?;
-    ensure!(says(lab, &["vips", "--problems"], &[]).await? == "no matching address\n");
-    ensure!(says(lab, &["services", "-o", "name"], &[]).await?.lines().count() == 2);
-    says(
+    ensure!(check_output(lab, &["vips", "--problems"], &[]).await? == "no matching address\n");
+    ensure!(
+        check_output(lab, &["services", "-o", "name"], &[])
+            .await?
+            .lines()
+            .count()
+            == 2
+    );
+    check_output(
         lab,
         &["pools", "--map", "--free", "--services"],
         &["default", "local", "2", "28", "██····", "10.31.200.3"],
     )
     .await?;
-    let nodes = says(lab, &["nodes"], &["eth0", "10.31.188.11/16", "speaking"]).await?;
+    let nodes = check_output(lab, &["nodes"], &["eth0", "10.31.188.11/16", "speaking"]).await?;
     ensure!(nodes.lines().count() == 4, "{nodes}");
-    explain(
+
+    wait_for_explanation(
         lab,
         "web",
         0,
@@ -275,27 +292,29 @@ async fn healthy(lab: &Lab) -> Result<()> {
         ],
     )
     .await?;
-    explain(lab, &vip, 0, &["default/web"]).await?;
-    explain(lab, "10.31.200.30", 0, &["is free", "could announce it"]).await?;
-    explain(lab, "10.99.0.1", 0, &["is in no group"]).await?;
-    says(lab, &["events", "web"], &["AddressAssigned", "AnnouncingLocal"]).await?;
-    says(lab, &["pin", "-n", "default"], &["purelb.io/addresses", &vip]).await?;
-    says(lab, &["bgp", "sessions"], &["no agent finds a routing daemon"]).await?;
-    says(lab, &["version"], &["3 nodes", "v1."]).await?;
-    says(lab, &["completion", "bash"], &["simulate-drain"]).await?;
-    says(lab, &["status", "-o", "yaml"], &["kind: Status"]).await?;
-    says(lab, &["ip", &vip], &["eth0", "default/web"]).await?;
-    everywhere(lab).await?;
-    let missing = lab.purelb(["explain", "nothing"]).await?;
+    wait_for_explanation(lab, &vip, 0, &["default/web"]).await?;
+    wait_for_explanation(lab, "10.31.200.30", 0, &["is free", "could announce it"]).await?;
+    wait_for_explanation(lab, "10.99.0.1", 0, &["is in no group"]).await?;
+
+    check_output(lab, &["events", "web"], &["AddressAssigned", "AnnouncingLocal"]).await?;
+    check_output(lab, &["pin", "-n", "default"], &["purelb.io/addresses", &vip]).await?;
+    check_output(lab, &["bgp", "sessions"], &["no agent finds a routing daemon"]).await?;
+    check_output(lab, &["version"], &["3 nodes", "v1."]).await?;
+    check_output(lab, &["completion", "bash"], &["simulate-drain"]).await?;
+    check_output(lab, &["status", "-o", "yaml"], &["kind: Status"]).await?;
+    check_output(lab, &["ip", &vip], &["eth0", "default/web"]).await?;
+    check_all_contexts(lab).await?;
+
+    let missing = lab.run_plugin(["explain", "nothing"]).await?;
     ensure!(
-        code(&missing)? == 2 && missing.stderr.contains("there is no Service default/nothing"),
+        exit_code(&missing)? == 2 && missing.stderr.contains("there is no Service default/nothing"),
         "{missing:?}"
     );
 
-    readers(lab).await?;
+    check_reader_role(lab).await?;
 
     // The drain of a node does what its preview said.
-    let report = says(lab, &["vips", "-o", "json"], &[]).await?;
+    let report = check_output(lab, &["vips", "-o", "json"], &[]).await?;
     let report: Value = serde_json::from_str(&report)?;
     let row = report["vips"]
         .as_array()
@@ -307,7 +326,8 @@ async fn healthy(lab: &Lab) -> Result<()> {
         row["owner"].as_str().context("no owner")?,
         row["standby"].as_str().context("no standby")?,
     );
-    let drain = says(
+
+    let drain = check_output(
         lab,
         &["nodes", "--simulate-drain", owner],
         &[&format!("if {owner} fails"), "all its addresses remain announced"],
@@ -315,39 +335,43 @@ async fn healthy(lab: &Lab) -> Result<()> {
     .await?;
     let line = drain.lines().find(|line| line.ends_with(&format!("→ {standby}")));
     ensure!(line.is_some_and(|line| line.contains(&vip)), "{drain}");
-    says(lab, &["drain", owner], &["is drained"]).await?;
-    wait_until("the standby has it", SOON, async || {
-        let shown = says(lab, &["vips", "--node", standby], &[]).await?;
-        ensure!(shown.contains(&format!("{vip} ")), "{shown}");
+
+    check_output(lab, &["drain", owner], &["is drained"]).await?;
+    wait_until("the standby has it", WAIT_TIMEOUT, async || {
+        let output = check_output(lab, &["vips", "--node", standby], &[]).await?;
+        ensure!(output.contains(&format!("{vip} ")), "{output}");
         Ok(())
     })
     .await?;
-    remembered(lab, &vip, owner, standby).await?;
-    // The others go, too, but not the last one, unless that is insisted on.
-    says(lab, &["drain", standby], &[]).await?;
+    check_move_in_history(lab, &vip, owner, standby).await?;
+
+    // The other nodes can be drained too, but the last one only by force.
+    check_output(lab, &["drain", standby], &[]).await?;
     let last = lab
         .nodes()
         .iter()
         .find(|node| node.name != owner && node.name != standby);
     let last = last.context("no third node")?.name.as_str();
-    let refused = lab.purelb(["drain", last]).await?;
+    let refused = lab.run_plugin(["drain", last]).await?;
     ensure!(
-        code(&refused)? == 2 && refused.stderr.contains("nothing was changed"),
+        exit_code(&refused)? == 2 && refused.stderr.contains("nothing was changed"),
         "{refused:?}"
     );
+
     for node in [owner, standby] {
-        says(lab, &["undrain", node], &["announces addresses again"]).await?;
+        check_output(lab, &["undrain", node], &["announces addresses again"]).await?;
     }
-    is_well(lab).await
+    wait_until_no_findings(lab).await
 }
 
 /// All clusters of a kubeconfig, of which one does not answer.
-async fn everywhere(lab: &Lab) -> Result<()> {
+async fn check_all_contexts(lab: &Lab) -> Result<()> {
     let path = "/run/lab/many.yaml";
-    std::fs::copy(lab.outside(lab.admin_kubeconfig()), lab.outside(path))?;
-    let all = ["status", "--all-contexts", "--kubeconfig", path];
-    let here = says(lab, &all, &["all is well", "3/3"]).await?;
-    ensure!(here.lines().count() == 2, "{here}");
+    std::fs::copy(lab.host_path(lab.admin_kubeconfig()), lab.host_path(path))?;
+    let arguments = ["status", "--all-contexts", "--kubeconfig", path];
+    let single = check_output(lab, &arguments, &["all is well", "3/3"]).await?;
+    ensure!(single.lines().count() == 2, "{single}");
+
     let server = "--server=https://10.31.188.99:6443";
     for set in [
         &["set-cluster", "gone", server][..],
@@ -358,9 +382,12 @@ async fn everywhere(lab: &Lab) -> Result<()> {
         let config = ["config", "--kubeconfig", path];
         lab.kubectl(config.iter().chain(set).copied()).await?;
     }
-    let output = lab.purelb(all.iter().copied().chain(["--timeout=2s"])).await?;
+
+    let output = lab
+        .run_plugin(arguments.iter().copied().chain(["--timeout=2s"]))
+        .await?;
     ensure!(
-        code(&output)? == 2 && output.stdout.contains("all is well") && output.stdout.contains("gone "),
+        exit_code(&output)? == 2 && output.stdout.contains("all is well") && output.stdout.contains("gone "),
         "{output:?}"
     );
     ensure!(
@@ -370,8 +397,8 @@ async fn everywhere(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The allocator remembers a move as well, for longer than its node does.
-async fn remembered(lab: &Lab, vip: &str, from: &str, to: &str) -> Result<()> {
+/// The allocator also records a move, for longer than the node does.
+async fn check_move_in_history(lab: &Lab, vip: &str, from: &str, to: &str) -> Result<()> {
     let get = [
         "get",
         "configmap",
@@ -381,26 +408,27 @@ async fn remembered(lab: &Lab, vip: &str, from: &str, to: &str) -> Result<()> {
         "-o",
         "yaml",
     ];
-    wait_until("the move is kept", SOON, async || {
-        let kept = lab.kubectl(get).await?;
-        ensure!(kept.contains(&format!("\"to\":\"{to}\"")), "{kept}");
+    wait_until("the move is kept", WAIT_TIMEOUT, async || {
+        let history = lab.kubectl(get).await?;
+        ensure!(history.contains(&format!("\"to\":\"{to}\"")), "{history}");
         Ok(())
     })
     .await?;
+
     let parts = ["given", "default/web", "from default", &format!("{from} → {to}")];
-    says(lab, &["history", vip], &parts).await?;
+    check_output(lab, &["history", vip], &parts).await?;
     Ok(())
 }
 
-/// A user with the sample role can use all verbs that read, and one without rights is told so.
-async fn readers(lab: &Lab) -> Result<()> {
+/// A user with the sample role can use all verbs that read. One without rights gets an error.
+async fn check_reader_role(lab: &Lab) -> Result<()> {
     let role = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("kubectl-purelb");
     lab.apply(&std::fs::read_to_string(role.join("role.yaml"))?).await?;
     lab.kubectl(["create", "serviceaccount", "reader"]).await?;
     let kubeconfig = lab.service_account_kubeconfig("default", "reader").await?;
-    let refused = lab.purelb(["status", "--kubeconfig", &kubeconfig]).await?;
+    let refused = lab.run_plugin(["status", "--kubeconfig", &kubeconfig]).await?;
     ensure!(
-        code(&refused)? == 2 && refused.stderr.contains("Services cannot be read"),
+        exit_code(&refused)? == 2 && refused.stderr.contains("Services cannot be read"),
         "{refused:?}"
     );
     let bind = [
@@ -414,8 +442,11 @@ async fn readers(lab: &Lab) -> Result<()> {
     for verb in [
         "status", "check", "vips", "events", "history", "nodes", "pools", "version",
     ] {
-        wait_until(&format!("a reader may {verb}"), SOON, async || {
-            let output = lab.purelb([verb, "--kubeconfig", &kubeconfig]).await?.success()?;
+        wait_until(&format!("a reader may {verb}"), WAIT_TIMEOUT, async || {
+            let output = lab
+                .run_plugin([verb, "--kubeconfig", &kubeconfig])
+                .await?
+                .into_stdout()?;
             ensure!(!output.contains("not asked"), "{output}");
             Ok(())
         })
@@ -425,11 +456,11 @@ async fn readers(lab: &Lab) -> Result<()> {
 }
 
 /// Objects that are not applied.
-async fn files(lab: &Lab) -> Result<()> {
-    let path = lab.outside("/run/lab/broken.yaml");
-    std::fs::write(&path, BROKEN)?;
-    let output = lab.purelb(["check", "-f", "/run/lab/broken.yaml"]).await?;
-    ensure!(code(&output)? == 1, "{output:?}");
+async fn check_manifest_files(lab: &Lab) -> Result<()> {
+    let path = lab.host_path("/run/lab/broken.yaml");
+    std::fs::write(&path, BROKEN_OBJECTS)?;
+    let output = lab.run_plugin(["check", "-f", "/run/lab/broken.yaml"]).await?;
+    ensure!(exit_code(&output)? == 1, "{output:?}");
     for part in [
         "PLB401",
         "PLB402",
@@ -443,22 +474,23 @@ async fn files(lab: &Lab) -> Result<()> {
         ensure!(output.stdout.contains(part), "{part} is missing:\n{}", output.stdout);
     }
     std::fs::write(&path, OBJECTS)?;
-    says(lab, &["check", "-f", "/run/lab/broken.yaml"], &["all is well"]).await?;
-    is_well(lab).await
+    check_output(lab, &["check", "-f", "/run/lab/broken.yaml"], &["all is well"]).await?;
+    wait_until_no_findings(lab).await
 }
 
 /// Findings about objects.
 #[expect(clippy::too_many_lines, reason = "a list")]
-async fn objects(lab: &Lab) -> Result<()> {
-    lab.apply(BROKEN).await?;
-    wait_until("the one address is taken", SOON, async || {
-        let shown = lab.kubectl(["get", "service", "first"]).await?;
-        ensure!(shown.contains("10.31.201.1"), "{shown}");
+async fn check_object_findings(lab: &Lab) -> Result<()> {
+    lab.apply(BROKEN_OBJECTS).await?;
+    wait_until("the one address is taken", WAIT_TIMEOUT, async || {
+        let output = lab.kubectl(["get", "service", "first"]).await?;
+        ensure!(output.contains("10.31.201.1"), "{output}");
         Ok(())
     })
     .await?;
-    lab.apply(SECOND).await?;
-    let other = r#"{"status": {"loadBalancer": {"ingress": [{"ip": "192.168.1.77"}]}}}"#;
+    lab.apply(OVERFLOW_SERVICE).await?;
+
+    let foreign_ingress = r#"{"status": {"loadBalancer": {"ingress": [{"ip": "192.168.1.77"}]}}}"#;
     lab.kubectl([
         "patch",
         "service",
@@ -466,10 +498,11 @@ async fn objects(lab: &Lab) -> Result<()> {
         "--subresource=status",
         "--type=merge",
         "-p",
-        other,
+        foreign_ingress,
     ])
     .await?;
-    finds(
+
+    wait_for_findings(
         lab,
         &[
             (
@@ -499,7 +532,7 @@ async fn objects(lab: &Lab) -> Result<()> {
     )
     .await?;
     // Nothing else: each of the codes above, and no other.
-    let (found, _) = check(lab).await?;
+    let (found, _) = run_check(lab).await?;
     let codes: BTreeSet<&str> = found.iter().map(|(code, ..)| code.as_str()).collect();
     let expected = [
         "PLB106", "PLB204", "PLB207", "PLB301", "PLB302", "PLB304", "PLB305", "PLB306", "PLB401", "PLB402", "PLB404",
@@ -507,7 +540,7 @@ async fn objects(lab: &Lab) -> Result<()> {
     ];
     ensure!(codes == BTreeSet::from(expected), "{found:#?}");
 
-    explain(
+    wait_for_explanation(
         lab,
         "misspelt",
         1,
@@ -517,8 +550,8 @@ async fn objects(lab: &Lab) -> Result<()> {
         ],
     )
     .await?;
-    explain(lab, "foreign-key", 0, &["PLB402", "is announced"]).await?;
-    explain(
+    wait_for_explanation(lab, "foreign-key", 0, &["PLB402", "is announced"]).await?;
+    wait_for_explanation(
         lab,
         "typo",
         1,
@@ -529,37 +562,40 @@ async fn objects(lab: &Lab) -> Result<()> {
         ],
     )
     .await?;
-    explain(lab, "almost", 1, &["has the class purelb", "PLB404"]).await?;
-    explain(lab, "second", 1, &["has no address", "PLB412"]).await?;
-    explain(
+    wait_for_explanation(lab, "almost", 1, &["has the class purelb", "PLB404"]).await?;
+    wait_for_explanation(lab, "second", 1, &["has no address", "PLB412"]).await?;
+    wait_for_explanation(
         lab,
         "lost",
         1,
         &["no node announces 10.32.0.1", "PLB301", "no node has its subnet"],
     )
     .await?;
-    explain(lab, "unheard", 0, &["routed, on kube-lb0 of 3 nodes", "PLB306"]).await?;
-    explain(lab, "web", 1, &["PLB419", "192.168.1.77"]).await?;
-    let vips = says(
+    wait_for_explanation(lab, "unheard", 0, &["routed, on kube-lb0 of 3 nodes", "PLB306"]).await?;
+    wait_for_explanation(lab, "web", 1, &["PLB419", "192.168.1.77"]).await?;
+
+    let vips = check_output(
         lab,
         &["vips", "--problems"],
         &["<pending>", "default/typo", "10.32.0.1", "not announced: no node"],
     )
     .await?;
     ensure!(!vips.contains("default/dns-tcp"), "{vips}");
-    says(lab, &["pools", "nowhere"], &["no node has 10.32.0.0/24", "0 nodes"]).await?;
-    let status = lab.purelb(["status"]).await?;
+    check_output(lab, &["pools", "nowhere"], &["no node has 10.32.0.0/24", "0 nodes"]).await?;
+
+    let status = lab.run_plugin(["status"]).await?;
     ensure!(
-        code(&status)? == 1 && status.stdout.contains("10.32.0.1 not announced"),
+        exit_code(&status)? == 1 && status.stdout.contains("10.32.0.1 not announced"),
         "{status:?}"
     );
     ensure!(status.stdout.contains("overlapping invalid"), "{status:?}");
 
-    let path = lab.outside("/run/lab/broken.yaml");
-    std::fs::write(&path, format!("{BROKEN}---{SECOND}"))?;
+    let path = lab.host_path("/run/lab/broken.yaml");
+    std::fs::write(&path, format!("{BROKEN_OBJECTS}---{OVERFLOW_SERVICE}"))?;
     lab.kubectl(["delete", "--wait=false", "-f", "/run/lab/broken.yaml"])
         .await?;
-    let none = r#"{"status": {"loadBalancer": {"ingress": null}}}"#;
+
+    let no_ingress = r#"{"status": {"loadBalancer": {"ingress": null}}}"#;
     lab.kubectl([
         "patch",
         "service",
@@ -567,21 +603,22 @@ async fn objects(lab: &Lab) -> Result<()> {
         "--subresource=status",
         "--type=merge",
         "-p",
-        none,
+        no_ingress,
     ])
     .await?;
-    is_well(lab).await
+    wait_until_no_findings(lab).await
 }
 
 /// Findings about LBNodeAgents.
-async fn configuration(lab: &Lab) -> Result<()> {
+async fn check_agent_config_findings(lab: &Lab) -> Result<()> {
     let patch = |spec: &str| {
         lab.kubectl(["patch", "lbna", "default", "-n", "purelb", "--type=merge", "-p", spec].map(ToOwned::to_owned))
     };
+
     patch(r#"{"spec": {"local": {"localInterface": "^bond"}}}"#).await?;
-    finds(lab, &[("PLB206", "Node tiny", "matches no interface")]).await?;
+    wait_for_findings(lab, &[("PLB206", "Node tiny", "matches no interface")]).await?;
     patch(r#"{"spec": {"local": {"localInterface": "eth("}}}"#).await?;
-    finds(
+    wait_for_findings(
         lab,
         &[(
             "PLB205",
@@ -591,11 +628,11 @@ async fn configuration(lab: &Lab) -> Result<()> {
     )
     .await?;
     patch(r#"{"spec": {"local": {"localInterface": "default"}}}"#).await?;
-    is_well(lab).await?;
+    wait_until_no_findings(lab).await?;
 
     // One that is for other nodes: these announce nothing.
     patch(r#"{"spec": {"nodeSelector": {"matchLabels": {"rack": "none"}}}}"#).await?;
-    finds(
+    wait_for_findings(
         lab,
         &[
             ("PLB203", "Node tiny", "so it announces nothing"),
@@ -604,9 +641,9 @@ async fn configuration(lab: &Lab) -> Result<()> {
         ],
     )
     .await?;
-    explain(lab, "web", 1, &["no node announces", "PLB203"]).await?;
+    wait_for_explanation(lab, "web", 1, &["no node announces", "PLB203"]).await?;
     patch(r#"{"spec": {"nodeSelector": null}}"#).await?;
-    is_well(lab).await?;
+    wait_until_no_findings(lab).await?;
 
     let saved = lab
         .kubectl(["get", "lbna", "default", "-n", "purelb", "-o", "json"])
@@ -614,20 +651,21 @@ async fn configuration(lab: &Lab) -> Result<()> {
     let mut saved: Value = serde_json::from_str(&saved)?;
     saved["metadata"] = serde_json::json!({"name": "default", "namespace": "purelb"});
     lab.kubectl(["delete", "lbna", "default", "-n", "purelb"]).await?;
-    wait_until("check finds that it is gone", SOON, async || {
-        let (found, code) = check(lab).await?;
+
+    wait_until("check finds that it is gone", WAIT_TIMEOUT, async || {
+        let (found, code) = run_check(lab).await?;
         let codes: Vec<&str> = found.iter().map(|(code, ..)| code.as_str()).collect();
         ensure!(codes == ["PLB202"] && code == 0, "{code}: {found:#?}");
         Ok(())
     })
     .await?;
-    ensure!(code(&lab.purelb(["check", "--strict"]).await?)? == 1);
+    ensure!(exit_code(&lab.run_plugin(["check", "--strict"]).await?)? == 1);
     lab.apply(&saved.to_string()).await?;
-    is_well(lab).await?;
+    wait_until_no_findings(lab).await?;
 
     let label = "node.kubernetes.io/exclude-from-external-load-balancers";
     lab.kubectl(["label", "nodes", "--all", &format!("{label}=")]).await?;
-    finds(
+    wait_for_findings(
         lab,
         &[
             ("PLB208", "Nodes", "every node is excluded"),
@@ -636,5 +674,5 @@ async fn configuration(lab: &Lab) -> Result<()> {
     )
     .await?;
     lab.kubectl(["label", "nodes", "--all", &format!("{label}-")]).await?;
-    is_well(lab).await
+    wait_until_no_findings(lab).await
 }

@@ -4,14 +4,13 @@ use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, Options, ProxyMode, own_binaries, scene, wait_until};
+use e2e::{Lab, LabOptions, ProxyMode, fixture, wait_until, workspace_bin_dir};
 
-const SOON: Duration = Duration::from_secs(30);
-/// Time for which the client waits for an answer.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-const LOCAL: [&str; 2] = ["10.31.200.1", "fd00:10:31::c8:1"];
-const ROUTED: [&str; 2] = ["10.200.0.1", "fd00:200::1"];
+const LOCAL_VIPS: [&str; 2] = ["10.31.200.1", "fd00:10:31::c8:1"];
+const ROUTED_VIPS: [&str; 2] = ["10.200.0.1", "fd00:200::1"];
 
 /// Ports of the node: a daemon, the gossip, kube-proxy's health, and a node port.
 const NODE_PORTS: [u16; 4] = [22, 7934, 10256, 30080];
@@ -49,7 +48,7 @@ spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, ports: [{port: 8080
 ";
 
 /// Services of two types that name the local addresses in `externalIPs`.
-const EXTERNAL: &str = "
+const EXTERNAL_IP_SERVICES: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: inner}
@@ -72,7 +71,7 @@ spec:
 ";
 
 /// Waits until the client can connect to exactly the `open` ones of these TCP ports, on each address.
-pub(crate) async fn expect_open(lab: &Lab, addresses: &[&str], ports: &[u16], open: &[u16]) -> Result<()> {
+pub(crate) async fn wait_for_open_ports(lab: &Lab, addresses: &[&str], ports: &[u16], open: &[u16]) -> Result<()> {
     for address in addresses {
         let ip: IpAddr = address.parse()?;
         let is_open = |port: u16| TcpStream::connect_timeout(&SocketAddr::new(ip, port), ANSWER_TIMEOUT).is_ok();
@@ -86,8 +85,9 @@ pub(crate) async fn expect_open(lab: &Lab, addresses: &[&str], ports: &[u16], op
                 found.collect::<Vec<u16>>()
             })
         };
-        wait_until(&format!("{ip} opens {open:?} of {ports:?}"), SOON, async || {
-            let found = lab.in_network("client", scan)?;
+
+        wait_until(&format!("{ip} opens {open:?} of {ports:?}"), WAIT_TIMEOUT, async || {
+            let found = lab.in_netns("client", scan)?;
             ensure!(found == open, "open are {found:?}");
             Ok(())
         })
@@ -96,44 +96,46 @@ pub(crate) async fn expect_open(lab: &Lab, addresses: &[&str], ports: &[u16], op
     Ok(())
 }
 
-fn is_udp_answered(lab: &Lab, to: SocketAddr) -> Result<bool> {
-    lab.in_network("client", || {
+fn is_udp_answered(lab: &Lab, server: SocketAddr) -> Result<bool> {
+    lab.in_netns("client", || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-        socket.send_to(b"x", to)?;
+        socket.send_to(b"x", server)?;
         Ok(socket.recv(&mut [0; 512]).is_ok())
     })?
 }
 
 /// In mode iptables, kube-proxy opens node ports on all addresses of a node.
 #[test]
-fn address_opens_only_the_ports_of_its_services() -> Result<()> {
-    let options = Options {
+fn vip_opens_only_service_ports() -> Result<()> {
+    let options = LabOptions {
         nodes: 1,
         proxy: ProxyMode::Iptables,
-        ..Options::default()
+        ..LabOptions::default()
     };
     Lab::run(options, async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
-        lab.apply(&format!("{}---{OBJECTS}", scene::web("default", 1))).await?;
-        let backend = own_binaries()?.join("e2e-backend");
+        lab.apply(&format!("{}---{OBJECTS}", fixture::web_deployment("default", 1)))
+            .await?;
+
+        let backend = workspace_bin_dir()?.join("e2e-backend");
         let daemon = [&backend.to_string_lossy(), "host/daemon", "m", "22", "8080"];
         let _daemon = lab.start_process("m", "daemon", daemon, &[])?;
-        for (vip, node) in ROUTED.into_iter().zip(["10.31.188.1", "fd00:10:31::188:1"]) {
+        for (vip, node) in ROUTED_VIPS.into_iter().zip(["10.31.188.1", "fd00:10:31::188:1"]) {
             lab.exec("client", ["ip", "route", "add", vip, "via", node]).await?;
         }
 
         // The node's own address keeps its ports.
-        let all = [&[80, 8080], &NODE_PORTS[..]].concat();
-        expect_open(&lab, &["10.31.188.1"], &NODE_PORTS, &NODE_PORTS).await?;
-        expect_open(&lab, &LOCAL, &all, &[80]).await?;
-        expect_open(&lab, &ROUTED, &all, &[8080]).await?;
+        let scanned_ports = [&[80, 8080], &NODE_PORTS[..]].concat();
+        wait_for_open_ports(&lab, &["10.31.188.1"], &NODE_PORTS, &NODE_PORTS).await?;
+        wait_for_open_ports(&lab, &LOCAL_VIPS, &scanned_ports, &[80]).await?;
+        wait_for_open_ports(&lab, &ROUTED_VIPS, &scanned_ports, &[8080]).await?;
         ensure!(
             !is_udp_answered(&lab, "10.200.0.1:8080".parse()?)?,
             "the port is of TCP"
         );
-        for vip in LOCAL.into_iter().chain(ROUTED) {
+        for vip in LOCAL_VIPS.into_iter().chain(ROUTED_VIPS) {
             lab.exec("client", ["ping", "-c", "1", "-w", "10", vip]).await?;
         }
 
@@ -146,31 +148,35 @@ fn address_opens_only_the_ports_of_its_services() -> Result<()> {
             "--max-time",
             "5",
             "--interface",
-            LOCAL[0],
+            LOCAL_VIPS[0],
             "10.31.188.200:8080",
         ];
-        wait_until("the client answers", SOON, async || lab.exec("m", request).await).await?;
+        wait_until("the client answers", WAIT_TIMEOUT, async || {
+            lab.exec("m", request).await
+        })
+        .await?;
 
-        lab.apply(EXTERNAL).await?;
+        lab.apply(EXTERNAL_IP_SERVICES).await?;
         let new_port = r#"{"spec":{"ports":[{"name":"b","port":83,"targetPort":80}]}}"#;
         lab.kubectl(["patch", "service", "local", "-p", new_port]).await?;
-        expect_open(&lab, &LOCAL, &[80, 81, 82, 83], &[80, 81, 82, 83]).await?;
+        wait_for_open_ports(&lab, &LOCAL_VIPS, &[80, 81, 82, 83], &[80, 81, 82, 83]).await?;
 
         let open = r#"{"spec":{"openNodePorts":true}}"#;
         lab.kubectl(["patch", "sg", "default", "-n", "purelb", "--type=merge", "-p", open])
             .await?;
-        expect_open(&lab, &LOCAL, &[22, 30080], &[22, 30080]).await?;
+        wait_for_open_ports(&lab, &LOCAL_VIPS, &[22, 30080], &[22, 30080]).await?;
 
         lab.exec("m", ["nft", "flush", "ruleset"]).await?;
-        expect_open(&lab, &ROUTED, &[22, 8080], &[8080]).await?;
+        wait_for_open_ports(&lab, &ROUTED_VIPS, &[22, 8080], &[8080]).await?;
 
         // An address that the node has for itself is not filtered, even if a Service has it too.
-        lab.exec("m", ["ip", "address", "add", ROUTED[0], "dev", "lo"]).await?;
-        expect_open(&lab, &ROUTED[..1], &[22], &[22]).await?;
+        lab.exec("m", ["ip", "address", "add", ROUTED_VIPS[0], "dev", "lo"])
+            .await?;
+        wait_for_open_ports(&lab, &ROUTED_VIPS[..1], &[22], &[22]).await?;
 
         // The only node keeps its addresses for the next agent, and their filter with them.
         product.agents.get("m").context("no agent")?.stop().await?;
-        expect_open(&lab, &ROUTED[1..], &[22, 8080], &[8080]).await?;
+        wait_for_open_ports(&lab, &ROUTED_VIPS[1..], &[22, 8080], &[8080]).await?;
         Ok(())
     })
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::product::NAMESPACE;
-use e2e::{Lab, Options, stays, wait_until};
+use e2e::{Lab, LabOptions, assert_stays, wait_until};
 
-const SOON: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 /// Without a selector, m wins the election for some of the local addresses.
-const LOCAL: [&str; 4] = ["10.31.200.1", "10.31.200.2", "10.31.200.3", "fd00:10:31::c8:1"];
-const ROUTED: &str = "198.18.7.1";
+const LOCAL_VIPS: [&str; 4] = ["10.31.200.1", "10.31.200.2", "10.31.200.3", "fd00:10:31::c8:1"];
+const ROUTED_VIP: &str = "198.18.7.1";
 
 /// Groups that select the node w11, and a Pod there.
 const OBJECTS: &str = "
@@ -39,12 +39,12 @@ spec:
     spec: {nodeName: tiny-cilium-worker-188-11.k8s.tcinternal, containers: [{name: web, image: web}]}
 ";
 
-fn addresses() -> impl Iterator<Item = &'static str> {
-    LOCAL.into_iter().chain([ROUTED])
+fn all_vips() -> impl Iterator<Item = &'static str> {
+    LOCAL_VIPS.into_iter().chain([ROUTED_VIP])
 }
 
 async fn add_services(lab: &Lab) -> Result<()> {
-    for (number, ip) in addresses().enumerate() {
+    for (number, ip) in all_vips().enumerate() {
         let service = serde_json::json!({
             "apiVersion": "v1", "kind": "Service",
             "metadata": {"name": format!("web-{number}"), "annotations": {"purelb.io/addresses": ip}},
@@ -58,53 +58,64 @@ async fn add_services(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Checks that only w11 has the addresses.
-async fn held_by_w11(lab: &Lab) -> Result<()> {
-    for ip in addresses() {
-        let holders = lab.holders(ip, None).await?;
+async fn check_only_w11_holds(lab: &Lab) -> Result<()> {
+    for ip in all_vips() {
+        let holders = lab.nodes_with_address(ip, None).await?;
         ensure!(holders == ["w11"], "{ip} is on {holders:?}");
     }
     Ok(())
 }
 
 /// Waits until the local addresses answer a client that has to resolve them again.
-async fn local_addresses_answer(lab: &Lab) -> Result<()> {
+async fn wait_for_local_vips(lab: &Lab) -> Result<()> {
     lab.exec("client", "ip neighbour flush all".split(' ')).await?;
-    for ip in LOCAL {
+    for ip in LOCAL_VIPS {
         let url = format!("http://{}/", std::net::SocketAddr::new(ip.parse()?, 80));
-        wait_until(&format!("{ip} answers"), SOON, async || lab.get("client", &url).await).await?;
+        wait_until(&format!("{ip} answers"), WAIT_TIMEOUT, async || {
+            lab.http_get("client", &url).await
+        })
+        .await?;
     }
     Ok(())
 }
 
 /// Number of addresses on w11 that expire.
-async fn expiring(lab: &Lab) -> Result<usize> {
-    let shown = lab.exec("w11", "ip -oneline address show".split(' ')).await?;
-    Ok(shown.lines().filter(|line| !line.contains("valid_lft forever")).count())
+async fn count_expiring(lab: &Lab) -> Result<usize> {
+    let output = lab.exec("w11", "ip -oneline address show".split(' ')).await?;
+    Ok(output
+        .lines()
+        .filter(|line| !line.contains("valid_lft forever"))
+        .count())
 }
 
 /// Takes a minute: a node is isolated after half of one.
 #[test]
-fn only_node_keeps_its_addresses_until_the_uninstallation() -> Result<()> {
-    let options = Options {
+fn sole_candidate_keeps_vips_until_uninstall() -> Result<()> {
+    let options = LabOptions {
         nodes: 2,
-        ..Options::default()
+        ..LabOptions::default()
     };
     Lab::run(options, async |lab| {
         lab.install().await?;
         lab.kubectl(["label", "node", &lab.node("w11")?.name, "edge=yes"])
             .await?;
         let product = lab.start_product().await?;
-        wait_until("the groups are accepted", SOON, async || lab.apply(OBJECTS).await).await?;
+        wait_until("the groups are accepted", WAIT_TIMEOUT, async || {
+            lab.apply(OBJECTS).await
+        })
+        .await?;
         add_services(&lab).await?;
-        wait_until("w11 has the addresses", SOON, async || held_by_w11(&lab).await).await?;
-        local_addresses_answer(&lab).await?;
+        wait_until("w11 has the addresses", WAIT_TIMEOUT, async || {
+            check_only_w11_holds(&lab).await
+        })
+        .await?;
+        wait_for_local_vips(&lab).await?;
 
         // The selector outlasts its group.
         lab.kubectl(["delete", "servicegroups", "--all", "-n", NAMESPACE])
             .await?;
-        stays("the groups are deleted", Duration::from_secs(2), async || {
-            held_by_w11(&lab).await
+        assert_stays("the groups are deleted", Duration::from_secs(2), async || {
+            check_only_w11_holds(&lab).await
         })
         .await?;
 
@@ -112,42 +123,49 @@ fn only_node_keeps_its_addresses_until_the_uninstallation() -> Result<()> {
         for node in ["m", "w11"] {
             product.agents.get(node).context("no agent")?.stop().await?;
         }
-        held_by_w11(&lab).await?;
-        local_addresses_answer(&lab).await?;
-        ensure!(expiring(&lab).await? == addresses().count(), "no agent may follow");
+        check_only_w11_holds(&lab).await?;
+        wait_for_local_vips(&lab).await?;
+        ensure!(count_expiring(&lab).await? == all_vips().count(), "no agent may follow");
+
         lab.start_agent("m").await?;
         let agent = lab.start_agent("w11").await?;
-        wait_until("the new agent keeps the addresses for good", SOON, async || {
-            ensure!(expiring(&lab).await? == 0);
+        wait_until("the new agent keeps the addresses for good", WAIT_TIMEOUT, async || {
+            ensure!(count_expiring(&lab).await? == 0);
             Ok(())
         })
         .await?;
-        stays("the agents are new", Duration::from_secs(2), async || {
-            held_by_w11(&lab).await
+        assert_stays("the agents are new", Duration::from_secs(2), async || {
+            check_only_w11_holds(&lab).await
         })
         .await?;
 
         // The node with the API server dies.
-        lab.cut("m").await?;
+        lab.unplug("m").await?;
         let is_isolated = async || {
-            held_by_w11(&lab).await?;
+            check_only_w11_holds(&lab).await?;
             ensure!(agent.log().contains("no contact to the API server and other nodes"));
             Ok(())
         };
-        wait_until("w11 is isolated", 2 * SOON, is_isolated).await?;
-        stays("w11 is alone", Duration::from_secs(8), async || held_by_w11(&lab).await).await?;
-        local_addresses_answer(&lab).await?;
-        lab.uncut("m").await?;
+        wait_until("w11 is isolated", 2 * WAIT_TIMEOUT, is_isolated).await?;
+        assert_stays("w11 is alone", Duration::from_secs(8), async || {
+            check_only_w11_holds(&lab).await
+        })
+        .await?;
+        wait_for_local_vips(&lab).await?;
+        lab.plug_in("m").await?;
 
         let uninstall = ["delete", "daemonset/lbnodeagent", "--ignore-not-found", "-n", NAMESPACE];
-        wait_until("the DaemonSet is deleted", SOON, async || lab.kubectl(uninstall).await).await?;
-        wait_until("w11 reaches the API server", SOON, async || {
+        wait_until("the DaemonSet is deleted", WAIT_TIMEOUT, async || {
+            lab.kubectl(uninstall).await
+        })
+        .await?;
+        wait_until("w11 reaches the API server", WAIT_TIMEOUT, async || {
             lab.exec("w11", ["bash", "-c", "echo >/dev/tcp/10.31.188.1/6443"]).await
         })
         .await?;
         ensure!(agent.stop().await?.success(), "{}", agent.log());
-        for ip in addresses() {
-            lab.held_by(ip, None, &[], SOON).await?;
+        for ip in all_vips() {
+            lab.wait_for_holders(ip, None, &[], WAIT_TIMEOUT).await?;
         }
         Ok(())
     })

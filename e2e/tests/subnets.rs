@@ -5,17 +5,17 @@ use std::net::{Ipv6Addr, SocketAddrV6};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::Version;
-use e2e::{Lab, Options, scene, stays, wait_until};
+use e2e::product::ProductVersion;
+use e2e::{Lab, LabOptions, assert_stays, fixture, wait_until};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use serde_json::{Value, json};
 
-const SOON: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 async fn add_group(lab: &Lab, name: &str, spec: Value) -> Result<()> {
     let metadata = json!({"name": name, "namespace": "purelb"});
     let group = json!({"apiVersion": "purelb.io/v2", "kind": "ServiceGroup", "metadata": metadata, "spec": spec});
-    wait_until("the group is accepted", SOON, async || {
+    wait_until("the group is accepted", WAIT_TIMEOUT, async || {
         lab.apply(&group.to_string()).await.map(drop)
     })
     .await
@@ -34,19 +34,19 @@ async fn add_service(lab: &Lab, name: &str, families: &[&str], annotations: Valu
     lab.apply(&service.to_string()).await.map(drop)
 }
 
-async fn answers(lab: &Lab, ip: &str) -> Result<()> {
+async fn check_http(lab: &Lab, ip: &str) -> Result<()> {
     let address = std::net::SocketAddr::new(ip.parse()?, 80);
-    lab.get("client", &format!("http://{address}/")).await.map(drop)
+    lab.http_get("client", &format!("http://{address}/")).await.map(drop)
 }
 
 /// Waits until a Service has exactly these addresses, and all of them answer.
-async fn serves(lab: &Lab, name: &str, ips: &[&str]) -> Result<()> {
-    wait_until(&format!("{name} answers at {ips:?}"), 2 * SOON, async || {
+async fn wait_until_served(lab: &Lab, name: &str, ips: &[&str]) -> Result<()> {
+    wait_until(&format!("{name} answers at {ips:?}"), 2 * WAIT_TIMEOUT, async || {
         let path = "jsonpath={.status.loadBalancer.ingress[*].ip}";
-        let shown = lab.kubectl(["get", "service", name, "-o", path]).await?;
-        ensure!(shown == ips.join(" "), "{shown}");
+        let output = lab.kubectl(["get", "service", name, "-o", path]).await?;
+        ensure!(output == ips.join(" "), "{output}");
         for ip in ips {
-            answers(lab, ip).await?;
+            check_http(lab, ip).await?;
         }
         Ok(())
     })
@@ -54,37 +54,39 @@ async fn serves(lab: &Lab, name: &str, ips: &[&str]) -> Result<()> {
 }
 
 #[test]
-fn a_local_pool_needs_no_subnet() -> Result<()> {
-    without_subnet(None)
+fn local_pool_needs_no_subnet() -> Result<()> {
+    check_pool_without_subnet(None)
 }
 
 #[test]
-fn a_pool_without_a_subnet_does_not_stop_the_last_release() -> Result<()> {
-    let released = Version::released(None)?.context("this clone lacks the release: git fetch --unshallow")?;
-    without_subnet(Some(&released))
+fn last_release_tolerates_pool_without_subnet() -> Result<()> {
+    let released = ProductVersion::released(None)?.context("this clone lacks the release: git fetch --unshallow")?;
+    check_pool_without_subnet(Some(&released))
 }
 
 /// Serves a Service from pools without a subnet. Then replaces the programs by those of a release, if one is given.
-fn without_subnet(released: Option<&Version>) -> Result<()> {
-    let options = Options {
+fn check_pool_without_subnet(released: Option<&ProductVersion>) -> Result<()> {
+    let options = LabOptions {
         nodes: 1,
-        ..Options::default()
+        ..LabOptions::default()
     };
     Lab::run(options, async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
-        lab.apply(&scene::web("default", 1)).await?;
+        lab.apply(&fixture::web_deployment("default", 1)).await?;
+
         // In a /24, this would be the broadcast address.
         let ips = ["10.31.200.255", "fd00:10:31::c8:1"];
         let local = json!({"v4pool": {"pool": ips[0]}, "v6pools": [{"pool": ips[1]}]});
         add_group(&lab, "default", json!({"local": local})).await?;
         add_service(&lab, "web", &["IPv4", "IPv6"], json!({})).await?;
-        serves(&lab, "web", &ips).await?;
+        wait_until_served(&lab, "web", &ips).await?;
+
         let path = "jsonpath={.status.detected.subnets[*]}";
-        let shown = lab
+        let output = lab
             .kubectl(["get", "sg", "default", "-n", "purelb", "-o", path])
             .await?;
-        ensure!(shown == "10.31.0.0/16 fd00:10:31::/64", "{shown}");
+        ensure!(output == "10.31.0.0/16 fd00:10:31::/64", "{output}");
 
         let Some(released) = released else {
             return Ok(());
@@ -92,18 +94,19 @@ fn without_subnet(released: Option<&Version>) -> Result<()> {
         for process in product.agents.values().chain([&product.allocator]) {
             process.stop().await?;
         }
-        lab.start_allocator_of(released).await?;
-        lab.start_agent_of(released, "m").await?;
+        lab.start_allocator_version(released).await?;
+        lab.start_agent_version(released, "m").await?;
+
         let pool = json!({"pool": "10.31.201.1", "subnet": "10.31.0.0/16"});
         add_group(&lab, "other", json!({"local": {"v4pool": pool}})).await?;
         add_service(&lab, "other", &["IPv4"], json!({"purelb.io/service-group": "other"})).await?;
-        serves(&lab, "other", &["10.31.201.1"]).await?;
-        serves(&lab, "web", &ips).await
+        wait_until_served(&lab, "other", &["10.31.201.1"]).await?;
+        wait_until_served(&lab, "web", &ips).await
     })
 }
 
 /// Gives all hosts an address in `2001:db8:NET::/64` with the lifetimes of a router advertisement.
-async fn advertise(lab: &Lab, net: &str, preferred: u32) -> Result<()> {
+async fn assign_prefix(lab: &Lab, net: &str, preferred: u32) -> Result<()> {
     for (ns, host) in [("client", 200), ("m", 1), ("w11", 11), ("w12", 12)] {
         let lifetimes = format!("valid_lft 7200 preferred_lft {preferred}");
         let command = format!("ip address replace 2001:db8:{net}::{host}/64 dev eth0 nodad {lifetimes}");
@@ -113,13 +116,14 @@ async fn advertise(lab: &Lab, net: &str, preferred: u32) -> Result<()> {
 }
 
 #[test]
-fn services_follow_a_new_prefix_while_the_old_address_answers() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn services_follow_new_prefix_with_overlap() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         // The nodes have a unique local prefix too.
-        advertise(&lab, "a", 3600).await?;
+        assign_prefix(&lab, "a", 3600).await?;
         let product = lab.start_product().await?;
-        lab.apply(&scene::web("default", 2)).await?;
+        lab.apply(&fixture::web_deployment("default", 2)).await?;
+
         let w12 = json!({"matchLabels": {"kubernetes.io/hostname": lab.node("w12")?.name}});
         let spec = json!({
             "local": {"v6pool": {"pool": "::1:0/112"}, "oldPrefixSeconds": 45},
@@ -128,37 +132,39 @@ fn services_follow_a_new_prefix_while_the_old_address_answers() -> Result<()> {
         add_group(&lab, "default", spec).await?;
         add_service(&lab, "web", &["IPv6"], json!({})).await?;
         add_service(&lab, "pinned", &["IPv6"], json!({"purelb.io/addresses": "::1:7"})).await?;
-        let (old, new) = ("2001:db8:a::1:0", "2001:db8:b::1:0");
-        lab.held_by(old, Some("eth0"), &["w12"], SOON).await?;
-        serves(&lab, "web", &[old]).await?;
-        serves(&lab, "pinned", &["2001:db8:a::1:7"]).await?;
 
-        advertise(&lab, "a", 0).await?;
-        advertise(&lab, "b", 3600).await?;
-        stays("the old address answers", Duration::from_secs(5), async || {
-            answers(&lab, old).await
+        let (old, new) = ("2001:db8:a::1:0", "2001:db8:b::1:0");
+        lab.wait_for_holders(old, Some("eth0"), &["w12"], WAIT_TIMEOUT).await?;
+        wait_until_served(&lab, "web", &[old]).await?;
+        wait_until_served(&lab, "pinned", &["2001:db8:a::1:7"]).await?;
+
+        assign_prefix(&lab, "a", 0).await?;
+        assign_prefix(&lab, "b", 3600).await?;
+        assert_stays("the old address answers", Duration::from_secs(5), async || {
+            check_http(&lab, old).await
         })
         .await?;
-        serves(&lab, "web", &[new, old]).await?;
-        serves(&lab, "pinned", &["2001:db8:b::1:7", "2001:db8:a::1:7"]).await?;
+        wait_until_served(&lab, "web", &[new, old]).await?;
+        wait_until_served(&lab, "pinned", &["2001:db8:b::1:7", "2001:db8:a::1:7"]).await?;
         for ip in [old, new] {
-            lab.held_by(ip, Some("eth0"), &["w12"], SOON).await?;
+            lab.wait_for_holders(ip, Some("eth0"), &["w12"], WAIT_TIMEOUT).await?;
         }
 
         product.allocator.kill().await?;
         lab.start_allocator().await?;
-        serves(&lab, "web", &[new]).await?;
-        serves(&lab, "pinned", &["2001:db8:b::1:7"]).await?;
-        lab.held_by(old, None, &[], SOON).await?;
+        wait_until_served(&lab, "web", &[new]).await?;
+        wait_until_served(&lab, "pinned", &["2001:db8:b::1:7"]).await?;
+        lab.wait_for_holders(old, None, &[], WAIT_TIMEOUT).await?;
 
         // The order is the other way round: the deprecation alone causes the change.
-        advertise(&lab, "c", 3600).await?;
-        stays("the prefix stays", Duration::from_secs(5), async || {
-            serves(&lab, "web", &[new]).await
+        assign_prefix(&lab, "c", 3600).await?;
+        assert_stays("the prefix stays", Duration::from_secs(5), async || {
+            wait_until_served(&lab, "web", &[new]).await
         })
         .await?;
-        advertise(&lab, "b", 0).await?;
-        lab.held_by("2001:db8:c::1:0", Some("eth0"), &["w12"], SOON / 2).await
+        assign_prefix(&lab, "b", 0).await?;
+        lab.wait_for_holders("2001:db8:c::1:0", Some("eth0"), &["w12"], WAIT_TIMEOUT / 2)
+            .await
     })
 }
 
@@ -166,7 +172,7 @@ fn services_follow_a_new_prefix_while_the_old_address_answers() -> Result<()> {
 async fn answer_solicitations(lab: &Lab, net: &Cell<u16>) -> Result<()> {
     lab.exec("router", "ip address replace fe80::fe/64 dev eth0 nodad".split(' '))
         .await?;
-    let (socket, link) = lab.in_network("router", || {
+    let (socket, link) = lab.in_netns("router", || {
         let socket = socket(
             AddressFamily::Inet6,
             SockType::Raw,
@@ -192,10 +198,10 @@ async fn answer_solicitations(lab: &Lab, net: &Cell<u16>) -> Result<()> {
 
 /// RFC 8978: the router restarts with a new prefix, and does not deprecate the old one.
 #[test]
-fn services_leave_a_prefix_that_no_router_advertises() -> Result<()> {
-    let options = Options {
+fn services_leave_unadvertised_prefix() -> Result<()> {
+    let options = LabOptions {
         nodes: 1,
-        ..Options::default()
+        ..LabOptions::default()
     };
     Lab::run(options, async |lab| {
         let add_prefix = async |net: &str| {
@@ -203,6 +209,7 @@ fn services_leave_a_prefix_that_no_router_advertises() -> Result<()> {
                 format!("ip address add 2001:db8:{net}::1/64 dev eth0 nodad valid_lft 7200 preferred_lft 3600");
             lab.exec("m", command.split(' ')).await
         };
+
         let net = Cell::new(0xa);
         let test = async {
             lab.install().await?;
@@ -210,12 +217,15 @@ fn services_leave_a_prefix_that_no_router_advertises() -> Result<()> {
             lab.start_product().await?;
             add_group(&lab, "default", json!({"local": {"v6pool": {"pool": "::1:0/112"}}})).await?;
             add_service(&lab, "web", &["IPv6"], json!({})).await?;
-            lab.held_by("2001:db8:a::1:0", Some("eth0"), &["m"], SOON).await?;
+            lab.wait_for_holders("2001:db8:a::1:0", Some("eth0"), &["m"], WAIT_TIMEOUT)
+                .await?;
 
             net.set(0xb);
             add_prefix("b").await?;
-            lab.held_by("2001:db8:b::1:0", Some("eth0"), &["m"], SOON).await
+            lab.wait_for_holders("2001:db8:b::1:0", Some("eth0"), &["m"], WAIT_TIMEOUT)
+                .await
         };
+
         tokio::select! {
             result = test => result,
             result = answer_solicitations(&lab, &net) => result,

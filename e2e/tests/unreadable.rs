@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use e2e::product::NAMESPACE;
-use e2e::{Lab, Options, scene, wait_until};
+use e2e::{Lab, LabOptions, fixture, wait_until};
 use serde_json::json;
 
-const SOON: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 /// A time that the API server stores and the programs cannot represent.
-const LAST_SECOND: &str = "9999-12-31T23:59:59Z";
+const UNREPRESENTABLE_TIME: &str = "9999-12-31T23:59:59Z";
 
-const VALID: &str = "
+const VALID_OBJECTS: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: default, namespace: purelb}
@@ -26,7 +26,7 @@ endpoints: [{addresses: [192.0.2.9]}]
 ";
 
 /// Objects that only definitions without maxima accept.
-const TOO_LARGE: &str = "
+const TOO_LARGE_OBJECTS: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: big, namespace: purelb}
@@ -49,56 +49,71 @@ async fn add_service(lab: &Lab, name: &str, group: &str) -> Result<()> {
     lab.apply(&service.to_string()).await.map(drop)
 }
 
-/// Stores [`TOO_LARGE`] under definitions without the maxima, and restores the definitions.
+/// Stores [`TOO_LARGE_OBJECTS`] under definitions without the maxima, and restores the definitions.
 async fn store_too_large(lab: &Lab) -> Result<()> {
     for (_, definition) in crds::manifest::definitions() {
         let text = json!(definition).to_string();
         lab.apply(&text.replace(r#""maximum":4294967295.0"#, r#""maximum":1e15"#))
             .await?;
     }
-    wait_until("the numbers are stored", SOON, async || lab.apply(TOO_LARGE).await).await?;
+    wait_until("the numbers are stored", WAIT_TIMEOUT, async || {
+        lab.apply(TOO_LARGE_OBJECTS).await
+    })
+    .await?;
     lab.install().await
 }
 
 /// Waits until the output of kubectl contains all of these texts.
-async fn shows(lab: &Lab, command: &str, texts: &[&str]) -> Result<()> {
-    wait_until(&format!("kubectl {command} shows {texts:?}"), SOON, async || {
-        let shown = lab.kubectl(command.split(' ')).await?;
-        ensure!(texts.iter().all(|text| shown.contains(text)), "{shown}");
-        Ok(())
-    })
+async fn wait_for_output(lab: &Lab, command: &str, texts: &[&str]) -> Result<()> {
+    wait_until(
+        &format!("kubectl {command} shows {texts:?}"),
+        WAIT_TIMEOUT,
+        async || {
+            let output = lab.kubectl(command.split(' ')).await?;
+            ensure!(texts.iter().all(|text| output.contains(text)), "{output}");
+            Ok(())
+        },
+    )
     .await
 }
 
 #[test]
 fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
-    let options = Options {
+    let options = LabOptions {
         nodes: 1,
-        ..Options::default()
+        ..LabOptions::default()
     };
     Lab::run(options, async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
-        wait_until("the group is accepted", SOON, async || lab.apply(VALID).await).await?;
-        lab.apply(&scene::web("default", 1)).await?;
+        wait_until("the group is accepted", WAIT_TIMEOUT, async || {
+            lab.apply(VALID_OBJECTS).await
+        })
+        .await?;
+        lab.apply(&fixture::web_deployment("default", 1)).await?;
         add_service(&lab, "old", "default").await?;
-        lab.held_by("10.31.200.1", Some("eth0"), &["m"], SOON).await?;
-        ensure!(lab.apply(TOO_LARGE).await.is_err(), "the definitions have maxima");
+        lab.wait_for_holders("10.31.200.1", Some("eth0"), &["m"], WAIT_TIMEOUT)
+            .await?;
+        ensure!(
+            lab.apply(TOO_LARGE_OBJECTS).await.is_err(),
+            "the definitions have maxima"
+        );
 
         // Running programs keep the last readable LBNodeAgent, and use a new group without the field.
         store_too_large(&lab).await?;
-        shows(&lab, "get sg big -n purelb", &["spec.routes[0].med cannot be read"]).await?;
-        shows(&lab, "get lbna default -n purelb", &["validLifetime cannot be read"]).await?;
+        wait_for_output(&lab, "get sg big -n purelb", &["spec.routes[0].med cannot be read"]).await?;
+        wait_for_output(&lab, "get lbna default -n purelb", &["validLifetime cannot be read"]).await?;
         add_service(&lab, "routed", "big").await?;
-        lab.held_by("198.18.7.0", Some("kube-lb0"), &["m"], SOON).await?;
+        lab.wait_for_holders("198.18.7.0", Some("kube-lb0"), &["m"], WAIT_TIMEOUT)
+            .await?;
 
-        let condition =
-            json!({"type": "Odd", "status": "True", "reason": "Odd", "message": "", "lastTransitionTime": LAST_SECOND});
-        let add = json!([{"op": "add", "path": "/status/conditions/-", "value": condition}]);
+        let condition = json!({"type": "Odd", "status": "True", "reason": "Odd", "message": "", "lastTransitionTime": UNREPRESENTABLE_TIME});
+        let json_patch = json!([{"op": "add", "path": "/status/conditions/-", "value": condition}]);
         let patch = ["patch", "service/old", "--subresource=status", "--type=json", "-p"];
-        lab.kubectl(patch.into_iter().chain([add.to_string().as_str()])).await?;
+        lab.kubectl(patch.into_iter().chain([json_patch.to_string().as_str()]))
+            .await?;
         let events = "get events -A --field-selector reason=FieldUnreadable";
-        shows(
+        wait_for_output(
             &lab,
             events,
             &["servicegroup/big", "lbnodeagent/default", "service/old"],
@@ -112,29 +127,35 @@ fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
         lab.exec("m", "ip address del 10.31.200.1/16 dev eth0".split(' '))
             .await?;
         lab.start_agent("m").await?;
+
         // The lab itself reads the Node to start an agent.
-        let add = json!({"status": {"conditions": [condition]}}).to_string();
+        let node_patch = json!({"status": {"conditions": [condition]}}).to_string();
         lab.kubectl([
             "patch",
             "node",
             &lab.node("m")?.name,
             "--subresource=status",
             "-p",
-            &add,
+            &node_patch,
         ])
         .await?;
+
         lab.start_allocator().await?;
-        shows(&lab, events, &["node/"]).await?;
+        wait_for_output(&lab, events, &["node/"]).await?;
         add_service(&lab, "new", "default").await?;
         for ip in ["10.31.200.1", "10.31.200.2"] {
             let url = format!("http://{ip}/");
-            wait_until(&format!("{ip} answers"), SOON, async || lab.get("client", &url).await).await?;
+            wait_until(&format!("{ip} answers"), WAIT_TIMEOUT, async || {
+                lab.http_get("client", &url).await
+            })
+            .await?;
         }
-        lab.held_by("198.18.7.0", Some("other0"), &["m"], SOON).await?;
+        lab.wait_for_holders("198.18.7.0", Some("other0"), &["m"], WAIT_TIMEOUT)
+            .await?;
 
-        let found = lab.purelb(["check"]).await?.stdout;
+        let findings = lab.run_plugin(["check"]).await?.stdout;
         for text in ["PLB110", "ServiceGroup purelb/big", "LBNodeAgent purelb/default"] {
-            ensure!(found.contains(text), "{found}");
+            ensure!(findings.contains(text), "{findings}");
         }
 
         // The maximum does not lock the object: other fields can be changed, and this one corrected.
@@ -143,6 +164,6 @@ fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
             lab.kubectl(["patch", "sg/big", "-n", NAMESPACE, "--type=merge", "-p", &patch])
                 .await?;
         }
-        shows(&lab, "get sg big -n purelb -o jsonpath=<{.status.problem}>", &["<>"]).await
+        wait_for_output(&lab, "get sg big -n purelb -o jsonpath=<{.status.problem}>", &["<>"]).await
     })
 }

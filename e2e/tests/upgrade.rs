@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use crds::service::ingress;
-use e2e::{Lab, Options, Process, Version, wait_until};
+use e2e::{Lab, LabOptions, Process, ProductVersion, wait_until};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 
-use crate::routing::flows::{Flows, QUIC};
+use crate::routing::flows::{OpenFlows, QUIC_PORT};
 
-const SOON: Duration = Duration::from_mins(1);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 /// Longer than an address may be on two nodes when it moves.
-const AT_REST: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Local addresses of both families, and routed ones. The Pods are on m.
 const OBJECTS: &str = "
@@ -59,12 +59,11 @@ spec:
 ";
 
 /// Services with open connections. Each node announces some.
-const OPEN: u8 = 6;
-/// Connections to each, of TCP and of UDP.
-const CONNECTIONS: usize = 5;
+const CONNECTED_SERVICES: u8 = 6;
+const CONNECTIONS_PER_PROTOCOL: usize = 5;
 
 /// A Service of the Pods, with annotations and more of its spec.
-fn service(name: &str, annotations: &str, spec: &str) -> String {
+fn service_yaml(name: &str, annotations: &str, spec: &str) -> String {
     format!(
         "
 ---
@@ -74,35 +73,35 @@ metadata: {{name: {name}, namespace: default, annotations: {{{annotations}}}}}
 spec:
   type: LoadBalancer
   selector: {{app: web}}
-  ports: [{{name: http, port: 80}}, {{name: quic, protocol: UDP, port: {QUIC}, targetPort: 80}}]
+  ports: [{{name: http, port: 80}}, {{name: quic, protocol: UDP, port: {QUIC_PORT}, targetPort: 80}}]
   {spec}
 "
     )
 }
 
-type Addresses = BTreeMap<String, BTreeSet<IpAddr>>;
+type ServiceAddresses = BTreeMap<String, BTreeSet<IpAddr>>;
 
 struct Rollout<'a> {
     lab: &'a Lab,
     programs: BTreeMap<&'static str, Process>,
     /// Addresses that Services must keep.
-    expected: Addresses,
-    connections: Vec<(IpAddr, Flows)>,
+    expected: ServiceAddresses,
+    connections: Vec<(IpAddr, OpenFlows)>,
     /// Programs replaced so far.
     replaced: u8,
 }
 
 const PROGRAMS: [&str; 4] = ["allocator", "w11", "w12", "m"];
 
-async fn start(lab: &Lab, version: &Version, program: &str) -> Result<Process> {
+async fn start_program(lab: &Lab, version: &ProductVersion, program: &str) -> Result<Process> {
     if program == "allocator" {
-        return lab.start_allocator_of(version).await;
+        return lab.start_allocator_version(version).await;
     }
-    let agent = lab.start_agent_of(version, program).await?;
-    // A DaemonSet goes on to the next node then. The first release answers on this port only.
+    let agent = lab.start_agent_version(version, program).await?;
+    // A DaemonSet continues with the next node once the agent is ready. The first release answers on this port only.
     let url = format!("http://{}:7472/readyz", lab.node(program)?.ipv4);
-    wait_until(&format!("{program} is ready"), SOON, async || {
-        let ready = lab.get(program, &url).await?;
+    wait_until(&format!("{program} is ready"), WAIT_TIMEOUT, async || {
+        let ready = lab.http_get(program, &url).await?;
         ensure!(ready.status == 200, "{ready:?}");
         Ok(())
     })
@@ -110,7 +109,7 @@ async fn start(lab: &Lab, version: &Version, program: &str) -> Result<Process> {
     Ok(agent)
 }
 
-async fn addresses(lab: &Lab) -> Result<Addresses> {
+async fn list_addresses(lab: &Lab) -> Result<ServiceAddresses> {
     let services = Api::<Service>::namespaced(lab.client(), "default");
     let services = services.list(&ListParams::default()).await?;
     let addresses = services
@@ -123,41 +122,44 @@ async fn addresses(lab: &Lab) -> Result<Addresses> {
 
 impl<'a> Rollout<'a> {
     /// Installs a version, with Services of all kinds.
-    async fn start(lab: &'a Lab, version: &Version) -> Result<Self> {
+    async fn start(lab: &'a Lab, version: &ProductVersion) -> Result<Self> {
         lab.install_version(version).await?;
         let mut programs = BTreeMap::new();
         for program in PROGRAMS {
-            programs.insert(program, start(lab, version, program).await?);
+            programs.insert(program, start_program(lab, version, program).await?);
         }
+
         let mut objects = OBJECTS.to_owned();
-        for number in 0..OPEN {
-            objects += &service(&format!("open{number}"), "", "");
+        for number in 0..CONNECTED_SERVICES {
+            objects += &service_yaml(&format!("open{number}"), "", "");
         }
-        let both = "ipFamilyPolicy: RequireDualStack";
-        objects += &service("both", "purelb.io/service-group: both", both);
-        objects += &service("routed", "purelb.io/service-group: routed", "");
-        objects += &service("changing", "purelb.io/addresses: 10.31.188.100", "");
+        let dual_stack = "ipFamilyPolicy: RequireDualStack";
+        objects += &service_yaml("both", "purelb.io/service-group: both", dual_stack);
+        objects += &service_yaml("routed", "purelb.io/service-group: routed", "");
+        objects += &service_yaml("changing", "purelb.io/addresses: 10.31.188.100", "");
         lab.apply(&objects).await?;
-        lab.ready_pods("default", "app=web", 2).await?;
+        lab.wait_for_ready_pods("default", "app=web", 2).await?;
+
         let mut rollout = Self {
             lab,
             programs,
-            expected: Addresses::new(),
+            expected: ServiceAddresses::new(),
             connections: Vec::new(),
             replaced: 0,
         };
-        rollout.expected = wait_until("all have addresses", SOON, async || {
-            let addresses = addresses(lab).await?;
-            ensure!(addresses.len() == usize::from(OPEN) + 3, "{addresses:?}");
+        rollout.expected = wait_until("all have addresses", WAIT_TIMEOUT, async || {
+            let addresses = list_addresses(lab).await?;
+            ensure!(addresses.len() == usize::from(CONNECTED_SERVICES) + 3, "{addresses:?}");
             Ok(addresses)
         })
         .await?;
-        rollout.is_well("at first").await?;
+        rollout.check_stable("at first").await?;
+
         for (name, addresses) in &rollout.expected {
             for address in addresses.iter().filter(|_| name.starts_with("open") || name == "both") {
                 let vip = address.to_string();
-                let flows = wait_until("connections are open", SOON, async || {
-                    Flows::open(lab, &vip, CONNECTIONS, CONNECTIONS)
+                let flows = wait_until("connections are open", WAIT_TIMEOUT, async || {
+                    OpenFlows::open(lab, &vip, CONNECTIONS_PER_PROTOCOL, CONNECTIONS_PER_PROTOCOL)
                 });
                 rollout.connections.push((*address, flows.await?));
             }
@@ -166,17 +168,20 @@ impl<'a> Rollout<'a> {
     }
 
     /// Installs another version, and replaces the programs in this order.
-    async fn to(&mut self, version: &Version, order: [&'static str; 4]) -> Result<()> {
+    async fn roll_to(&mut self, version: &ProductVersion, order: [&'static str; 4]) -> Result<()> {
         self.lab.install_version(version).await?;
         for program in order {
             let old = self.programs.get(program).context("no such program")?;
             old.stop().await?;
-            self.programs.insert(program, start(self.lab, version, program).await?);
+            self.programs
+                .insert(program, start_program(self.lab, version, program).await?);
             self.replaced += 1;
-            let what = format!("{program} is replaced, the {}th", self.replaced);
-            self.is_well(&what).await?;
+
+            let stage = format!("{program} is replaced, the {}th", self.replaced);
+            self.check_stable(&stage).await?;
             self.change_services().await?;
-            self.is_well(&format!("{what}, and Services have changed")).await?;
+            self.check_stable(&format!("{stage}, and Services have changed"))
+                .await?;
         }
         Ok(())
     }
@@ -189,75 +194,87 @@ impl<'a> Rollout<'a> {
             .kubectl(["annotate", "--overwrite", "service", "changing", &annotation])
             .await?;
         self.expected.insert("changing".into(), [address.parse()?].into());
+
         if self.replaced > 1 {
             let old = format!("new{}", self.replaced - 1);
             self.lab.kubectl(["delete", "service", &old]).await?;
             self.expected.remove(&old);
         }
+
         let new = format!("new{}", self.replaced);
-        self.lab.apply(&service(&new, "", "")).await?;
-        let given = wait_until(&format!("{new} has an address"), SOON, async || {
-            addresses(self.lab).await?.remove(&new).context("none")
+        self.lab.apply(&service_yaml(&new, "", "")).await?;
+        let allocated = wait_until(&format!("{new} has an address"), WAIT_TIMEOUT, async || {
+            list_addresses(self.lab).await?.remove(&new).context("none")
         })
         .await?;
-        self.expected.insert(new, given);
+        self.expected.insert(new, allocated);
         Ok(())
     }
 
-    /// Waits until all is as it must be at rest, and checks that it stays so.
-    async fn is_well(&mut self, when: &str) -> Result<()> {
-        wait_until(&format!("all is well: {when}"), SOON, || self.check()).await?;
-        tokio::time::sleep(AT_REST).await;
-        self.check().await.with_context(|| format!("no longer well: {when}"))?;
+    /// Waits until all addresses are in place, and checks that they stay there and that no connection broke.
+    async fn check_stable(&mut self, when: &str) -> Result<()> {
+        wait_until(&format!("all is well: {when}"), WAIT_TIMEOUT, || self.check_addresses()).await?;
+        tokio::time::sleep(SETTLE_TIME).await;
+        self.check_addresses()
+            .await
+            .with_context(|| format!("no longer well: {when}"))?;
+
         for (address, flows) in &mut self.connections {
-            let outcome = tokio::task::block_in_place(|| flows.ask());
+            let outcome = tokio::task::block_in_place(|| flows.request_all());
             ensure!(outcome.broken() == 0, "{when}: connections to {address}: {outcome}");
         }
         Ok(())
     }
 
-    async fn check(&self) -> Result<()> {
-        let now = addresses(self.lab).await?;
-        ensure!(now == self.expected, "Services have {now:?}, not {:?}", self.expected);
+    async fn check_addresses(&self) -> Result<()> {
+        let actual = list_addresses(self.lab).await?;
+        ensure!(
+            actual == self.expected,
+            "Services have {actual:?}, not {:?}",
+            self.expected
+        );
+
         let mut held: BTreeMap<(IpAddr, &str), Vec<&str>> = BTreeMap::new();
         for node in self.lab.nodes() {
             for interface in ["eth0", "kube-lb0"] {
                 let show = ["ip", "-brief", "address", "show", "dev", interface];
-                let shown = self.lab.exec(&node.ns, show).await?;
-                let own = shown
+                let output = self.lab.exec(&node.ns, show).await?;
+                let ips = output
                     .split_whitespace()
                     .filter_map(|word| word.split('/').next()?.parse().ok());
-                for address in own {
+                for address in ips {
                     held.entry((address, interface)).or_default().push(&node.ns);
                 }
             }
         }
-        let mut wrong = String::new();
+
+        let mut errors = String::new();
         let mut local = Vec::new();
         for (name, addresses) in &self.expected {
             let (interface, count) = if name == "routed" { ("kube-lb0", 3) } else { ("eth0", 1) };
             for address in addresses {
                 let holders = held.get(&(*address, interface)).map_or(&[][..], Vec::as_slice);
                 if holders.len() != count {
-                    let _ = writeln!(wrong, "{address} of {name} is on {holders:?}");
+                    let _ = writeln!(errors, "{address} of {name} is on {holders:?}");
                 }
                 if interface == "eth0" && address.is_ipv4() {
                     local.push((*address, *holders.first().unwrap_or(&"m")));
                 }
             }
         }
-        ensure!(wrong.is_empty(), "{wrong}");
-        self.answer_arp(&local).await
+        ensure!(errors.is_empty(), "{errors}");
+        self.check_arp_replies(&local).await
     }
 
     /// Checks that the owner of each address, and no other node, answers for it.
-    async fn answer_arp(&self, owners: &[(IpAddr, &str)]) -> Result<()> {
+    async fn check_arp_replies(&self, owners: &[(IpAddr, &str)]) -> Result<()> {
         let addresses: Vec<String> = owners.iter().map(|(address, _)| address.to_string()).collect();
-        let ask = format!(
+        let script = format!(
             "for ip in {}; do arping -b -w 1 -I eth0 $ip & done; wait",
             addresses.join(" ")
         );
-        let answers = self.lab.exec("client", ["sh", "-c", &ask]).await?;
+        let answers = self.lab.exec("client", ["sh", "-c", &script]).await?;
+
         for (address, owner) in owners {
             let from = format!("reply from {address} [");
             let macs = answers
@@ -275,28 +292,28 @@ impl<'a> Rollout<'a> {
 }
 
 #[test]
-fn a_rollout_back_and_forth_keeps_addresses_and_connections() -> Result<()> {
+fn upgrade_and_rollback_keep_connections() -> Result<()> {
     roll_back_and_forth(None, ["m", "w11", "allocator", "w12"])
 }
 
 /// The oldest release whose clusters can be upgraded without steps in between.
-const FIRST: &str = "7429643";
+const FIRST_RELEASE: &str = "7429643";
 
 #[test]
 #[ignore = "compiles the first release, which takes minutes: e2e/released/build 7429643"]
-fn a_rollout_from_the_first_release_keeps_addresses_and_connections() -> Result<()> {
+fn first_release_upgrade_keeps_connections() -> Result<()> {
     // Its Services have no record, so a new agent is not ready until the new allocator has written one.
-    roll_back_and_forth(Some(FIRST), ["allocator", "m", "w11", "w12"])
+    roll_back_and_forth(Some(FIRST_RELEASE), ["allocator", "m", "w11", "w12"])
 }
 
 /// Upgrades, goes back to the release, and upgrades again in another order.
-fn roll_back_and_forth(release: Option<&str>, second: [&'static str; 4]) -> Result<()> {
-    let released = Version::released(release)?.context("this clone lacks the release: git fetch --unshallow")?;
-    Lab::run(Options::default(), async |lab| {
-        let current = Version::current()?;
+fn roll_back_and_forth(release: Option<&str>, second_order: [&'static str; 4]) -> Result<()> {
+    let released = ProductVersion::released(release)?.context("this clone lacks the release: git fetch --unshallow")?;
+    Lab::run(LabOptions::default(), async |lab| {
+        let current = ProductVersion::current()?;
         let mut rollout = Rollout::start(&lab, &released).await?;
-        rollout.to(&current, ["allocator", "w11", "w12", "m"]).await?;
-        rollout.to(&released, ["w12", "m", "w11", "allocator"]).await?;
-        rollout.to(&current, second).await
+        rollout.roll_to(&current, ["allocator", "w11", "w12", "m"]).await?;
+        rollout.roll_to(&released, ["w12", "m", "w11", "allocator"]).await?;
+        rollout.roll_to(&current, second_order).await
     })
 }

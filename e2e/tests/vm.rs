@@ -8,25 +8,24 @@ mod bond;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::guest::{self, Guest, Uplink};
-use e2e::{Config, Daemon, Lab, Options, Speaker, wait_until};
+use e2e::guest::{self, GuestVm, Uplink};
+use e2e::{BgpSpeaker, Lab, LabOptions, SpeakerConfig, SpeakerKind, wait_until};
 
-use crate::ports::expect_open;
-use crate::routing::flows::Flows;
+use crate::ports::wait_for_open_ports;
+use crate::routing::flows::OpenFlows;
 
 /// An emulated machine on a busy one takes its time.
-const SOON: Duration = Duration::from_mins(2);
-/// How long an answer may take on a connection that has come to another node: there a segment that is lost is sent again, at ever longer
-/// intervals.
-const ANSWER: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
+/// Long, because TCP backs off its retransmissions after a connection has moved to another node.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// By the election the guest announces it.
-const OF_GUEST: &str = "10.31.188.76";
+const GUEST_VIP: &str = "10.31.188.76";
 /// w11 announces it, while kube-proxy puts it on the guest's kube-ipvs0.
-const OF_OTHER: &str = "10.31.188.64";
-const ROUTED: [&str; 2] = ["10.189.0.0", "10.189.100.100"];
+const PEER_VIP: &str = "10.31.188.64";
+const ROUTED_VIPS: [&str; 2] = ["10.189.0.0", "10.189.100.100"];
 
 /// Groups of both families, beside the walkthrough's.
-const DUAL_STACK: &str = "
+const DUAL_STACK_GROUPS: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: local, namespace: purelb}
@@ -53,7 +52,7 @@ spec:
 ---
 ";
 /// The Pods of every Service here.
-const PODS: &str = "
+const WEB_DEPLOYMENT: &str = "
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web}
@@ -66,14 +65,14 @@ spec:
 ---
 ";
 /// By the election the guest announces both.
-const PAIR_OF_GUEST: [&str; 2] = ["10.31.200.3", "fd00:10:31::c8:2"];
+const GUEST_VIP_PAIR: [&str; 2] = ["10.31.200.3", "fd00:10:31::c8:2"];
 /// w11 announces both.
-const PAIR_OF_OTHER: [&str; 2] = ["10.31.200.2", "fd00:10:31::c8:1"];
+const PEER_VIP_PAIR: [&str; 2] = ["10.31.200.2", "fd00:10:31::c8:1"];
 /// On kube-lb0 as they are, and with the length of their subnets.
-const ROUTED_PAIR: [&str; 2] = ["10.200.0.1", "fd00:200::1"];
-const AGGREGATED_PAIR: [&str; 2] = ["10.200.1.1", "fd00:200:0:1::1"];
+const ROUTED_VIP_PAIR: [&str; 2] = ["10.200.0.1", "fd00:200::1"];
+const AGGREGATED_VIP_PAIR: [&str; 2] = ["10.200.1.1", "fd00:200:0:1::1"];
 
-fn service(name: &str, group: &str, addresses: &[&str]) -> String {
+fn service_yaml(name: &str, group: &str, addresses: &[&str]) -> String {
     let policy = if addresses.len() > 1 {
         "RequireDualStack"
     } else {
@@ -94,19 +93,19 @@ async fn apply_services(lab: &Lab) -> Result<()> {
     }
     lab.apply(
         &[
-            PODS.to_owned(),
-            service("guests", "layer2-ippool", &[OF_GUEST]),
-            service("others", "layer2-ippool", &[OF_OTHER]),
-            service("routed1", "bgp-ippool", &[ROUTED[0]]),
-            service("routed2", "bgp-ippool", &[ROUTED[1]]),
+            WEB_DEPLOYMENT.to_owned(),
+            service_yaml("guests", "layer2-ippool", &[GUEST_VIP]),
+            service_yaml("others", "layer2-ippool", &[PEER_VIP]),
+            service_yaml("routed1", "bgp-ippool", &[ROUTED_VIPS[0]]),
+            service_yaml("routed2", "bgp-ippool", &[ROUTED_VIPS[1]]),
         ]
         .concat(),
     )
     .await?;
-    lab.ready_pods("default", "app=web", 2).await.map(drop)
+    lab.wait_for_ready_pods("default", "app=web", 2).await.map(drop)
 }
 
-fn url(vip: &str) -> String {
+fn vip_url(vip: &str) -> String {
     if vip.contains(':') {
         format!("http://[{vip}]/")
     } else {
@@ -114,101 +113,115 @@ fn url(vip: &str) -> String {
     }
 }
 
-async fn answers(lab: &Lab, ns: &str, vip: &str) -> Result<()> {
-    wait_until(&format!("{vip} answers {ns}"), SOON, async || {
-        let answer = lab.get(ns, &url(vip)).await?;
+async fn wait_for_http(lab: &Lab, ns: &str, vip: &str) -> Result<()> {
+    wait_until(&format!("{vip} answers {ns}"), WAIT_TIMEOUT, async || {
+        let answer = lab.http_get(ns, &vip_url(vip)).await?;
         ensure!(answer.status == 200, "status {}", answer.status);
         Ok(())
     })
     .await
 }
 
-/// Global addresses of a family on the guest's interface, once it has this one, with this length.
-async fn shows(guest: &Guest, interface: &str, address: &str) -> Result<String> {
+/// Waits until the guest's interface has this address and prefix length. Returns its global addresses of that family.
+async fn wait_for_guest_address(guest: &GuestVm, interface: &str, address: &str) -> Result<String> {
     let family = if address.contains(':') { "inet6" } else { "inet" };
-    let shown = wait_until(&format!("the guest's {interface} has {address}"), SOON, async || {
-        let shown = guest
-            .run(&format!("ip -f {family} addr show dev {interface} scope global"))
-            .await?;
-        let has = shown
-            .lines()
-            .any(|line| line.trim_start().starts_with(&format!("{family} {address} ")));
-        ensure!(has && !shown.contains("tentative"), "{shown}");
-        Ok(shown)
-    })
+    let output = wait_until(
+        &format!("the guest's {interface} has {address}"),
+        WAIT_TIMEOUT,
+        async || {
+            let output = guest
+                .run(&format!("ip -f {family} addr show dev {interface} scope global"))
+                .await?;
+            let has_address = output
+                .lines()
+                .any(|line| line.trim_start().starts_with(&format!("{family} {address} ")));
+            ensure!(has_address && !output.contains("tentative"), "{output}");
+            Ok(output)
+        },
+    )
     .await?;
-    Ok(shown)
+    Ok(output)
 }
 
 /// The same with IPv6: dual-stack Services, local and routed.
-async fn serves_dual_stack(lab: &Lab, guest: &Guest, frr: &Speaker) -> Result<()> {
+async fn check_dual_stack(lab: &Lab, guest: &GuestVm, frr: &BgpSpeaker) -> Result<()> {
     let services = [
-        service("guests-pair", "local", &PAIR_OF_GUEST),
-        service("others-pair", "local", &PAIR_OF_OTHER),
-        service("routed-pair", "routed", &ROUTED_PAIR),
-        service("aggregated-pair", "aggregated", &AGGREGATED_PAIR),
+        service_yaml("guests-pair", "local", &GUEST_VIP_PAIR),
+        service_yaml("others-pair", "local", &PEER_VIP_PAIR),
+        service_yaml("routed-pair", "routed", &ROUTED_VIP_PAIR),
+        service_yaml("aggregated-pair", "aggregated", &AGGREGATED_VIP_PAIR),
     ];
-    lab.apply(&[DUAL_STACK.to_owned(), services.concat()].concat()).await?;
+    lab.apply(&[DUAL_STACK_GROUPS.to_owned(), services.concat()].concat())
+        .await?;
 
-    // On the interface what the guest owns, and on kube-lb0 what is routed.
-    shows(guest, "eth0", "10.31.200.3/16").await?;
-    let shown = shows(guest, "eth0", "fd00:10:31::c8:2/64").await?;
-    println!("{shown}");
-    ensure!(!shown.contains(PAIR_OF_OTHER[1]), "w11 announces it: {shown}");
-    shows(guest, "kube-lb0", "10.200.0.1/32").await?;
-    shows(guest, "kube-lb0", "10.200.1.1/24").await?;
-    shows(guest, "kube-lb0", "fd00:200::1/128").await?;
-    let shown = shows(guest, "kube-lb0", "fd00:200:0:1::1/64").await?;
-    println!("{shown}");
-    ensure!(shown.matches("inet6").count() == 2, "{shown}");
+    // The guest's own VIPs are on its interface, and routed ones on kube-lb0.
+    wait_for_guest_address(guest, "eth0", "10.31.200.3/16").await?;
+    let output = wait_for_guest_address(guest, "eth0", "fd00:10:31::c8:2/64").await?;
+    println!("{output}");
+    ensure!(!output.contains(PEER_VIP_PAIR[1]), "w11 announces it: {output}");
+    wait_for_guest_address(guest, "kube-lb0", "10.200.0.1/32").await?;
+    wait_for_guest_address(guest, "kube-lb0", "10.200.1.1/24").await?;
+    wait_for_guest_address(guest, "kube-lb0", "fd00:200::1/128").await?;
+    let output = wait_for_guest_address(guest, "kube-lb0", "fd00:200:0:1::1/64").await?;
+    println!("{output}");
+    ensure!(output.matches("inet6").count() == 2, "{output}");
 
-    // kube-proxy gives kube-ipvs0 the other node's; nobody but the owner answers for an address. strictARP says nothing of
-    // neighbour discovery, in which Linux answers only for what the asked interface has.
-    shows(guest, "kube-ipvs0", &format!("{}/128", PAIR_OF_OTHER[1])).await?;
+    // kube-proxy puts the other node's VIP on kube-ipvs0, but only the owner answers for it. strictARP does not cover
+    // neighbor discovery, where Linux answers only for addresses of the receiving interface.
+    wait_for_guest_address(guest, "kube-ipvs0", &format!("{}/128", PEER_VIP_PAIR[1])).await?;
     for (pair, mac) in [
-        (PAIR_OF_GUEST, guest::MAC.to_owned()),
-        (PAIR_OF_OTHER, lab.node("w11")?.mac()),
+        (GUEST_VIP_PAIR, guest::MAC.to_owned()),
+        (PEER_VIP_PAIR, lab.node("w11")?.mac()),
     ] {
-        answers(lab, "client", pair[0]).await.context("a local IPv4 VIP")?;
+        wait_for_http(lab, "client", pair[0])
+            .await
+            .context("a local IPv4 VIP")?;
         for _ in 0..3 {
             lab.exec("client", ["ip", "-6", "neigh", "flush", "to", pair[1]])
                 .await?;
-            answers(lab, "client", pair[1]).await.context("a local IPv6 VIP")?;
-            let shown = lab.exec("client", ["ip", "-6", "neigh", "show", pair[1]]).await?;
-            ensure!(shown.contains(&mac), "{} is {mac}: {shown}", pair[1]);
+            wait_for_http(lab, "client", pair[1])
+                .await
+                .context("a local IPv6 VIP")?;
+            let output = lab.exec("client", ["ip", "-6", "neigh", "show", pair[1]]).await?;
+            ensure!(output.contains(&mac), "{} is {mac}: {output}", pair[1]);
         }
     }
 
     // BIRD announces the prefixes of kube-lb0, and clients outside come in through IPVS.
-    for (pair, prefix) in [(ROUTED_PAIR, "fd00:200::1/128"), (AGGREGATED_PAIR, "fd00:200:0:1::/64")] {
-        wait_until(&format!("a next hop of {prefix}"), SOON, async || {
+    for (pair, prefix) in [
+        (ROUTED_VIP_PAIR, "fd00:200::1/128"),
+        (AGGREGATED_VIP_PAIR, "fd00:200:0:1::/64"),
+    ] {
+        wait_until(&format!("a next hop of {prefix}"), WAIT_TIMEOUT, async || {
             let hops = lab.next_hops("router", prefix).await?;
             ensure!(hops.len() == 1, "{hops:?}");
             Ok(())
         })
         .await?;
         for vip in pair {
-            answers(lab, "outside", vip).await.context("a routed VIP")?;
+            wait_for_http(lab, "outside", vip).await.context("a routed VIP")?;
         }
     }
-    let names = prefixes(frr, "ipv6").await?;
+
+    let names = received_prefixes(frr, "ipv6").await?;
     ensure!(names == ["fd00:200:0:1::/64", "fd00:200::1/128"], "{names:?}");
-    let shown = guest.run("cat /proc/net/ip_vs").await?;
-    println!("{shown}");
+
+    let output = guest.run("cat /proc/net/ip_vs").await?;
+    println!("{output}");
     for vip in [
         "fd00:0010:0031:0000:0000:0000:00c8:0002",
         "fd00:0200:0000:0000:0000:0000:0000:0001",
     ] {
-        let served = shown.split(&format!("[{vip}]:0050 rr")).nth(1).unwrap_or_default();
+        let served = output.split(&format!("[{vip}]:0050 rr")).nth(1).unwrap_or_default();
         let backend = served.lines().nth(1).unwrap_or_default();
-        ensure!(backend.contains("-> [fd00:0010:0244:"), "IPVS forwards {vip}: {shown}");
+        ensure!(backend.contains("-> [fd00:0010:0244:"), "IPVS forwards {vip}: {output}");
     }
     Ok(())
 }
 
 /// The prefixes that FRR has in its table, sorted as text.
-async fn prefixes(frr: &Speaker, family: &str) -> Result<Vec<String>> {
-    let received = frr.shell(&format!("show bgp {family} unicast json")).await?;
+async fn received_prefixes(frr: &BgpSpeaker, family: &str) -> Result<Vec<String>> {
+    let received = frr.run_cli(&format!("show bgp {family} unicast json")).await?;
     let table: serde_json::Value = serde_json::from_str(&received)?;
     let routes = table.get("routes").and_then(serde_json::Value::as_object);
     let mut names: Vec<_> = routes.context("no routes")?.keys().cloned().collect();
@@ -217,45 +230,47 @@ async fn prefixes(frr: &Speaker, family: &str) -> Result<Vec<String>> {
 }
 
 /// Connections go on when their address leaves the guest, whose kube-proxy uses IPVS, and when it comes back.
-async fn connections_go_on(lab: &Lab, guest: &Guest) -> Result<()> {
-    const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-    let go_on = |flows: &mut Flows, what: &str| {
-        let outcome = tokio::task::block_in_place(|| flows.ask());
-        println!("{what}: {outcome}");
-        ensure!(outcome.broken() == 0, "{what}: {outcome}");
+async fn check_connections_survive_moves(lab: &Lab, guest: &GuestVm) -> Result<()> {
+    const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+    let check_alive = |flows: &mut OpenFlows, stage: &str| {
+        let outcome = tokio::task::block_in_place(|| flows.request_all());
+        println!("{stage}: {outcome}");
+        ensure!(outcome.broken() == 0, "{stage}: {outcome}");
         Ok(())
     };
-    let mut by_guest = Flows::open_streams(lab, OF_GUEST, 20, ANSWER)?;
-    lab.kubectl(["label", "node", guest::NAME, &format!("{EXCLUDED}=")])
+
+    let mut via_guest = OpenFlows::open_streams(lab, GUEST_VIP, 20, RESPONSE_TIMEOUT)?;
+    lab.kubectl(["label", "node", guest::NAME, &format!("{EXCLUDE_LABEL}=")])
         .await?;
-    wait_until("another node has it", SOON, async || {
-        let holders = lab.holders(OF_GUEST, Some("eth0")).await?;
+    wait_until("another node has it", WAIT_TIMEOUT, async || {
+        let holders = lab.nodes_with_address(GUEST_VIP, Some("eth0")).await?;
         ensure!(holders.len() == 1, "{holders:?}");
-        let shown = guest.run("ip -4 addr show eth0").await?;
-        ensure!(!shown.contains(OF_GUEST), "{shown}");
+        let output = guest.run("ip -4 addr show eth0").await?;
+        ensure!(!output.contains(GUEST_VIP), "{output}");
         Ok(())
     })
     .await?;
-    go_on(&mut by_guest, "opened through IPVS")?;
-    let mut by_other = Flows::open_streams(lab, OF_GUEST, 20, ANSWER)?;
-    lab.kubectl(["label", "node", guest::NAME, &format!("{EXCLUDED}-")])
+    check_alive(&mut via_guest, "opened through IPVS")?;
+
+    let mut via_peer = OpenFlows::open_streams(lab, GUEST_VIP, 20, RESPONSE_TIMEOUT)?;
+    lab.kubectl(["label", "node", guest::NAME, &format!("{EXCLUDE_LABEL}-")])
         .await?;
-    wait_until("the guest has it again", SOON, async || {
-        let holders = lab.holders(OF_GUEST, Some("eth0")).await?;
+    wait_until("the guest has it again", WAIT_TIMEOUT, async || {
+        let holders = lab.nodes_with_address(GUEST_VIP, Some("eth0")).await?;
         ensure!(holders.is_empty(), "{holders:?}");
         Ok(())
     })
     .await?;
-    go_on(&mut by_other, "the guest has not opened these")?;
-    go_on(&mut by_guest, "those that it has")
+    check_alive(&mut via_peer, "the guest has not opened these")?;
+    check_alive(&mut via_guest, "those that it has")
 }
 
 #[test]
 #[ignore = "needs QEMU: make vm"]
-fn a_node_with_ipvs_and_the_dummy_driver_serves_local_and_routed_vips() -> Result<()> {
-    let options = Options {
+fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
+    let options = LabOptions {
         nodes: 2,
-        ..Options::default()
+        ..LabOptions::default()
     };
     Lab::run(options, async |lab| {
         lab.install().await?;
@@ -263,81 +278,85 @@ fn a_node_with_ipvs_and_the_dummy_driver_serves_local_and_routed_vips() -> Resul
         let guest = lab.start_guest(Uplink::Nic).await?;
 
         // T8
-        let shown = wait_until("kube-lb0 is up", SOON, async || {
-            let shown = guest.run("ip addr show kube-lb0").await?;
-            ensure!(shown.contains("fe80::") && !shown.contains("tentative"), "{shown}");
-            Ok(shown)
+        let output = wait_until("kube-lb0 is up", WAIT_TIMEOUT, async || {
+            let output = guest.run("ip addr show kube-lb0").await?;
+            ensure!(output.contains("fe80::") && !output.contains("tentative"), "{output}");
+            Ok(output)
         })
         .await?;
-        println!("{shown}");
+        println!("{output}");
         let expected = "<BROADCAST,NOARP,UP,LOWER_UP> mtu 1500 qdisc noqueue state UNKNOWN";
-        ensure!(shown.contains(expected), "T8: {shown}");
+        ensure!(output.contains(expected), "T8: {output}");
         ensure!(
-            shown.matches("inet").count() == 1,
-            "T8: only a link-local address: {shown}"
+            output.matches("inet").count() == 1,
+            "T8: only a link-local address: {output}"
         );
 
         // T27
         apply_services(&lab).await?;
-        let shown = wait_until("the guest has the routed addresses", SOON, async || {
-            let shown = guest.run("ip -4 addr show kube-lb0").await?;
-            for vip in ROUTED {
+        let output = wait_until("the guest has the routed addresses", WAIT_TIMEOUT, async || {
+            let output = guest.run("ip -4 addr show kube-lb0").await?;
+            for vip in ROUTED_VIPS {
                 ensure!(
-                    shown.contains(&format!("inet {vip}/32 scope global kube-lb0")),
-                    "{shown}"
+                    output.contains(&format!("inet {vip}/32 scope global kube-lb0")),
+                    "{output}"
                 );
             }
-            Ok(shown)
+            Ok(output)
         })
         .await?;
-        println!("{shown}");
-        ensure!(shown.matches("valid_lft forever").count() == 2, "T27: {shown}");
+        println!("{output}");
+        ensure!(output.matches("valid_lft forever").count() == 2, "T27: {output}");
 
         // A local VIP that the guest announces, and one that it does not although kube-proxy gave it to kube-ipvs0.
-        answers(&lab, "client", OF_GUEST)
+        wait_for_http(&lab, "client", GUEST_VIP)
             .await
             .context("the guest's local VIP")?;
-        answers(&lab, "client", OF_OTHER)
+        wait_for_http(&lab, "client", PEER_VIP)
             .await
             .context("the other node's local VIP")?;
-        // The interface takes the addresses that no other one has.
-        wait_until("kube-ipvs0 has the other node's", SOON, async || {
-            let shown = guest.run("ip -4 addr show kube-ipvs0").await?;
-            ensure!(shown.contains(&format!("inet {OF_OTHER}/32")), "{shown}");
+
+        // kube-ipvs0 gets the addresses that no other interface has.
+        wait_until("kube-ipvs0 has the other node's", WAIT_TIMEOUT, async || {
+            let output = guest.run("ip -4 addr show kube-ipvs0").await?;
+            ensure!(output.contains(&format!("inet {PEER_VIP}/32")), "{output}");
             Ok(())
         })
         .await?;
-        for (vip, mac) in [(OF_GUEST, guest::MAC.to_owned()), (OF_OTHER, lab.node("w11")?.mac())] {
-            let shown = lab.exec("client", ["arping", "-c", "3", "-I", "eth0", vip]).await?;
-            let replies = shown.lines().filter(|line| line.contains("reply from"));
+
+        for (vip, mac) in [(GUEST_VIP, guest::MAC.to_owned()), (PEER_VIP, lab.node("w11")?.mac())] {
+            let output = lab.exec("client", ["arping", "-c", "3", "-I", "eth0", vip]).await?;
+            let replies = output.lines().filter(|line| line.contains("reply from"));
             let macs: Vec<_> = replies.filter_map(|line| line.split(['[', ']']).nth(1)).collect();
-            let is_one = macs.iter().all(|known| known.eq_ignore_ascii_case(&mac));
+            let is_only_owner = macs.iter().all(|reply_mac| reply_mac.eq_ignore_ascii_case(&mac));
             ensure!(
-                !macs.is_empty() && is_one,
-                "strictARP: {vip} is {mac} and nobody else: {shown}"
+                !macs.is_empty() && is_only_owner,
+                "strictARP: {vip} is {mac} and nobody else: {output}"
             );
         }
 
         // The guest's BIRD announces what is on kube-lb0, and not what is on kube-ipvs0; clients come in through IPVS.
-        let neighbour = [("w12", guest::IPV4, guest::IPV6)];
-        let config = Config::read("ebgp/router.conf")?
-            .with_peers(neighbour)
-            .permitting("10.189.0.0/16");
-        let frr = lab.start_speaker(Daemon::Frr, "router", &config).await?;
-        for vip in ROUTED {
+        let neighbors = [("w12", guest::IPV4, guest::IPV6)];
+        let config = SpeakerConfig::from_file("ebgp/router.conf")?
+            .with_peers(neighbors)
+            .with_permitted_prefix("10.189.0.0/16");
+        let frr = lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;
+        for vip in ROUTED_VIPS {
             let next_hop = async || {
                 let hops = lab.next_hops("router", &format!("{vip}/32")).await?;
                 ensure!(hops == [std::net::IpAddr::from(guest::IPV4)], "{hops:?}");
                 Ok(())
             };
-            wait_until(&format!("the guest is the next hop of {vip}"), SOON, next_hop).await?;
-            answers(&lab, "outside", vip).await.context("a routed VIP")?;
+            wait_until(&format!("the guest is the next hop of {vip}"), WAIT_TIMEOUT, next_hop).await?;
+            wait_for_http(&lab, "outside", vip).await.context("a routed VIP")?;
         }
-        let names = prefixes(&frr, "ipv4").await?;
+
+        let names = received_prefixes(&frr, "ipv4").await?;
         ensure!(names == ["10.189.0.0/32", "10.189.100.100/32"], "{names:?}");
-        serves_dual_stack(&lab, &guest, &frr).await?;
-        expect_open(&lab, &PAIR_OF_GUEST, &[80, 7934, 10256], &[80]).await?;
-        connections_go_on(&lab, &guest).await?;
+
+        check_dual_stack(&lab, &guest, &frr).await?;
+        wait_for_open_ports(&lab, &GUEST_VIP_PAIR, &[80, 7934, 10256], &[80]).await?;
+        check_connections_survive_moves(&lab, &guest).await?;
         println!("{}", guest.run("cat /proc/uptime").await?);
         lab.check_processes()
     })

@@ -1,21 +1,22 @@
-//! Where addresses come from: ranges that people write, and answers of address books.
+//! Sources of addresses: ranges that users write, and responses of IPAM providers.
 
 use std::collections::BTreeSet;
 
-use allocator::ipam::netbox::{Page, has_mark, mark, read, with, without};
-use allocator::ipam::{Problem, Query, Want};
+use allocator::ipam::netbox::{AddressPage, add_mark, has_service_mark, parse_response, remove_mark, service_mark};
+use allocator::ipam::{IpamError, IpamQuery, RequestedAddresses};
 use crds::pool::{address, number};
 use crds::{AddressRange, Family, Pool, ServiceKey};
 use http::StatusCode;
 use prost::Message;
 
-/// Three lines, the fields of a pool, and a fourth, another range: whatever is read lies in its subnet, and is read again from
-/// what is written of it.
-pub(crate) fn pool(bytes: &[u8]) {
+/// The input has four lines: the three fields of a pool, and another range. A valid pool lies in its subnet and
+/// round-trips.
+pub(crate) fn fuzz_pool(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.split('\n');
     let mut line = || lines.next().unwrap_or_default();
     let (range, subnet, aggregation, other) = (line(), line(), line(), line());
+
     match Pool::parse(range, subnet, Some(aggregation)) {
         Ok(pool) => {
             check_pool(&pool);
@@ -41,110 +42,118 @@ pub(crate) fn check_pool(pool: &Pool) {
     assert!(range.size() >= 1 && range.size() - 1 <= u64::try_from(number(last) - number(first)).unwrap_or(u64::MAX));
     assert_eq!(address(range.family(), number(last)), Some(last));
     assert!(pool.routed_prefix() <= range.family().bits());
+
     assert_eq!(range.to_string().parse::<AddressRange>().unwrap(), range);
-    let again = Pool::parse(&range.to_string(), &pool.subnet.to_string(), None).unwrap();
-    assert_eq!((again.range, again.subnet), (range, pool.subnet));
+    let reparsed = Pool::parse(&range.to_string(), &pool.subnet.to_string(), None).unwrap();
+    assert_eq!((reparsed.range, reparsed.subnet), (range, pool.subnet));
 }
 
-/// A request, drawn by a byte.
-fn query(drawn: u8) -> Query {
-    let families = match drawn & 3 {
+/// Builds a request from the bits of a byte.
+fn query_from_byte(selector: u8) -> IpamQuery {
+    let families = match selector & 3 {
         0 => vec![Family::V4],
         1 => vec![Family::V6],
         _ => vec![Family::V4, Family::V6],
     };
-    let some = ["10.0.0.1", "fd00::1"].map(|text| text.parse().unwrap());
-    Query {
+    let explicit = ["10.0.0.1", "fd00::1"].map(|text| text.parse().unwrap());
+
+    IpamQuery {
         pool: "group".into(),
         service: ServiceKey::new("default", "web"),
         sharing_key: None,
         shared: Vec::new(),
-        want: if drawn & 4 == 0 {
-            Want::Families(families)
+        requested: if selector & 4 == 0 {
+            RequestedAddresses::Families(families)
         } else {
-            Want::Explicit(some.into())
+            RequestedAddresses::Explicit(explicit.into())
         },
         is_held: false,
-        may_degrade: drawn & 8 != 0,
+        may_degrade: selector & 8 != 0,
         avoid: BTreeSet::new(),
     }
 }
 
 /// Properties of every answer of a provider.
-fn check_answer(query: &Query, texts: &[String]) {
-    match query.check(texts) {
-        Ok(answer) => {
+fn check_response(query: &IpamQuery, texts: &[String]) {
+    match query.validate_response(texts) {
+        Ok(response) => {
             assert!(
-                (1..=ipam::MOST_ADDRESSES).contains(&answer.addresses.len()) && texts.len() == answer.addresses.len()
+                (1..=ipam::MOST_ADDRESSES).contains(&response.addresses.len())
+                    && texts.len() == response.addresses.len()
             );
-            assert!(answer.addresses.iter().collect::<BTreeSet<_>>().len() == answer.addresses.len());
-            for ip in &answer.addresses {
-                assert!(match &query.want {
-                    Want::Explicit(asked) => asked.contains(ip),
-                    Want::Families(asked) => asked.contains(&Family::of(*ip)),
+            assert!(response.addresses.iter().collect::<BTreeSet<_>>().len() == response.addresses.len());
+
+            for ip in &response.addresses {
+                assert!(match &query.requested {
+                    RequestedAddresses::Explicit(requested) => requested.contains(ip),
+                    RequestedAddresses::Families(requested) => requested.contains(&Family::of(*ip)),
                 });
                 assert!(!(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast()));
             }
-            assert!(answer.missing.is_none() || query.may_degrade);
-            let again: Vec<String> = answer.addresses.iter().map(ToString::to_string).collect();
-            assert_eq!(query.check(&again), Ok(answer));
+
+            assert!(response.missing.is_none() || query.may_degrade);
+            let reparsed: Vec<String> = response.addresses.iter().map(ToString::to_string).collect();
+            assert_eq!(query.validate_response(&reparsed), Ok(response));
         }
         Err(problem) => check_problem(&problem),
     }
 }
 
-/// Problems end in conditions and events, however much was answered.
-fn check_problem(problem: &Problem) {
+/// Problems appear in conditions and events, so their length is bounded.
+fn check_problem(problem: &IpamError) {
     assert!(
-        problem.to_string().len() <= 512 && problem.cause().len() <= 512,
+        problem.to_string().len() <= 512 && problem.message_prefix().len() <= 512,
         "{problem}"
     );
 }
 
-/// A byte that draws what was asked, and the messages of a provider behind a socket.
-pub(crate) fn grpc(bytes: &[u8]) {
-    let Some((drawn, bytes)) = bytes.split_first() else {
+/// The first byte selects the request. The rest is a gRPC provider's response.
+pub(crate) fn fuzz_grpc_response(bytes: &[u8]) {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
-    if let Ok(answer) = ipam::AllocateResponse::decode(bytes) {
-        let texts: Vec<String> = answer.ips.into_iter().map(|address| address.ip).collect();
-        check_answer(&query(*drawn), &texts);
+    if let Ok(response) = ipam::AllocateResponse::decode(bytes) {
+        let texts: Vec<String> = response.ips.into_iter().map(|address| address.ip).collect();
+        check_response(&query_from_byte(*selector), &texts);
     }
     if let Ok(stats) = ipam::StatsResponse::decode(bytes) {
         assert_eq!(ipam::StatsResponse::decode(&stats.encode_to_vec()[..]), Ok(stats));
     }
 }
 
-/// A byte that draws what was asked and the status, and the body of an answer of Netbox's.
-pub(crate) fn netbox(bytes: &[u8]) {
-    let Some((drawn, body)) = bytes.split_first() else {
+/// The first byte selects the request and the HTTP status. The rest is the body of a Netbox response.
+pub(crate) fn fuzz_netbox_response(bytes: &[u8]) {
+    let Some((selector, body)) = bytes.split_first() else {
         return;
     };
-    let status = match drawn >> 4 {
+    let status = match selector >> 4 {
         1 => StatusCode::FORBIDDEN,
         2 => StatusCode::BAD_GATEWAY,
         _ => StatusCode::OK,
     };
-    let page = match read::<Page>("http://netbox/", status, body) {
+
+    let page = match parse_response::<AddressPage>("http://netbox/", status, body) {
         Ok(page) => page,
         Err(problem) => return check_problem(&problem),
     };
     assert!(status.is_success());
-    let mark = mark(&ServiceKey::new("default", "web"));
+
+    let mark = service_mark(&ServiceKey::new("default", "web"));
     for entry in &page.results {
         let description = &entry.description;
-        match with(description, &mark) {
+        match add_mark(description, &mark) {
             Ok(marked) => {
-                assert!(has_mark(&marked) && marked.contains(&mark) && marked.chars().count() <= 200);
-                assert_eq!(without(&marked, &mark), without(description, &mark));
+                assert!(has_service_mark(&marked) && marked.contains(&mark) && marked.chars().count() <= 200);
+                assert_eq!(remove_mark(&marked, &mark), remove_mark(description, &mark));
             }
             Err(problem) => check_problem(&problem),
         }
     }
+
     let texts: Vec<String> = page
         .results
         .iter()
         .filter_map(|entry| Some(entry.ip()?.to_string()))
         .collect();
-    check_answer(&query(*drawn), &texts);
+    check_response(&query_from_byte(*selector), &texts);
 }

@@ -4,21 +4,21 @@ use std::net::SocketAddr;
 
 use futures::FutureExt;
 use hmac::{Hmac, KeyInit, Mac};
-use lbnodeagent::liveness::members::admission::{HEAD_LEN, MAX_FRAME, Reader, frame_len};
-use lbnodeagent::liveness::members::{Keys, MAX_META_LEN, Meta};
-use lbnodeagent::liveness::standby::packet::{PACKET_LEN, Packet, PacketKeys};
+use lbnodeagent::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys};
+use lbnodeagent::liveness::members::admission::{FRAME_HEADER_LEN, FrameReader, MAX_FRAME_LEN, frame_len};
+use lbnodeagent::liveness::members::{GossipKeys, MAX_META_LEN, NodeMeta};
 use memberlist::bytes::BytesMut;
 use memberlist::proto::{Data, EncryptionAlgorithm, Message, MessagesDecoder, ProtoDecoder, ProtoReader, SecretKey};
 use memberlist::tokio::TokioRuntime;
 use sha2::Sha256;
 
-const KEY: [u8; 16] = *b"8sb7ikA5qHwQQqxc";
+const GOSSIP_KEY: [u8; 16] = *b"8sb7ikA5qHwQQqxc";
 
-/// A frame around bytes, as an agent with the key makes it.
-fn sealed(plain: &[u8]) -> Vec<u8> {
+/// Encrypts bytes into a frame, as an agent with the key does.
+fn encrypt_frame(plain: &[u8]) -> Vec<u8> {
     let nonce = [7; 12];
     let mut body = plain.to_vec();
-    let key = SecretKey::Aes128(KEY);
+    let key = SecretKey::Aes128(GOSSIP_KEY);
     EncryptionAlgorithm::NoPadding
         .encrypt(key, nonce, &[], &mut body)
         .unwrap();
@@ -26,112 +26,121 @@ fn sealed(plain: &[u8]) -> Vec<u8> {
     [&[15, 1], &length.to_be_bytes()[..], &nonce, &body].concat()
 }
 
-fn decoder() -> ProtoDecoder {
+fn new_decoder() -> ProtoDecoder {
     let mut decoder = ProtoDecoder::new();
     // Nothing is handed to another thread.
     decoder.with_offload_size(usize::MAX).with_verify_incoming(true);
-    decoder.with_encryption(vec![SecretKey::Aes128([9; 16]), SecretKey::Aes128(KEY)]);
+    decoder.with_encryption(vec![SecretKey::Aes128([9; 16]), SecretKey::Aes128(GOSSIP_KEY)]);
     decoder
 }
 
 /// Decrypted bytes of a stream, as memberlist gets them.
-fn opened(stream: &[u8]) -> Option<Vec<u8>> {
-    let mut reader = Reader::new(stream);
-    let decoder = decoder();
-    let read = decoder.decode_from_reader::<_, TokioRuntime>(&mut reader);
-    read.now_or_never().expect("all bytes are there").ok().map(Into::into)
+fn decrypt_stream(stream: &[u8]) -> Option<Vec<u8>> {
+    let mut reader = FrameReader::new(stream);
+    let decoder = new_decoder();
+    let decoding = decoder.decode_from_reader::<_, TokioRuntime>(&mut reader);
+    decoding
+        .now_or_never()
+        .expect("all bytes are there")
+        .ok()
+        .map(Into::into)
 }
 
-/// A stream: the door lets one frame through that is an agent's, and no more; memberlist takes it if it has the key.
-pub(crate) fn stream(bytes: &[u8]) {
-    let head = bytes.first_chunk::<HEAD_LEN>();
+/// The admission reader passes one valid frame of a stream and nothing more. memberlist accepts it if it has the key.
+pub(crate) fn fuzz_stream(bytes: &[u8]) {
+    let head = bytes.first_chunk::<FRAME_HEADER_LEN>();
     let length = head.and_then(|head| frame_len(*head).ok());
-    assert!(length.is_none_or(|length| length <= MAX_FRAME + 28));
+    assert!(length.is_none_or(|length| length <= MAX_FRAME_LEN + 28));
 
     // In pieces of any length.
-    let mut reader = Reader::new(bytes);
+    let mut reader = FrameReader::new(bytes);
     let mut passed: Vec<u8> = Vec::new();
-    let step = bytes.last().map_or(1, |byte| usize::from(*byte) + 1);
-    let mut buffer = vec![0; step];
-    while let Ok(came @ 1..) = ProtoReader::read(&mut reader, &mut buffer).now_or_never().unwrap() {
-        passed.extend(&buffer[..came]);
+    let chunk_size = bytes.last().map_or(1, |byte| usize::from(*byte) + 1);
+    let mut buffer = vec![0; chunk_size];
+    while let Ok(count @ 1..) = ProtoReader::read(&mut reader, &mut buffer).now_or_never().unwrap() {
+        passed.extend(&buffer[..count]);
     }
-    let expected = length.map_or(0, |length| bytes.len().min(HEAD_LEN + length));
+    let expected = length.map_or(0, |length| bytes.len().min(FRAME_HEADER_LEN + length));
     assert_eq!(passed, bytes[..expected]);
 
-    if opened(bytes).is_some() {
-        assert!(length.is_some_and(|length| bytes.len() >= HEAD_LEN + length));
+    if decrypt_stream(bytes).is_some() {
+        assert!(length.is_some_and(|length| bytes.len() >= FRAME_HEADER_LEN + length));
     }
+
     // Bytes behind a frame are ignored.
-    let frame = sealed(bytes);
-    let more = [&frame, bytes].concat();
-    assert_eq!(opened(&frame), opened(&more));
+    let frame = encrypt_frame(bytes);
+    let with_trailer = [&frame, bytes].concat();
+    assert_eq!(decrypt_stream(&frame), decrypt_stream(&with_trailer));
     if bytes.first().is_some_and(|tag| *tag < 10) {
-        assert_eq!(opened(&frame).as_deref(), Some(bytes));
+        assert_eq!(decrypt_stream(&frame).as_deref(), Some(bytes));
     }
 }
 
-/// A packet: noise is no packet; what an agent with the key wrote is read, whatever it is.
-pub(crate) fn packet(bytes: &[u8]) {
-    let decoder = decoder();
-    let open = |bytes: &[u8]| {
-        let read = decoder.decode::<TokioRuntime>(BytesMut::from(bytes));
-        read.now_or_never().unwrap().ok()
+/// Random bytes are rejected. Any bytes that are encrypted with the key are decrypted.
+pub(crate) fn fuzz_packet(bytes: &[u8]) {
+    let decoder = new_decoder();
+    let decrypt = |bytes: &[u8]| {
+        let decoding = decoder.decode::<TokioRuntime>(BytesMut::from(bytes));
+        decoding.now_or_never().unwrap().ok()
     };
-    open(bytes);
-    let frame = sealed(bytes);
-    let read = open(&frame);
+    decrypt(bytes);
+
+    let frame = encrypt_frame(bytes);
+    let decrypted = decrypt(&frame);
     for bit in [0, frame.len() * 4, frame.len() * 8 - 1] {
-        let mut other = frame.clone();
-        other[bit / 8] ^= 1 << (bit % 8);
-        assert_eq!(open(&other), None);
+        let mut corrupted = frame.clone();
+        corrupted[bit / 8] ^= 1 << (bit % 8);
+        assert_eq!(decrypt(&corrupted), None);
     }
-    if let Some(read) = read {
-        assert_eq!(read, bytes);
-        if let Ok(messages) = MessagesDecoder::<String, SocketAddr, _>::new(read) {
-            let read = messages.iter().map_while(Result::ok);
-            let read = read.filter_map(|message| Message::<String, SocketAddr>::from_ref(message).ok());
-            assert!(read.count() <= 255);
+
+    if let Some(decrypted) = decrypted {
+        assert_eq!(decrypted, bytes);
+        if let Ok(messages) = MessagesDecoder::<String, SocketAddr, _>::new(decrypted) {
+            let parsed = messages.iter().map_while(Result::ok);
+            let parsed = parsed.filter_map(|message| Message::<String, SocketAddr>::from_ref(message).ok());
+            assert!(parsed.count() <= 255);
         }
     }
 }
 
 /// Metadata of a node.
-pub(crate) fn meta(bytes: &[u8]) {
-    let Ok(meta) = Meta::decode(bytes) else { return };
+pub(crate) fn fuzz_meta(bytes: &[u8]) {
+    let Ok(meta) = NodeMeta::decode(bytes) else { return };
     assert!(meta.subnets.len() * 5 <= bytes.len());
     assert!(
         meta.macs
             .keys()
             .all(|ip| meta.subnets.iter().any(|subnet| subnet.addr() == *ip))
     );
+
     let encoded = meta.encode(false);
     assert!(encoded.bytes.len() <= MAX_META_LEN);
-    let read = Meta::decode(&encoded.bytes).unwrap();
-    assert_eq!(read.encode(false).bytes, encoded.bytes);
-    if bytes.len() <= MAX_META_LEN && encoded.left_out == 0 && read.macs.len() == meta.macs.len() {
-        let expected = Meta {
-            moved_to: read.moved_to,
-            has_rules: read.has_rules,
+    let decoded = NodeMeta::decode(&encoded.bytes).unwrap();
+    assert_eq!(decoded.encode(false).bytes, encoded.bytes);
+    if bytes.len() <= MAX_META_LEN && encoded.omitted_subnets == 0 && decoded.macs.len() == meta.macs.len() {
+        let expected = NodeMeta {
+            moved_to: decoded.moved_to,
+            has_proxy_rules: decoded.has_proxy_rules,
             ..meta.clone()
         };
-        assert_eq!(read, expected, "all but what there may be no room for");
+        assert_eq!(decoded, expected, "all but what there may be no room for");
     }
+
     if bytes.len() <= MAX_META_LEN {
-        assert_eq!(encoded.left_out, 0);
+        assert_eq!(encoded.omitted_subnets, 0);
     }
 }
 
-/// Packets of the standby watch, over UDP.
-pub(crate) fn standby(bytes: &[u8]) {
-    let keys = PacketKeys::new(&Keys::new(&[9; 16], [&KEY[..]]).unwrap());
-    let own = PacketKeys::new(&Keys::new(&KEY, []).unwrap());
-    let noise = Packet::decode(bytes, &keys);
+/// Probe packets of the failure detector.
+pub(crate) fn fuzz_probe_packet(bytes: &[u8]) {
+    let keys = PacketKeys::new(&GossipKeys::new(&[9; 16], [&GOSSIP_KEY[..]]).unwrap());
+    let signing_keys = PacketKeys::new(&GossipKeys::new(&GOSSIP_KEY, []).unwrap());
+    let unsigned = DetectorPacket::decode(bytes, &keys);
 
-    // As much of it as fits, signed as whoever has the key can.
+    // Sign as much of the input as fits.
     let mut body = [0; 36];
     body.iter_mut().zip(bytes).for_each(|(byte, value)| *byte = *value);
-    let key = Hmac::<Sha256>::new_from_slice(&KEY).unwrap();
+    let key = Hmac::<Sha256>::new_from_slice(&GOSSIP_KEY).unwrap();
     let derived = key.chain_update(b"purelb.io standby watch 1").finalize().into_bytes();
     let tag = Hmac::<Sha256>::new_from_slice(&derived)
         .unwrap()
@@ -139,24 +148,28 @@ pub(crate) fn standby(bytes: &[u8]) {
         .finalize()
         .into_bytes();
     let signed = [&body[..], &tag[..16]].concat();
-    if noise.is_some() {
+
+    if unsigned.is_some() {
         assert_eq!(bytes.len(), PACKET_LEN);
     }
-    let read = Packet::decode(&signed, &keys);
-    assert_eq!(read.is_some(), body[0] == 1 && matches!(body[1], 1..=3));
-    // As long as it has to be: who may shorten a signature can guess it.
-    let whole = [&body[..], &tag].concat();
-    let others = (0..=whole.len()).filter(|length| *length != PACKET_LEN);
-    for length in others {
-        assert_eq!(Packet::decode(&whole[..length], &keys), None);
+    let decoded = DetectorPacket::decode(&signed, &keys);
+    assert_eq!(decoded.is_some(), body[0] == 1 && matches!(body[1], 1..=3));
+
+    // A shortened signature could be guessed, so only the full length is accepted.
+    let fully_signed = [&body[..], &tag].concat();
+    let wrong_lengths = (0..=fully_signed.len()).filter(|length| *length != PACKET_LEN);
+    for length in wrong_lengths {
+        assert_eq!(DetectorPacket::decode(&fully_signed[..length], &keys), None);
     }
+
     let bit = bytes.last().map_or(0, |byte| usize::from(*byte)) % (PACKET_LEN * 8);
-    let mut other = signed.clone();
-    other[bit / 8] ^= 1 << (bit % 8);
-    assert_eq!(Packet::decode(&other, &keys), None);
-    if let Some(packet) = read {
-        let written = packet.encode(&own);
-        assert_eq!(Packet::decode(&written, &keys), Some(packet));
+    let mut corrupted = signed.clone();
+    corrupted[bit / 8] ^= 1 << (bit % 8);
+    assert_eq!(DetectorPacket::decode(&corrupted, &keys), None);
+
+    if let Some(packet) = decoded {
+        let written = packet.encode(&signing_keys);
+        assert_eq!(DetectorPacket::decode(&written, &keys), Some(packet));
         // Bits that mean nothing are not written.
         assert_eq!(written[..2], signed[..2]);
         assert_eq!(written[4..36], signed[4..36]);

@@ -1,7 +1,7 @@
-//! The parsers of what comes over a network or from strangers, each with what holds whatever it is given.
+//! Fuzz targets for the parsers of untrusted input, each with its invariants.
 //!
-//! A [`Target`] is one function of bytes, which panics where something does not hold. `make fuzz` looks for bytes with which
-//! it does, guided by which code they reach; the bytes in `corpus/NAME` are tried again by this crate's test.
+//! A [`FuzzTarget`] is a function of bytes that panics if an invariant is broken. `make fuzz` searches for such bytes,
+//! guided by coverage. This crate's test replays the inputs in `corpus/NAME`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -17,105 +17,103 @@ mod objects;
 use peak_alloc::PeakAlloc;
 
 #[global_allocator]
-static MEMORY: PeakAlloc = PeakAlloc;
+static ALLOCATOR: PeakAlloc = PeakAlloc;
 
-/// Most memory that reading some bytes may take at any moment, with all that is tried on them: so much, and so much for
-/// each of the bytes. A frame of the gossip may be half a MiB before its bytes are there.
-const MEMORY_FOR_ANY: usize = 4 << 20;
-const MEMORY_FOR_EACH: usize = 128;
+/// A target's memory limit is a base plus an amount per input byte. A gossip frame may reserve half a MiB before its
+/// bytes arrive.
+const MEMORY_LIMIT_BASE: usize = 4 << 20;
+const MEMORY_LIMIT_PER_BYTE: usize = 128;
 
-/// A parser of bytes from others.
 #[derive(Clone, Copy, Debug)]
-pub struct Target {
-    /// Name of the parser.
+pub struct FuzzTarget {
     pub name: &'static str,
     check: fn(&[u8]),
 }
 
-impl Target {
-    /// Reads bytes.
+impl FuzzTarget {
+    /// Runs the target on an input.
     ///
     /// # Panics
-    /// Where something does not hold that must, or it takes more memory than these bytes are worth.
+    /// If an invariant is broken, or the memory limit is exceeded.
     pub fn run(&self, bytes: &[u8]) {
-        MEMORY.reset_peak_usage();
-        let before = MEMORY.current_usage();
+        ALLOCATOR.reset_peak_usage();
+        let before = ALLOCATOR.current_usage();
         (self.check)(bytes);
-        let taken = MEMORY.peak_usage().saturating_sub(before);
-        let most = MEMORY_FOR_ANY + MEMORY_FOR_EACH * bytes.len();
+
+        let used = ALLOCATOR.peak_usage().saturating_sub(before);
+        let limit = MEMORY_LIMIT_BASE + MEMORY_LIMIT_PER_BYTE * bytes.len();
         assert!(
-            taken <= most,
-            "{}: {taken} bytes of memory for {}",
+            used <= limit,
+            "{}: {used} bytes of memory for {}",
             self.name,
             bytes.len()
         );
     }
 }
 
-/// All of them.
-pub const TARGETS: [Target; 16] = [
-    Target {
+pub const TARGETS: [FuzzTarget; 16] = [
+    FuzzTarget {
         name: "annotations",
-        check: objects::annotations,
+        check: objects::fuzz_annotations,
     },
-    Target {
+    FuzzTarget {
         name: "bird",
-        check: neighbors::bird,
+        check: neighbors::fuzz_bird_reply,
     },
-    Target {
+    FuzzTarget {
         name: "endpointslice",
-        check: objects::endpoint_slice,
+        check: objects::fuzz_endpoint_slice,
     },
-    Target {
+    FuzzTarget {
         name: "frr",
-        check: neighbors::frr,
+        check: neighbors::fuzz_frr_reply,
     },
-    Target {
+    FuzzTarget {
         name: "gossip_meta",
-        check: gossip::meta,
+        check: gossip::fuzz_meta,
     },
-    Target {
+    FuzzTarget {
         name: "gossip_packet",
-        check: gossip::packet,
+        check: gossip::fuzz_packet,
     },
-    Target {
+    FuzzTarget {
         name: "gossip_stream",
-        check: gossip::stream,
+        check: gossip::fuzz_stream,
     },
-    Target {
+    FuzzTarget {
         name: "ipam_grpc",
-        check: addresses::grpc,
+        check: addresses::fuzz_grpc_response,
     },
-    Target {
+    FuzzTarget {
         name: "ipam_netbox",
-        check: addresses::netbox,
+        check: addresses::fuzz_netbox_response,
     },
-    Target {
+    FuzzTarget {
         name: "lbnode",
-        check: objects::lbnode,
+        check: objects::fuzz_lbnode,
     },
-    Target {
+    FuzzTarget {
         name: "neighbor_frame",
-        check: neighbors::frame,
+        check: neighbors::fuzz_frame,
     },
-    Target {
+    FuzzTarget {
         name: "node",
-        check: objects::node,
+        check: objects::fuzz_node,
     },
-    Target {
+    FuzzTarget {
         name: "pool",
-        check: addresses::pool,
+        check: addresses::fuzz_pool,
     },
-    Target {
+    FuzzTarget {
         name: "service",
-        check: objects::service,
+        check: objects::fuzz_service,
     },
-    Target {
+    FuzzTarget {
         name: "servicegroup",
-        check: objects::service_group,
+        check: objects::fuzz_service_group,
     },
-    Target {
+    FuzzTarget {
         name: "standby_packet",
-        check: gossip::standby,
+        check: gossip::fuzz_probe_packet,
     },
 ];

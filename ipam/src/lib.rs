@@ -1,7 +1,7 @@
-//! The protocol by which a program other than the allocator gives out a group's addresses: client, server and
-//! messages, made from `proto/purelb/ipam/v1/ipam.proto`, which says what each side may rely on.
+//! The protocol of external IPAM providers: client, server and messages. They are generated from
+//! `proto/purelb/ipam/v1/ipam.proto`, which states what each side may rely on.
 
-// In the repository, since what makes it takes longer to compile than the allocator.
+// Checked in, since the generator takes longer to compile than the allocator.
 #[allow(
     missing_docs,
     unreachable_pub,
@@ -23,12 +23,12 @@ mod tests {
     use sha2::{Digest, Sha256};
 
     #[test]
-    fn the_code_is_made_of_the_definition_as_it_is() {
-        let definition = Sha256::digest(include_bytes!("../proto/purelb/ipam/v1/ipam.proto"));
-        let definition = definition
+    fn generated_code_is_up_to_date() {
+        let digest = Sha256::digest(include_bytes!("../proto/purelb/ipam/v1/ipam.proto"));
+        let digest = digest
             .iter()
             .fold(String::new(), |text, byte| text + &format!("{byte:02x}"));
         let code = include_str!("generated.rs");
-        assert!(code.contains(&definition), "ipam.proto has changed: `make protocol`");
+        assert!(code.contains(&digest), "ipam.proto has changed: `make protocol`");
     }
 }

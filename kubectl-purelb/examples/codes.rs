@@ -4,5 +4,5 @@ use std::path::Path;
 
 fn main() -> std::io::Result<()> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/codes.md");
-    std::fs::write(page, kubectl_purelb::finding::page())
+    std::fs::write(page, kubectl_purelb::finding::render_codes_page())
 }

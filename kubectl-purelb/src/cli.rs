@@ -1,4 +1,4 @@
-//! Verbs and options of the command line.
+//! Subcommands and options of the command line.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use ipnet::IpNet;
 
-use crate::import::Peer;
-use crate::render::Format;
-use crate::verb::{pools, vips};
+use crate::commands::{pools, vips};
+use crate::import::SourceBalancer;
+use crate::render::OutputFormat;
 
 /// Show load-balancer addresses, find problems, and explain how to solve them.
 ///
@@ -18,15 +18,15 @@ use crate::verb::{pools, vips};
 pub struct Cli {
     /// Options of all verbs.
     #[command(flatten)]
-    pub common: Common,
+    pub common: GlobalOptions,
     /// The verb.
     #[command(subcommand)]
-    pub verb: Verb,
+    pub verb: Command,
 }
 
 /// Options of all verbs.
 #[derive(Args, Clone, Debug)]
-pub struct Common {
+pub struct GlobalOptions {
     /// Namespace of the Services. Default: the context's namespace for a single Service, otherwise all namespaces
     #[arg(short, long, global = true, value_name = "NAMESPACE")]
     pub namespace: Option<String>,
@@ -41,7 +41,7 @@ pub struct Common {
     pub install_namespace: Option<String>,
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t)]
-    pub output: Format,
+    pub output: OutputFormat,
     /// Refresh every two seconds
     #[arg(short, long, global = true)]
     pub watch: bool,
@@ -52,10 +52,10 @@ pub struct Common {
 
 /// The verbs.
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum Command {
     /// Verbs that show one reading of the cluster.
     #[command(flatten)]
-    Show(Show),
+    Show(ShowCommand),
     /// Move all addresses off a node: sets the label node.kubernetes.io/exclude-from-external-load-balancers and waits
     Drain {
         /// Name of the node, or a prefix of the name
@@ -64,7 +64,7 @@ pub enum Verb {
         #[arg(long)]
         force: bool,
         /// How long to wait
-        #[arg(long, default_value = "1m", value_parser = duration)]
+        #[arg(long, default_value = "1m", value_parser = parse_duration)]
         timeout: Duration,
     },
     /// Let a drained node announce addresses again
@@ -81,7 +81,7 @@ pub enum Verb {
     #[command(visible_alias = "dashboard")]
     Top {
         /// Time between refreshes
-        #[arg(long, default_value = "1s", value_parser = duration)]
+        #[arg(long, default_value = "1s", value_parser = parse_duration)]
         interval: Duration,
     },
     /// Serve a dashboard for the browser on 127.0.0.1. Only people with its URL can open it. Changes nothing
@@ -109,24 +109,24 @@ pub enum Verb {
 
 /// Verbs that show one reading of the cluster.
 #[derive(Debug, Subcommand)]
-pub enum Show {
+pub enum ShowCommand {
     /// Summarise the cluster in a few lines
     Status {
         /// Wait until there is no problem: for two minutes, or for the given time (--wait=30s)
-        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "2m", value_parser = duration)]
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "2m", value_parser = parse_duration)]
         wait: Option<Duration>,
         /// Show one line for each cluster of the kubeconfig
         #[arg(long, conflicts_with_all = ["wait", "context"])]
         all_contexts: bool,
         /// How long to wait for each cluster
-        #[arg(long, default_value = "10s", value_parser = duration, requires = "all_contexts")]
+        #[arg(long, default_value = "10s", value_parser = parse_duration, requires = "all_contexts")]
         timeout: Duration,
     },
     /// List addresses with their Services and nodes, and Services without an address
     #[command(visible_alias = "services")]
-    Vips(vips::Filter),
+    Vips(vips::VipFilter),
     /// Show the usage of each ServiceGroup, and how many nodes can announce its addresses
-    Pools(pools::Options),
+    Pools(pools::PoolsArgs),
     /// Show the state of each node: interfaces, announced addresses, BGP sessions, problems
     #[command(visible_alias = "election")]
     Nodes {
@@ -175,7 +175,7 @@ pub enum Show {
         /// Only events of this SERVICE, NAMESPACE/SERVICE or address
         what: Option<String>,
         /// Only events newer than this duration, such as 10m
-        #[arg(long, value_parser = duration)]
+        #[arg(long, value_parser = parse_duration)]
         since: Option<Duration>,
     },
     /// Show which Service had which address, and which node announced it, even after the events have expired
@@ -183,7 +183,7 @@ pub enum Show {
         /// Only entries of this address, SERVICE or NAMESPACE/SERVICE
         what: Option<String>,
         /// Only entries newer than this duration, such as 30d
-        #[arg(long, value_parser = duration)]
+        #[arg(long, value_parser = parse_duration)]
         since: Option<Duration>,
     },
     /// Print commands that write the Services' addresses into annotations, for a backup or to restore a cluster
@@ -202,7 +202,7 @@ pub enum Show {
         check: bool,
         /// Sessions or routes
         #[command(subcommand)]
-        what: Option<Bgp>,
+        what: Option<BgpCommand>,
     },
     /// Print the versions of this plugin, the load balancer and Kubernetes
     Version,
@@ -214,7 +214,7 @@ pub enum Show {
 pub struct ImportArgs {
     /// Only these load balancers
     #[arg(value_enum)]
-    pub from: Vec<Peer>,
+    pub from: Vec<SourceBalancer>,
     /// Read objects from a file or directory instead of the cluster; - reads the standard input
     #[arg(short, long = "filename", value_name = "FILE")]
     pub files: Vec<PathBuf>,
@@ -232,7 +232,7 @@ pub struct ImportArgs {
     pub commands: bool,
     /// Show the difference from the cluster
     #[arg(long, value_enum, require_equals = true)]
-    pub dry_run: Option<DryRun>,
+    pub dry_run: Option<DryRunMode>,
     /// Print only the BGP sessions, as values for the chart (helm --values)
     #[arg(long, conflicts_with = "dry_run")]
     pub values: bool,
@@ -250,7 +250,7 @@ pub struct MoveArgs {
     #[arg(short, long)]
     pub yes: bool,
     /// How long to wait for each Service
-    #[arg(long, default_value = "1m", value_parser = duration)]
+    #[arg(long, default_value = "1m", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 
@@ -263,20 +263,20 @@ pub struct LogsArgs {
     #[arg(short, long)]
     pub follow: bool,
     /// Only lines newer than this duration, such as 10m
-    #[arg(long, value_parser = duration)]
+    #[arg(long, value_parser = parse_duration)]
     pub since: Option<Duration>,
 }
 
 /// Modes of `import --dry-run`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum DryRun {
+pub enum DryRunMode {
     /// Show what would change
     Diff,
 }
 
 /// Reports of `bgp`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Subcommand)]
-pub enum Bgp {
+pub enum BgpCommand {
     /// The sessions of each node's routing daemon
     Sessions,
     /// The routed addresses that a node's daemon does not advertise
@@ -285,18 +285,18 @@ pub enum Bgp {
 }
 
 /// Reads `90`, `30s`, `2m` or `1h`.
-fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("invalid duration {text:?}: write a number and a unit, such as 2m");
-    let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
-    let number: u64 = digits.parse().map_err(|_| wrong())?;
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    let invalid = || format!("invalid duration {text:?}: write a number and a unit, such as 2m");
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let number: u64 = digits.parse().map_err(|_| invalid())?;
     let unit = match text.strip_prefix(digits).unwrap_or_default() {
         "" | "s" => 1,
         "m" => 60,
         "h" => 3_600,
         "d" => 86_400,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    number.checked_mul(unit).map(Duration::from_secs).ok_or_else(wrong)
+    number.checked_mul(unit).map(Duration::from_secs).ok_or_else(invalid)
 }
 
 #[cfg(test)]
@@ -305,7 +305,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_command_line_is_sound_and_purelbs_verbs_are_known() {
+    fn cli_accepts_purelb_commands() {
         Cli::command().debug_assert();
         // Commands of PureLB's plugin, with their options.
         for line in [
@@ -323,10 +323,11 @@ mod tests {
             "dashboard --interval 5s",
             "version",
         ] {
-            let words = ["kubectl-purelb"].into_iter().chain(line.split(' '));
-            let parsed = Cli::try_parse_from(words);
+            let args = ["kubectl-purelb"].into_iter().chain(line.split(' '));
+            let parsed = Cli::try_parse_from(args);
             assert!(parsed.is_ok(), "{line}: {parsed:?}");
         }
+
         assert!(Cli::try_parse_from(["kubectl-purelb", "explain"]).is_err());
         for import in [
             &["import"][..],
@@ -339,11 +340,12 @@ mod tests {
             );
         }
         assert!(Cli::try_parse_from(["kubectl-purelb", "import", "openelb"]).is_err());
+
         let ui = Cli::try_parse_from(["kubectl-purelb", "ui"]).map(|cli| cli.verb);
         assert!(
             matches!(
                 ui,
-                Ok(Verb::Ui {
+                Ok(Command::Ui {
                     port: 8479,
                     open: false
                 })
@@ -353,17 +355,18 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read() {
+    fn durations_parse_with_units() {
         let wait =
             |argument: &str| match Cli::try_parse_from(["kubectl-purelb", "status", argument]).map(|cli| cli.verb) {
-                Ok(Verb::Show(Show::Status { wait, .. })) => wait,
+                Ok(Command::Show(ShowCommand::Status { wait, .. })) => wait,
                 other => panic!("{other:?}"),
             };
+
         assert_eq!(wait("--wait"), Some(Duration::from_mins(2)));
         assert_eq!(wait("--wait=90"), Some(Duration::from_secs(90)));
         assert_eq!(wait("--wait=1h"), Some(Duration::from_hours(1)));
-        for wrong in ["", "x", "5 parsecs", "1w", "99999999999999999999d"] {
-            assert!(duration(wrong).is_err(), "{wrong}");
+        for invalid in ["", "x", "5 parsecs", "1w", "99999999999999999999d"] {
+            assert!(parse_duration(invalid).is_err(), "{invalid}");
         }
     }
 }

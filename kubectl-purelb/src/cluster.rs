@@ -7,8 +7,8 @@ use crds::lbnode::Move;
 use crds::parsed::ParseFault;
 use crds::state::{AgentState, AllocatorState, Vip, Watch};
 use crds::{LBNode, LBNodeAgent, ServiceGroup};
-use decisions::allocation::history::Entry;
-use decisions::placement::slice;
+use decisions::allocation::history::HistoryEntry;
+use decisions::placement::endpoint_slice;
 use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -17,176 +17,166 @@ use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
-use crate::render::some;
+use crate::render::join_first;
 
-/// Where the programs run where nothing says otherwise.
-pub const NAMESPACE: &str = "purelb";
+/// Default namespace of the allocator and the agents.
+pub const DEFAULT_NAMESPACE: &str = "purelb";
 
 /// Objects of the API server, read once.
 #[derive(Clone, Debug)]
-pub struct Cluster {
-    /// The API server's time of the reading, so that a clock of ours that is wrong makes nothing old.
+pub struct ClusterSnapshot {
+    /// The API server's time of the read, so that a wrong local clock makes nothing look stale.
     pub now: Timestamp,
-    /// Its version, such as `v1.34.1`.
-    pub version: Option<String>,
+    /// Such as `v1.34.1`.
+    pub kubernetes_version: Option<String>,
     /// The namespace that the programs run in.
     pub namespace: String,
-    /// Whether the API server has our kinds.
-    pub has_kinds: bool,
+    /// Whether the custom resource definitions are installed.
+    pub has_crds: bool,
     /// All Services, reduced to what the programs read of them.
     pub services: Vec<Service>,
     /// EndpointSlices, reduced to the nodes with endpoints.
-    pub slices: Vec<slice::WireSlice>,
-    /// Addresses of the API server.
-    pub api_server: Vec<IpAddr>,
+    pub slices: Vec<endpoint_slice::WireSlice>,
+    pub api_server_ips: Vec<IpAddr>,
     /// The networks of cluster IPs, by the name of their `ServiceCIDR`.
     pub service_networks: BTreeMap<String, Vec<IpNet>>,
-    /// The Nodes.
     pub nodes: Vec<Node>,
     /// The ServiceGroups of all namespaces.
     pub groups: Vec<ServiceGroup>,
     /// The LBNodeAgents of all namespaces.
-    pub agents: Vec<LBNodeAgent>,
+    pub agent_configs: Vec<LBNodeAgent>,
     /// Reports of the node agents.
     pub lbnodes: Vec<LBNode>,
     /// The Pods of the programs.
     pub pods: Vec<Pod>,
-    /// The allocator's Deployment.
-    pub allocator: Option<Deployment>,
-    /// The agents' DaemonSet.
-    pub lbnodeagent: Option<DaemonSet>,
-    /// Which of the allocators decides.
+    pub allocator_deployment: Option<Deployment>,
+    pub agent_daemonset: Option<DaemonSet>,
+    /// The Lease of the allocators' leader election.
     pub lease: Option<Lease>,
     /// The programs' events.
     pub events: Vec<Event>,
-    /// Address history.
-    pub history: Vec<Entry>,
-    /// Other load balancers that were found.
-    pub others: Vec<Other>,
+    pub history: Vec<HistoryEntry>,
+    pub foreign_balancers: Vec<ForeignBalancer>,
     /// The workload in which PureLB's BGP speaker runs, if that is configured.
-    pub speaker: Option<String>,
-    /// How kube-proxy works, as its configuration says.
-    pub proxy: Option<Proxy>,
+    pub purelb_speaker: Option<String>,
+    pub kube_proxy: Option<KubeProxyConfig>,
     /// State of the programs, if it was requested.
-    pub programs: Programs,
-    /// Queries that failed.
-    pub unasked: Vec<Unasked>,
+    pub program_states: ProgramStates,
+    pub failed_reads: Vec<FailedRead>,
     /// Objects with an unreadable field, such as `Service shop/web`.
-    pub unreadable: Vec<(String, ParseFault)>,
+    pub parse_faults: Vec<(String, ParseFault)>,
 }
 
-impl Default for Cluster {
+impl Default for ClusterSnapshot {
     fn default() -> Self {
         Self {
             now: Timestamp::UNIX_EPOCH,
-            version: None,
-            namespace: NAMESPACE.to_owned(),
-            has_kinds: true,
+            kubernetes_version: None,
+            namespace: DEFAULT_NAMESPACE.to_owned(),
+            has_crds: true,
             services: Vec::new(),
             slices: Vec::new(),
-            api_server: Vec::new(),
+            api_server_ips: Vec::new(),
             service_networks: BTreeMap::new(),
             nodes: Vec::new(),
             groups: Vec::new(),
-            agents: Vec::new(),
+            agent_configs: Vec::new(),
             lbnodes: Vec::new(),
             pods: Vec::new(),
-            allocator: None,
-            lbnodeagent: None,
+            allocator_deployment: None,
+            agent_daemonset: None,
             lease: None,
             events: Vec::new(),
             history: Vec::new(),
-            others: Vec::new(),
-            speaker: None,
-            proxy: None,
-            programs: Programs::default(),
-            unasked: Vec::new(),
-            unreadable: Vec::new(),
+            foreign_balancers: Vec::new(),
+            purelb_speaker: None,
+            kube_proxy: None,
+            program_states: ProgramStates::default(),
+            failed_reads: Vec::new(),
+            parse_faults: Vec::new(),
         }
     }
 }
 
-/// State of the programs.
+/// Responses of the allocators and agents to `GET /state`.
 #[derive(Clone, Debug, Default)]
-pub struct Programs {
+pub struct ProgramStates {
     /// The agents, by their nodes.
     pub agents: BTreeMap<String, AgentState>,
     /// The allocators, by their Pods.
     pub allocators: BTreeMap<String, AllocatorState>,
-    /// Why some did not say anything, each with the Pods.
-    pub silent: BTreeMap<String, Vec<String>>,
+    /// Pods whose state could not be read, by the reason.
+    pub failures: BTreeMap<String, Vec<String>>,
 }
 
-impl Programs {
+impl ProgramStates {
     /// The allocator that decides.
     pub fn leader(&self) -> Option<&AllocatorState> {
         self.allocators.values().find(|allocator| allocator.leads)
     }
 
     /// State of an address on a node.
-    pub fn vip(&self, node: &str, ip: IpAddr) -> Option<&Vip> {
+    pub fn vip_state(&self, node: &str, ip: IpAddr) -> Option<&Vip> {
         let ip = ip.to_string();
         self.agents.get(node)?.vips.iter().find(|vip| vip.ip == ip)
     }
 
-    /// How a node watches another one at an address.
-    pub fn watch(&self, by: &str, of: &str, at: IpAddr) -> Option<&Watch> {
-        let at = at.to_string();
-        let mut watches = self.agents.get(by)?.watches.iter();
-        watches.find(|watch| watch.node == of && watch.address == at)
+    /// The state of one node's probe of another node at an address.
+    pub fn probe_state(&self, prober: &str, target: &str, address: IpAddr) -> Option<&Watch> {
+        let address = address.to_string();
+        let mut watches = self.agents.get(prober)?.watches.iter();
+        watches.find(|watch| watch.node == target && watch.address == address)
     }
 
-    /// The last moves to a node.
-    pub fn moves(&self, node: &str) -> Option<&[Move]> {
+    pub fn recent_moves(&self, node: &str) -> Option<&[Move]> {
         Some(&self.agents.get(node)?.moves)
     }
 
-    /// Failed queries, as sentences.
-    pub fn not_asked(&self) -> impl Iterator<Item = String> {
-        self.silent.iter().map(|(why, pods)| {
-            let who = some(pods, 3, ", ");
-            format!("the state of {who}: {why}")
+    pub fn failure_messages(&self) -> impl Iterator<Item = String> {
+        self.failures.iter().map(|(reason, pods)| {
+            let pod_names = join_first(pods, 3, ", ");
+            format!("the state of {pod_names}: {reason}")
         })
     }
 }
 
 /// Another load balancer for Services.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Other {
+pub struct ForeignBalancer {
     /// Its name, such as MetalLB.
     pub name: &'static str,
     /// Object that identifies it, such as `DaemonSet metallb-system/speaker`.
-    pub by: String,
+    pub workload: String,
     /// Advice on keeping it away from Bellwether's Services.
     pub advice: &'static str,
-    /// The load-balancer class that it was told to serve.
+    /// The load-balancer class that it is configured to serve.
     pub class: Option<String>,
 }
 
-/// How kube-proxy works.
+/// Settings from kube-proxy's ConfigMap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Proxy {
-    /// `iptables`, `ipvs`, `nftables`, or nothing.
+pub struct KubeProxyConfig {
+    /// `iptables`, `ipvs`, `nftables`, or empty.
     pub mode: String,
-    /// Whether nodes answer ARP only for addresses of the interface that is asked.
+    /// Whether nodes answer ARP only for addresses of the receiving interface.
     pub strict_arp: bool,
 }
 
-/// Something that could not be asked.
+/// A request to the API server that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unasked {
-    /// Subject of the query, such as `nodes`.
-    pub what: String,
-    /// Why, in the API server's words.
-    pub why: String,
+pub struct FailedRead {
+    /// Such as `nodes`.
+    pub resource: String,
+    /// The API server's message.
+    pub reason: String,
 }
 
-/// How long an agent may be silent before it is taken for gone: it writes its LBNode once a minute.
-pub(crate) const SILENT_SECONDS: u64 = 2 * crds::lbnode::RENEW_SECONDS + 30;
+/// An agent without a report for this long counts as gone. It writes its LBNode once a minute.
+pub(crate) const AGENT_TIMEOUT_SECONDS: u64 = 2 * crds::lbnode::RENEW_SECONDS + 30;
 
-/// The load balancers that are recognised: what a workload's name or image contains, the load balancer's name, and what keeps
-/// it from Services of ours.
-const KNOWN: [(&str, &str, &str); 10] = [
+/// Each entry has a substring of a workload's name or image, the load balancer's name, and advice on keeping it away
+/// from Bellwether's Services.
+const KNOWN_BALANCERS: [(&str, &str, &str); 10] = [
     (
         "metallb",
         "MetalLB",
@@ -199,81 +189,88 @@ const KNOWN: [(&str, &str, &str); 10] = [
         "kube-vip",
         "Set its variable lb_class_only to \"true\", or svc_enable to \"false\"",
     ),
-    ("openelb", "OpenELB", ELSE),
-    ("porter-manager", "OpenELB", ELSE),
-    ("purelb/purelb/", "PureLB", PURELB),
-    ("purelb/purelb:", "PureLB", PURELB),
-    ("purelb/purelb@", "PureLB", PURELB),
+    ("openelb", "OpenELB", GENERIC_ADVICE),
+    ("porter-manager", "OpenELB", GENERIC_ADVICE),
+    ("purelb/purelb/", "PureLB", PURELB_ADVICE),
+    ("purelb/purelb:", "PureLB", PURELB_ADVICE),
+    ("purelb/purelb@", "PureLB", PURELB_ADVICE),
     ("cloud-provider-kind", "cloud-provider-kind", "Stop it"),
 ];
 /// Advice that applies to any other load balancer.
-const ELSE: &str = "Remove it, or set defaultAnnouncer of the chart to another name than PureLB: then only Services that were created with the \
+const GENERIC_ADVICE: &str = "Remove it, or set defaultAnnouncer of the chart to another name than PureLB: then only Services that were created with the \
                     class purelb.io/purelb are handled here";
-const PURELB: &str =
+const PURELB_ADVICE: &str =
     "Install into its namespace, where its allocator and agents are replaced, or remove them. Its resources can stay";
 
-/// The load balancer that a workload belongs to, if it is one that is known. `labels` and images count as well as its name.
-pub fn recognise<'a>(kind: &str, key: &'a str, images: impl IntoIterator<Item = &'a str>) -> Option<Other> {
+/// The known load balancer that a workload belongs to, by the workload's name or by `images`, which can also be labels.
+pub fn identify_balancer<'a>(
+    kind: &str,
+    key: &'a str,
+    images: impl IntoIterator<Item = &'a str>,
+) -> Option<ForeignBalancer> {
     let (_, name) = key.split_once('/').unwrap_or(("", key));
     let texts: Vec<&str> = std::iter::once(name).chain(images).collect();
-    let (_, name, advice) = KNOWN
+    let (_, name, advice) = KNOWN_BALANCERS
         .iter()
-        .find(|(part, ..)| texts.iter().any(|text| text.contains(part)))?;
-    Some(Other {
+        .find(|(pattern, ..)| texts.iter().any(|text| text.contains(pattern)))?;
+
+    Some(ForeignBalancer {
         name,
-        by: format!("{kind} {key}"),
+        workload: format!("{kind} {key}"),
         advice,
         class: None,
     })
 }
 
-/// The load-balancer class that `MetalLB` or kube-vip is told to serve in a Pod.
-pub fn class_served(pod: &PodSpec) -> Option<&str> {
+/// The load-balancer class that a Pod of `MetalLB` or kube-vip is configured to serve.
+pub fn configured_class(pod: &PodSpec) -> Option<&str> {
     let mut classes = pod.containers.iter().filter_map(|container| {
-        let words = container.command.iter().chain(&container.args).flatten();
-        let mut words = words.flat_map(|word| word.splitn(2, '='));
-        let of_flag = words.find(|word| word.trim_start_matches('-') == "lb-class");
+        let args = container.command.iter().chain(&container.args).flatten();
+        let mut args = args.flat_map(|arg| arg.splitn(2, '='));
+        let class_flag = args.find(|arg| arg.trim_start_matches('-') == "lb-class");
+
         let mut variables = container.env.iter().flatten();
-        let of_variable = || {
+        let class_from_env = || {
             variables
                 .find(|variable| variable.name == "lb_class_name")?
                 .value
                 .as_deref()
         };
-        of_flag.and_then(|_| words.next()).or_else(of_variable)
+        class_flag.and_then(|_| args.next()).or_else(class_from_env)
     });
     classes.find(|class| !class.is_empty())
 }
 
-impl Cluster {
-    /// Whether something could be asked.
-    pub fn asked(&self, what: &str) -> bool {
-        self.unasked.iter().all(|unasked| unasked.what != what)
+impl ClusterSnapshot {
+    pub fn was_read(&self, resource: &str) -> bool {
+        self.failed_reads.iter().all(|failed| failed.resource != resource)
     }
 
-    /// The Services of an object's name in a namespace.
-    pub fn service(&self, namespace: &str, name: &str) -> Option<&Service> {
-        let is_it = |service: &&Service| {
+    pub fn find_service(&self, namespace: &str, name: &str) -> Option<&Service> {
+        let has_name = |service: &&Service| {
             service.metadata.namespace.as_deref() == Some(namespace) && service.metadata.name.as_deref() == Some(name)
         };
-        self.services.iter().find(is_it)
+        self.services.iter().find(has_name)
     }
 
-    /// The value of an environment variable of the allocator, as its Deployment or one of its Pods says.
+    /// An environment variable of the allocator, from its Deployment or one of its Pods.
     pub(crate) fn allocator_env(&self, name: &str) -> Option<&str> {
-        let of_deployment = self.allocator.iter().filter_map(|deployment| deployment.spec.as_ref());
-        let of_deployment = of_deployment.filter_map(|spec| spec.template.spec.as_ref());
-        let of_pods = self.pods.iter().filter(|pod| component(pod) == Some("allocator"));
-        let of_pods = of_pods.filter_map(|pod| pod.spec.as_ref());
-        let containers = of_deployment.chain(of_pods).flat_map(|spec| &spec.containers);
+        let deployment_specs = self
+            .allocator_deployment
+            .iter()
+            .filter_map(|deployment| deployment.spec.as_ref());
+        let deployment_specs = deployment_specs.filter_map(|spec| spec.template.spec.as_ref());
+        let pod_specs = self.pods.iter().filter(|pod| component_label(pod) == Some("allocator"));
+        let pod_specs = pod_specs.filter_map(|pod| pod.spec.as_ref());
+        let containers = deployment_specs.chain(pod_specs).flat_map(|spec| &spec.containers);
         let variables = containers.flat_map(|container| container.env.iter().flatten());
         let mut values = variables.filter(|variable| variable.name == name);
         values.find_map(|variable| variable.value.as_deref())
     }
 }
 
-/// Which of the programs a Pod is of.
-pub fn component(pod: &Pod) -> Option<&str> {
+/// The program that a Pod runs, such as `allocator`.
+pub fn component_label(pod: &Pod) -> Option<&str> {
     let labels = pod.labels();
     let component = labels
         .get("component")

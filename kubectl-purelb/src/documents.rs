@@ -7,21 +7,21 @@ use serde_json::Value;
 use serde_saphyr::Error;
 
 /// Extensions of the files that are read in a directory, as with kubectl.
-const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
+const MANIFEST_EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 /// A file in a directory that is not valid YAML, such as a template, is only reported if it contains one of these words.
 const RELEVANT_WORDS: [&str; 6] = ["cilium", "kube-vip", "kubevip", "loadbalancer", "metallb", "purelb"];
 /// Signs of common causes of YAML errors, each with its advice.
-const HINTS: [(&str, &str); 3] = [
+const YAML_ERROR_HINTS: [(&str, &str); 3] = [
     ("{{", ". If it is a template, render it first"),
     ("```", ". Remove the Markdown fences"),
     ("\u{a0}", ". Replace its no-break spaces with spaces"),
 ];
 /// Limit of documents and of YAML nodes in a file. The parser's default is too low for the Services of a large cluster.
-const MAX_NODES: usize = 20_000_000;
+const MAX_YAML_NODES: usize = 20_000_000;
 
 /// A document of a file.
 #[derive(Clone, Debug)]
-pub struct Document {
+pub struct YamlDocument {
     /// Its content, usually a Kubernetes object.
     pub value: Value,
     /// The path of its file.
@@ -32,30 +32,30 @@ pub struct Document {
 
 /// The contents of files and directories.
 #[derive(Clone, Debug, Default)]
-pub struct Documents {
+pub struct InputFiles {
     /// The documents, with the items of lists in the place of the lists.
-    pub documents: Vec<Document>,
+    pub documents: Vec<YamlDocument>,
     /// Files in directories that cannot be read, each with the reason.
     pub unreadable: Vec<(String, String)>,
 }
 
-impl Documents {
+impl InputFiles {
     /// Reads files, and directories with their subdirectories; `-` is the standard input.
     ///
     /// # Errors
     /// When one of `paths` cannot be read, or is a file that is not valid YAML.
-    pub fn read(paths: &[PathBuf]) -> Result<Self> {
-        let mut all = Self::default();
+    pub fn from_paths(paths: &[PathBuf]) -> Result<Self> {
+        let mut input = Self::default();
         for path in paths {
             if path.is_dir() {
-                all.add_directory(path)?;
+                input.add_directory(path)?;
             } else {
                 let file = path.display().to_string();
                 let text = read_text(path).with_context(|| format!("reading {file}"))?;
-                all.add(&file, parse(&text).with_context(|| file.clone())?, false);
+                input.add_documents(&file, parse_documents(&text).with_context(|| file.clone())?, false);
             }
         }
-        Ok(all)
+        Ok(input)
     }
 
     /// The documents of a text, as if it were the standard input.
@@ -63,13 +63,13 @@ impl Documents {
     /// # Errors
     /// When it is not valid YAML.
     pub fn from_text(text: &str) -> Result<Self> {
-        let mut all = Self::default();
-        all.add("-", parse(text)?, false);
-        Ok(all)
+        let mut input = Self::default();
+        input.add_documents("-", parse_documents(text)?, false);
+        Ok(input)
     }
 
-    fn add(&mut self, file: &str, values: Vec<Value>, is_in_directory: bool) {
-        self.documents.extend(values.into_iter().map(|value| Document {
+    fn add_documents(&mut self, file: &str, values: Vec<Value>, is_in_directory: bool) {
+        self.documents.extend(values.into_iter().map(|value| YamlDocument {
             value,
             file: file.to_owned(),
             is_in_directory,
@@ -88,7 +88,11 @@ impl Documents {
             // Links to directories are not followed: they can form a circle.
             if entry.file_type()?.is_dir() {
                 self.add_directory(&path)?;
-            } else if path.is_file() && EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known)) {
+            } else if path.is_file()
+                && MANIFEST_EXTENSIONS
+                    .iter()
+                    .any(|known| extension.eq_ignore_ascii_case(known))
+            {
                 self.add_file_of_directory(&path);
             }
         }
@@ -101,8 +105,8 @@ impl Documents {
             Ok(text) => text,
             Err(error) => return self.unreadable.push((file, error.to_string())),
         };
-        match parse(&text) {
-            Ok(values) => self.add(&file, values, true),
+        match parse_documents(&text) {
+            Ok(values) => self.add_documents(&file, values, true),
             Err(error) => {
                 let text = text.to_lowercase();
                 if RELEVANT_WORDS.iter().any(|word| text.contains(word)) {
@@ -120,11 +124,11 @@ fn read_text(path: &Path) -> std::io::Result<String> {
     } else {
         bytes = std::fs::read(path)?;
     }
-    Ok(decode(&bytes))
+    Ok(decode_text(&bytes))
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, which redirections of PowerShell write.
-fn decode(bytes: &[u8]) -> String {
+fn decode_text(bytes: &[u8]) -> String {
     let (units, from_bytes): (_, fn([u8; 2]) -> u16) = match bytes {
         [0xff, 0xfe, rest @ ..] => (rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => (rest, u16::from_be_bytes),
@@ -135,7 +139,7 @@ fn decode(bytes: &[u8]) -> String {
 }
 
 /// The documents of a text, with the items of lists in the place of the lists.
-pub(crate) fn parse(text: &str) -> Result<Vec<Value>> {
+pub(crate) fn parse_documents(text: &str) -> Result<Vec<Value>> {
     // kubectl also accepts JSON objects without a separator, as jq prints them.
     let json: serde_json::Result<Vec<Value>> = serde_json::Deserializer::from_str(text).into_iter().collect();
     let documents = match json {
@@ -154,20 +158,24 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Value>> {
 fn parse_yaml(text: &str) -> Result<Vec<Value>> {
     let options = serde_saphyr::options! {
         with_snippet: false,
-        budget: serde_saphyr::budget! { max_documents: MAX_NODES, max_events: MAX_NODES, max_nodes: MAX_NODES },
+        budget: serde_saphyr::budget! { max_documents: MAX_YAML_NODES, max_events: MAX_YAML_NODES, max_nodes: MAX_YAML_NODES },
     };
     serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
-        let place = error
+        let location = error
             .location()
-            .map(|at| format!(" at line {}, column {}", at.line(), at.column()));
-        let hint = HINTS.iter().find(|(sign, _)| text.contains(sign));
+            .map(|position| format!(" at line {}, column {}", position.line(), position.column()));
+        let hint = YAML_ERROR_HINTS.iter().find(|(marker, _)| text.contains(marker));
         let hint = hint.map_or("", |(_, hint)| hint);
-        anyhow!("not valid YAML{}: {}{hint}", place.unwrap_or_default(), cause(&error))
+        anyhow!(
+            "not valid YAML{}: {}{hint}",
+            location.unwrap_or_default(),
+            describe_yaml_error(&error)
+        )
     })
 }
 
 /// The cause of an error. Other messages of the parser than those of its scanner can quote values.
-fn cause(error: &Error) -> String {
+fn describe_yaml_error(error: &Error) -> String {
     match error.without_snippet() {
         Error::ExternalMessage { msg, .. } => msg.clone(),
         Error::DuplicateMappingKey { key, .. } => format!(

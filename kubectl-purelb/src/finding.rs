@@ -9,13 +9,12 @@ mod services;
 use serde::Serialize;
 
 pub use codes::*;
-pub use installation::lease;
+pub use installation::lease_state;
 
-use crate::view::{Holding, View};
+use crate::view::{ClusterView, ServiceView};
 use crds::ServiceKey;
 use crds::event::line;
 
-/// How bad a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
@@ -28,8 +27,7 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// The sign before it.
-    pub const fn sign(self) -> &'static str {
+    pub const fn symbol(self) -> &'static str {
         match self {
             Self::Error => "×",
             Self::Warning => "‼",
@@ -37,7 +35,6 @@ impl Severity {
         }
     }
 
-    /// Its name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Error => "error",
@@ -59,7 +56,7 @@ impl Severity {
 /// Subject of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Area {
+pub enum FindingArea {
     /// Definitions, allocator, agents, other load balancers.
     Installation,
     /// Nodes, gossip, LBNodeAgents, routing daemons.
@@ -72,8 +69,8 @@ pub enum Area {
     Files,
 }
 
-impl Area {
-    /// All of them, in the order in which they are shown.
+impl FindingArea {
+    /// In the order in which they are shown.
     pub const ALL: [Self; 5] = [
         Self::Installation,
         Self::Nodes,
@@ -82,7 +79,6 @@ impl Area {
         Self::Files,
     ];
 
-    /// The heading.
     pub const fn title(self) -> &'static str {
         match self {
             Self::Installation => "installation",
@@ -96,27 +92,22 @@ impl Area {
 
 /// A kind of finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Code {
-    /// Its name, such as `PLB301`.
+pub struct FindingCode {
+    /// Such as `PLB301`.
     pub name: &'static str,
-    /// How bad it is.
     pub severity: Severity,
     /// The problem in a few words.
     pub title: &'static str,
     /// The cause and its effect, in Markdown.
     pub cause: &'static str,
-    /// How to see it.
-    pub see: &'static str,
-    /// Correction.
+    pub how_to_check: &'static str,
     pub fix: &'static str,
 }
 
-/// Something that is wrong.
+/// A problem of one object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
-    /// Subject of a finding.
-    pub area: Area,
-    /// How bad it is.
+    pub area: FindingArea,
     pub severity: Severity,
     /// The code, as the docs explain it.
     pub code: &'static str,
@@ -127,10 +118,9 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// A finding about an object.
-    pub fn new(code: &'static Code, object: impl Into<String>, message: impl Into<String>) -> Self {
+    pub fn new(code: &'static FindingCode, object: impl Into<String>, message: impl Into<String>) -> Self {
         Self {
-            area: area(code.name),
+            area: area_of_code(code.name),
             severity: code.severity,
             code: code.name,
             object: line(&object.into()).into_owned(),
@@ -139,52 +129,53 @@ impl Finding {
     }
 }
 
-fn area(code: &str) -> Area {
+fn area_of_code(code: &str) -> FindingArea {
     match code.as_bytes().get(3) {
-        Some(b'1') => Area::Installation,
-        Some(b'2') => Area::Nodes,
-        Some(b'3') => Area::Groups,
-        Some(b'5') => Area::Files,
-        _ => Area::Services,
+        Some(b'1') => FindingArea::Installation,
+        Some(b'2') => FindingArea::Nodes,
+        Some(b'3') => FindingArea::Groups,
+        Some(b'5') => FindingArea::Files,
+        _ => FindingArea::Services,
     }
 }
 
-/// Everything that is wrong, by area and severity.
-pub fn findings(view: &View<'_>) -> Vec<Finding> {
-    let mut found = installation::findings(view);
-    if view.cluster.has_kinds {
-        found.extend(nodes::findings(view));
-        found.extend(groups::findings(view));
-        found.extend(services::findings(view));
+/// All findings, sorted by area and severity.
+pub fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
+    let mut findings = installation::collect(view);
+    if view.cluster.has_crds {
+        findings.extend(nodes::collect(view));
+        findings.extend(groups::collect(view));
+        findings.extend(services::collect(view));
     }
-    found.sort();
-    found.dedup();
-    found
+    findings.sort();
+    findings.dedup();
+    findings
 }
 
 /// Findings that matter before an installation.
-pub fn before_install(view: &View<'_>) -> Vec<Finding> {
-    let mut found = installation::of_cluster(view);
-    found.extend(nodes::of_proxy(view));
-    if view.cluster.has_kinds {
-        found.extend(groups::elsewhere(view));
-        found.extend(services::not_taken_over(view));
+pub fn preinstall_findings(view: &ClusterView<'_>) -> Vec<Finding> {
+    let mut findings = installation::check_prerequisites(view);
+    findings.extend(nodes::check_kube_proxy(view));
+    if view.cluster.has_crds {
+        findings.extend(groups::check_out_of_scope(view));
+        findings.extend(services::check_purelb_takeover(view));
     }
-    found.sort();
-    found
+    findings.sort();
+    findings
 }
 
-/// All that is wrong with one Service.
-pub fn of_service(view: &View<'_>, key: &ServiceKey, holding: &Holding<'_>) -> Vec<Finding> {
-    services::of(view, key, holding)
+pub fn service_findings(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<Finding> {
+    services::check_service(view, key, managed)
 }
 
 /// Whether a node could announce all of a pool on an interface of its own.
-pub fn is_near(view: &View<'_>, pool: &crds::Pool) -> bool {
-    groups::is_near(view, pool)
+pub fn is_pool_on_link(view: &ClusterView<'_>, pool: &crds::Pool) -> bool {
+    groups::is_pool_on_link(view, pool)
 }
 
-/// Addresses that came from a group that has them no more, by group, each with its Service.
-pub(crate) fn left_over(view: &View<'_>) -> std::collections::BTreeMap<String, Vec<(std::net::IpAddr, String)>> {
-    groups::left_over(view)
+/// Addresses that their group no longer contains, by group, each with its Service.
+pub(crate) fn out_of_range_vips(
+    view: &ClusterView<'_>,
+) -> std::collections::BTreeMap<String, Vec<(std::net::IpAddr, String)>> {
+    groups::out_of_range_vips(view)
 }

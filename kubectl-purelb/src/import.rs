@@ -1,8 +1,9 @@
 //! Converts the objects of other load balancers to ServiceGroups, LBNodeAgents and annotations.
 //!
-//! A plain function of objects, wherever they come from. Each load balancer has a file that reads its objects into a [`Draft`];
-//! what follows from that is the same for all: names, subnets, which group is `default`, and what is written on Services. Whatever
-//! has no equivalent here becomes a [`Remark`] that says what to do about it. The programs' own parsers check the result.
+//! The conversion is a pure function of the objects. Each load balancer has a module that reads its objects into an
+//! [`ImportDraft`]. The remaining steps are the same for all: names, subnets, the group `default`, and the annotations
+//! of Services. A setting without an equivalent becomes an [`ImportRemark`] with advice. The programs' own parsers
+//! check the result.
 //!
 //! Each field of the input is converted, named in a remark, or listed as without effect: `field` records what the converters read, and
 //! `unread` reports the rest.
@@ -29,7 +30,7 @@ use crds::pool::{AddressRange, address, number};
 use crds::selector::SelectorError;
 use crds::servicegroup::{AddressPool, Group, LocalPools, Pools, PreferredNodes, RemotePools};
 use crds::{Family, LBNodeAgent, LBNodeAgentSpec, ServiceGroup, ServiceGroupSpec};
-use decisions::allocation::groups::{GroupKey, Verdict, judge};
+use decisions::allocation::groups::{GroupKey, GroupValidity, validate_groups};
 use decisions::placement::config::NodeConfig;
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -37,18 +38,18 @@ use kube::core::{Selector, SelectorExt as _};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use self::field::{Field, of_kind};
-use crate::documents::{Document, Documents};
+use self::field::{InputField, filter_by_kind};
+use crate::documents::{InputFiles, YamlDocument};
 use crate::schema::KindSchema;
 
-/// As many ranges of a family has a group at most: its definition says so.
-const MOST_RANGES: usize = 64;
-/// The name of the group that Services get which name none.
-const DEFAULT: &str = "default";
+/// The limit in the definition of ServiceGroups.
+const MAX_RANGES_PER_FAMILY: usize = 64;
+/// The group of Services that name none.
+const DEFAULT_GROUP: &str = "default";
 
 /// A load balancer whose objects are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub enum Peer {
+pub enum SourceBalancer {
     /// MetalLB: its custom resources, and the configuration of releases up to 0.12
     Metallb,
     /// kube-vip and its cloud provider
@@ -64,7 +65,7 @@ pub enum Peer {
 /// The custom resources of a load balancer that are converted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CustomKinds {
-    peer: Peer,
+    balancer: SourceBalancer,
     pub(crate) group: &'static str,
     /// The newest first.
     pub(crate) versions: &'static [&'static str],
@@ -73,13 +74,13 @@ pub(crate) struct CustomKinds {
 
 pub(crate) const CUSTOM_KINDS: [CustomKinds; 3] = [
     CustomKinds {
-        peer: Peer::Purelb,
+        balancer: SourceBalancer::Purelb,
         group: "bgp.purelb.io",
         versions: &["v1"],
         kinds: &["BGPConfiguration"],
     },
     CustomKinds {
-        peer: Peer::Metallb,
+        balancer: SourceBalancer::Metallb,
         group: "metallb.io",
         versions: &["v1beta2", "v1beta1"],
         kinds: &[
@@ -93,7 +94,7 @@ pub(crate) const CUSTOM_KINDS: [CustomKinds; 3] = [
         ],
     },
     CustomKinds {
-        peer: Peer::Cilium,
+        balancer: SourceBalancer::Cilium,
         group: "cilium.io",
         versions: &["v2", "v2alpha1"],
         kinds: &[
@@ -109,21 +110,21 @@ pub(crate) const CUSTOM_KINDS: [CustomKinds; 3] = [
 ];
 
 /// Whether this is a custom resource that `import` converts.
-pub(crate) fn converts(group: &str, kind: &str) -> bool {
-    let mut all = CUSTOM_KINDS.iter();
-    all.any(|custom| custom.group == group && custom.kinds.contains(&kind))
+pub(crate) fn is_convertible(group: &str, kind: &str) -> bool {
+    let mut custom_kinds = CUSTOM_KINDS.iter();
+    custom_kinds.any(|custom| custom.group == group && custom.kinds.contains(&kind))
 }
 
 /// The objects that the converters read.
 struct ImportInput {
-    objects: Vec<Field>,
+    objects: Vec<InputField>,
     /// The user has chosen the objects. In a cluster, any owner of a namespace can add some.
     is_from_files: bool,
 }
 
 impl ImportInput {
     fn new(objects: &[Value], is_from_files: bool) -> Self {
-        let objects = objects.iter().map(Field::from).collect();
+        let objects = objects.iter().map(InputField::from).collect();
         Self { objects, is_from_files }
     }
 }
@@ -134,7 +135,7 @@ impl ImportInput {
 /// `ClusterRoleBinding`s, so these identify the real controller.
 #[derive(Debug)]
 struct ControllerNamespaces {
-    peer: Peer,
+    balancer: SourceBalancer,
     namespaces: BTreeSet<String>,
     /// Files without bindings can use any namespace, as long as they use only one.
     allows_any_single: bool,
@@ -142,73 +143,79 @@ struct ControllerNamespaces {
 
 impl ControllerNamespaces {
     /// The namespaces of `peer`: those of the accounts in `ClusterRoleBinding`s with its name, else the usual one.
-    fn of(input: &ImportInput, peer: Peer) -> Self {
-        let (part, usual) = match peer {
-            Peer::Metallb => ("metallb", &["metallb-system"][..]),
-            Peer::Purelb => ("purelb:", &["purelb", "purelb-system"][..]),
-            Peer::Cilium => ("cilium", &["kube-system"][..]),
-            Peer::KubeVip | Peer::Servicelb => ("kube-vip", &["kube-system"][..]),
+    fn for_balancer(input: &ImportInput, balancer: SourceBalancer) -> Self {
+        let (name_part, defaults) = match balancer {
+            SourceBalancer::Metallb => ("metallb", &["metallb-system"][..]),
+            SourceBalancer::Purelb => ("purelb:", &["purelb", "purelb-system"][..]),
+            SourceBalancer::Cilium => ("cilium", &["kube-system"][..]),
+            SourceBalancer::KubeVip | SourceBalancer::Servicelb => ("kube-vip", &["kube-system"][..]),
         };
-        let bindings = of_kind(&input.objects, "rbac.authorization.k8s.io", "ClusterRoleBinding").into_iter();
-        let bindings = bindings.filter(|binding| binding.name().contains(part));
+
+        let bindings = filter_by_kind(&input.objects, "rbac.authorization.k8s.io", "ClusterRoleBinding").into_iter();
+        let bindings = bindings.filter(|binding| binding.name().contains(name_part));
         let subjects = bindings.flat_map(|binding| binding.list("subjects"));
         let accounts = subjects.filter(|subject| subject.kind() == "ServiceAccount");
         let mut namespaces: BTreeSet<String> = accounts
-            .filter_map(|subject| Some(subject.peek("namespace")?.to_owned()))
+            .filter_map(|subject| Some(subject.peek_text("namespace")?.to_owned()))
             .collect();
 
         let allows_any_single = input.is_from_files && namespaces.is_empty();
         // Static Pods of kube-vip have no account.
-        if namespaces.is_empty() || peer == Peer::KubeVip {
-            namespaces.extend(usual.iter().map(ToString::to_string));
+        if namespaces.is_empty() || balancer == SourceBalancer::KubeVip {
+            namespaces.extend(defaults.iter().map(ToString::to_string));
         }
         Self {
-            peer,
+            balancer,
             namespaces,
             allows_any_single,
         }
     }
 
     /// Whether an object is in one of the namespaces. Files may leave the namespace out.
-    fn contains(&self, object: &Field) -> bool {
+    fn contains(&self, object: &InputField) -> bool {
         object
             .namespace()
             .is_none_or(|namespace| self.namespaces.contains(namespace))
     }
 
     /// Selects the objects that an administrator wrote. A remark names the others.
-    fn own<'a>(&self, objects: impl Iterator<Item = &'a Field>, draft: &mut Draft) -> Vec<&'a Field> {
-        let objects: Vec<&Field> = objects.collect();
+    fn select_trusted<'a>(
+        &self,
+        objects: impl Iterator<Item = &'a InputField>,
+        draft: &mut ImportDraft,
+    ) -> Vec<&'a InputField> {
+        let objects: Vec<&InputField> = objects.collect();
         let used: BTreeSet<&str> = objects.iter().filter_map(|object| object.namespace()).collect();
         if self.allows_any_single && used.len() == 1 {
             return objects;
         }
 
-        let (own, others): (Vec<&Field>, Vec<&Field>) = objects.into_iter().partition(|object| self.contains(object));
+        let (trusted, untrusted): (Vec<&InputField>, Vec<&InputField>) =
+            objects.into_iter().partition(|object| self.contains(object));
         let namespaces: Vec<&str> = self.namespaces.iter().map(String::as_str).collect();
-        for object in others {
+        for object in untrusted {
             let message = format!(
                 "ignored: {} runs in namespace {}, and objects of other namespaces are not trusted. If it does run in this one, pass \
                  only the objects of this namespace with -f",
-                self.peer.name(),
+                self.balancer.name(),
                 namespaces.join(" and ")
             );
             object.mark_read();
-            draft.skip(object.title(), message);
+            draft.add_skipped(object.title(), message);
         }
-        own
+        trusted
     }
 }
 
 /// The namespaces that may have the configuration of other load balancers, by the bindings and workloads among `objects`.
-pub fn homes(objects: &[Value]) -> BTreeSet<String> {
+pub fn config_namespaces(objects: &[Value]) -> BTreeSet<String> {
     let input = ImportInput::new(objects, false);
-    let peers = [Peer::Metallb, Peer::KubeVip, Peer::Cilium].into_iter();
-    let namespaces = peers.flat_map(|peer| ControllerNamespaces::of(&input, peer).namespaces);
+    let balancers = [SourceBalancer::Metallb, SourceBalancer::KubeVip, SourceBalancer::Cilium].into_iter();
+    let namespaces = balancers.flat_map(|balancer| ControllerNamespaces::for_balancer(&input, balancer).namespaces);
     namespaces.chain(kubevip::config_namespaces(&input)).collect()
 }
 
-impl Peer {
+impl SourceBalancer {
     const ALL: [Self; 5] = [
         Self::Metallb,
         Self::KubeVip,
@@ -231,36 +238,35 @@ impl Peer {
 
 /// Options of an import.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct ImportOptions {
     /// Load balancers to read. Empty: all.
-    pub peers: Vec<Peer>,
+    pub balancers: Vec<SourceBalancer>,
     /// The namespace that the programs run in.
     pub namespace: String,
-    /// Subnets of the nodes, where nobody else tells them.
+    /// Subnets of the nodes, in addition to those that LBNodes report.
     pub subnets: Vec<IpNet>,
-    /// Do not ask for the addresses that Services have.
-    pub is_loose: bool,
+    /// Do not pin the Services to their current addresses.
+    pub skips_pinning: bool,
 }
 
 /// Something that has no equivalent, or a slightly different one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct Remark {
+pub struct ImportRemark {
     /// The object, such as `Service shop/web`.
     pub object: String,
     /// The difference, and what to do about it.
     pub message: String,
 }
 
-impl Remark {
-    /// A remark about an object. Both texts repeat what authors of objects wrote, and are written into YAML and to terminals: they are
-    /// on one line from here on.
+impl ImportRemark {
+    /// Both texts contain untrusted input and end up in YAML and terminals, so they are reduced to one line.
     pub fn new(object: &str, message: &str) -> Self {
         let (object, message) = (line(object).into_owned(), line(message).into_owned());
         Self { object, message }
     }
 }
 
-impl fmt::Display for Remark {
+impl fmt::Display for ImportRemark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.object, self.message)
     }
@@ -268,36 +274,31 @@ impl fmt::Display for Remark {
 
 /// Annotations of a Service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Annotated {
+pub struct ServiceAnnotations {
     /// Its namespace, unless its file leaves that out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
-    /// Its name.
     pub name: String,
     /// Annotations to add.
     pub annotations: BTreeMap<&'static str, String>,
 }
 
-/// The result.
 #[derive(Clone, Debug, Default)]
-pub struct Import {
-    /// The ServiceGroups.
+pub struct ImportResult {
     pub groups: Vec<ServiceGroup>,
-    /// The LBNodeAgents.
     pub agents: Vec<LBNodeAgent>,
-    /// The Services.
-    pub services: Vec<Annotated>,
+    pub services: Vec<ServiceAnnotations>,
     /// BGP sessions as values of the chart.
-    pub values: Option<Value>,
+    pub chart_values: Option<Value>,
     /// Steps that the user has to take by hand.
-    pub remarks: Vec<Remark>,
+    pub remarks: Vec<ImportRemark>,
     /// The first remark about input that could not be read. If there is one, the result is incomplete.
-    pub failure: Option<Remark>,
+    pub failure: Option<ImportRemark>,
 }
 
 /// How the addresses of a pool reach the network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Way {
+enum PoolMode {
     /// One node answers for each.
     #[default]
     Local,
@@ -307,59 +308,59 @@ enum Way {
 
 /// A pool of another load balancer.
 #[derive(Clone, Debug, Default)]
-struct Pool {
-    /// The object it comes from, as people call it.
+struct ForeignPool {
+    /// The object that it comes from, as remarks name it.
     origin: String,
-    /// Its name there.
+    /// Its name in the other load balancer.
     name: String,
-    /// Its name here.
+    /// The name of its ServiceGroup.
     group: String,
-    ranges: Vec<WrittenRange>,
-    way: Way,
-    /// Services get its addresses without asking.
-    is_open: bool,
-    /// Of several that are open the lowest comes first.
+    ranges: Vec<RangeWithText>,
+    mode: PoolMode,
+    /// Services get its addresses without naming it.
+    is_auto_assigned: bool,
+    /// Among auto-assigned pools, the lowest comes first.
     priority: u64,
-    /// Its place among them.
+    /// Its position among the auto-assigned pools.
     order: Option<u32>,
     namespaces: BTreeSet<String>,
     is_enforced: bool,
-    /// Labels of the Services that get its addresses without asking; none: any.
-    selector: Option<LabelSelector>,
+    /// Labels of the Services that get its addresses without naming it; none: any.
+    service_selector: Option<LabelSelector>,
     /// Services keep its addresses, and get no more.
     is_disabled: bool,
     /// Attributes of its routes.
     routes: Option<Vec<RouteAttributes>>,
     /// Labels of the nodes that announce it; none: any.
-    nodes: Option<LabelSelector>,
+    node_selector: Option<LabelSelector>,
     /// Nodes that announce it if they can.
-    preferred: Option<Vec<PreferredNodes>>,
+    preferred_nodes: Option<Vec<PreferredNodes>>,
 }
 
-impl Pool {
-    /// Any Service gets its addresses without asking.
-    fn is_for_all(&self) -> bool {
-        self.is_open && self.namespaces.is_empty() && self.selector.is_none()
+impl ForeignPool {
+    /// Whether any Service gets its addresses without naming it.
+    fn serves_all_services(&self) -> bool {
+        self.is_auto_assigned && self.namespaces.is_empty() && self.service_selector.is_none()
     }
 }
 
 /// A range, and how it is written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct WrittenRange {
+struct RangeWithText {
     range: AddressRange,
     text: String,
 }
 
-impl WrittenRange {
-    fn of_net(net: IpNet) -> Self {
+impl RangeWithText {
+    fn from_net(net: IpNet) -> Self {
         let net = net.trunc();
         let (range, text) = (AddressRange::from(net), net.to_string());
         Self { range, text }
     }
 
-    fn of_range(range: AddressRange) -> Self {
-        let is_one = range.first() == range.last();
-        let text = if is_one {
+    fn from_range(range: AddressRange) -> Self {
+        let is_single = range.first() == range.last();
+        let text = if is_single {
             range.first().to_string()
         } else {
             range.to_string()
@@ -370,7 +371,7 @@ impl WrittenRange {
 
 /// Interfaces on which addresses are announced, by which nodes.
 #[derive(Clone, Debug, PartialEq)]
-struct Announcer {
+struct L2Announcer {
     origin: String,
     /// A regular expression; none: any.
     interfaces: Option<String>,
@@ -380,52 +381,57 @@ struct Announcer {
 
 /// Intermediate result of an import.
 #[derive(Debug, Default)]
-struct Draft {
-    pools: Vec<Pool>,
-    announcers: Vec<Announcer>,
-    sessions: Vec<bgp::PeerSettings>,
-    /// ServiceGroups that are there already, with what is new in them.
-    changed: Vec<ServiceGroup>,
-    remarks: Vec<Remark>,
+struct ImportDraft {
+    pools: Vec<ForeignPool>,
+    announcers: Vec<L2Announcer>,
+    sessions: Vec<bgp::BgpSessionSettings>,
+    /// Existing ServiceGroups, with their changes.
+    changed_groups: Vec<ServiceGroup>,
+    remarks: Vec<ImportRemark>,
     /// The first remark about input that could not be read.
-    failure: Option<Remark>,
+    failure: Option<ImportRemark>,
     /// The first remark about an object with settings that was not used.
-    skipped: Option<Remark>,
+    skipped: Option<ImportRemark>,
 }
 
-impl Draft {
-    fn remark(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
-        let remark = Remark::new(object.as_ref(), message.as_ref());
+impl ImportDraft {
+    fn add_remark(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
+        let remark = ImportRemark::new(object.as_ref(), message.as_ref());
         if !self.remarks.contains(&remark) {
             self.remarks.push(remark);
         }
     }
 
     /// A remark about input that cannot be read. The import is then incomplete.
-    fn fail(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
+    fn add_failure(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
         self.failure
-            .get_or_insert_with(|| Remark::new(object.as_ref(), message.as_ref()));
-        self.remark(object, message);
+            .get_or_insert_with(|| ImportRemark::new(object.as_ref(), message.as_ref()));
+        self.add_remark(object, message);
     }
 
     /// A remark about an object that is not used. The import is incomplete if no other object leads to a result.
-    fn skip(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
+    fn add_skipped(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
         self.skipped
-            .get_or_insert_with(|| Remark::new(object.as_ref(), message.as_ref()));
-        self.remark(object, message);
+            .get_or_insert_with(|| ImportRemark::new(object.as_ref(), message.as_ref()));
+        self.add_remark(object, message);
     }
 }
 
 /// Converts the objects of a cluster. Its ServiceGroups, Nodes and LBNodes show what exists already.
-pub fn import(objects: &[Value], options: &Options) -> Import {
-    convert(objects, &ImportInput::new(objects, false), Draft::default(), options)
+pub fn import_objects(objects: &[Value], options: &ImportOptions) -> ImportResult {
+    convert(
+        objects,
+        &ImportInput::new(objects, false),
+        ImportDraft::default(),
+        options,
+    )
 }
 
 /// Converts the objects of files.
-pub fn import_files(files: &Documents, options: &Options) -> Import {
-    let mut draft = Draft::default();
+pub fn import_files(files: &InputFiles, options: &ImportOptions) -> ImportResult {
+    let mut draft = ImportDraft::default();
     for (file, reason) in &files.unreadable {
-        draft.fail(file, format!("it is left out: {reason}"));
+        draft.add_failure(file, format!("it is left out: {reason}"));
     }
 
     // The overlays of a directory often repeat an object.
@@ -439,7 +445,7 @@ pub fn import_files(files: &Documents, options: &Options) -> Import {
 }
 
 /// The object of a document. One without a kind, such as the values of a chart, is named after its file for remarks.
-fn named_object(document: &Document) -> Value {
+fn named_object(document: &YamlDocument) -> Value {
     let value = &document.value;
     if value.get("kind").is_some_and(Value::is_string) {
         return value.clone();
@@ -448,36 +454,39 @@ fn named_object(document: &Document) -> Value {
 }
 
 /// `input` has the same objects as `objects`, in the same order.
-fn convert(objects: &[Value], input: &ImportInput, mut draft: Draft, options: &Options) -> Import {
-    let peers = if options.peers.is_empty() {
-        &Peer::ALL[..]
+fn convert(objects: &[Value], input: &ImportInput, mut draft: ImportDraft, options: &ImportOptions) -> ImportResult {
+    let balancers = if options.balancers.is_empty() {
+        &SourceBalancer::ALL[..]
     } else {
-        &options.peers
+        &options.balancers
     };
-    let known = Known::of(objects, input, options);
-    for peer in peers {
-        match peer {
-            Peer::Metallb => metallb::read(input, &mut draft),
-            Peer::KubeVip => kubevip::read(input, &mut draft),
-            Peer::Cilium => cilium::read(input, &mut draft),
-            Peer::Servicelb => servicelb::read(input, &mut draft),
-            Peer::Purelb => purelb::read(input, &known.groups, &mut draft),
+
+    let existing = ExistingObjects::from_input(objects, input, options);
+    for balancer in balancers {
+        match balancer {
+            SourceBalancer::Metallb => metallb::read_objects(input, &mut draft),
+            SourceBalancer::KubeVip => kubevip::read_objects(input, &mut draft),
+            SourceBalancer::Cilium => cilium::read_objects(input, &mut draft),
+            SourceBalancer::Servicelb => servicelb::read_objects(input, &mut draft),
+            SourceBalancer::Purelb => purelb::read_objects(input, &existing.groups, &mut draft),
         }
     }
-    unread::report_custom_resources(&input.objects, peers, &mut draft);
+    unread::report_custom_resources(&input.objects, balancers, &mut draft);
 
-    let empty: Vec<Pool> = draft.pools.extract_if(.., |pool| pool.ranges.is_empty()).collect();
+    let empty: Vec<ForeignPool> = draft.pools.extract_if(.., |pool| pool.ranges.is_empty()).collect();
     for pool in empty {
-        draft.fail(pool.origin, "it has no usable range, and is left out");
+        draft.add_failure(pool.origin, "it has no usable range, and is left out");
     }
-    name(&mut draft, &known);
-    let mut import = Import {
-        groups: groups(&mut draft, &known, options),
-        agents: agents(&mut draft, options),
-        ..Import::default()
+
+    assign_group_names(&mut draft, &existing);
+    let mut import = ImportResult {
+        groups: build_groups(&mut draft, &existing, options),
+        agents: build_agent_configs(&mut draft, options),
+        ..ImportResult::default()
     };
-    if let Some(bgp) = bgp::config(&mut draft) {
-        import.values = Some(bgp::values(&bgp));
+
+    if let Some(bgp) = bgp::build_bgp_config(&mut draft) {
+        import.chart_values = Some(bgp::to_chart_values(&bgp));
         let spec = LBNodeAgentSpec {
             bgp: Some(bgp),
             ..LBNodeAgentSpec::default()
@@ -488,7 +497,8 @@ fn convert(objects: &[Value], input: &ImportInput, mut draft: Draft, options: &O
         import.agents.push(agent);
     }
 
-    judged(&mut import.groups, &mut draft, &known, options);
+    drop_invalid_groups(&mut import.groups, &mut draft, &existing, options);
+
     let names: BTreeSet<&str> = import
         .groups
         .iter()
@@ -496,17 +506,18 @@ fn convert(objects: &[Value], input: &ImportInput, mut draft: Draft, options: &O
         .collect();
     draft.pools.retain(|pool| names.contains(pool.group.as_str()));
     report_route_conflicts(&import.groups, &mut draft);
-    import.groups.append(&mut draft.changed);
+    import.groups.append(&mut draft.changed_groups);
     report_schema_errors(&import, &mut draft);
 
     let services = input
         .objects
         .iter()
         .zip(objects)
-        .filter(|(field, _)| field.is("", "Service"));
-    import.services = services::annotate(services, peers, &mut draft, &known, options);
+        .filter(|(field, _)| field.is_kind("", "Service"));
+
+    import.services = services::annotate_services(services, balancers, &mut draft, &existing, options);
     if input.is_from_files {
-        unread::report_other_objects(&input.objects, peers, &mut draft);
+        unread::report_other_objects(&input.objects, balancers, &mut draft);
     }
 
     let is_empty = import.groups.is_empty() && import.agents.is_empty();
@@ -515,54 +526,59 @@ fn convert(objects: &[Value], input: &ImportInput, mut draft: Draft, options: &O
     import
 }
 
-fn report_route_conflicts(groups: &[ServiceGroup], draft: &mut Draft) {
-    let read = groups.iter().filter_map(|group| {
+fn report_route_conflicts(groups: &[ServiceGroup], draft: &mut ImportDraft) {
+    let parsed = groups.iter().filter_map(|group| {
         let name = group.metadata.name.as_deref()?;
         Some((name, group.spec.parse().ok()?, group.spec.routes.as_deref()))
     });
-    let read: Vec<(&str, Group, Option<&[RouteAttributes]>)> = read.collect();
-    for conflict in route_conflicts(read.iter().map(|(name, group, routes)| (*name, group.pools(), *routes))) {
-        draft.remark("ServiceGroups", conflict.to_string());
+    let parsed: Vec<(&str, Group, Option<&[RouteAttributes]>)> = parsed.collect();
+    for conflict in route_conflicts(
+        parsed
+            .iter()
+            .map(|(name, group, routes)| (*name, group.pools(), *routes)),
+    ) {
+        draft.add_remark("ServiceGroups", conflict.to_string());
     }
 }
 
 /// Reports values that the other load balancer allows and the definitions do not, such as a longer list.
-fn report_schema_errors(import: &Import, draft: &mut Draft) {
+fn report_schema_errors(import: &ImportResult, draft: &mut ImportDraft) {
     let groups = import.groups.iter().map(|group| json!(group));
     for object in groups.chain(import.agents.iter().map(|agent| json!(agent))) {
-        let errors = KindSchema::of(&object).map(|schema| schema.check_fields(&object));
+        let errors = KindSchema::for_object(&object).map(|schema| schema.check_fields(&object));
         if let Some(errors) = errors.filter(|errors| !errors.is_empty()) {
             let message = format!("correct it before you apply it: {}", errors.join("; "));
-            draft.fail(Field::from(&object).title(), message);
+            draft.add_failure(InputField::from(&object).title(), message);
         }
     }
 }
 
 /// Existing objects, apart from those of other load balancers.
-struct Known {
-    /// ServiceGroups of ours.
+struct ExistingObjects {
+    /// Bellwether's ServiceGroups.
     groups: Vec<ServiceGroup>,
     /// Subnets of nodes.
     subnets: Vec<IpNet>,
     /// Addresses of nodes.
-    nodes: BTreeSet<IpAddr>,
+    node_ips: BTreeSet<IpAddr>,
 }
 
-impl Known {
-    fn of(objects: &[Value], input: &ImportInput, options: &Options) -> Self {
-        let ours = input.objects.iter().zip(objects);
-        let ours = ours.filter(|(field, _)| field.is(crds::API_GROUP, "ServiceGroup"));
-        let groups = ours.filter_map(|(_, object)| serde_json::from_value(object.clone()).ok());
+impl ExistingObjects {
+    fn from_input(objects: &[Value], input: &ImportInput, options: &ImportOptions) -> Self {
+        let purelb_objects = input.objects.iter().zip(objects);
+        let purelb_objects = purelb_objects.filter(|(field, _)| field.is_kind(crds::API_GROUP, "ServiceGroup"));
+        let groups = purelb_objects.filter_map(|(_, object)| serde_json::from_value(object.clone()).ok());
 
-        let nodes = of_kind(&input.objects, crds::API_GROUP, "LBNode").into_iter();
-        let nodes = nodes.filter(|node| node.namespace().is_none_or(|of| of == options.namespace));
+        let nodes = filter_by_kind(&input.objects, crds::API_GROUP, "LBNode").into_iter();
+        let nodes = nodes.filter(|node| node.namespace().is_none_or(|namespace| namespace == options.namespace));
         let interfaces = nodes.flat_map(|node| node.list("status.interfaces"));
         let subnets = interfaces.flat_map(|interface| interface.texts("subnets"));
         let subnets = subnets.filter_map(|net| net.parse::<IpNet>().ok());
 
-        let nodes = of_kind(&input.objects, "", "Node").into_iter();
+        let nodes = filter_by_kind(&input.objects, "", "Node").into_iter();
         let addresses = nodes.flat_map(|node| node.list("status.addresses"));
-        let addresses = addresses.filter_map(|address| address.peek("address")?.parse().ok());
+        let addresses = addresses.filter_map(|address| address.peek_text("address")?.parse().ok());
+
         Self {
             groups: groups.collect(),
             subnets: options
@@ -572,16 +588,16 @@ impl Known {
                 .chain(subnets)
                 .map(|net| net.trunc())
                 .collect(),
-            nodes: addresses.collect(),
+            node_ips: addresses.collect(),
         }
     }
 }
 
-/// Gives each pool a name of its own, and one of those that Services get without asking the name `default`.
-fn name(draft: &mut Draft, known: &Known) {
+/// Gives each pool a unique group name, and the name `default` to the first pool that serves all Services.
+fn assign_group_names(draft: &mut ImportDraft, existing: &ExistingObjects) {
     let mut taken: BTreeSet<String> = BTreeSet::new();
     for pool in &mut draft.pools {
-        let name = dns_name(&pool.name);
+        let name = to_dns_name(&pool.name);
         let mut group = name.clone();
         for number in 2.. {
             if taken.insert(group.clone()) {
@@ -591,92 +607,97 @@ fn name(draft: &mut Draft, known: &Known) {
         }
         pool.group = group;
     }
+
     if let Some(pool) = draft
         .pools
         .iter_mut()
-        .find(|pool| pool.group == DEFAULT && !pool.is_for_all())
+        .find(|pool| pool.group == DEFAULT_GROUP && !pool.serves_all_services())
     {
-        let mut group = format!("{DEFAULT}-pool");
+        let mut group = format!("{DEFAULT_GROUP}-pool");
         while !taken.insert(group.clone()) {
             group.push('x');
         }
         pool.group = group;
         let (origin, group) = (pool.origin.clone(), pool.group.clone());
-        draft.remark(
+        draft.add_remark(
             origin,
             format!(
-                "its group is called {group}: only some Services used this pool automatically, but the group {DEFAULT} serves all \
+                "its group is called {group}: only some Services used this pool automatically, but the group {DEFAULT_GROUP} serves all \
                  that name no group"
             ),
         );
     }
-    let has_default = draft.pools.iter().any(|pool| pool.group == DEFAULT);
+
+    let has_default = draft.pools.iter().any(|pool| pool.group == DEFAULT_GROUP);
     let first = draft
         .pools
         .iter_mut()
-        .filter(|pool| pool.is_for_all())
+        .filter(|pool| pool.serves_all_services())
         .min_by_key(|pool| (pool.priority, pool.group.clone()));
-    // Where there is a group of that name, it is another one, unless it has addresses of this pool: then this was imported before.
-    let has_other = |first: &Pool| {
-        let named = known
+
+    // An existing group `default` is a different one, unless it overlaps this pool: then the pool was imported before.
+    let has_other_default = |first: &ForeignPool| {
+        let named = existing
             .groups
             .iter()
-            .find(|group| group.metadata.name.as_deref() == Some(DEFAULT));
+            .find(|group| group.metadata.name.as_deref() == Some(DEFAULT_GROUP));
         named.and_then(|group| group.spec.parse().ok()).is_some_and(|group| {
             let overlaps =
-                |written: &WrittenRange| group.pools().iter().any(|pool| pool.range.overlaps(&written.range));
+                |written: &RangeWithText| group.pools().iter().any(|pool| pool.range.overlaps(&written.range));
             !first.ranges.iter().any(overlaps)
         })
     };
-    let is_default_other = !has_default && first.as_deref().is_some_and(has_other);
+
+    let is_default_other = !has_default && first.as_deref().is_some_and(has_other_default);
     if let Some(first) = first.filter(|_| !has_default && !is_default_other) {
-        let was = std::mem::replace(&mut first.group, DEFAULT.to_owned());
+        let old_name = std::mem::replace(&mut first.group, DEFAULT_GROUP.to_owned());
         let origin = first.origin.clone();
-        draft.remark(
+        draft.add_remark(
             origin,
             format!(
-                "{was} becomes the group {DEFAULT}, which serves Services that name no group. Write {DEFAULT} in manifests that name \
+                "{old_name} becomes the group {DEFAULT_GROUP}, which serves Services that name no group. Write {DEFAULT_GROUP} in manifests that name \
                  this pool"
             ),
         );
     }
+
     let mut remarks = Vec::new();
-    let mut open: Vec<&mut Pool> = draft.pools.iter_mut().filter(|pool| pool.is_open).collect();
+    let mut auto_assigned: Vec<&mut ForeignPool> =
+        draft.pools.iter_mut().filter(|pool| pool.is_auto_assigned).collect();
     if is_default_other {
-        open.retain(|pool| {
-            if pool.is_for_all() {
+        auto_assigned.retain(|pool| {
+            if pool.serves_all_services() {
                 let message = format!(
-                    "Services that named no pool used this one. They will use your group {DEFAULT}, unless they name {} or you set \
+                    "Services that named no pool used this one. They will use your group {DEFAULT_GROUP}, unless they name {} or you set \
                      order in that group",
                     pool.group
                 );
                 remarks.push((pool.origin.clone(), message));
             }
-            !pool.is_for_all()
+            !pool.serves_all_services()
         });
     }
+
     // If the first cannot serve a Service, the next one does.
-    if open.len() > 1 {
-        open.sort_by_key(|pool| (pool.priority, pool.group != DEFAULT, pool.group.clone()));
-        for (pool, number) in open.into_iter().zip(1..) {
+    if auto_assigned.len() > 1 {
+        auto_assigned.sort_by_key(|pool| (pool.priority, pool.group != DEFAULT_GROUP, pool.group.clone()));
+        for (pool, number) in auto_assigned.into_iter().zip(1..) {
             pool.order = Some(number);
         }
     }
+
     for (origin, message) in remarks {
-        draft.remark(origin, message);
+        draft.add_remark(origin, message);
     }
 }
 
-/// A name that an object may have.
-fn dns_name(text: &str) -> String {
-    let allowed = |letter: char| {
-        let letter = letter.to_ascii_lowercase();
-        if letter.is_ascii_alphanumeric() || letter == '.' {
-            letter
-        } else {
-            '-'
-        }
+/// Converts a text to a valid object name.
+fn to_dns_name(text: &str) -> String {
+    let allowed = |c: char| {
+        let c = c.to_ascii_lowercase();
+        if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' }
     };
+
     let name: String = text.chars().map(allowed).take(63).collect();
     let name = name.trim_matches(['-', '.']);
     if name.is_empty() {
@@ -687,28 +708,33 @@ fn dns_name(text: &str) -> String {
 }
 
 /// The groups that pools become.
-fn groups(draft: &mut Draft, known: &Known, options: &Options) -> Vec<ServiceGroup> {
+fn build_groups(draft: &mut ImportDraft, existing: &ExistingObjects, options: &ImportOptions) -> Vec<ServiceGroup> {
     let mut groups = Vec::new();
     let mut guessed = BTreeSet::new();
     let mut remarks = Vec::new();
     for pool in &draft.pools {
         let mut pools = Pools::default();
         for family in [Family::V4, Family::V6] {
-            let ranges: Vec<&WrittenRange> = pool.ranges.iter().filter(|it| it.range.family() == family).collect();
-            if ranges.len() > MOST_RANGES {
+            let ranges: Vec<&RangeWithText> = pool
+                .ranges
+                .iter()
+                .filter(|written| written.range.family() == family)
+                .collect();
+            if ranges.len() > MAX_RANGES_PER_FAMILY {
                 remarks.push((
                     pool.origin.clone(),
                     format!(
-                        "it has {} ranges of {family}, and a ServiceGroup has {MOST_RANGES} at most: those from {} on are left out. Write \
+                        "it has {} ranges of {family}, and a ServiceGroup has {MAX_RANGES_PER_FAMILY} at most: those from {} on are left out. Write \
                          another group for them",
                         ranges.len(),
-                        ranges.get(MOST_RANGES).map_or("", |it| &it.text)
+                        ranges.get(MAX_RANGES_PER_FAMILY).map_or("", |written| &written.text)
                     ),
                 ));
             }
-            let entry = |written: &&WrittenRange| {
-                let (subnet, is_known) = subnet(written.range, pool.way, &known.subnets);
-                if !is_known && known.subnets.iter().any(|net| Family::of(net.addr()) == family) {
+
+            let entry = |written: &&RangeWithText| {
+                let (subnet, is_known) = subnet_for_range(written.range, pool.mode, &existing.subnets);
+                if !is_known && existing.subnets.iter().any(|net| Family::of(net.addr()) == family) {
                     let message = format!(
                         "no node would announce {}: it is in none of the nodes' subnets. Give the nodes an address in its subnet, or \
                          make the group remote and route it to the nodes. Its subnet {subnet} is a guess",
@@ -718,56 +744,63 @@ fn groups(draft: &mut Draft, known: &Known, options: &Options) -> Vec<ServiceGro
                 } else if !is_known {
                     guessed.insert(format!("{} ({subnet})", pool.group));
                 }
+
                 AddressPool {
                     pool: written.text.clone(),
                     subnet: subnet.to_string(),
-                    aggregation: match pool.way {
-                        Way::Local => None,
-                        Way::Routed { v4, .. } if family == Family::V4 => Some(format!("/{v4}")),
-                        Way::Routed { v6, .. } => Some(format!("/{v6}")),
+                    aggregation: match pool.mode {
+                        PoolMode::Local => None,
+                        PoolMode::Routed { v4, .. } if family == Family::V4 => Some(format!("/{v4}")),
+                        PoolMode::Routed { v6, .. } => Some(format!("/{v6}")),
                     },
                 }
             };
-            let entries: Vec<AddressPool> = ranges.iter().take(MOST_RANGES).map(entry).collect();
+
+            let entries: Vec<AddressPool> = ranges.iter().take(MAX_RANGES_PER_FAMILY).map(entry).collect();
             let entries = (!entries.is_empty()).then_some(entries);
             match family {
                 Family::V4 => pools.v4pools = entries,
                 Family::V6 => pools.v6pools = entries,
             }
         }
-        let (local, remote) = match pool.way {
-            Way::Local => (
+
+        let (local, remote) = match pool.mode {
+            PoolMode::Local => (
                 Some(LocalPools {
                     pools,
                     ..LocalPools::default()
                 }),
                 None,
             ),
-            Way::Routed { .. } => (None, Some(RemotePools { pools })),
+            PoolMode::Routed { .. } => (None, Some(RemotePools { pools })),
         };
+
         let spec = ServiceGroupSpec {
             local,
             remote,
             namespaces: (!pool.namespaces.is_empty()).then(|| pool.namespaces.iter().cloned().collect()),
             enforce_namespaces: pool.is_enforced.then_some(true),
-            service_selector: pool.selector.clone(),
-            node_selector: pool.nodes.clone(),
-            preferred_nodes: pool.preferred.clone(),
+            service_selector: pool.service_selector.clone(),
+            node_selector: pool.node_selector.clone(),
+            preferred_nodes: pool.preferred_nodes.clone(),
             order: pool.order,
             disabled: pool.is_disabled.then_some(true),
-            routes: pool.routes.clone().filter(|_| pool.way != Way::Local),
+            routes: pool.routes.clone().filter(|_| pool.mode != PoolMode::Local),
             ..ServiceGroupSpec::default()
         };
+
         let mut group = ServiceGroup::new(&pool.group, spec);
         group.metadata.namespace = Some(options.namespace.clone());
         groups.push(group);
     }
+
     for (object, message) in remarks {
-        draft.remark(object, message);
+        draft.add_remark(object, message);
     }
+
     if !guessed.is_empty() {
         let guessed: Vec<String> = guessed.into_iter().collect();
-        draft.remark(
+        draft.add_remark(
             "subnets",
             format!(
                 "these subnets are guesses, because the pools name none: {}. Nodes announce a local pool only if they are in its \
@@ -779,17 +812,23 @@ fn groups(draft: &mut Draft, known: &Known, options: &Options) -> Vec<ServiceGro
     groups
 }
 
-/// The subnet of a range, and whether it is known: of those of the nodes the narrowest that has it. Else one that surely has it, and
-/// whose broadcast address is none of the range, since that is given to nobody.
-fn subnet(range: AddressRange, way: Way, known: &[IpNet]) -> (IpNet, bool) {
-    let has = |net: &&IpNet| net.contains(&range.first()) && net.contains(&range.last());
-    if let Some(net) = known.iter().filter(has).max_by_key(|net| net.prefix_len()) {
+/// The subnet of a range, and whether it is certain. It is the narrowest node subnet that contains the range. Otherwise
+/// it is a guess that contains the range, and whose broadcast address, which no Service gets, is outside of it.
+fn subnet_for_range(range: AddressRange, mode: PoolMode, node_subnets: &[IpNet]) -> (IpNet, bool) {
+    let contains_range = |net: &&IpNet| net.contains(&range.first()) && net.contains(&range.last());
+    if let Some(net) = node_subnets
+        .iter()
+        .filter(contains_range)
+        .max_by_key(|net| net.prefix_len())
+    {
         return (*net, true);
     }
+
     let bits = u32::from(range.family().bits());
     let differing = 128 - (number(range.first()) ^ number(range.last())).leading_zeros();
     let widest = if range.family() == Family::V4 { 24 } else { 64 };
     let mut prefix = bits.saturating_sub(differing).min(widest);
+
     let net = |prefix: u32| {
         let prefix = u8::try_from(prefix).unwrap_or(0);
         IpNet::new(range.first(), prefix).map_or_else(|_| IpNet::from(range.first()), |net| net.trunc())
@@ -797,29 +836,29 @@ fn subnet(range: AddressRange, way: Way, known: &[IpNet]) -> (IpNet, bool) {
     while range.family() == Family::V4 && prefix > 8 && range.contains(net(prefix).broadcast()) {
         prefix -= 1;
     }
-    // Of routed ones no more is to be known.
-    (net(prefix), way != Way::Local)
+    // A routed range needs no real subnet.
+    (net(prefix), mode != PoolMode::Local)
 }
 
 /// The LBNodeAgents that say on which interfaces of which nodes addresses are announced.
-fn agents(draft: &mut Draft, options: &Options) -> Vec<LBNodeAgent> {
-    let all = std::mem::take(&mut draft.announcers);
-    let is_same =
-        |one: &Announcer, other: &Announcer| one.interfaces == other.interfaces && one.selectors == other.selectors;
-    let mut distinct: Vec<&Announcer> = Vec::new();
-    for announcer in &all {
-        if !distinct.iter().any(|known| is_same(known, announcer)) {
+fn build_agent_configs(draft: &mut ImportDraft, options: &ImportOptions) -> Vec<LBNodeAgent> {
+    let announcers = std::mem::take(&mut draft.announcers);
+    let is_same = |a: &L2Announcer, b: &L2Announcer| a.interfaces == b.interfaces && a.selectors == b.selectors;
+    let mut distinct: Vec<&L2Announcer> = Vec::new();
+    for announcer in &announcers {
+        if !distinct.iter().any(|other| is_same(other, announcer)) {
             distinct.push(announcer);
         }
     }
+
     let announcer = match distinct.as_slice() {
         [] => return Vec::new(),
-        [one] if one.interfaces.is_none() && one.selectors.is_empty() => return Vec::new(),
-        [one] => *one,
+        [only] if only.interfaces.is_none() && only.selectors.is_empty() => return Vec::new(),
+        [only] => *only,
         several => {
-            for one in several {
-                draft.remark(
-                    &one.origin,
+            for announcer in several {
+                draft.add_remark(
+                    &announcer.origin,
                     "it selects other nodes or interfaces for some pools than for the rest, but an LBNodeAgent applies to all \
                      addresses of a node. Write one for each kind of node, with nodeSelector and localInterface. A node announces \
                      only addresses in the subnets of these interfaces",
@@ -828,18 +867,21 @@ fn agents(draft: &mut Draft, options: &Options) -> Vec<LBNodeAgent> {
             return Vec::new();
         }
     };
+
     let selectors: Vec<Option<&LabelSelector>> = if announcer.selectors.is_empty() {
         vec![None]
     } else {
         announcer.selectors.iter().map(Some).collect()
     };
+
     let mut agents = Vec::new();
     for (selector, number) in selectors.iter().zip(1..) {
         let name = if number == 1 {
-            DEFAULT.to_owned()
+            DEFAULT_GROUP.to_owned()
         } else {
-            format!("{DEFAULT}-{number}")
+            format!("{DEFAULT_GROUP}-{number}")
         };
+
         let local = crds::lbnodeagent::LocalConfig {
             local_interface: announcer.interfaces.clone(),
             ..crds::lbnodeagent::LocalConfig::default()
@@ -849,23 +891,26 @@ fn agents(draft: &mut Draft, options: &Options) -> Vec<LBNodeAgent> {
             local: Some(local),
             ..LBNodeAgentSpec::default()
         };
-        let fault = spec.local.as_ref().and_then(|local| NodeConfig::read(local).err());
+
+        let fault = spec.local.as_ref().and_then(|local| NodeConfig::from_spec(local).err());
         let fault = fault
             .map(|error| error.to_string())
             .or_else(|| spec.selector().err().map(|error| error.to_string()));
         if let Some(fault) = fault {
-            draft.fail(
+            draft.add_failure(
                 &announcer.origin,
                 format!("it cannot be translated: {fault}. Write an LBNodeAgent by hand"),
             );
             continue;
         }
+
         let mut agent = LBNodeAgent::new(&name, spec);
         agent.metadata.namespace = Some(options.namespace.clone());
         agents.push(agent);
     }
+
     if !announcer.selectors.is_empty() && !agents.is_empty() {
-        draft.remark(
+        draft.add_remark(
             &announcer.origin,
             "only the nodes that it selects announce addresses. Nodes that no LBNodeAgent selects announce neither local nor routed \
              addresses",
@@ -874,63 +919,80 @@ fn agents(draft: &mut Draft, options: &Options) -> Vec<LBNodeAgent> {
     agents
 }
 
-/// Has the programs' own code read the groups, beside those that are there, and leaves out what it refuses.
-fn judged(groups: &mut Vec<ServiceGroup>, draft: &mut Draft, known: &Known, options: &Options) {
+/// Validates the groups with the allocator's code, together with the existing ones, and removes the invalid ones.
+fn drop_invalid_groups(
+    groups: &mut Vec<ServiceGroup>,
+    draft: &mut ImportDraft,
+    existing: &ExistingObjects,
+    options: &ImportOptions,
+) {
     let key = |group: &ServiceGroup| -> Option<GroupKey> {
         let metadata = &group.metadata;
         Some((metadata.namespace.as_deref()?.into(), metadata.name.as_deref()?.into()))
     };
-    let mut all: BTreeMap<GroupKey, Arc<ServiceGroup>> = BTreeMap::new();
-    for group in known.groups.iter().chain(groups.iter()) {
+
+    let mut all_groups: BTreeMap<GroupKey, Arc<ServiceGroup>> = BTreeMap::new();
+    for group in existing.groups.iter().chain(groups.iter()) {
         if let Some(key) = key(group) {
-            all.insert(key, Arc::new(group.clone()));
+            all_groups.insert(key, Arc::new(group.clone()));
         }
     }
-    let verdicts = judge(&all, &options.namespace, |_| None);
+    let validities = validate_groups(&all_groups, &options.namespace, |_| None);
+
     groups.retain(|group| {
         let Some(key) = key(group) else { return false };
-        let Some(verdict) = verdicts.get(&key) else {
+        let Some(validity) = validities.get(&key) else {
             return false;
         };
-        let Some(fault) = verdict.fault(&key.0) else {
+        let Some(fault) = validity.problem(&key.0) else {
             return true;
         };
+
         let origin = draft.pools.iter().find(|pool| pool.group == *key.1);
         let origin = origin.map_or_else(|| format!("ServiceGroup {}", key.1), |pool| pool.origin.clone());
-        // Of two that overlap the second gives out nothing until that is mended; which one is to be changed only its author knows.
-        let is_kept = matches!(verdict, Verdict::Overlaps { .. });
+        // Of two overlapping groups, the second assigns nothing. Only the user knows which one to change.
+        let is_retained = matches!(validity, GroupValidity::Overlaps { .. });
         let fault = format!("ServiceGroup {}: {fault}", key.1);
-        if is_kept {
+        if is_retained {
             let advice = "remove the common addresses from one of them: until then it assigns no addresses";
-            draft.remark(origin, format!("{fault}; {advice}"));
+            draft.add_remark(origin, format!("{fault}; {advice}"));
         } else {
-            draft.fail(origin, format!("{fault}; it is left out"));
+            draft.add_failure(origin, format!("{fault}; it is left out"));
         }
-        is_kept
+        is_retained
     });
 }
 
-/// Reads `from-to`, a CIDR or one address, separated by commas. What cannot be read is told.
-fn ranges(origin: &str, texts: impl IntoIterator<Item = impl AsRef<str>>, draft: &mut Draft) -> Vec<WrittenRange> {
-    let mut found = Vec::new();
+/// Parses `from-to`, CIDRs and single addresses, separated by commas. Invalid parts become failures.
+fn parse_ranges(
+    origin: &str,
+    texts: impl IntoIterator<Item = impl AsRef<str>>,
+    draft: &mut ImportDraft,
+) -> Vec<RangeWithText> {
+    let mut parsed_ranges = Vec::new();
     for text in texts {
-        for part in text.as_ref().split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            let read = match part.parse::<IpNet>() {
-                Ok(net) => Ok(WrittenRange::of_net(net)),
-                Err(_) => part.parse().map(WrittenRange::of_range),
+        for name_part in text
+            .as_ref()
+            .split(',')
+            .map(str::trim)
+            .filter(|name_part| !name_part.is_empty())
+        {
+            let parsed = match name_part.parse::<IpNet>() {
+                Ok(net) => Ok(RangeWithText::from_net(net)),
+                Err(_) => name_part.parse().map(RangeWithText::from_range),
             };
-            match read {
-                Ok(written) => found.push(written),
+            match parsed {
+                Ok(written) => parsed_ranges.push(written),
                 Err(error) => {
-                    draft.fail(
+                    draft.add_failure(
                         origin,
-                        format!("its range {part} is left out: {error}{}", variable_hint(part)),
+                        format!("its range {name_part} is left out: {error}{}", variable_hint(name_part)),
                     );
                 }
             }
         }
     }
-    found
+    parsed_ranges
 }
 
 /// A hint for a value that contains a variable of Flux, envsubst, Ansible or Helm; empty for other values.
@@ -943,7 +1005,7 @@ fn variable_hint(value: &str) -> &'static str {
 }
 
 /// A CIDR without its first and its last address, unless it has only one or two.
-fn without_ends(written: WrittenRange) -> WrittenRange {
+fn without_first_and_last(written: RangeWithText) -> RangeWithText {
     let range = written.range;
     let inner = || {
         let (first, last) = (
@@ -953,22 +1015,23 @@ fn without_ends(written: WrittenRange) -> WrittenRange {
         let (first, last) = (address(range.family(), first)?, address(range.family(), last)?);
         format!("{first}-{last}").parse().ok().filter(|_| first <= last)
     };
-    inner().map_or(written, WrittenRange::of_range)
+    inner().map_or(written, RangeWithText::from_range)
 }
 
-/// The way of addresses for which routes of these prefix lengths are announced; none: one for each address. A ServiceGroup has one length:
-/// of several the longest, by which all routers find the right node.
-fn routed(
+/// The mode of a pool whose routes have these prefix lengths; none: host routes. A ServiceGroup has one length, so the
+/// longest is used, by which all routers find the right node.
+fn routed_mode(
     origin: &str,
     lengths: impl Iterator<Item = (Option<u8>, Option<u8>)>,
-    ranges: &[WrittenRange],
-    draft: &mut Draft,
-) -> Way {
+    ranges: &[RangeWithText],
+    draft: &mut ImportDraft,
+) -> PoolMode {
     let (mut v4, mut v6) = (BTreeSet::new(), BTreeSet::new());
-    for (of_v4, of_v6) in lengths {
-        v4.insert(of_v4.unwrap_or(32));
-        v6.insert(of_v6.unwrap_or(128));
+    for (v4_length, v6_length) in lengths {
+        v4.insert(v4_length.unwrap_or(32));
+        v6.insert(v6_length.unwrap_or(128));
     }
+
     let mut lost = BTreeSet::new();
     for (family, lengths) in [(Family::V4, &v4), (Family::V6, &v6)] {
         let ranges = || ranges.iter().filter(|written| written.range.family() == family);
@@ -977,14 +1040,16 @@ fn routed(
             lost.extend(ends.filter_map(|ip| Some(IpNet::new(ip, *length).ok()?.trunc())));
         }
     }
-    let way = Way::Routed {
+
+    let mode = PoolMode::Routed {
         v4: v4.last().copied().unwrap_or(32),
         v6: v6.last().copied().unwrap_or(128),
     };
+
     if !lost.is_empty() {
-        let Way::Routed { v4, v6 } = way else { return way };
+        let PoolMode::Routed { v4, v6 } = mode else { return mode };
         let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();
-        draft.remark(
+        draft.add_remark(
             origin,
             format!(
                 "it was announced with several prefix lengths, but a ServiceGroup has one: /{v4} for IPv4, /{v6} for IPv6. The nodes \
@@ -994,75 +1059,77 @@ fn routed(
             ),
         );
     }
-    way
+    mode
 }
 
-/// Ranges of which none overlaps another, in the order of their addresses. One that nothing was joined to is written as it was.
-fn united(mut ranges: Vec<WrittenRange>) -> Vec<WrittenRange> {
+/// Merges overlapping ranges, and sorts them by address. A range that was not merged keeps its text.
+fn merge_overlapping(mut ranges: Vec<RangeWithText>) -> Vec<RangeWithText> {
     ranges.sort_by_key(|written| (written.range.first(), std::cmp::Reverse(written.range.last())));
-    let mut united: Vec<WrittenRange> = Vec::new();
+    let mut merged: Vec<RangeWithText> = Vec::new();
     for written in ranges {
-        match united.last_mut().filter(|last| last.range.overlaps(&written.range)) {
+        match merged.last_mut().filter(|last| last.range.overlaps(&written.range)) {
             Some(last) if written.range.last() > last.range.last() => {
                 let both = format!("{}-{}", last.range.first(), written.range.last());
                 if let Ok(range) = both.parse() {
-                    *last = WrittenRange::of_range(range);
+                    *last = RangeWithText::from_range(range);
                 }
             }
             Some(_) => {}
-            None => united.push(written),
+            None => merged.push(written),
         }
     }
-    united
+    merged
 }
 
 /// Ranges without the IPv4 addresses that end in 0 or 255, which some old routers and clients take for those of networks.
-fn without_buggy(origin: &str, ranges: Vec<WrittenRange>, draft: &mut Draft) -> Vec<WrittenRange> {
-    let mut kept = Vec::new();
+fn without_buggy_ips(origin: &str, ranges: Vec<RangeWithText>, draft: &mut ImportDraft) -> Vec<RangeWithText> {
+    let mut result = Vec::new();
     for written in ranges {
         let range = written.range;
         let (first, last) = (number(range.first()), number(range.last()));
         let blocks = (last >> 8) - (first >> 8) + 1;
+
         if range.family() == Family::V6 {
-            kept.push(written);
-        } else if blocks > MOST_RANGES as u128 {
-            draft.remark(
+            result.push(written);
+        } else if blocks > MAX_RANGES_PER_FAMILY as u128 {
+            draft.add_remark(
                 origin,
                 format!(
-                    "{} is imported whole: leaving out addresses that end in 0 and 255 would need more than {MOST_RANGES} ranges. If \
+                    "{} is imported whole: leaving out addresses that end in 0 and 255 would need more than {MAX_RANGES_PER_FAMILY} ranges. If \
                      clients cannot use such addresses, write a smaller range",
                     written.text
                 ),
             );
-            kept.push(written);
+            result.push(written);
         } else {
-            let before = kept.len();
+            let before = result.len();
             for block in (first >> 8)..=(last >> 8) {
                 let (from, to) = (first.max((block << 8) | 1), last.min((block << 8) | 0xfe));
                 if let (Some(from), Some(to)) = (address(Family::V4, from), address(Family::V4, to))
                     && from <= to
                     && let Ok(range) = format!("{from}-{to}").parse()
                 {
-                    kept.push(WrittenRange::of_range(range));
+                    result.push(RangeWithText::from_range(range));
                 }
             }
-            let is_same = kept.len() == before + 1 && kept.last().is_some_and(|it| it.range == range);
-            if is_same && let Some(last) = kept.last_mut() {
+
+            let is_same = result.len() == before + 1 && result.last().is_some_and(|written| written.range == range);
+            if is_same && let Some(last) = result.last_mut() {
                 *last = written;
             }
         }
     }
-    kept
+    result
 }
 
 /// A regular expression for these interfaces by name.
-fn exactly(names: &[&str]) -> Option<String> {
+fn exact_name_regex(names: &[&str]) -> Option<String> {
     let escaped = |name: &&str| -> String {
         name.chars()
-            .flat_map(|letter| {
-                let is_plain = letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_' | '@' | ':');
+            .flat_map(|c| {
+                let is_plain = c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '@' | ':');
                 let escape = (!is_plain).then_some('\\');
-                escape.into_iter().chain([letter])
+                escape.into_iter().chain([c])
             })
             .collect()
     };
@@ -1071,7 +1138,7 @@ fn exactly(names: &[&str]) -> Option<String> {
 }
 
 /// A selector as ServiceGroups have it; none if it selects all Services. An error: ServiceGroups cannot have it.
-fn service_selector(selector: LabelSelector) -> Result<Option<LabelSelector>, SelectorError> {
+fn to_service_selector(selector: LabelSelector) -> Result<Option<LabelSelector>, SelectorError> {
     match crds::selector::read("serviceSelector", &selector) {
         Ok(_) => Ok(Some(selector)),
         Err(SelectorError::Empty(_)) => Ok(None),
@@ -1080,7 +1147,7 @@ fn service_selector(selector: LabelSelector) -> Result<Option<LabelSelector>, Se
 }
 
 /// Whether a label selector selects an object. An invalid one selects nothing: its load balancer rejects it.
-fn selects(selector: &LabelSelector, object: &Field) -> bool {
+fn selects_object(selector: &LabelSelector, object: &InputField) -> bool {
     let selector = Selector::try_from(selector.clone());
     selector.is_ok_and(|selector| selector.matches(&object.labels("metadata.labels")))
 }

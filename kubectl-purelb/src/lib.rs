@@ -1,9 +1,9 @@
-//! `kubectl purelb`: who has which address, what is wrong, and what to do about it.
+//! `kubectl purelb`: shows the addresses of Services, finds problems, and explains how to solve them.
 //!
-//! [`read`] fills a [`cluster::Cluster`], a plain value, from the API server and, if the user may ask them, from the programs.
-//! [`view::View`] lets the programs' own code judge it: the allocator's groups, ledger and decisions, the agents' configuration and
-//! election. Each verb in [`verb`] is a function of that to a report, and [`render`] shows it. So the plugin has no opinion of its own, and
-//! tests need no cluster.
+//! A [`cluster::ClusterSnapshot`] is a plain value, read from the API server and, if the user has the rights, from the
+//! allocator and the agents. [`view::ClusterView`] evaluates it with their own code: the allocator's groups, ledger and
+//! decisions, and the agents' configuration and election. Each of the [`commands`] turns that view into a report, and
+//! [`render`] prints it. So the plugin decides nothing by itself, and its tests need no cluster.
 
 #![deny(
     clippy::print_stdout,
@@ -13,22 +13,22 @@
 
 pub mod cli;
 pub mod cluster;
+pub mod commands;
+pub mod dashboard;
+pub mod dashboard_server;
 pub mod documents;
-pub mod files;
 pub mod finding;
 pub mod import;
 mod logs;
-mod mover;
-pub mod page;
-mod programs;
+pub mod manifests;
+mod migration;
+mod program_state;
 pub mod read;
 pub mod render;
-pub mod report;
 pub mod run;
 pub mod schema;
-pub mod serve;
+pub mod support_bundle;
 pub mod top;
-pub mod traffic;
+pub mod traffic_check;
 mod ui;
-pub mod verb;
 pub mod view;

@@ -1,4 +1,4 @@
-//! `logs`: what all programs log, in the order of time, of one Service or address where one is named.
+//! `logs`: merges the logs of all programs by time, optionally only the lines about one Service or address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,203 +14,218 @@ use kube::{Client, ResourceExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::cluster::component;
-use crate::programs::containers;
-use crate::render::harmless;
-use crate::view::View;
+use crate::cluster::component_label;
+use crate::program_state::pod_containers;
+use crate::render::sanitize;
+use crate::view::ClusterView;
 
 /// How long a line waits for older ones of other programs.
-const HELD: Duration = Duration::from_millis(500);
-/// How many lines of each container are read, the last ones.
-const LINES: i64 = 5_000;
+const REORDER_DELAY: Duration = Duration::from_millis(500);
+/// For each container.
+const TAIL_LINES: i64 = 5_000;
 
-/// Options of `logs`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Options {
-    /// One of these words is in every line; none: all lines.
-    pub(crate) words: Vec<String>,
-    /// Goes on as long as the programs log.
+pub(crate) struct LogOptions {
+    /// A line must contain one of these. Empty: all lines.
+    pub(crate) terms: Vec<String>,
     pub(crate) follow: bool,
-    /// In this time alone.
     pub(crate) since: Option<Duration>,
 }
 
-/// The words by which logs name a Service and its addresses, or an address.
+/// The terms by which logs name a Service and its addresses, or an address.
 ///
 /// # Errors
 /// When there is no such Service.
-pub(crate) fn words(view: &View<'_>, what: &str, namespace: &str) -> Result<Vec<String>> {
-    if let Ok(ip) = what.parse::<IpAddr>() {
+pub(crate) fn search_terms(view: &ClusterView<'_>, target: &str, namespace: &str) -> Result<Vec<String>> {
+    if let Ok(ip) = target.parse::<IpAddr>() {
         return Ok(vec![ip.to_string()]);
     }
-    let key = match what.split_once('/') {
+    let key = match target.split_once('/') {
         Some((namespace, name)) => ServiceKey::new(namespace, name),
-        None => ServiceKey::new(namespace, what),
+        None => ServiceKey::new(namespace, target),
     };
+
     let ips = view.ledger.addresses_of(&key).iter().map(ToString::to_string);
-    let words: Vec<String> = std::iter::once(key.to_string()).chain(ips).collect();
-    // Of one that is gone its name is in the logs still.
-    if words.len() == 1 && view.cluster.service(&key.namespace, &key.name).is_none() && !what.contains('/') {
-        bail!("there is no Service {key}. For a deleted Service, add the namespace: NAMESPACE/{what}");
+    let terms: Vec<String> = std::iter::once(key.to_string()).chain(ips).collect();
+    // The logs can still name a deleted Service.
+    if terms.len() == 1 && view.cluster.find_service(&key.namespace, &key.name).is_none() && !target.contains('/') {
+        bail!("there is no Service {key}. For a deleted Service, add the namespace: NAMESPACE/{target}");
     }
-    Ok(words)
+    Ok(terms)
 }
 
-/// Whether a line names something, and nothing that only begins or ends so.
-pub(crate) fn names(line: &str, word: &str) -> bool {
-    let is_address = word.parse::<IpAddr>().is_ok();
-    let joins = |letter: char| match letter {
-        ':' => word.contains(':'),
+/// Whether a line contains a term, and not only as a part of a longer name or address.
+pub(crate) fn contains_term(line: &str, term: &str) -> bool {
+    let is_address = term.parse::<IpAddr>().is_ok();
+    let continues_term = |c: char| match c {
+        ':' => term.contains(':'),
         '.' => true,
         '-' => !is_address,
         _ => false,
     };
-    line.match_indices(word).any(|(at, _)| {
-        let (before, after) = (line.get(..at), line.get(at + word.len()..));
+
+    line.match_indices(term).any(|(index, _)| {
+        let (before, after) = (line.get(..index), line.get(index + term.len()..));
         let mut before = before.unwrap_or_default().chars().rev();
         let mut after = after.unwrap_or_default().chars();
-        let is_apart = |letters: &mut dyn Iterator<Item = char>| match letters.next() {
-            Some(letter) if letter.is_ascii_alphanumeric() => false,
+        let is_boundary = |chars: &mut dyn Iterator<Item = char>| match chars.next() {
+            Some(c) if c.is_ascii_alphanumeric() => false,
             // The end of a sentence, or a part of a longer name.
-            Some(letter) if joins(letter) => letters
+            Some(c) if continues_term(c) => chars
                 .next()
                 .is_none_or(|next| !next.is_ascii_alphanumeric() && next != ':'),
             _ => true,
         };
-        is_apart(&mut before) && is_apart(&mut after)
+        is_boundary(&mut before) && is_boundary(&mut after)
     })
 }
 
-/// Lines of several programs on their way into the order of time.
+/// Sorts the lines of several programs by time.
 #[derive(Debug, Default)]
-pub(crate) struct Merge {
-    held: BTreeMap<(Timestamp, u64), (Duration, String)>,
-    count: u64,
-    last: BTreeMap<String, Timestamp>,
+pub(crate) struct LogMerger {
+    pending: BTreeMap<(Timestamp, u64), (Duration, String)>,
+    sequence: u64,
+    last_time_by_source: BTreeMap<String, Timestamp>,
 }
 
-impl Merge {
-    /// Takes in a line that begins with its time, as the kubelet hands it out.
-    pub(crate) fn take(&mut self, now: Duration, from: &str, line: &str) {
+impl LogMerger {
+    /// Adds a line that begins with the kubelet's timestamp.
+    pub(crate) fn push_line(&mut self, now: Duration, source: &str, line: &str) {
         let (time, text) = line.split_once(' ').unwrap_or((line, ""));
-        let last = self.last.entry(from.to_owned()).or_default();
+        let last = self.last_time_by_source.entry(source.to_owned()).or_default();
         // A line without a time belongs to the line before.
         let (time, text) = time.parse().map_or((*last, line), |time: Timestamp| (time, text));
         *last = time;
-        self.count += 1;
-        self.held.insert((time, self.count), (now, format!("{from}  {text}")));
+        self.sequence += 1;
+        self.pending
+            .insert((time, self.sequence), (now, format!("{source}  {text}")));
     }
 
-    /// The lines that have waited long enough, in the order of time, and those that are older.
-    pub(crate) fn due(&mut self, now: Duration) -> Vec<String> {
-        let ripe = self.held.iter().rev().find(|(_, (came, _))| *came + HELD <= now);
-        let Some((last, _)) = ripe else { return Vec::new() };
+    /// Removes the lines that have waited long enough, and all older ones, in the order of time.
+    pub(crate) fn pop_ready(&mut self, now: Duration) -> Vec<String> {
+        let newest_ready = self
+            .pending
+            .iter()
+            .rev()
+            .find(|(_, (received, _))| *received + REORDER_DELAY <= now);
+        let Some((last, _)) = newest_ready else {
+            return Vec::new();
+        };
         let last = *last;
-        let later = self.held.split_off(&(last.0, last.1 + 1));
-        std::mem::replace(&mut self.held, later)
+        let later = self.pending.split_off(&(last.0, last.1 + 1));
+        std::mem::replace(&mut self.pending, later)
             .into_values()
             .map(|(_, line)| line)
             .collect()
     }
 
-    /// All that is left.
-    pub(crate) fn rest(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.held)
+    pub(crate) fn drain_all(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.pending)
             .into_values()
             .map(|(_, line)| line)
             .collect()
     }
 
     /// When the next line has waited long enough.
-    fn next(&self) -> Option<Duration> {
-        self.held.values().map(|(came, _)| *came + HELD).min()
+    fn next_deadline(&self) -> Option<Duration> {
+        self.pending
+            .values()
+            .map(|(received, _)| *received + REORDER_DELAY)
+            .min()
     }
 }
 
 /// Source of a line: the node for an agent, the Pod for others.
-fn source(pod: &Pod, container: &str) -> String {
+fn source_name(pod: &Pod, container: &str) -> String {
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
-    match component(pod) {
+    match component_label(pod) {
         Some("lbnodeagent") => node.unwrap_or_else(|| pod.name_any()),
         Some("allocator") => pod.name_any(),
         _ => format!("{}/{container}", pod.name_any()),
     }
 }
 
-/// Shows the logs of the programs through `print`. Returns what could not be read.
+/// Passes the programs' logs to `print`. Returns the failures of single logs.
 ///
 /// # Errors
-/// When nothing could be read at all, or what is read cannot be shown.
-pub(crate) async fn run(
+/// If no log can be read, or printing fails.
+pub(crate) async fn print_logs(
     client: &Client,
     pods: &[Pod],
-    options: &Options,
+    options: &LogOptions,
     print: impl Fn(&str) -> Result<()>,
 ) -> Result<Vec<String>> {
     let (sender, mut lines) = mpsc::channel(1024);
-    let mut asked = 0;
-    for (pod, container) in containers(pods) {
+    let mut stream_count = 0;
+    for (pod, container) in pod_containers(pods) {
         let api: Api<Pod> = Api::namespaced(client.clone(), &pod.namespace().unwrap_or_default());
-        let (name, from, sender) = (pod.name_any(), source(pod, &container.name), sender.clone());
+        let (name, source, sender) = (pod.name_any(), source_name(pod, &container.name), sender.clone());
         let params = LogParams {
             container: Some(container.name.clone()),
             follow: options.follow,
             since_seconds: options.since.and_then(|since| i64::try_from(since.as_secs()).ok()),
-            tail_lines: Some(LINES),
+            tail_lines: Some(TAIL_LINES),
             timestamps: true,
             ..LogParams::default()
         };
-        asked += 1;
+
+        stream_count += 1;
         tokio::spawn(async move {
             match api.log_stream(&name, &params).await {
                 Ok(stream) => {
                     let mut stream = stream.lines();
                     while let Some(Ok(line)) = stream.next().await {
-                        if sender.send((from.clone(), Ok(line))).await.is_err() {
+                        if sender.send((source.clone(), Ok(line))).await.is_err() {
                             return;
                         }
                     }
                 }
                 Err(error) => {
-                    let why = match error {
+                    let reason = match error {
                         kube::Error::Api(status) => status.message,
                         other => other.to_string(),
                     };
-                    let _ = sender.send((from, Err(why))).await;
+                    let _ = sender.send((source, Err(reason))).await;
                 }
             }
         });
     }
     drop(sender);
-    let began = Instant::now();
-    let mut merge = Merge::default();
-    let mut unread = Vec::new();
-    let is_meant = |line: &str| options.words.is_empty() || options.words.iter().any(|word| names(line, word));
-    let show = |lines: Vec<String>| -> Result<()> {
-        let text: String = lines.iter().map(|line| harmless(line) + "\n").collect();
+
+    let started = Instant::now();
+    let mut merger = LogMerger::default();
+    let mut failures = Vec::new();
+    let is_wanted = |line: &str| options.terms.is_empty() || options.terms.iter().any(|term| contains_term(line, term));
+    let print_lines = |lines: Vec<String>| -> Result<()> {
+        let text: String = lines.iter().map(|line| sanitize(line) + "\n").collect();
         if text.is_empty() { Ok(()) } else { print(&text) }
     };
+
     loop {
-        let wake = merge.next().filter(|_| options.follow).map(|at| began + at);
+        let deadline = merger
+            .next_deadline()
+            .filter(|_| options.follow)
+            .map(|offset| started + offset);
         tokio::select! {
             line = lines.recv() => match line {
-                Some((from, Ok(line))) if is_meant(&line) => merge.take(began.elapsed(), &from, &line),
+                Some((source, Ok(line))) if is_wanted(&line) => merger.push_line(started.elapsed(), &source, &line),
                 Some((_, Ok(_))) => {}
-                Some((from, Err(why))) => unread.push(format!("the log of {from}: {why}")),
+                Some((source, Err(reason))) => failures.push(format!("the log of {source}: {reason}")),
                 None => break,
             },
-            () = sleep_until(wake.unwrap_or(began)), if wake.is_some() => show(merge.due(began.elapsed()))?,
+            () = sleep_until(deadline.unwrap_or(started)), if deadline.is_some() => print_lines(merger.pop_ready(started.elapsed()))?,
             _ = tokio::signal::ctrl_c() => break,
         }
     }
-    show(merge.rest())?;
-    if asked == 0 {
+    print_lines(merger.drain_all())?;
+
+    if stream_count == 0 {
         bail!("there are no Pods of the load balancer");
     }
-    if unread.len() == asked {
-        bail!("{}", crate::render::some(unread, 2, "; "));
+    if failures.len() == stream_count {
+        bail!("{}", crate::render::join_first(failures, 2, "; "));
     }
-    Ok(unread)
+    Ok(failures)
 }
 
 #[cfg(test)]
@@ -218,8 +233,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_is_not_a_part_of_another() {
-        for (line, word, expected) in [
+    fn term_does_not_match_inside_longer_name() {
+        for (line, term, expected) in [
             ("taken over vip=10.0.0.1 from=a", "10.0.0.1", true),
             ("vip=10.0.0.10", "10.0.0.1", false),
             ("vip=110.0.0.1", "10.0.0.1", false),
@@ -235,21 +250,25 @@ mod tests {
             ("service=my-default/web", "default/web", false),
             ("", "default/web", false),
         ] {
-            assert_eq!(names(line, word), expected, "{word} in {line:?}");
+            assert_eq!(contains_term(line, term), expected, "{term} in {line:?}");
         }
     }
 
     #[test]
-    fn lines_come_in_the_order_of_time_whoever_is_first_to_say_them() {
-        let mut merge = Merge::default();
-        let at = Duration::from_millis;
-        merge.take(at(0), "a", "2026-01-01T00:00:02Z second");
-        merge.take(at(10), "b", "2026-01-01T00:00:01Z first");
-        merge.take(at(10), "b", "  of two lines");
-        merge.take(at(400), "a", "2026-01-01T00:00:03Z third");
-        assert_eq!(merge.due(at(499)), [""; 0]);
-        assert_eq!(merge.due(at(500)), ["b  first", "b    of two lines", "a  second"]);
-        assert_eq!(merge.next(), Some(at(900)));
-        assert_eq!(merge.rest(), ["a  third"]);
+    fn merged_lines_are_sorted_by_time() {
+        let mut merger = LogMerger::default();
+        let millis = Duration::from_millis;
+        merger.push_line(millis(0), "a", "2026-01-01T00:00:02Z second");
+        merger.push_line(millis(10), "b", "2026-01-01T00:00:01Z first");
+        merger.push_line(millis(10), "b", "  of two lines");
+        merger.push_line(millis(400), "a", "2026-01-01T00:00:03Z third");
+
+        assert_eq!(merger.pop_ready(millis(499)), [""; 0]);
+        assert_eq!(
+            merger.pop_ready(millis(500)),
+            ["b  first", "b    of two lines", "a  second"]
+        );
+        assert_eq!(merger.next_deadline(), Some(millis(900)));
+        assert_eq!(merger.drain_all(), ["a  third"]);
     }
 }

@@ -1,4 +1,4 @@
-//! The plugin's process.
+//! Entry point of the plugin.
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "see the library")]
 
 use std::process::ExitCode;
@@ -10,10 +10,10 @@ use kubectl_purelb::{render, run};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let cli = Cli::parse();
-    match Box::pin(run::run(cli)).await {
-        Ok(outcome) => ExitCode::from(outcome.code()),
+    match Box::pin(run::run_command(cli)).await {
+        Ok(outcome) => ExitCode::from(outcome.exit_code()),
         Err(error) => {
-            render::tell(format!("kubectl purelb: {error:#}"));
+            render::print_stderr(format!("kubectl purelb: {error:#}"));
             ExitCode::from(2)
         }
     }

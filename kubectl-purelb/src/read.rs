@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use crds::event::line;
 use crds::parsed::ParseFault;
-use crds::{LBNode, LBNodeAgent, Parsed, ServiceGroup, Slim};
-use decisions::allocation::history::{self, Entry};
-use decisions::allocation::in_use::{of_network, of_slice};
-use decisions::placement::api_cache::SLICES;
-use decisions::placement::slice;
+use crds::{LBNode, LBNodeAgent, Parsed, ServiceGroup, SlimService};
+use decisions::allocation::cluster_addresses::{from_endpoint_slice, from_service_cidr};
+use decisions::allocation::history::{self, HistoryEntry};
+use decisions::placement::api_cache::SLICE_LABEL_SELECTOR;
+use decisions::placement::endpoint_slice;
 use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -31,33 +31,33 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::cluster::{Cluster, NAMESPACE, Other, Proxy, Unasked, class_served, recognise};
-use crate::{import, programs};
+use crate::cluster::{
+    ClusterSnapshot, DEFAULT_NAMESPACE, FailedRead, ForeignBalancer, KubeProxyConfig, configured_class,
+    identify_balancer,
+};
+use crate::{import, program_state};
 
-/// Objects in a page of a listing.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
-/// Time beyond the timeout after which the query of a cluster is abandoned.
-const LEEWAY: Duration = Duration::from_secs(1);
+/// A cluster's read is abandoned this long after its timeout.
+const TIMEOUT_SLACK: Duration = Duration::from_secs(1);
 
-/// Optional data that a verb needs.
+/// Optional data that a command needs.
 #[derive(Clone, Copy, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is read or not")]
-pub struct Wanted {
+pub struct ReadOptions {
     /// The programs' events.
     pub events: bool,
-    /// Address history.
     pub history: bool,
     /// Other load balancers, and kube-proxy.
-    pub others: bool,
-    /// State of the programs.
-    pub programs: bool,
+    pub foreign_balancers: bool,
+    pub program_states: bool,
 }
 
 /// A connection to the API server of a context, and the context's namespace.
 ///
 /// # Errors
-/// When there is no kubeconfig that reads, or it has no such context.
+/// If no kubeconfig can be read, or it lacks the context.
 pub async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) -> Result<(Client, String)> {
     let options = KubeConfigOptions {
         context: context.map(ToOwned::to_owned),
@@ -70,233 +70,269 @@ pub async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) -> Result
         }
         None => Config::from_kubeconfig(&options).await,
     };
+
     let config = match config {
         Ok(config) => config,
         // In a Pod there is none, and none is needed.
         Err(_) if context.is_none() && kubeconfig.is_none() && Config::incluster().is_ok() => Config::incluster()?,
         Err(error) => return Err(error).context("no cluster: set KUBECONFIG, --kubeconfig or --context"),
     };
+
     let namespace = config.default_namespace.clone();
     Ok((Client::try_from(config)?, namespace))
 }
 
 /// Name of a cluster: its context, if it has one.
-pub fn context(kubeconfig: Option<&Path>, context: Option<&str>) -> String {
+pub fn context_name(kubeconfig: Option<&Path>, context_name: Option<&str>) -> String {
     let file = kubeconfig.map_or_else(Kubeconfig::read, Kubeconfig::read_from).ok();
     let current = file.and_then(|file| file.current_context);
-    let named = context.map(ToOwned::to_owned).or(current);
-    named.unwrap_or_else(|| "cluster".to_owned())
+    let chosen = context_name.map(ToOwned::to_owned).or(current);
+    chosen.unwrap_or_else(|| "cluster".to_owned())
 }
 
-/// Every cluster of a kubeconfig by the context that leads to it, all read at once, each for so long at most.
+/// Reads all clusters of a kubeconfig concurrently, each within `time_limit`. Returns each with its context.
 ///
 /// # Errors
-/// When there is no kubeconfig that reads, or it has no context.
-pub async fn everywhere(
+/// If no kubeconfig can be read, or it has no context.
+pub async fn read_all_contexts(
     kubeconfig: Option<&Path>,
-    install: Option<&str>,
-    patience: Duration,
-) -> Result<Vec<(String, Result<Cluster>)>> {
+    install_namespace: Option<&str>,
+    time_limit: Duration,
+) -> Result<Vec<(String, Result<ClusterSnapshot>)>> {
     let file = match kubeconfig {
         Some(path) => Kubeconfig::read_from(path).with_context(|| format!("reading {}", path.display()))?,
         None => Kubeconfig::read().context("no cluster: set KUBECONFIG or --kubeconfig")?,
     };
-    let contexts = contexts(&file);
+    let contexts = one_context_per_cluster(&file);
     ensure!(!contexts.is_empty(), "the kubeconfig has no context");
-    let late = move || anyhow!("it did not answer within {} s", patience.as_secs());
-    let (found, mut all) = mpsc::unbounded_channel();
-    for (place, context) in contexts.iter().cloned().enumerate() {
-        let (kubeconfig, install) = (kubeconfig.map(Path::to_path_buf), install.map(ToOwned::to_owned));
-        let found = found.clone();
-        // A thread for each, since a program that a kubeconfig names for credentials blocks the one that runs it.
+
+    let timeout_error = move || anyhow!("it did not answer within {} s", time_limit.as_secs());
+    let (tx, mut rx) = mpsc::unbounded_channel();
+    for (index, context) in contexts.iter().cloned().enumerate() {
+        let (kubeconfig, install_namespace) = (
+            kubeconfig.map(Path::to_path_buf),
+            install_namespace.map(ToOwned::to_owned),
+        );
+        let tx = tx.clone();
+        // One thread for each, because a credential plugin of the kubeconfig blocks the thread that runs it.
         std::thread::Builder::new().spawn(move || {
-            let one = async {
+            let read_one = async {
                 let (client, _) = connect(kubeconfig.as_deref(), Some(&context)).await?;
-                let wanted = Wanted {
-                    others: true,
-                    ..Wanted::default()
+                let extras = ReadOptions {
+                    foreign_balancers: true,
+                    ..ReadOptions::default()
                 };
-                Box::pin(read(&client, install.as_deref(), wanted)).await
+                Box::pin(read_snapshot(&client, install_namespace.as_deref(), extras)).await
             };
+
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let read = match runtime {
-                Ok(runtime) => runtime.block_on(async { timeout(patience, one).await.unwrap_or_else(|_| Err(late())) }),
+            let result = match runtime {
+                Ok(runtime) => runtime.block_on(async {
+                    timeout(time_limit, read_one)
+                        .await
+                        .unwrap_or_else(|_| Err(timeout_error()))
+                }),
                 Err(error) => Err(error.into()),
             };
-            let _ = found.send((place, read));
+            let _ = tx.send((index, result));
         })?;
     }
-    drop(found);
-    let mut read: BTreeMap<usize, Result<Cluster>> = BTreeMap::new();
-    let deadline = Instant::now() + patience + LEEWAY;
-    while let Ok(Some((place, cluster))) = timeout_at(deadline, all.recv()).await {
-        read.insert(place, cluster);
+
+    drop(tx);
+    let mut results: BTreeMap<usize, Result<ClusterSnapshot>> = BTreeMap::new();
+    let deadline = Instant::now() + time_limit + TIMEOUT_SLACK;
+    while let Ok(Some((index, cluster))) = timeout_at(deadline, rx.recv()).await {
+        results.insert(index, cluster);
     }
+
     let clusters = contexts.into_iter().enumerate();
-    let clusters = clusters.map(|(place, context)| (context, read.remove(&place).unwrap_or_else(|| Err(late()))));
+    let clusters =
+        clusters.map(|(index, context)| (context, results.remove(&index).unwrap_or_else(|| Err(timeout_error()))));
     Ok(clusters.collect())
 }
 
-/// A context for each cluster of a kubeconfig: the current one where it leads there, else the first.
-fn contexts(file: &Kubeconfig) -> Vec<String> {
+/// For each cluster of a kubeconfig, the current context if it names that cluster, otherwise the first that does.
+fn one_context_per_cluster(file: &Kubeconfig) -> Vec<String> {
     let mut chosen: Vec<(&str, &str)> = Vec::new();
-    for named in &file.contexts {
-        let Some(cluster) = named.context.as_ref().map(|context| context.cluster.as_str()) else {
+    for entry in &file.contexts {
+        let Some(cluster) = entry.context.as_ref().map(|context| context.cluster.as_str()) else {
             continue;
         };
-        match chosen.iter_mut().find(|(known, _)| *known == cluster) {
-            Some((_, context)) if file.current_context.as_ref() == Some(&named.name) => *context = &named.name,
+        match chosen.iter_mut().find(|(other_cluster, _)| *other_cluster == cluster) {
+            Some((_, context)) if file.current_context.as_ref() == Some(&entry.name) => *context = &entry.name,
             Some(_) => {}
-            None => chosen.push((cluster, &named.name)),
+            None => chosen.push((cluster, &entry.name)),
         }
     }
     chosen.into_iter().map(|(_, context)| context.to_owned()).collect()
 }
 
-/// Reads a cluster. `install` is the namespace that the programs run in, where it is said.
+/// Reads a cluster. Without `install_namespace`, the namespace of the programs is detected.
 ///
 /// # Errors
 /// When the API server does not answer, or Services or ServiceGroups may not be read.
-pub async fn read(client: &Client, install: Option<&str>, wanted: Wanted) -> Result<Cluster> {
-    let mut cluster = Cluster {
-        now: now(client).await.context("the API server does not answer")?,
-        ..Cluster::default()
+pub async fn read_snapshot(
+    client: &Client,
+    install_namespace: Option<&str>,
+    extras: ReadOptions,
+) -> Result<ClusterSnapshot> {
+    let mut cluster = ClusterSnapshot {
+        now: server_time(client).await.context("the API server does not answer")?,
+        ..ClusterSnapshot::default()
     };
-    let all = ListParams::default();
-    let slices = ListParams::default().labels(SLICES);
-    let ours = ListParams::default().labels("app=purelb");
+
+    let unfiltered = ListParams::default();
+    let slices = ListParams::default().labels(SLICE_LABEL_SELECTOR);
+    let program_labels = ListParams::default().labels("app=purelb");
     let kubernetes = ListParams::default().fields("metadata.name=kubernetes");
-    // All at once: what takes longest is how long it takes.
+    // All requests run concurrently.
     let bindings: Api<ClusterRoleBinding> = Api::all(client.clone());
-    let (objects, workloads, events, others, networks, kubernetes, version, binding) = tokio::join!(
+    let (objects, workloads, events, foreign, networks, kubernetes, version, binding) = tokio::join!(
         async {
             tokio::join!(
-                list_parsed::<Slim>(Api::all(client.clone()), &all),
-                list_parsed::<ServiceGroup>(Api::all(client.clone()), &all),
-                list_parsed::<LBNodeAgent>(Api::all(client.clone()), &all),
-                list_parsed::<LBNode>(Api::all(client.clone()), &all),
-                list_parsed::<Node>(Api::all(client.clone()), &all),
-                list_parsed::<slice::WireSlice>(Api::all(client.clone()), &slices),
+                list_parsed::<SlimService>(Api::all(client.clone()), &unfiltered),
+                list_parsed::<ServiceGroup>(Api::all(client.clone()), &unfiltered),
+                list_parsed::<LBNodeAgent>(Api::all(client.clone()), &unfiltered),
+                list_parsed::<LBNode>(Api::all(client.clone()), &unfiltered),
+                list_parsed::<Node>(Api::all(client.clone()), &unfiltered),
+                list_parsed::<endpoint_slice::WireSlice>(Api::all(client.clone()), &slices),
             )
         },
         async {
             tokio::join!(
-                list::<Deployment>(Api::all(client.clone()), &ours),
-                list::<DaemonSet>(Api::all(client.clone()), &ours),
-                list::<Pod>(Api::all(client.clone()), &ours),
+                list_objects::<Deployment>(Api::all(client.clone()), &program_labels),
+                list_objects::<DaemonSet>(Api::all(client.clone()), &program_labels),
+                list_objects::<Pod>(Api::all(client.clone()), &program_labels),
             )
         },
-        maybe(wanted.events, || events(client)),
-        maybe(wanted.others, || others(client)),
-        networks(client),
-        list::<EndpointSlice>(Api::namespaced(client.clone(), "default"), &kubernetes),
+        run_if(extras.events, || read_events(client)),
+        run_if(extras.foreign_balancers, || read_foreign_objects(client)),
+        read_service_cidrs(client),
+        list_objects::<EndpointSlice>(Api::namespaced(client.clone(), "default"), &kubernetes),
         client.apiserver_version(),
-        bindings.get_opt(BINDING),
+        bindings.get_opt(ALLOCATOR_BINDING),
     );
+
     let (services, groups, agents, lbnodes, nodes, slices) = objects;
-    let unreadable = &mut cluster.unreadable;
-    let (services, groups) = (readable(services, unreadable), readable(groups, unreadable));
-    let (agents, lbnodes) = (readable(agents, unreadable), readable(lbnodes, unreadable));
-    let (nodes, slices) = (readable(nodes, unreadable), readable(slices, unreadable));
-    cluster.version = version.ok().map(|version| version.git_version);
+    let unreadable = &mut cluster.parse_faults;
+    let (services, groups) = (
+        split_parse_faults(services, unreadable),
+        split_parse_faults(groups, unreadable),
+    );
+    let (agents, lbnodes) = (
+        split_parse_faults(agents, unreadable),
+        split_parse_faults(lbnodes, unreadable),
+    );
+    let (nodes, slices) = (
+        split_parse_faults(nodes, unreadable),
+        split_parse_faults(slices, unreadable),
+    );
+
+    cluster.kubernetes_version = version.ok().map(|version| version.git_version);
     let services = services.context("Services cannot be read")?;
-    cluster.services = services.into_iter().map(|Slim(service)| service).collect();
+    cluster.services = services.into_iter().map(|SlimService(service)| service).collect();
     cluster.groups = match groups {
         Err(kube::Error::Api(status)) if status.code == 404 => {
-            cluster.has_kinds = false;
+            cluster.has_crds = false;
             Vec::new()
         }
         groups => groups.context("ServiceGroups cannot be read")?,
     };
-    if cluster.has_kinds {
-        cluster.agents = asked(&mut cluster.unasked, "lbnodeagents", agents);
-        cluster.lbnodes = asked(&mut cluster.unasked, "lbnodes", lbnodes);
+    if cluster.has_crds {
+        cluster.agent_configs = or_record_failure(&mut cluster.failed_reads, "lbnodeagents", agents);
+        cluster.lbnodes = or_record_failure(&mut cluster.failed_reads, "lbnodes", lbnodes);
     }
-    cluster.nodes = asked(&mut cluster.unasked, "nodes", nodes);
-    cluster.slices = asked(&mut cluster.unasked, "endpointslices", slices);
+
+    cluster.nodes = or_record_failure(&mut cluster.failed_reads, "nodes", nodes);
+    cluster.slices = or_record_failure(&mut cluster.failed_reads, "endpointslices", slices);
     let kubernetes = kubernetes.unwrap_or_default();
-    cluster.api_server = kubernetes.iter().flat_map(of_slice).collect();
+    cluster.api_server_ips = kubernetes.iter().flat_map(from_endpoint_slice).collect();
     cluster.service_networks = networks;
 
-    let (deployments, sets, pods) = workloads;
-    let deployments = asked(&mut cluster.unasked, "deployments", deployments);
-    let sets = asked(&mut cluster.unasked, "daemonsets", sets);
-    let is_allocator = |deployment: &&Deployment| label_of(*deployment, "component") == Some("allocator");
+    let (deployments, daemonsets, pods) = workloads;
+    let deployments = or_record_failure(&mut cluster.failed_reads, "deployments", deployments);
+    let daemonsets = or_record_failure(&mut cluster.failed_reads, "daemonsets", daemonsets);
+    let is_allocator = |deployment: &&Deployment| label_value(*deployment, "component") == Some("allocator");
     let allocators = deployments.iter().filter(is_allocator);
-    cluster.namespace = namespace(install, binding, &cluster, allocators)?;
-    let is_here = |namespace: Option<String>| namespace.as_deref() == Some(cluster.namespace.as_str());
-    cluster.allocator = deployments
+    cluster.namespace = detect_install_namespace(install_namespace, binding, &cluster, allocators)?;
+
+    let is_installed = |namespace: Option<String>| namespace.as_deref() == Some(cluster.namespace.as_str());
+    cluster.allocator_deployment = deployments
         .into_iter()
-        .find(|deployment| is_allocator(&deployment) && is_here(deployment.namespace()));
-    let is_agents = |set: &DaemonSet| label_of(set, "component") == Some("lbnodeagent");
-    cluster.lbnodeagent = sets.into_iter().find(|set| is_agents(set) && is_here(set.namespace()));
+        .find(|deployment| is_allocator(&deployment) && is_installed(deployment.namespace()));
+    let is_agent_daemonset = |daemonset: &DaemonSet| label_value(daemonset, "component") == Some("lbnodeagent");
+    cluster.agent_daemonset = daemonsets
+        .into_iter()
+        .find(|daemonset| is_agent_daemonset(daemonset) && is_installed(daemonset.namespace()));
     cluster
         .lbnodes
         .retain(|lbnode| lbnode.namespace().as_deref() == Some(cluster.namespace.as_str()));
-    let pods = asked(&mut cluster.unasked, "pods", pods);
+
+    let pods = or_record_failure(&mut cluster.failed_reads, "pods", pods);
     let namespace = cluster.namespace.clone();
     cluster.pods = pods
         .into_iter()
         .filter(|pod| pod.namespace().as_deref() == Some(&namespace))
         .collect();
-    read_allocator_state(client, &mut cluster, wanted.history).await;
+
+    read_allocator_state(client, &mut cluster, extras.history).await;
     match events {
         Some(Ok(events)) => cluster.events = events,
-        Some(Err(error)) => cluster.unasked.push(unasked("events", &error)),
+        Some(Err(error)) => cluster.failed_reads.push(describe_failed_read("events", &error)),
         None => {}
     }
-    if let Some(others) = others {
-        others.into_cluster(&mut cluster);
+
+    if let Some(foreign) = foreign {
+        foreign.add_to_snapshot(&mut cluster);
     }
-    if wanted.programs {
-        cluster.programs = programs::ask(client, &cluster.pods).await;
+    if extras.program_states {
+        cluster.program_states = program_state::fetch_states(client, &cluster.pods).await;
     }
     Ok(cluster)
 }
 
 /// Reads the allocator's Lease, and its address history if that is wanted.
-async fn read_allocator_state(client: &Client, cluster: &mut Cluster, wants_history: bool) {
+async fn read_allocator_state(client: &Client, cluster: &mut ClusterSnapshot, wants_history: bool) {
     let lease: Api<Parsed<Lease>> = Api::namespaced(client.clone(), &cluster.namespace);
     match lease.get_opt(crds::LEASE).await {
         Ok(lease) => cluster.lease = lease.map(|lease| lease.object),
-        Err(error) => cluster.unasked.push(unasked("leases", &error)),
+        Err(error) => cluster.failed_reads.push(describe_failed_read("leases", &error)),
     }
     if wants_history {
-        match history(client, &cluster.namespace).await {
+        match read_history(client, &cluster.namespace).await {
             Ok(entries) => cluster.history = entries,
-            Err(error) => cluster.unasked.push(unasked("history", &error)),
+            Err(error) => cluster.failed_reads.push(describe_failed_read("history", &error)),
         }
     }
 }
 
-/// Does it where it is wanted.
-async fn maybe<F: Future>(is_wanted: bool, what: impl FnOnce() -> F) -> Option<F::Output> {
-    if is_wanted { Some(what().await) } else { None }
+async fn run_if<F: Future>(is_wanted: bool, read: impl FnOnce() -> F) -> Option<F::Output> {
+    if is_wanted { Some(read().await) } else { None }
 }
 
-fn label_of<'a>(object: &'a impl ResourceExt, key: &str) -> Option<&'a str> {
+fn label_value<'a>(object: &'a impl ResourceExt, key: &str) -> Option<&'a str> {
     object.labels().get(key).map(String::as_str)
 }
 
-/// Puts a label without a value on a Node, or takes it off.
+/// Sets a label without a value on a Node, or removes it.
 ///
 /// # Errors
-/// What the API server answered.
-pub async fn label(client: &Client, node: &str, key: &str, is_set: bool) -> Result<()> {
+/// If the API server rejects the patch.
+pub async fn set_node_label(client: &Client, node: &str, key: &str, is_set: bool) -> Result<()> {
     let nodes: Api<Node> = Api::all(client.clone());
     let value = is_set.then_some("");
     let patch = Patch::Merge(serde_json::json!({"metadata": {"labels": {key: value}}}));
-    let signed = PatchParams {
+    let params = PatchParams {
         field_manager: Some("kubectl-purelb".to_owned()),
         ..PatchParams::default()
     };
-    let patched = nodes.patch_metadata(node, &signed, &patch).await;
+    let patched = nodes.patch_metadata(node, &params, &patch).await;
     patched.with_context(|| format!("the label {key} of Node {node}"))?;
     Ok(())
 }
 
 /// The API server's clock.
-async fn now(client: &Client) -> Result<Timestamp> {
+async fn server_time(client: &Client) -> Result<Timestamp> {
     let request = http::Request::get("/version").body(Body::empty())?;
     let response = client.send(request).await?;
     let date = response.headers().get("date").and_then(|date| date.to_str().ok());
@@ -304,78 +340,83 @@ async fn now(client: &Client) -> Result<Timestamp> {
     Ok(date.map_or_else(Timestamp::now, |date| date.timestamp()))
 }
 
-/// The `ClusterRoleBinding` of the allocator. It says where the programs run, and only administrators can write it: anybody may write an
-/// LBNode or a Deployment into a namespace of their own.
-const BINDING: &str = "purelb:allocator";
+/// The allocator's `ClusterRoleBinding` identifies the install namespace, because only administrators can write it. Any
+/// user can write an LBNode or a Deployment into a namespace of their own.
+const ALLOCATOR_BINDING: &str = "purelb:allocator";
 
-/// The namespace of the account that a binding is for.
-fn bound(binding: &ClusterRoleBinding) -> Option<String> {
+/// The namespace of a binding's ServiceAccount.
+fn subject_namespace(binding: &ClusterRoleBinding) -> Option<String> {
     let mut subjects = binding.subjects.iter().flatten();
     subjects.find_map(|subject| subject.namespace.clone())
 }
 
-/// The namespace of the programs: the one that was given, that of the binding, or by what else there is if the user may not read that.
-fn namespace<'a>(
-    install: Option<&str>,
+/// The given namespace, otherwise that of the binding. If the user may not read the binding, it is guessed from other
+/// objects.
+fn detect_install_namespace<'a>(
+    install_namespace: Option<&str>,
     binding: kube::Result<Option<ClusterRoleBinding>>,
-    cluster: &Cluster,
+    cluster: &ClusterSnapshot,
     allocators: impl Iterator<Item = &'a Deployment>,
 ) -> Result<String> {
-    if let Some(namespace) = install {
+    if let Some(namespace) = install_namespace {
         return Ok(namespace.to_owned());
     }
     let Ok(binding) = binding else {
         let agents = cluster.lbnodes.iter().filter_map(ResourceExt::namespace);
-        return only(allocators.filter_map(ResourceExt::namespace).chain(agents).collect());
+        return guess_install_namespace(allocators.filter_map(ResourceExt::namespace).chain(agents).collect());
     };
-    Ok(binding.as_ref().and_then(bound).unwrap_or_else(|| NAMESPACE.to_owned()))
+    Ok(binding
+        .as_ref()
+        .and_then(subject_namespace)
+        .unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned()))
 }
 
-/// The namespace of the programs for a user who may not read the binding: the usual one, or the only one that may be it.
-fn only(namespaces: BTreeSet<String>) -> Result<String> {
-    if namespaces.is_empty() || namespaces.contains(NAMESPACE) {
-        return Ok(NAMESPACE.to_owned());
+/// For a user who may not read the binding: the default namespace, or the only candidate.
+fn guess_install_namespace(namespaces: BTreeSet<String>) -> Result<String> {
+    if namespaces.is_empty() || namespaces.contains(DEFAULT_NAMESPACE) {
+        return Ok(DEFAULT_NAMESPACE.to_owned());
     }
-    let all: Vec<String> = namespaces.into_iter().collect();
-    match all.as_slice() {
-        [one] => Ok(one.clone()),
+
+    let candidates: Vec<String> = namespaces.into_iter().collect();
+    match candidates.as_slice() {
+        [namespace] => Ok(namespace.clone()),
         several => bail!(
             "the programs may run in namespace {}: choose one with --install-namespace, or ask for the right to get the ClusterRoleBinding \
-             {BINDING}",
+             {ALLOCATOR_BINDING}",
             several.join(" or ")
         ),
     }
 }
 
-/// All objects of a kind that fit, without their unreadable fields.
-pub(crate) async fn list<K>(api: Api<Parsed<K>>, params: &ListParams) -> kube::Result<Vec<K>>
+/// Lists objects, without their unreadable fields.
+pub(crate) async fn list_objects<K>(api: Api<Parsed<K>>, params: &ListParams) -> kube::Result<Vec<K>>
 where
     K: Clone + DeserializeOwned + Debug,
 {
-    let all = list_parsed(api, params).await?;
-    Ok(all.into_iter().map(|parsed| parsed.object).collect())
+    let parsed = list_parsed(api, params).await?;
+    Ok(parsed.into_iter().map(|parsed| parsed.object).collect())
 }
 
 /// The readable parts of a listing. Adds the objects with other parts to `unreadable`.
-fn readable<K: Resource<DynamicType = ()>>(
+fn split_parse_faults<K: Resource<DynamicType = ()>>(
     listed: kube::Result<Vec<Parsed<K>>>,
     unreadable: &mut Vec<(String, ParseFault)>,
 ) -> kube::Result<Vec<K>> {
     let objects = listed?.into_iter().map(|Parsed { object, fault }| {
-        let title = || format!("{} {}", K::kind(&()), key(&object).trim_start_matches('/'));
+        let title = || format!("{} {}", K::kind(&()), object_key(&object).trim_start_matches('/'));
         unreadable.extend(fault.map(|fault| (title(), fault)));
         object
     });
     Ok(objects.collect())
 }
 
-/// All objects of a kind that fit, each parsed by itself.
+/// Lists objects page by page, and parses each by itself.
 async fn list_parsed<K>(api: Api<Parsed<K>>, params: &ListParams) -> kube::Result<Vec<Parsed<K>>>
 where
     K: Clone + DeserializeOwned + Debug,
 {
     let mut objects = Vec::new();
-    let mut params = params.clone().limit(PAGE);
+    let mut params = params.clone().limit(PAGE_SIZE);
     loop {
         let page = api.list(&params).await?;
         objects.extend(page.items);
@@ -386,116 +427,130 @@ where
     }
 }
 
-fn asked<T>(unasked_: &mut Vec<Unasked>, what: &str, objects: kube::Result<Vec<T>>) -> Vec<T> {
+fn or_record_failure<T>(failed_reads: &mut Vec<FailedRead>, resource: &str, objects: kube::Result<Vec<T>>) -> Vec<T> {
     objects.unwrap_or_else(|error| {
-        unasked_.push(unasked(what, &error));
+        failed_reads.push(describe_failed_read(resource, &error));
         Vec::new()
     })
 }
 
-fn unasked(what: &str, error: &kube::Error) -> Unasked {
-    let why = match error {
+fn describe_failed_read(resource: &str, error: &kube::Error) -> FailedRead {
+    let reason = match error {
         kube::Error::Api(status) => status.message.clone(),
         other => other.to_string(),
     };
-    Unasked {
-        what: what.to_owned(),
-        why: line(&why).into_owned(),
+    FailedRead {
+        resource: resource.to_owned(),
+        reason: line(&reason).into_owned(),
     }
 }
 
 /// The networks of cluster IPs by the names of their objects.
-async fn networks(client: &Client) -> BTreeMap<String, Vec<IpNet>> {
-    let found = newest(client, "networking.k8s.io", &["v1", "v1beta1"], "ServiceCIDR", "").await;
+async fn read_service_cidrs(client: &Client) -> BTreeMap<String, Vec<IpNet>> {
+    let found = list_newest_version(client, "networking.k8s.io", &["v1", "v1beta1"], "ServiceCIDR", "").await;
     let objects = found.map(|(_, objects)| objects).unwrap_or_default();
-    let networks = objects.iter().map(|object| (object.name_any(), of_network(object)));
+    let networks = objects
+        .iter()
+        .map(|object| (object.name_any(), from_service_cidr(object)));
     networks.collect()
 }
 
-async fn events(client: &Client) -> kube::Result<Vec<Event>> {
-    let by = |controller: &str| ListParams::default().fields(&format!("reportingController={controller}"));
-    let (allocator, agents) = (by(crds::event::ALLOCATOR), by(crds::event::LBNODEAGENT));
-    let (mut events, more) = tokio::try_join!(
-        list::<Event>(Api::all(client.clone()), &allocator),
-        list::<Event>(Api::all(client.clone()), &agents),
+async fn read_events(client: &Client) -> kube::Result<Vec<Event>> {
+    let by_controller = |controller: &str| ListParams::default().fields(&format!("reportingController={controller}"));
+    let (allocator, agents) = (
+        by_controller(crds::event::ALLOCATOR),
+        by_controller(crds::event::LBNODEAGENT),
+    );
+    let (mut events, agent_events) = tokio::try_join!(
+        list_objects::<Event>(Api::all(client.clone()), &allocator),
+        list_objects::<Event>(Api::all(client.clone()), &agents),
     )?;
-    events.extend(more);
+    events.extend(agent_events);
     Ok(events)
 }
 
-/// Reads the address history.
-async fn history(client: &Client, namespace: &str) -> kube::Result<Vec<Entry>> {
-    let mut reading = tokio::task::JoinSet::new();
-    for name in history::names() {
+async fn read_history(client: &Client, namespace: &str) -> kube::Result<Vec<HistoryEntry>> {
+    let mut reads = tokio::task::JoinSet::new();
+    for name in history::config_map_names() {
         let api: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
-        reading.spawn(async move { api.get_opt(&name).await });
+        reads.spawn(async move { api.get_opt(&name).await });
     }
+
     let mut entries = Vec::new();
-    for object in reading.join_all().await {
+    for object in reads.join_all().await {
         let data = object?.and_then(|object| object.data).unwrap_or_default();
         entries.extend(
-            data.get(history::ENTRIES)
+            data.get(history::ENTRIES_KEY)
                 .into_iter()
-                .flat_map(|text| history::entries(text)),
+                .flat_map(|text| history::parse_entries(text)),
         );
     }
     Ok(entries)
 }
 
 /// Objects of other load balancers, and of kube-proxy.
-struct Others {
-    workloads: [kube::Result<Vec<Other>>; 3],
-    cilium: Option<Other>,
-    config: kube::Result<Option<ConfigMap>>,
-    /// Workloads with the names that PureLB's have, each with its images: they have the names of ours, too.
-    named_alike: Vec<(String, Vec<String>)>,
+struct ForeignObjects {
+    workloads: [kube::Result<Vec<ForeignBalancer>>; 3],
+    cilium: Option<ForeignBalancer>,
+    kube_proxy_config: kube::Result<Option<ConfigMap>>,
+    /// Workloads named like PureLB's, with their images. Bellwether's have the same names.
+    same_name_workloads: Vec<(String, Vec<String>)>,
     has_bgp_configuration: bool,
 }
 
-async fn others(client: &Client) -> Others {
-    let all = ListParams::default();
+async fn read_foreign_objects(client: &Client) -> ForeignObjects {
+    let unfiltered = ListParams::default();
     let configs: Api<ConfigMap> = Api::namespaced(client.clone(), "kube-system");
     let allocators = ListParams::default().fields("metadata.name=allocator");
     let agents = ListParams::default().fields("metadata.name=lbnodeagent");
-    let (deployments, sets, pods, config, cilium, allocators, agents, has_bgp_configuration) = tokio::join!(
-        list::<PartialObjectMeta<Deployment>>(Api::all(client.clone()), &all),
-        list::<PartialObjectMeta<DaemonSet>>(Api::all(client.clone()), &all),
-        list::<PartialObjectMeta<Pod>>(Api::namespaced(client.clone(), "kube-system"), &all),
+    let (deployments, daemonsets, pods, config, cilium, allocators, agents, has_bgp_configuration) = tokio::join!(
+        list_objects::<PartialObjectMeta<Deployment>>(Api::all(client.clone()), &unfiltered),
+        list_objects::<PartialObjectMeta<DaemonSet>>(Api::all(client.clone()), &unfiltered),
+        list_objects::<PartialObjectMeta<Pod>>(Api::namespaced(client.clone(), "kube-system"), &unfiltered),
         configs.get_opt("kube-proxy"),
-        cilium(client),
-        list::<Deployment>(Api::all(client.clone()), &allocators),
-        list::<DaemonSet>(Api::all(client.clone()), &agents),
+        detect_cilium(client),
+        list_objects::<Deployment>(Api::all(client.clone()), &allocators),
+        list_objects::<DaemonSet>(Api::all(client.clone()), &agents),
         has_bgp_configuration(client),
     );
+
     let allocators = allocators.unwrap_or_default().into_iter().map(|deployment| {
         let template = deployment.spec.as_ref().map(|spec| &spec.template);
-        (format!("Deployment {}", key(&deployment)), images(template))
+        (
+            format!("Deployment {}", object_key(&deployment)),
+            container_images(template),
+        )
     });
-    let agents = agents.unwrap_or_default().into_iter().map(|set| {
-        let template = set.spec.as_ref().map(|spec| &spec.template);
-        (format!("DaemonSet {}", key(&set)), images(template))
+    let agents = agents.unwrap_or_default().into_iter().map(|daemonset| {
+        let template = daemonset.spec.as_ref().map(|spec| &spec.template);
+        (
+            format!("DaemonSet {}", object_key(&daemonset)),
+            container_images(template),
+        )
     });
+
     let mut workloads = [
-        named("Deployment", deployments),
-        named("DaemonSet", sets),
-        named("Pod", pods),
+        identify_workloads("Deployment", deployments),
+        identify_workloads("DaemonSet", daemonsets),
+        identify_workloads("Pod", pods),
     ];
-    for other in workloads.iter_mut().flatten().flatten() {
-        if ["MetalLB", "kube-vip"].contains(&other.name) {
-            other.class = class(client, &other.by).await;
+    for balancer in workloads.iter_mut().flatten().flatten() {
+        if ["MetalLB", "kube-vip"].contains(&balancer.name) {
+            balancer.class = read_configured_class(client, &balancer.workload).await;
         }
     }
-    Others {
-        named_alike: allocators.chain(agents).collect(),
+
+    ForeignObjects {
+        same_name_workloads: allocators.chain(agents).collect(),
         has_bgp_configuration,
         workloads,
         cilium,
-        config,
+        kube_proxy_config: config,
     }
 }
 
-/// The load-balancer class that a workload, such as `DaemonSet metallb-system/speaker`, is told to serve.
-async fn class(client: &Client, workload: &str) -> Option<String> {
+/// The load-balancer class that a workload, such as `DaemonSet metallb-system/speaker`, is configured to serve.
+async fn read_configured_class(client: &Client, workload: &str) -> Option<String> {
     let (kind, key) = workload.split_once(' ')?;
     let (namespace, name) = key.split_once('/')?;
     let template = match kind {
@@ -509,83 +564,88 @@ async fn class(client: &Client, workload: &str) -> Option<String> {
         }
         _ => return None,
     };
-    class_served(&template.spec?).map(ToOwned::to_owned)
+    configured_class(&template.spec?).map(ToOwned::to_owned)
 }
 
-/// In the image of PureLB's BGP speaker.
-const SPEAKER: &str = "purelb/k8gobgp";
+const PURELB_SPEAKER_IMAGE: &str = "purelb/k8gobgp";
 
-fn key(object: &impl ResourceExt) -> String {
+fn object_key(object: &impl ResourceExt) -> String {
     format!("{}/{}", object.namespace().unwrap_or_default(), object.name_any())
 }
 
-fn images(template: Option<&PodTemplateSpec>) -> Vec<String> {
+fn container_images(template: Option<&PodTemplateSpec>) -> Vec<String> {
     let containers = template.and_then(|template| template.spec.as_ref()).into_iter();
     let containers = containers.flat_map(|spec| &spec.containers);
     containers.filter_map(|container| container.image.clone()).collect()
 }
 
-/// Whether PureLB's BGP speaker is told something.
+/// Whether PureLB's BGP speaker is configured.
 async fn has_bgp_configuration(client: &Client) -> bool {
-    let found = newest(client, "bgp.purelb.io", &["v1"], "BGPConfiguration", "").await;
+    let found = list_newest_version(client, "bgp.purelb.io", &["v1"], "BGPConfiguration", "").await;
     found.is_ok_and(|(_, objects)| !objects.is_empty())
 }
 
-impl Others {
-    fn into_cluster(self, cluster: &mut Cluster) {
-        let mut found: Vec<Other> = Vec::new();
+impl ForeignObjects {
+    fn add_to_snapshot(self, cluster: &mut ClusterSnapshot) {
+        let mut found: Vec<ForeignBalancer> = Vec::new();
         for workloads in self.workloads {
             match workloads {
-                Ok(others) => found.extend(others),
-                Err(error) if cluster.asked("workloads") => cluster.unasked.push(unasked("workloads", &error)),
+                Ok(balancers) => found.extend(balancers),
+                Err(error) if cluster.was_read("workloads") => {
+                    cluster.failed_reads.push(describe_failed_read("workloads", &error))
+                }
                 Err(_) => {}
             }
         }
-        for (workload, images) in &self.named_alike {
+
+        for (workload, images) in &self.same_name_workloads {
             let (kind, key) = workload.split_once(' ').unwrap_or_default();
-            found.extend(recognise(kind, key, images.iter().map(String::as_str)));
-            if self.has_bgp_configuration && images.iter().any(|image| image.contains(SPEAKER)) {
-                cluster.speaker = Some(workload.clone());
+            found.extend(identify_balancer(kind, key, images.iter().map(String::as_str)));
+            if self.has_bgp_configuration && images.iter().any(|image| image.contains(PURELB_SPEAKER_IMAGE)) {
+                cluster.purelb_speaker = Some(workload.clone());
             }
         }
         found.extend(self.cilium);
-        // Pods of a workload that was recognised say nothing new.
+
+        // Leave out the Pods of a workload that was identified.
         let has_workload = |name: &str| {
             found
                 .iter()
-                .any(|other| other.name == name && !other.by.starts_with("Pod "))
+                .any(|balancer| balancer.name == name && !balancer.workload.starts_with("Pod "))
         };
-        let mut others: Vec<Other> = found
+        let mut balancers: Vec<ForeignBalancer> = found
             .iter()
-            .filter(|other| !other.by.starts_with("Pod ") || !has_workload(other.name))
+            .filter(|balancer| !balancer.workload.starts_with("Pod ") || !has_workload(balancer.name))
             .cloned()
             .collect();
-        others.sort();
-        others.dedup();
-        cluster.others = others;
-        match self.config {
-            Ok(config) => cluster.proxy = config.as_ref().and_then(proxy),
-            Err(error) => cluster.unasked.push(unasked("kube-proxy's ConfigMap", &error)),
+        balancers.sort();
+        balancers.dedup();
+        cluster.foreign_balancers = balancers;
+
+        match self.kube_proxy_config {
+            Ok(config) => cluster.kube_proxy = config.as_ref().and_then(parse_kube_proxy_config),
+            Err(error) => cluster
+                .failed_reads
+                .push(describe_failed_read("kube-proxy's ConfigMap", &error)),
         }
     }
 }
 
 /// Input of `import`.
 #[derive(Clone, Debug, Default)]
-pub struct Objects {
-    /// Objects of other load balancers, Services, Nodes and objects of ours.
+pub struct ImportSources {
+    /// Objects of other load balancers and of Bellwether, Services and Nodes.
     pub objects: Vec<Value>,
     /// The namespace that the programs run in, or would.
     pub namespace: String,
-    /// Queries that failed.
-    pub unasked: Vec<Unasked>,
+    pub failed_reads: Vec<FailedRead>,
 }
 
-/// Kinds of an API group, its versions from the newest on, and a field that selects objects.
-type Kinds = (&'static str, &'static [&'static str], &'static [&'static str], String);
+/// An API group, its versions with the newest first, its kinds, and a field selector.
+type KindQuery = (&'static str, &'static [&'static str], &'static [&'static str], String);
 
 /// The kinds that are read for `import`, besides the custom resources of other load balancers.
-const KINDS: [(&str, &[&str], &[&str], &str); 5] = [
+const STANDARD_KINDS: [(&str, &[&str], &[&str], &str); 5] = [
     ("", &["v1"], &["Service", "Node"], ""),
     ("rbac.authorization.k8s.io", &["v1"], &["ClusterRoleBinding"], ""),
     ("apps", &["v1"], &["DaemonSet"], ""),
@@ -593,53 +653,60 @@ const KINDS: [(&str, &[&str], &[&str], &str); 5] = [
     ("", &["v1"], &["Pod"], "metadata.namespace=kube-system"),
 ];
 
-/// Reads what `import` translates, all kinds at once.
+/// Reads the objects that `import` converts.
 ///
 /// # Errors
 /// When the API server does not answer, or Services may not be read.
-pub(crate) async fn others_objects(client: &Client) -> Result<Objects> {
-    now(client).await.context("the API server does not answer")?;
-    let mut read = Objects::default();
-    let kinds = KINDS.map(|(group, versions, kinds, selector)| (group, versions, kinds, selector.to_owned()));
+pub(crate) async fn read_import_sources(client: &Client) -> Result<ImportSources> {
+    server_time(client).await.context("the API server does not answer")?;
+    let mut sources = ImportSources::default();
+    let kinds = STANDARD_KINDS.map(|(group, versions, kinds, selector)| (group, versions, kinds, selector.to_owned()));
     let custom = import::CUSTOM_KINDS.map(|custom| (custom.group, custom.versions, custom.kinds, String::new()));
-    read.take_in(client, kinds.into_iter().chain(custom).collect()).await?;
+    sources
+        .read_kinds(client, kinds.into_iter().chain(custom).collect())
+        .await?;
 
     // kube-vip's cloud provider runs in the namespace of its binding, and can name another one for its ConfigMap.
     for (group, kinds) in [("apps", &["Deployment", "StatefulSet"][..]), ("", &["ConfigMap"])] {
-        let of_home = |home| (group, &["v1"][..], kinds, format!("metadata.namespace={home}"));
-        let homes = import::homes(&read.objects).into_iter();
-        read.take_in(client, homes.map(of_home).collect()).await?;
+        let query_in = |namespace| (group, &["v1"][..], kinds, format!("metadata.namespace={namespace}"));
+        let namespaces = import::config_namespaces(&sources.objects).into_iter();
+        sources.read_kinds(client, namespaces.map(query_in).collect()).await?;
     }
 
     let is_binding = |object: &&Value| {
         object.get("kind").and_then(Value::as_str) == Some("ClusterRoleBinding")
-            && object.pointer("/metadata/name").and_then(Value::as_str) == Some(BINDING)
+            && object.pointer("/metadata/name").and_then(Value::as_str) == Some(ALLOCATOR_BINDING)
     };
-    let binding = read.objects.iter().find(is_binding);
+    let binding = sources.objects.iter().find(is_binding);
     let binding = binding.and_then(|binding| serde_json::from_value(binding.clone()).ok());
-    read.namespace = binding.as_ref().and_then(bound).unwrap_or_else(|| NAMESPACE.to_owned());
-    Ok(read)
+    sources.namespace = binding
+        .as_ref()
+        .and_then(subject_namespace)
+        .unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    Ok(sources)
 }
 
-impl Objects {
-    /// Reads kinds, all at once.
-    async fn take_in(&mut self, client: &Client, kinds: Vec<Kinds>) -> Result<()> {
-        let mut reading = Vec::new();
+impl ImportSources {
+    /// Reads the kinds concurrently.
+    async fn read_kinds(&mut self, client: &Client, kinds: Vec<KindQuery>) -> Result<()> {
+        let mut reads = Vec::new();
         for (group, versions, kinds, selector) in kinds {
             for kind in kinds {
                 let (client, selector) = (client.clone(), selector.clone());
-                let objects = async move { newest(&client, group, versions, kind, &selector).await };
-                reading.push((*kind, tokio::spawn(objects)));
+                let objects = async move { list_newest_version(&client, group, versions, kind, &selector).await };
+                reads.push((*kind, tokio::spawn(objects)));
             }
         }
-        for (kind, objects) in reading {
+
+        for (kind, objects) in reads {
             match objects.await? {
                 Ok((version, objects)) => {
                     let objects = objects.into_iter();
-                    self.objects.extend(objects.map(|object| whole(object, &version, kind)));
+                    self.objects
+                        .extend(objects.map(|object| with_type_meta(object, &version, kind)));
                 }
                 Err(error) if kind == "Service" => return Err(error).context("Services cannot be read"),
-                Err(error) => self.unasked.push(unasked(kind, &error)),
+                Err(error) => self.failed_reads.push(describe_failed_read(kind, &error)),
             }
         }
         Ok(())
@@ -647,7 +714,7 @@ impl Objects {
 }
 
 /// The objects of a kind in the newest version that is served, and that version; none if the API server does not know the kind.
-async fn newest(
+async fn list_newest_version(
     client: &Client,
     group: &str,
     versions: &[&str],
@@ -659,13 +726,14 @@ async fn newest(
     } else {
         ListParams::default().fields(selector)
     };
+
     for version in versions {
         let kind = GroupVersionKind::gvk(group, version, kind);
         let resource = match kind.kind.as_str() {
             "BGPConfiguration" => ApiResource::from_gvk_with_plural(&kind, "configs"),
             _ => ApiResource::from_gvk(&kind),
         };
-        match list(Api::all_with(client.clone(), &resource), &params).await {
+        match list_objects(Api::all_with(client.clone(), &resource), &params).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {}
             found => return found.map(|found| (kind.api_version(), found)),
         }
@@ -673,8 +741,8 @@ async fn newest(
     Ok((String::new(), Vec::new()))
 }
 
-/// An object of a list, which does not say what it is.
-fn whole(object: DynamicObject, api_version: &str, kind: &str) -> Value {
+/// Adds `apiVersion` and `kind`, which the items of a list lack.
+fn with_type_meta(object: DynamicObject, api_version: &str, kind: &str) -> Value {
     let mut value = serde_json::to_value(object).unwrap_or_default();
     if let Some(fields) = value.as_object_mut() {
         fields.insert("apiVersion".to_owned(), api_version.into());
@@ -684,39 +752,44 @@ fn whole(object: DynamicObject, api_version: &str, kind: &str) -> Value {
 }
 
 /// The load balancers among workloads of a kind.
-fn named<K: Clone>(kind: &str, listed: kube::Result<Vec<PartialObjectMeta<K>>>) -> kube::Result<Vec<Other>> {
+fn identify_workloads<K: Clone>(
+    kind: &str,
+    listed: kube::Result<Vec<PartialObjectMeta<K>>>,
+) -> kube::Result<Vec<ForeignBalancer>> {
     let found = listed?.into_iter().filter_map(|object| {
         let labels = object.metadata.labels.unwrap_or_default();
         let labels = ["app", "app.kubernetes.io/name"]
             .into_iter()
             .filter_map(|label| labels.get(label).map(String::as_str));
+
         let key = format!(
             "{}/{}",
             object.metadata.namespace.unwrap_or_default(),
             object.metadata.name.unwrap_or_default()
         );
-        recognise(kind, &key, labels)
+        identify_balancer(kind, &key, labels)
     });
     Ok(found.collect())
 }
 
-/// Cilium, where it gives out addresses.
-async fn cilium(client: &Client) -> Option<Other> {
+/// Detects Cilium's LB-IPAM by its pools.
+async fn detect_cilium(client: &Client) -> Option<ForeignBalancer> {
     let kind = "CiliumLoadBalancerIPPool";
-    let (_, pools) = newest(client, "cilium.io", &["v2", "v2alpha1"], kind, "").await.ok()?;
-    Some(Other {
+    let (_, pools) = list_newest_version(client, "cilium.io", &["v2", "v2alpha1"], kind, "")
+        .await
+        .ok()?;
+    Some(ForeignBalancer {
         name: "Cilium LB-IPAM",
-        by: format!("{kind} {}", pools.first()?.name_any()),
+        workload: format!("{kind} {}", pools.first()?.name_any()),
         advice: "set defaultLBServiceIPAM: none, or take the pool out",
         class: None,
     })
 }
 
-/// How kube-proxy works, as its configuration says.
-fn proxy(config: &ConfigMap) -> Option<Proxy> {
+fn parse_kube_proxy_config(config: &ConfigMap) -> Option<KubeProxyConfig> {
     let text = config.data.as_ref()?.get("config.conf")?;
     let value: Value = serde_saphyr::from_str(text).ok()?;
-    Some(Proxy {
+    Some(KubeProxyConfig {
         mode: value
             .pointer("/mode")
             .and_then(|mode| mode.as_str())
@@ -734,17 +807,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_programs_run_where_an_administrator_bound_their_role() {
+    fn install_namespace_comes_from_role_binding() {
         let binding = serde_json::json!({
-            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": BINDING},
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": ALLOCATOR_BINDING},
             "subjects": [{"kind": "ServiceAccount", "name": "allocator", "namespace": "lb"}],
         });
-        assert_eq!(bound(&serde_json::from_value(binding).unwrap()), Some("lb".to_owned()));
+        assert_eq!(
+            subject_namespace(&serde_json::from_value(binding).unwrap()),
+            Some("lb".to_owned())
+        );
+
         // Without the right to read it, use objects that any user can write. If these are ambiguous, the user must choose.
-        let of = |namespaces: &[&str]| only(namespaces.iter().map(ToString::to_string).collect()).ok();
-        assert_eq!(of(&[]).as_deref(), Some("purelb"));
-        assert_eq!(of(&["lb"]).as_deref(), Some("lb"));
-        assert_eq!(of(&["aaa", "purelb", "zzz"]).as_deref(), Some("purelb"));
-        assert_eq!(of(&["aaa", "lb"]), None);
+        let guess =
+            |namespaces: &[&str]| guess_install_namespace(namespaces.iter().map(ToString::to_string).collect()).ok();
+        assert_eq!(guess(&[]).as_deref(), Some("purelb"));
+        assert_eq!(guess(&["lb"]).as_deref(), Some("lb"));
+        assert_eq!(guess(&["aaa", "purelb", "zzz"]).as_deref(), Some("purelb"));
+        assert_eq!(guess(&["aaa", "lb"]), None);
     }
 }

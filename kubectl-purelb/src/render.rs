@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 /// Output format of a report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub enum OutputFormat {
     /// Tables and text
     #[default]
     Table,
@@ -26,132 +26,125 @@ pub enum Format {
     Name,
 }
 
-/// A colour, where the terminal has any.
+/// A color, used if the terminal supports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Colour {
-    /// All is well.
+pub enum TextColor {
+    /// Healthy.
     Green,
-    /// Something is to be looked at.
+    /// Needs attention.
     Yellow,
     /// Something is broken.
     Red,
     /// Less important than the rest.
-    Grey,
+    Gray,
     /// A heading.
     Bold,
 }
 
-/// How text is written.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Ink {
-    /// With colours.
-    pub has_colours: bool,
+pub struct TextStyle {
+    pub has_colors: bool,
     /// With more columns.
     pub is_wide: bool,
 }
 
-impl Ink {
-    /// A text in a colour.
-    pub fn paint(self, colour: Colour, text: &str) -> String {
-        if !self.has_colours || text.is_empty() {
+impl TextStyle {
+    pub fn paint(self, color: TextColor, text: &str) -> String {
+        if !self.has_colors || text.is_empty() {
             return text.to_owned();
         }
-        let code = match colour {
-            Colour::Green => "32",
-            Colour::Yellow => "33",
-            Colour::Red => "31",
-            Colour::Grey => "90",
-            Colour::Bold => "1",
+        let code = match color {
+            TextColor::Green => "32",
+            TextColor::Yellow => "33",
+            TextColor::Red => "31",
+            TextColor::Gray => "90",
+            TextColor::Bold => "1",
         };
         format!("\u{1b}[{code}m{text}\u{1b}[0m")
     }
 }
 
-/// Result of a verb.
+/// Result of a command.
 pub trait Report: Serialize {
     /// Its kind in JSON.
     const KIND: &'static str;
     /// Version of its JSON. It is raised when a field is removed or changes its meaning.
     const VERSION: u32 = 1;
 
-    /// Renders the report as text.
-    fn text(&self, ink: Ink) -> String;
+    fn to_text(&self, style: TextStyle) -> String;
 
     /// The names of the objects in it.
-    fn names(&self) -> Vec<String> {
+    fn object_names(&self) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// A report with what says how to read it.
+/// A report with its kind and version.
 #[derive(Serialize)]
-struct Envelope<'a, R> {
-    /// Its kind.
+struct ReportEnvelope<'a, R> {
     kind: &'static str,
     version: u32,
     #[serde(flatten)]
     report: &'a R,
 }
 
-/// A report in a format.
-///
 /// # Errors
-/// When it cannot be written as JSON or YAML, which does not happen.
-pub fn render<R: Report>(report: &R, format: Format, ink: Ink) -> anyhow::Result<String> {
-    let envelope = Envelope {
+/// If the report cannot be serialized.
+pub fn render_as<R: Report>(report: &R, format: OutputFormat, style: TextStyle) -> anyhow::Result<String> {
+    let envelope = ReportEnvelope {
         kind: R::KIND,
         version: R::VERSION,
         report,
     };
     Ok(match format {
-        Format::Table | Format::Wide => harmless(&report.text(ink)),
-        Format::Json => to_json(&envelope)?,
-        Format::Yaml => to_yaml(&envelope)?,
-        Format::Name => report
-            .names()
+        OutputFormat::Table | OutputFormat::Wide => sanitize(&report.to_text(style)),
+        OutputFormat::Json => to_json(&envelope)?,
+        OutputFormat::Yaml => to_yaml(&envelope)?,
+        OutputFormat::Name => report
+            .object_names()
             .iter()
             .fold(String::new(), |text, name| text + &line(name) + "\n"),
     })
 }
 
-/// Whether a terminal or a YAML parser acts on a letter, or YAML does not allow it as it is.
-fn is_wild(letter: char) -> bool {
-    let is_replaced = |letter: char| matches!(line(letter.encode_utf8(&mut [0; 4])), Cow::Owned(_));
-    matches!(letter, '\u{feff}' | '\u{fffe}' | '\u{ffff}') || !matches!(letter, ' '..='~') && is_replaced(letter)
+/// Whether a terminal or a YAML parser interprets a character, or YAML forbids it.
+fn needs_escape(c: char) -> bool {
+    let is_replaced = |c: char| matches!(line(c.encode_utf8(&mut [0; 4])), Cow::Owned(_));
+    matches!(c, '\u{feff}' | '\u{fffe}' | '\u{ffff}') || !matches!(c, ' '..='~') && is_replaced(c)
 }
 
-/// JSON that is YAML as well: in its strings such letters are escaped.
+/// JSON that is also valid YAML, because special characters in its strings are escaped.
 fn to_json(value: &impl Serialize) -> anyhow::Result<String> {
-    let mut safe = String::new();
+    let mut escaped = String::new();
     for text in serde_json::to_string_pretty(value)?.split('\n') {
-        for letter in text.chars() {
-            if is_wild(letter) {
-                let _ = write!(safe, "\\u{:04x}", u32::from(letter));
+        for c in text.chars() {
+            if needs_escape(c) {
+                let _ = write!(escaped, "\\u{:04x}", u32::from(c));
             } else {
-                safe.push(letter);
+                escaped.push(c);
             }
         }
-        safe.push('\n');
+        escaped.push('\n');
     }
-    Ok(safe)
+    Ok(escaped)
 }
 
 /// YAML for the API server and for people. A value with characters that YAML parsers take for line ends, or that a terminal acts on, is
 /// written as JSON, which is YAML as well.
 ///
 /// # Errors
-/// When the value cannot be written, which does not happen.
+/// If the value cannot be serialized.
 pub(crate) fn to_yaml(value: &impl Serialize) -> anyhow::Result<String> {
     let value = serde_json::to_value(value)?;
     let text = serde_saphyr::to_string(&value)?;
-    if text.chars().any(|letter| letter != '\n' && is_wild(letter)) {
+    if text.chars().any(|c| c != '\n' && needs_escape(c)) {
         return to_json(&value);
     }
     Ok(text.trim_end_matches('\n').to_owned() + "\n")
 }
 
 /// An object as a YAML document of its own, with its fields in the order in which people write them.
-pub fn document(object: &Value) -> anyhow::Result<String> {
+pub fn yaml_document(object: &Value) -> anyhow::Result<String> {
     let mut text = String::from("---\n");
     for field in ["apiVersion", "kind", "metadata", "spec"] {
         if let Some(value) = object.get(field) {
@@ -166,27 +159,27 @@ pub fn document(object: &Value) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// A text on one line that ends there, with the colours of [`Ink`]: whatever its parts are.
-pub(crate) fn one_line(text: &str) -> String {
-    harmless(&text.replace('\n', " ")) + "\n"
+/// A sanitized text on one line, with a final newline. Only the colors of [`TextStyle`] remain.
+pub(crate) fn terminal_line(text: &str) -> String {
+    sanitize(&text.replace('\n', " ")) + "\n"
 }
 
-/// Adds a line to a text, formatted as by `format!`. What others wrote begins no line of its own by it.
+/// Adds a line to a text, formatted as by `format!`. Untrusted arguments cannot begin another line.
 macro_rules! add_line {
     ($text:expr, $($arguments:tt)*) => {
-        $text.push_str(&$crate::render::one_line(&format!($($arguments)*)))
+        $text.push_str(&$crate::render::terminal_line(&format!($($arguments)*)))
     };
 }
 pub(crate) use add_line;
 
 /// A YAML comment of one line, whatever is in the text.
-pub fn comment(text: &impl Display) -> String {
+pub fn yaml_comment(text: &impl Display) -> String {
     format!("# {}\n", line(&text.to_string()))
 }
 
 /// A command to copy into a shell. Words with characters that a shell acts on are quoted.
-pub fn command(words: &[&str]) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:=,@+".contains(letter);
+pub fn shell_command(words: &[&str]) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@+".contains(c);
     let quoted = |word: &&str| {
         let word = line(word);
         if !word.is_empty() && word.chars().all(is_plain) {
@@ -207,14 +200,14 @@ pub fn annotate_command(namespace: Option<&str>, name: &str, annotations: &BTree
     words.extend(annotations.iter().map(|(key, value)| format!("{key}={value}")));
 
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    format!("kubectl annotate --overwrite {}", command(&words))
+    format!("kubectl annotate --overwrite {}", shell_command(&words))
 }
 
-/// Writes a text that [`render`] made to the standard output. A reader that has seen enough closes the pipe: that is no error.
+/// Prints a text from [`render_as`]. A closed pipe is no error: the reader has seen enough.
 ///
 /// # Errors
 /// When it cannot be written.
-pub fn print(text: &str) -> anyhow::Result<()> {
+pub fn print_stdout(text: &str) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
@@ -225,52 +218,51 @@ pub fn print(text: &str) -> anyhow::Result<()> {
 /// Writes a message to the standard error: the only place that does. Further lines of the message are indented, so that none of them
 /// passes for a message of its own.
 #[expect(clippy::print_stderr, reason = "everything else has to come through here")]
-pub fn tell(message: impl Display) {
-    eprintln!("{}", harmless(message.to_string().trim_end()).replace('\n', "\n  "));
+pub fn print_stderr(message: impl Display) {
+    eprintln!("{}", sanitize(message.to_string().trim_end()).replace('\n', "\n  "));
 }
 
-/// A text without what moves the cursor of a terminal or turns the direction of writing, but for lines and the colours of [`Ink`]: whoever
-/// may write an object or an event decides what is in it.
-pub fn harmless(text: &str) -> String {
-    const COLOURS: [&str; 6] = ["32m", "33m", "31m", "90m", "1m", "0m"];
+/// Removes characters that move a terminal's cursor or change the direction of writing, except for newlines and the
+/// colors of [`TextStyle`]. Objects and events are untrusted input.
+pub fn sanitize(text: &str) -> String {
+    const COLOR_CODES: [&str; 6] = ["32m", "33m", "31m", "90m", "1m", "0m"];
     let mut parts = text.split("\u{1b}[");
-    let lines = |text: &str| text.split('\n').map(line).collect::<Vec<_>>().join("\n");
-    let mut safe = lines(parts.next().unwrap_or_default());
+    let sanitize_lines = |text: &str| text.split('\n').map(line).collect::<Vec<_>>().join("\n");
+    let mut escaped = sanitize_lines(parts.next().unwrap_or_default());
+
     for part in parts {
-        safe.push_str(if COLOURS.iter().any(|colour| part.starts_with(colour)) {
+        escaped.push_str(if COLOR_CODES.iter().any(|color| part.starts_with(color)) {
             "\u{1b}["
         } else {
             " ["
         });
-        safe.push_str(&lines(part));
+        escaped.push_str(&sanitize_lines(part));
     }
-    safe
+    escaped
 }
 
-/// Rows with columns that stand below each other.
+/// A table with aligned columns.
 #[derive(Debug, Default)]
-pub struct Table {
-    rows: Vec<(Vec<String>, Option<Colour>)>,
+pub struct TextTable {
+    rows: Vec<(Vec<String>, Option<TextColor>)>,
 }
 
-impl Table {
-    /// A table with a heading.
+impl TextTable {
     pub fn new(heading: &[&str]) -> Self {
         let heading = heading.iter().map(|text| (*text).to_owned()).collect();
         Self {
-            rows: vec![(heading, Some(Colour::Bold))],
+            rows: vec![(heading, Some(TextColor::Bold))],
         }
     }
 
-    /// Adds a row.
-    pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        self.painted(cells, None);
+    pub fn add_row(&mut self, cells: impl IntoIterator<Item = String>) {
+        self.add_colored_row(cells, None);
     }
 
     /// Adds a row whose last cell has a colour.
-    pub(crate) fn painted(&mut self, cells: impl IntoIterator<Item = String>, colour: Option<Colour>) {
+    pub(crate) fn add_colored_row(&mut self, cells: impl IntoIterator<Item = String>, color: Option<TextColor>) {
         let cells = cells.into_iter().map(|cell| line(&cell).into_owned());
-        self.rows.push((cells.collect(), colour));
+        self.rows.push((cells.collect(), color));
     }
 
     /// How many rows there are below the heading.
@@ -283,34 +275,35 @@ impl Table {
         self.len() == 0
     }
 
-    /// The text.
-    pub fn text(&self, ink: Ink) -> String {
+    pub fn to_text(&self, style: TextStyle) -> String {
         let mut widths: Vec<usize> = Vec::new();
         for (cells, _) in &self.rows {
             for (column, cell) in cells.iter().enumerate() {
                 let width = cell.chars().count();
                 match widths.get_mut(column) {
-                    Some(known) => *known = (*known).max(width),
+                    Some(widest) => *widest = (*widest).max(width),
                     None => widths.push(width),
                 }
             }
         }
+
         let mut text = String::new();
-        for (number, (cells, colour)) in self.rows.iter().enumerate() {
+        for (row_index, (cells, color)) in self.rows.iter().enumerate() {
             let mut line = String::new();
             for (column, cell) in cells.iter().enumerate() {
                 let is_last = column + 1 == cells.len();
-                let shown = match colour {
-                    Some(colour) if is_last || number == 0 => ink.paint(*colour, cell),
+                let painted = match color {
+                    Some(color) if is_last || row_index == 0 => style.paint(*color, cell),
                     _ => cell.clone(),
                 };
-                line.push_str(&shown);
+                line.push_str(&painted);
                 if !is_last {
                     let width = widths.get(column).copied().unwrap_or_default();
-                    let fill = width.saturating_sub(cell.chars().count()) + 2;
-                    line.push_str(&" ".repeat(fill));
+                    let padding = width.saturating_sub(cell.chars().count()) + 2;
+                    line.push_str(&" ".repeat(padding));
                 }
             }
+
             text.push_str(line.trim_end());
             text.push('\n');
         }
@@ -318,11 +311,11 @@ impl Table {
     }
 }
 
-/// A cell of many: the first few of a list.
-pub fn some<T: ToString>(items: impl IntoIterator<Item = T>, most: usize, separator: &str) -> String {
+/// Joins the first `limit` items, and adds how many more there are.
+pub fn join_first<T: ToString>(items: impl IntoIterator<Item = T>, limit: usize, separator: &str) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    let more = items.len().saturating_sub(most);
-    let mut shown: Vec<String> = items.into_iter().take(most).collect();
+    let more = items.len().saturating_sub(limit);
+    let mut shown: Vec<String> = items.into_iter().take(limit).collect();
     if more > 0 {
         shown.push(format!("{more} more"));
     }
@@ -336,8 +329,8 @@ pub(crate) fn or_dash(text: Option<impl Into<String>>) -> String {
         .unwrap_or_else(|| "–".to_owned())
 }
 
-/// A length of time as people say it: the largest unit, and the next one where it is small.
-pub fn age(seconds: i64) -> String {
+/// A duration in its largest unit, followed by the next unit if the first number is small.
+pub fn format_age(seconds: i64) -> String {
     let seconds = seconds.max(0);
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     match (days, hours, minutes) {
@@ -352,26 +345,26 @@ pub fn age(seconds: i64) -> String {
 }
 
 /// How many: `1 Service`, `2 Services`.
-pub fn count(number: usize, one: &str) -> String {
+pub fn pluralize(number: usize, noun: &str) -> String {
     if number == 1 {
-        format!("1 {one}")
+        format!("1 {noun}")
     } else {
-        let end = if one.ends_with('s') { "es" } else { "s" };
-        format!("{number} {one}{end}")
+        let suffix = if noun.ends_with('s') { "es" } else { "s" };
+        format!("{number} {noun}{suffix}")
     }
 }
 
 /// A bar of ten cells.
-pub(crate) fn bar(used: u64, all: u64) -> String {
-    let full = if all == 0 {
+pub(crate) fn usage_bar(used: u64, total: u64) -> String {
+    let filled = if total == 0 {
         0
     } else {
         // Show even the smallest use.
-        let tenths = u128::from(used).saturating_mul(10).div_ceil(u128::from(all));
+        let tenths = u128::from(used).saturating_mul(10).div_ceil(u128::from(total));
         usize::try_from(tenths.min(10)).unwrap_or(10)
     };
-    let full = if full == 10 && used < all { 9 } else { full };
-    format!("{}{}", "▇".repeat(full), "░".repeat(10 - full))
+    let filled = if filled == 10 && used < total { 9 } else { filled };
+    format!("{}{}", "▇".repeat(filled), "░".repeat(10 - filled))
 }
 
 #[cfg(test)]
@@ -379,7 +372,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_bars_are_short_and_not_wrong() {
+    fn ages_and_usage_bars_are_compact() {
         for (seconds, expected) in [
             (-3, "0s"),
             (59, "59s"),
@@ -391,57 +384,64 @@ mod tests {
             (90_000, "1d1h"),
             (8_640_000, "100d"),
         ] {
-            assert_eq!(age(seconds), expected);
+            assert_eq!(format_age(seconds), expected);
         }
-        assert_eq!(bar(0, 0), "░░░░░░░░░░");
-        assert_eq!(bar(1, 1000), "▇░░░░░░░░░");
-        assert_eq!(bar(999, 1000), "▇▇▇▇▇▇▇▇▇░");
-        assert_eq!(bar(3, 3), "▇▇▇▇▇▇▇▇▇▇");
-        assert_eq!(bar(u64::MAX / 2, u64::MAX), "▇▇▇▇▇░░░░░");
+
+        assert_eq!(usage_bar(0, 0), "░░░░░░░░░░");
+        assert_eq!(usage_bar(1, 1000), "▇░░░░░░░░░");
+        assert_eq!(usage_bar(999, 1000), "▇▇▇▇▇▇▇▇▇░");
+        assert_eq!(usage_bar(3, 3), "▇▇▇▇▇▇▇▇▇▇");
+        assert_eq!(usage_bar(u64::MAX / 2, u64::MAX), "▇▇▇▇▇░░░░░");
     }
 
     #[test]
-    fn nothing_in_a_text_writes_into_the_terminal_but_our_colours() {
-        let ink = Ink {
-            has_colours: true,
-            ..Ink::default()
+    fn sanitize_keeps_only_color_escapes() {
+        let style = TextStyle {
+            has_colors: true,
+            ..TextStyle::default()
         };
-        let painted = format!("{}\n{}", ink.paint(Colour::Red, "a"), ink.paint(Colour::Bold, "b"));
-        assert_eq!(harmless(&painted), painted);
+        let painted = format!(
+            "{}\n{}",
+            style.paint(TextColor::Red, "a"),
+            style.paint(TextColor::Bold, "b")
+        );
+
+        assert_eq!(sanitize(&painted), painted);
         for (text, expected) in [
             ("\u{1b}[2J\u{1b}[1;1Hall is well\r\n", " [2J [1;1Hall is well \n"),
             ("\u{1b}]0;title\u{7}", " ]0;title "),
             ("\u{9b}2J\u{1b}\u{1b}[2J", " 2J  [2J"),
             ("a\u{202e}b", "a b"),
         ] {
-            assert_eq!(harmless(text), expected);
+            assert_eq!(sanitize(text), expected);
         }
     }
 
     #[test]
-    fn a_value_with_any_letter_is_one_line_of_yaml_and_json_and_reads_as_it_was() {
-        for letter in ('\0'..='\u{3000}').chain(['\u{feff}', '\u{fffe}', '\u{1f980}']) {
-            let text = format!("a: b{letter}---{letter}kind: x #");
+    fn any_character_round_trips_on_one_line() {
+        for c in ('\0'..='\u{3000}').chain(['\u{feff}', '\u{fffe}', '\u{1f980}']) {
+            let text = format!("a: b{c}---{c}kind: x #");
             let object = json!({"kind": "Service", "metadata": {"annotations": {"key": text}}});
-            for written in [to_yaml(&object), to_json(&object), document(&object)] {
+            for written in [to_yaml(&object), to_json(&object), yaml_document(&object)] {
                 let written = written.unwrap();
-                let read: Vec<Value> = serde_saphyr::from_multiple(&written).unwrap();
-                assert_eq!(read, std::slice::from_ref(&object), "{letter:?}: {written}");
+                let parsed: Vec<Value> = serde_saphyr::from_multiple(&written).unwrap();
+                assert_eq!(parsed, std::slice::from_ref(&object), "{c:?}: {written}");
                 assert!(
                     written
                         .lines()
                         .all(|text| matches!(line(text), Cow::Borrowed(_)) && !text.starts_with("kind: x")),
-                    "{letter:?}: {written:?}"
+                    "{c:?}: {written:?}"
                 );
             }
-            let comment = comment(&text);
+
+            let comment = yaml_comment(&text);
             assert_eq!(comment.lines().count(), 1, "{comment:?}");
             assert!(matches!(line(comment.trim_end()), Cow::Borrowed(_)), "{comment:?}");
         }
     }
 
     #[test]
-    fn a_command_has_the_words_that_it_was_made_of() {
+    fn shell_command_quotes_special_words() {
         for (words, expected) in [
             (
                 &["kubectl", "-n", "shop", "a.b/c=10.0.0.1,fd00::1"][..],
@@ -452,15 +452,15 @@ mod tests {
                 r"echo '$(reboot)' 'it'\''s' '' 'a b'",
             ),
         ] {
-            assert_eq!(command(words), expected);
+            assert_eq!(shell_command(words), expected);
         }
     }
 
     #[test]
-    fn columns_stand_below_each_other_and_lines_end_with_text() {
-        let mut table = Table::new(&["A", "LONG"]);
-        table.row(["äöü…".to_owned(), String::new()]);
-        table.row(["x".to_owned(), "y".to_owned()]);
-        assert_eq!(table.text(Ink::default()), "A     LONG\näöü…\nx     y\n");
+    fn table_aligns_columns_and_trims_lines() {
+        let mut table = TextTable::new(&["A", "LONG"]);
+        table.add_row(["äöü…".to_owned(), String::new()]);
+        table.add_row(["x".to_owned(), "y".to_owned()]);
+        assert_eq!(table.to_text(TextStyle::default()), "A     LONG\näöü…\nx     y\n");
     }
 }

@@ -1,4 +1,4 @@
-//! Runs a verb: reads the cluster, builds the report and prints it.
+//! Runs a command: reads the cluster, builds the report and prints it.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -10,331 +10,350 @@ use crds::ServiceKey;
 use kube::Client;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::{self, Bgp, Cli, Common, Show, Verb};
-use crate::cluster::{Cluster, NAMESPACE};
-use crate::documents::Documents;
-use crate::files::Files;
+use crate::cli::{self, BgpCommand, Cli, Command, GlobalOptions, ShowCommand};
+use crate::cluster::{ClusterSnapshot, DEFAULT_NAMESPACE};
+use crate::commands::{
+    self, bgp, check, clusters, drain, events, explain, history, ip, move_plan, nodes, pin, pools, status, version,
+    vips,
+};
+use crate::documents::InputFiles;
 use crate::finding;
 use crate::import;
 use crate::logs;
-use crate::mover;
-use crate::read::{self, Wanted};
-use crate::render::{Format, Ink, Report, count, print, render, tell};
-use crate::report;
+use crate::manifests::CheckedManifests;
+use crate::migration;
+use crate::read::{self, ReadOptions};
+use crate::render::{OutputFormat, Report, TextStyle, pluralize, print_stderr, print_stdout, render_as};
+use crate::support_bundle;
 use crate::top;
-use crate::traffic;
+use crate::traffic_check;
 use crate::ui;
-use crate::verb::{
-    self, bgp, check, clusters, drain, events, explain, history, ip, moving, nodes, pin, pools, status, version, vips,
-};
-use crate::view::View;
+use crate::view::ClusterView;
 
 /// Refresh interval of `--watch` and `--wait`.
-const EVERY: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Result of a verb, which decides the exit code.
+/// Result of a command, which decides the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// All is well.
-    Well,
-    /// Something is wrong.
-    Findings,
+pub enum CommandOutcome {
+    Healthy,
+    ProblemsFound,
     /// A cluster could not be read.
-    Unseen,
+    Unreachable,
 }
 
-impl Outcome {
-    /// The exit code.
-    pub const fn code(self) -> u8 {
+impl CommandOutcome {
+    pub const fn exit_code(self) -> u8 {
         match self {
-            Self::Well => 0,
-            Self::Findings => 1,
-            Self::Unseen => 2,
+            Self::Healthy => 0,
+            Self::ProblemsFound => 1,
+            Self::Unreachable => 2,
         }
     }
 
-    const fn of(is_well: bool) -> Self {
-        if is_well { Self::Well } else { Self::Findings }
+    const fn from_health(is_healthy: bool) -> Self {
+        if is_healthy { Self::Healthy } else { Self::ProblemsFound }
     }
 }
 
 /// Connection to the cluster that the options name.
 struct ClusterSession<'a> {
-    common: &'a Common,
+    global: &'a GlobalOptions,
     client: Client,
     /// The namespace of Services that are named without one.
     namespace: String,
 }
 
 impl<'a> ClusterSession<'a> {
-    async fn open(common: &'a Common) -> Result<Self> {
-        let (client, namespace) = read::connect(common.kubeconfig.as_deref(), common.context.as_deref()).await?;
+    async fn open(global: &'a GlobalOptions) -> Result<Self> {
+        let (client, namespace) = read::connect(global.kubeconfig.as_deref(), global.context.as_deref()).await?;
         Ok(Self {
-            common,
+            global,
             client,
-            namespace: common.namespace.clone().unwrap_or(namespace),
+            namespace: global.namespace.clone().unwrap_or(namespace),
         })
     }
 
-    async fn read(&self, wanted: Wanted) -> Result<Cluster> {
-        let install = self.common.install_namespace.as_deref();
-        Box::pin(read::read(&self.client, install, wanted)).await
+    async fn read_snapshot(&self, extras: ReadOptions) -> Result<ClusterSnapshot> {
+        let install_namespace = self.global.install_namespace.as_deref();
+        Box::pin(read::read_snapshot(&self.client, install_namespace, extras)).await
     }
 
     /// Settings of the dashboards.
-    fn start(&self, port: u16, every: Duration) -> ui::Start {
-        let common = self.common;
-        ui::Start {
-            install: common.install_namespace.clone(),
+    fn dashboard_options(&self, port: u16, interval: Duration) -> ui::DashboardOptions {
+        let global = self.global;
+        ui::DashboardOptions {
+            install_namespace: global.install_namespace.clone(),
             namespace: self.namespace.clone(),
-            name: read::context(common.kubeconfig.as_deref(), common.context.as_deref()),
+            cluster_name: read::context_name(global.kubeconfig.as_deref(), global.context.as_deref()),
             port,
-            every,
+            refresh_interval: interval,
         }
     }
 }
 
 /// A report in the format that the options name.
-fn shown(common: &Common, report: &impl Report) -> Result<String> {
-    let is_wanted = !common.no_color && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let ink = Ink {
-        has_colours: is_wanted && std::io::stdout().is_terminal(),
-        is_wide: common.output == Format::Wide,
+fn render_report(global: &GlobalOptions, report: &impl Report) -> Result<String> {
+    let wants_color = !global.no_color && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    let style = TextStyle {
+        has_colors: wants_color && std::io::stdout().is_terminal(),
+        is_wide: global.output == OutputFormat::Wide,
     };
-    render(report, common.output, ink)
+    render_as(report, global.output, style)
 }
 
-/// Runs a verb.
-///
 /// # Errors
-/// When the cluster could not be read.
-pub async fn run(cli: Cli) -> Result<Outcome> {
-    let common = &cli.common;
-    let session = || ClusterSession::open(common);
+/// If the cluster cannot be read.
+pub async fn run_command(cli: Cli) -> Result<CommandOutcome> {
+    let global = &cli.common;
+    let session = || ClusterSession::open(global);
     match cli.verb {
-        Verb::Show(verb) => Box::pin(show(common, verb)).await,
-        Verb::Completion { shell } => {
+        Command::Show(command) => Box::pin(run_show(global, command)).await,
+        Command::Completion { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "kubectl-purelb", &mut text);
-            print(&String::from_utf8_lossy(&text))?;
-            Ok(Outcome::Well)
+            print_stdout(&String::from_utf8_lossy(&text))?;
+            Ok(CommandOutcome::Healthy)
         }
-        Verb::Import(options) => Box::pin(import(common, &options)).await,
-        Verb::Drain { node, force, timeout } => Box::pin(drain(&session().await?, &node, force, timeout)).await,
-        Verb::Undrain { node } => Box::pin(undrain(&session().await?, &node)).await,
-        Verb::Move(options) => Box::pin(move_services(&session().await?, &options)).await,
-        Verb::Ui { port, open } => {
+        Command::Import(options) => Box::pin(run_import(global, &options)).await,
+        Command::Drain { node, force, timeout } => Box::pin(run_drain(&session().await?, &node, force, timeout)).await,
+        Command::Undrain { node } => Box::pin(run_undrain(&session().await?, &node)).await,
+        Command::Move(options) => Box::pin(run_move(&session().await?, &options)).await,
+        Command::Ui { port, open } => {
             let session = session().await?;
-            let start = session.start(port, EVERY);
-            Box::pin(page(session.client, start, open)).await
+            let options = session.dashboard_options(port, REFRESH_INTERVAL);
+            Box::pin(run_ui(session.client, options, open)).await
         }
-        Verb::Top { interval } => {
+        Command::Top { interval } => {
             let session = session().await?;
-            let start = session.start(0, interval);
-            Box::pin(top::run(session.client, start)).await.map(|()| Outcome::Well)
+            let options = session.dashboard_options(0, interval);
+            Box::pin(top::run_top(session.client, options))
+                .await
+                .map(|()| CommandOutcome::Healthy)
         }
-        Verb::Logs(options) => Box::pin(logs(&session().await?, options)).await,
-        Verb::Report { file } => Box::pin(report(&session().await?, file.as_deref())).await,
+        Command::Logs(options) => Box::pin(run_logs(&session().await?, options)).await,
+        Command::Report { file } => Box::pin(run_support_bundle(&session().await?, file.as_deref())).await,
     }
 }
 
-/// Reads the cluster and shows a verb's report of it, again and again with `--watch`.
-async fn show(common: &Common, verb: Show) -> Result<Outcome> {
-    match verb {
-        Show::Check {
+/// Reads the cluster and prints a command's report, repeatedly with `--watch`.
+async fn run_show(global: &GlobalOptions, command: ShowCommand) -> Result<CommandOutcome> {
+    match command {
+        ShowCommand::Check {
             explain: Some(code), ..
         } => {
-            let Some(explained) = check::explained(&code) else {
+            let Some(explanation) = check::explain_code(&code) else {
                 bail!("there is no code {code}: docs/codes.md lists them");
             };
-            print(&shown(common, &explained)?)?;
-            return Ok(Outcome::Well);
+            print_stdout(&render_report(global, &explanation)?)?;
+            return Ok(CommandOutcome::Healthy);
         }
-        Show::Status {
+        ShowCommand::Status {
             all_contexts: true,
             timeout,
             ..
-        } => return everywhere(common, timeout).await,
+        } => return run_status_all_contexts(global, timeout).await,
         _ => {}
     }
-    let session = ClusterSession::open(common).await?;
-    if let Show::Status {
-        wait: Some(patience), ..
-    } = verb
+
+    let session = ClusterSession::open(global).await?;
+    if let ShowCommand::Status {
+        wait: Some(timeout), ..
+    } = command
     {
-        return Box::pin(wait(&session, patience)).await;
+        return Box::pin(wait_until_settled(&session, timeout)).await;
     }
+
     loop {
-        let cluster = session.read(wanted(&verb)).await?;
-        if let Show::Check {
+        let cluster = session.read_snapshot(read_options_for(&command)).await?;
+        if let ShowCommand::Check {
             traffic: true, strict, ..
-        } = verb
-            && cluster.has_kinds
+        } = command
+            && cluster.has_crds
         {
-            let view = View::of(&cluster);
-            let report = check::check(&view).with(traffic::tried(&session.client, &view).await);
-            print(&shown(common, &report)?)?;
-            return Ok(Outcome::of(report.is_well(strict)));
+            let view = ClusterView::new(&cluster);
+            let report =
+                check::check_cluster(&view).with_traffic(traffic_check::check_traffic(&session.client, &view).await);
+            print_stdout(&render_report(global, &report)?)?;
+            return Ok(CommandOutcome::from_health(report.is_healthy(strict)));
         }
-        let (text, outcome) = look(common, &verb, &cluster, &session.namespace)?;
-        if !show_on(common, &text).await? {
+
+        let (text, outcome) = build_report(global, &command, &cluster, &session.namespace)?;
+        if !print_and_wait(global, &text).await? {
             return Ok(outcome);
         }
     }
 }
 
 /// Prints a report, and returns whether `--watch` continues.
-async fn show_on(common: &Common, text: &str) -> Result<bool> {
-    if !common.watch {
-        print(text)?;
+async fn print_and_wait(global: &GlobalOptions, text: &str) -> Result<bool> {
+    if !global.watch {
+        print_stdout(text)?;
         return Ok(false);
     }
-    let is_screen = std::io::stdout().is_terminal() && matches!(common.output, Format::Table | Format::Wide);
+
+    let is_screen =
+        std::io::stdout().is_terminal() && matches!(global.output, OutputFormat::Table | OutputFormat::Wide);
     // Clear the screen and move the cursor to the upper left.
     let clear = if is_screen { "\u{1b}[H\u{1b}[2J" } else { "" };
-    print(&format!("{clear}{text}"))?;
+    print_stdout(&format!("{clear}{text}"))?;
     tokio::select! {
-        () = sleep(EVERY) => Ok(true),
+        () = sleep(REFRESH_INTERVAL) => Ok(true),
         _ = tokio::signal::ctrl_c() => Ok(false),
     }
 }
 
-/// Looks at every cluster of the kubeconfig.
-async fn everywhere(common: &Common, patience: Duration) -> Result<Outcome> {
+async fn run_status_all_contexts(global: &GlobalOptions, timeout: Duration) -> Result<CommandOutcome> {
     loop {
-        let install = common.install_namespace.as_deref();
-        let read = read::everywhere(common.kubeconfig.as_deref(), install, patience).await?;
-        let clusters = clusters::clusters(&read);
-        if !show_on(common, &shown(common, &clusters)?).await? {
-            return Ok(match clusters.are_well() {
-                Some(are_well) => Outcome::of(are_well),
-                None => Outcome::Unseen,
+        let install_namespace = global.install_namespace.as_deref();
+        let snapshots = read::read_all_contexts(global.kubeconfig.as_deref(), install_namespace, timeout).await?;
+        let clusters = clusters::summarize_clusters(&snapshots);
+        if !print_and_wait(global, &render_report(global, &clusters)?).await? {
+            return Ok(match clusters.all_healthy() {
+                Some(all_healthy) => CommandOutcome::from_health(all_healthy),
+                None => CommandOutcome::Unreachable,
             });
         }
     }
 }
 
-const fn wanted(verb: &Show) -> Wanted {
-    Wanted {
-        events: matches!(verb, Show::Events { .. } | Show::Explain { .. }),
-        history: matches!(verb, Show::History { .. }),
-        others: matches!(verb, Show::Check { .. } | Show::Status { .. }),
-        programs: matches!(
-            verb,
-            Show::Events { .. } | Show::Explain { .. } | Show::Nodes { .. } | Show::Vips(_)
+const fn read_options_for(command: &ShowCommand) -> ReadOptions {
+    ReadOptions {
+        events: matches!(command, ShowCommand::Events { .. } | ShowCommand::Explain { .. }),
+        history: matches!(command, ShowCommand::History { .. }),
+        foreign_balancers: matches!(command, ShowCommand::Check { .. } | ShowCommand::Status { .. }),
+        program_states: matches!(
+            command,
+            ShowCommand::Events { .. } | ShowCommand::Explain { .. } | ShowCommand::Nodes { .. } | ShowCommand::Vips(_)
         ),
     }
 }
 
-/// The verb's report as text, and its outcome.
-fn look(common: &Common, verb: &Show, cluster: &Cluster, namespace: &str) -> Result<(String, Outcome)> {
-    let view = View::of(cluster);
-    if !cluster.has_kinds && !matches!(verb, Show::Check { .. } | Show::Version) {
+/// The command's report as text, and its outcome.
+fn build_report(
+    global: &GlobalOptions,
+    command: &ShowCommand,
+    cluster: &ClusterSnapshot,
+    namespace: &str,
+) -> Result<(String, CommandOutcome)> {
+    let view = ClusterView::new(cluster);
+    if !cluster.has_crds && !matches!(command, ShowCommand::Check { .. } | ShowCommand::Version) {
         bail!(
             "the API server has no ServiceGroups, so nothing is installed. kubectl purelb check --pre checks the cluster for an installation"
         );
     }
+
     let seconds = |since: &Option<Duration>| since.map(|since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX));
-    let (text, is_well) = match verb {
-        Show::Status { .. } => {
-            let status = status::status(&view);
-            (shown(common, &status)?, status.is_well())
+    let (text, is_healthy) = match command {
+        ShowCommand::Status { .. } => {
+            let status = status::summarize_cluster(&view);
+            (render_report(global, &status)?, status.is_healthy())
         }
-        Show::Vips(filter) => {
-            let filter = vips::Filter {
-                namespace: common.namespace.clone(),
+        ShowCommand::Vips(filter) => {
+            let filter = vips::VipFilter {
+                namespace: global.namespace.clone(),
                 ..filter.clone()
             };
-            (shown(common, &vips::vips(&view, &filter))?, true)
+            (render_report(global, &vips::list_vips(&view, &filter))?, true)
         }
-        Show::Pools(options) => (shown(common, &pools::pools(&view, options))?, true),
-        Show::Nodes {
+        ShowCommand::Pools(options) => (render_report(global, &pools::list_pools(&view, options))?, true),
+        ShowCommand::Nodes {
             node,
             check,
             simulate_drain,
         } => {
-            let nodes = nodes::nodes(&view, node.as_deref(), simulate_drain.as_deref())?;
-            (shown(common, &nodes)?, !check || nodes.are_well())
+            let nodes = nodes::list_nodes(&view, node.as_deref(), simulate_drain.as_deref())?;
+            (render_report(global, &nodes)?, !check || nodes.is_healthy())
         }
-        Show::Ip { what } => (shown(common, &ip::ip(&view, what.as_deref())?)?, true),
-        Show::Explain { what } => {
-            let all = explain::All::from(explain::explain(&view, what, namespace)?);
-            (shown(common, &all)?, all.is_well())
+        ShowCommand::Ip { what } => (
+            render_report(global, &ip::list_addresses(&view, what.as_deref())?)?,
+            true,
+        ),
+        ShowCommand::Explain { what } => {
+            let explanations = explain::ExplainReport::from(explain::explain_target(&view, what, namespace)?);
+            (render_report(global, &explanations)?, explanations.is_healthy())
         }
-        Show::Check { strict, files, pre, .. } => {
+        ShowCommand::Check { strict, files, pre, .. } => {
             let report = if *pre {
-                check::before_install(&view)
+                check::check_before_install(&view)
             } else if files.is_empty() {
-                check::check(&view)
+                check::check_cluster(&view)
             } else {
-                check::of_files(&view, &Files::from_documents(&Documents::read(files)?), namespace)
+                check::check_manifests(
+                    &view,
+                    &CheckedManifests::from_documents(&InputFiles::from_paths(files)?),
+                    namespace,
+                )
             };
-            (shown(common, &report)?, report.is_well(*strict))
+            (render_report(global, &report)?, report.is_healthy(*strict))
         }
-        Show::Events { what, since } => {
-            let events = events::events(&view, what.as_deref(), namespace, seconds(since))?;
-            (shown(common, &events)?, true)
+        ShowCommand::Events { what, since } => {
+            let events = events::list_events(&view, what.as_deref(), namespace, seconds(since))?;
+            (render_report(global, &events)?, true)
         }
-        Show::History { what, since } => {
-            let history = history::history(&view, what.as_deref(), namespace, seconds(since));
-            (shown(common, &history)?, true)
+        ShowCommand::History { what, since } => {
+            let history = history::list_history(&view, what.as_deref(), namespace, seconds(since));
+            (render_report(global, &history)?, true)
         }
-        Show::Pin { all_namespaces } => {
+        ShowCommand::Pin { all_namespaces } => {
             let namespace = (!all_namespaces).then_some(namespace);
-            (shown(common, &pin::pin(&view, namespace))?, true)
+            (render_report(global, &pin::pin_addresses(&view, namespace))?, true)
         }
-        Show::Bgp {
+        ShowCommand::Bgp {
             node,
             check,
-            what: Some(Bgp::Routes),
+            what: Some(BgpCommand::Routes),
         } => {
-            let routes = bgp::routes(&view, node.as_deref());
-            (shown(common, &routes)?, !check || routes.are_well())
+            let routes = bgp::list_routes(&view, node.as_deref());
+            (render_report(global, &routes)?, !check || routes.is_healthy())
         }
-        Show::Bgp { node, check, .. } => {
-            let sessions = bgp::sessions(&view, node.as_deref());
-            (shown(common, &sessions)?, !check || sessions.are_well())
+        ShowCommand::Bgp { node, check, .. } => {
+            let sessions = bgp::list_sessions(&view, node.as_deref());
+            (render_report(global, &sessions)?, !check || sessions.is_healthy())
         }
-        Show::Version => (shown(common, &version::version(&view))?, true),
+        ShowCommand::Version => (render_report(global, &version::collect_versions(&view))?, true),
     };
-    Ok((text, Outcome::of(is_well)))
+    Ok((text, CommandOutcome::from_health(is_healthy)))
 }
 
-/// Reads objects of other load balancers, from files or from the cluster, and shows what they become.
-async fn import(common: &Common, options: &cli::ImportArgs) -> Result<Outcome> {
+/// Reads objects of other load balancers, from files or from the cluster, and prints their conversion.
+async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result<CommandOutcome> {
     let files = if options.files.is_empty() {
         None
     } else {
-        Some(Documents::read(&options.files)?)
+        Some(InputFiles::from_paths(&options.files)?)
     };
+
     // Files alone need no cluster.
-    let there = if files.is_some() && options.dry_run.is_none() {
-        read::Objects {
-            namespace: NAMESPACE.to_owned(),
-            ..read::Objects::default()
+    let sources = if files.is_some() && options.dry_run.is_none() {
+        read::ImportSources {
+            namespace: DEFAULT_NAMESPACE.to_owned(),
+            ..read::ImportSources::default()
         }
     } else {
-        let session = ClusterSession::open(common).await?;
-        Box::pin(read::others_objects(&session.client)).await?
+        let session = ClusterSession::open(global).await?;
+        Box::pin(read::read_import_sources(&session.client)).await?
     };
-    for what in &there.unasked {
-        tell(format!("? not asked: {}: {}", what.what, what.why));
+    for failed in &sources.failed_reads {
+        print_stderr(format!("? not asked: {}: {}", failed.resource, failed.reason));
     }
-    let to = import::Options {
-        peers: options.from.clone(),
-        namespace: common.install_namespace.clone().unwrap_or(there.namespace),
+
+    let import_options = import::ImportOptions {
+        balancers: options.from.clone(),
+        namespace: global.install_namespace.clone().unwrap_or(sources.namespace),
         subnets: options.subnets.clone(),
-        is_loose: options.no_pin,
+        skips_pinning: options.no_pin,
     };
-    let mut found = match &files {
-        Some(files) => import::import_files(files, &to),
-        None => import::import(&there.objects, &to),
+    let mut conversion = match &files {
+        Some(files) => import::import_files(files, &import_options),
+        None => import::import_objects(&sources.objects, &import_options),
     };
     if options.without_services {
-        found.services.clear();
+        conversion.services.clear();
     }
-    let imported = verb::import::imported(&found);
-    if imported.is_empty() {
+
+    let report = commands::import::build_report(&conversion);
+    if report.is_empty() {
         let hint = if files.is_some() {
             " in the files. Objects need apiVersion and kind; render charts first"
         } else {
@@ -342,213 +361,234 @@ async fn import(common: &Common, options: &cli::ImportArgs) -> Result<Outcome> {
         };
         bail!("there is nothing of MetalLB, kube-vip, Cilium's LB-IPAM, K3s' servicelb or PureLB's BGP{hint}");
     }
-    for remark in imported.remarks() {
-        tell(remark);
+    for remark in report.remarks() {
+        print_stderr(remark);
     }
+
     let text = if options.dry_run.is_some() {
-        shown(common, &verb::import::difference(&imported, &there.objects))?
+        render_report(global, &commands::import::diff_with_cluster(&report, &sources.objects))?
     } else if options.commands {
-        imported.commands()
+        report.annotate_script()
     } else if options.values {
-        let values = imported.values();
+        let values = report.chart_values();
         values.context("there is no BGP session that the chart has values for")?
     } else {
-        shown(common, &imported)?
+        render_report(global, &report)?
     };
-    print(&text)?;
+    print_stdout(&text)?;
 
-    if options.values && found.groups.iter().any(|group| group.spec.routes.is_some()) {
-        tell(
+    if options.values && conversion.groups.iter().any(|group| group.spec.routes.is_some()) {
+        print_stderr(
             "The values have only the sessions. For the attributes of routes, apply the ServiceGroups that import prints without --values",
         );
     }
-    if let Some(hint) = imported.services_hint().filter(|_| !options.commands) {
-        tell(hint);
+    if let Some(hint) = report.services_hint().filter(|_| !options.commands) {
+        print_stderr(hint);
     }
-    if let Some(failure) = &found.failure {
-        tell(format!("The result is incomplete. The first cause: {failure}"));
+    if let Some(failure) = &conversion.failure {
+        print_stderr(format!("The result is incomplete. The first cause: {failure}"));
     }
-    Ok(Outcome::of(found.failure.is_none()))
+    Ok(CommandOutcome::from_health(conversion.failure.is_none()))
 }
 
 /// Moves Services from another load balancer to this one.
-async fn move_services(session: &ClusterSession<'_>, options: &cli::MoveArgs) -> Result<Outcome> {
+async fn run_move(session: &ClusterSession<'_>, options: &cli::MoveArgs) -> Result<CommandOutcome> {
     let cli::MoveArgs {
         services,
         dry_run,
         yes,
         timeout,
     } = options;
+
     let client = &session.client;
     if !dry_run {
-        for key in mover::finish(client).await? {
-            tell(format!("{key}: finished the move that an earlier call had started"));
+        for key in migration::resume_interrupted(client).await? {
+            print_stderr(format!("{key}: finished the move that an earlier call had started"));
         }
     }
-    let others = Box::pin(read::others_objects(client)).await?;
-    let cluster = session.read(Wanted::default()).await?;
-    let view = View::of(&cluster);
-    if !finding::lease(&cluster).is_some_and(|(.., is_alive)| is_alive) {
+
+    let sources = Box::pin(read::read_import_sources(client)).await?;
+    let cluster = session.read_snapshot(ReadOptions::default()).await?;
+    let view = ClusterView::new(&cluster);
+    if !finding::lease_state(&cluster).is_some_and(|(.., is_alive)| is_alive) {
         bail!("no allocator is active, so no Service can be taken over. kubectl purelb check says why");
     }
-    let key = |word: &String| {
-        let (namespace, name) = word.split_once('/').unwrap_or((&session.namespace, word));
-        match cluster.service(namespace, name) {
+
+    let find_key = |name: &String| {
+        let (namespace, name) = name.split_once('/').unwrap_or((&session.namespace, name));
+        match cluster.find_service(namespace, name) {
             Some(service) => Ok(ServiceKey::of(service)),
             None => Err(anyhow!("there is no Service {namespace}/{name}")),
         }
     };
-    let wanted = services.iter().map(key).collect::<Result<_>>()?;
-    let plan = moving::plan(&view, &others.objects, &wanted);
-    for line in plan.text().lines() {
-        tell(line);
+    let selected = services.iter().map(find_key).collect::<Result<_>>()?;
+    let plan = move_plan::plan_move(&view, &sources.objects, &selected);
+
+    for line in plan.describe().lines() {
+        print_stderr(line);
     }
     if plan.steps.is_empty() || *dry_run {
-        tell(format!("{} to do", count(plan.steps.len(), "step")));
-        return Ok(Outcome::of(plan.left.is_empty()));
+        print_stderr(format!("{} to do", pluralize(plan.steps.len(), "step")));
+        return Ok(CommandOutcome::from_health(plan.skipped.is_empty()));
     }
+
     if !yes {
         if !std::io::stdin().is_terminal() {
             bail!("standard input is no terminal: pass --yes to confirm");
         }
-        tell("Start? Ctrl-C stops after the current Service; the same command continues. [y/N]");
+        print_stderr("Start? Ctrl-C stops after the current Service; the same command continues. [y/N]");
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;
         if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-            tell("nothing was changed");
-            return Ok(Outcome::Well);
+            print_stderr("nothing was changed");
+            return Ok(CommandOutcome::Healthy);
         }
     }
-    let moves = mover::run(client, &plan, *timeout, session.common.output).await;
-    print(&shown(session.common, &moves)?)?;
-    Ok(Outcome::of(moves.problem.is_none()))
+
+    let moves = migration::execute_plan(client, &plan, *timeout, session.global.output).await;
+    print_stdout(&render_report(session.global, &moves)?)?;
+    Ok(CommandOutcome::from_health(moves.problem.is_none()))
 }
 
 /// Drains a node, and waits until it has no address.
-async fn drain(session: &ClusterSession<'_>, word: &str, force: bool, patience: Duration) -> Result<Outcome> {
-    let cluster = session.read(Wanted::default()).await?;
-    let view = View::of(&cluster);
-    let node = nodes::find(&view, word)?.to_owned();
-    drain::check(&view, &node)?;
-    let lost = nodes::drain(&view, &node)?.lost();
+async fn run_drain(session: &ClusterSession<'_>, name: &str, force: bool, timeout: Duration) -> Result<CommandOutcome> {
+    let cluster = session.read_snapshot(ReadOptions::default()).await?;
+    let view = ClusterView::new(&cluster);
+    let node = nodes::find_node(&view, name)?.to_owned();
+    drain::ensure_drainable(&view, &node)?;
+
+    let lost = nodes::simulate_drain(&view, &node)?.lost_addresses();
     if !lost.is_empty() && !force {
         bail!(
             "no other node can announce {}, so nothing was changed. --force drains {node} anyway",
             lost.join(", ")
         );
     }
-    let had = drain::held(&view, &node).unwrap_or_default();
-    let began = Instant::now();
-    read::label(&session.client, &node, drain::LABEL, true).await?;
+
+    let vips_before = drain::announced_count(&view, &node).unwrap_or_default();
+    let started = Instant::now();
+    read::set_node_label(&session.client, &node, drain::EXCLUDE_LABEL, true).await?;
+
     loop {
-        let cluster = session.read(Wanted::default()).await?;
-        let has = drain::held(&View::of(&cluster), &node).unwrap_or_default();
-        if has == 0 || began.elapsed() >= patience {
-            let drained = drain::Drained::new(&node, true, (had, has), began.elapsed());
-            print(&shown(session.common, &drained)?)?;
-            return Ok(Outcome::of(drained.is_well()));
+        let cluster = session.read_snapshot(ReadOptions::default()).await?;
+        let vips_left = drain::announced_count(&ClusterView::new(&cluster), &node).unwrap_or_default();
+        if vips_left == 0 || started.elapsed() >= timeout {
+            let drained = drain::DrainReport::new(&node, true, (vips_before, vips_left), started.elapsed());
+            print_stdout(&render_report(session.global, &drained)?)?;
+            return Ok(CommandOutcome::from_health(drained.is_complete()));
         }
-        sleep(EVERY / 8).await;
+        sleep(REFRESH_INTERVAL / 8).await;
     }
 }
 
-async fn undrain(session: &ClusterSession<'_>, word: &str) -> Result<Outcome> {
-    let cluster = session.read(Wanted::default()).await?;
-    let view = View::of(&cluster);
-    let node = nodes::find(&view, word)?;
-    read::label(&session.client, node, drain::LABEL, false).await?;
-    let drained = drain::Drained::new(node, false, (0, 0), Duration::ZERO);
-    print(&shown(session.common, &drained)?)?;
-    Ok(Outcome::Well)
+async fn run_undrain(session: &ClusterSession<'_>, name: &str) -> Result<CommandOutcome> {
+    let cluster = session.read_snapshot(ReadOptions::default()).await?;
+    let view = ClusterView::new(&cluster);
+    let node = nodes::find_node(&view, name)?;
+    read::set_node_label(&session.client, node, drain::EXCLUDE_LABEL, false).await?;
+    let drained = drain::DrainReport::new(node, false, (0, 0), Duration::ZERO);
+    print_stdout(&render_report(session.global, &drained)?)?;
+    Ok(CommandOutcome::Healthy)
 }
 
-/// Shows what the programs log.
-async fn logs(session: &ClusterSession<'_>, options: cli::LogsArgs) -> Result<Outcome> {
-    let cli::LogsArgs { what, follow, since } = options;
-    let cluster = session.read(Wanted::default()).await?;
-    let words = what
+async fn run_logs(session: &ClusterSession<'_>, options: cli::LogsArgs) -> Result<CommandOutcome> {
+    let cli::LogsArgs {
+        what: target,
+        follow,
+        since,
+    } = options;
+    let cluster = session.read_snapshot(ReadOptions::default()).await?;
+
+    let search_terms = target
         .as_ref()
-        .map(|what| logs::words(&View::of(&cluster), what, &session.namespace));
-    let options = logs::Options {
-        words: words.transpose()?.unwrap_or_default(),
+        .map(|target| logs::search_terms(&ClusterView::new(&cluster), target, &session.namespace));
+    let options = logs::LogOptions {
+        terms: search_terms.transpose()?.unwrap_or_default(),
         follow,
         since,
     };
-    for what in Box::pin(logs::run(&session.client, &cluster.pods, &options, print)).await? {
-        tell(format!("? not asked: {what}"));
+
+    for failure in Box::pin(logs::print_logs(&session.client, &cluster.pods, &options, print_stdout)).await? {
+        print_stderr(format!("? not asked: {failure}"));
     }
-    Ok(Outcome::Well)
+    Ok(CommandOutcome::Healthy)
 }
 
 /// Writes a cluster's objects, state and logs into an archive.
-async fn report(session: &ClusterSession<'_>, file: Option<&Path>) -> Result<Outcome> {
-    let wanted = Wanted {
+async fn run_support_bundle(session: &ClusterSession<'_>, file: Option<&Path>) -> Result<CommandOutcome> {
+    let extras = ReadOptions {
         events: true,
         history: true,
-        others: true,
-        programs: true,
+        foreign_balancers: true,
+        program_states: true,
     };
-    let cluster = session.read(wanted).await?;
-    let mut files = report::files(&View::of(&cluster), &session.namespace)?;
-    files.extend(report::logs(&session.client, &cluster.pods).await);
+    let cluster = session.read_snapshot(extras).await?;
+    let mut files = support_bundle::collect_files(&ClusterView::new(&cluster), &session.namespace)?;
+    files.extend(support_bundle::collect_logs(&session.client, &cluster.pods).await);
+
     let name = format!("purelb-report-{}", cluster.now.strftime("%Y%m%dT%H%M%SZ"));
     let seconds = u64::try_from(cluster.now.as_second()).unwrap_or_default();
     if file.is_some_and(|file| file.as_os_str() == "-") {
-        report::write(&files, &name, seconds, std::io::stdout().lock())?;
-        return Ok(Outcome::Well);
+        support_bundle::write_archive(&files, &name, seconds, std::io::stdout().lock())?;
+        return Ok(CommandOutcome::Healthy);
     }
+
     let path = file.map_or_else(|| PathBuf::from(format!("{name}.tar.gz")), Path::to_owned);
-    report::write(&files, &name, seconds, report::create(&path)?)?;
-    print(&format!("{}\n", path.display()))?;
-    tell("The report contains names of Services, nodes and addresses, but no Secrets. Read it before you share it.");
-    Ok(Outcome::Well)
+    support_bundle::write_archive(&files, &name, seconds, support_bundle::create_archive_file(&path)?)?;
+    print_stdout(&format!("{}\n", path.display()))?;
+    print_stderr(
+        "The report contains names of Services, nodes and addresses, but no Secrets. Read it before you share it.",
+    );
+    Ok(CommandOutcome::Healthy)
 }
 
 /// Serves the page until it is interrupted.
-async fn page(client: Client, start: ui::Start, is_opened: bool) -> Result<Outcome> {
-    // The browser's way to the page, for as long as this runs.
-    let mut opened = None;
-    let announce = |url: &str| {
-        print(&format!("{url}\n"))?;
-        tell("Everybody with this URL can see what you can read. Ctrl-C stops the server.");
-        if is_opened {
-            match ui::open(url) {
-                Ok(redirect) => opened = Some(redirect),
-                Err(error) => tell(format!("cannot open a browser: {error:#}")),
+async fn run_ui(client: Client, options: ui::DashboardOptions, opens_browser: bool) -> Result<CommandOutcome> {
+    // The redirect file has to exist while the server runs.
+    let mut redirect_file = None;
+    let print_url = |url: &str| {
+        print_stdout(&format!("{url}\n"))?;
+        print_stderr("Everybody with this URL can see what you can read. Ctrl-C stops the server.");
+        if opens_browser {
+            match ui::open_browser(url) {
+                Ok(redirect) => redirect_file = Some(redirect),
+                Err(error) => print_stderr(format!("cannot open a browser: {error:#}")),
             }
         }
         Ok(())
     };
+
     tokio::select! {
-        ended = ui::run(client, start, announce) => ended.map(|()| Outcome::Well),
-        _ = tokio::signal::ctrl_c() => Ok(Outcome::Well),
+        result = ui::run_dashboard(client, options, print_url) => result.map(|()| CommandOutcome::Healthy),
+        _ = tokio::signal::ctrl_c() => Ok(CommandOutcome::Healthy),
     }
 }
 
 /// Reads the cluster until it has no problem, or the time is up.
-async fn wait(session: &ClusterSession<'_>, patience: Duration) -> Result<Outcome> {
-    let deadline = Instant::now() + patience;
-    let mut said = String::new();
+async fn wait_until_settled(session: &ClusterSession<'_>, timeout: Duration) -> Result<CommandOutcome> {
+    let deadline = Instant::now() + timeout;
+    let mut last_problem = String::new();
     loop {
-        let cluster = session.read(Wanted::default()).await;
-        let trouble = match &cluster {
-            Ok(cluster) if cluster.has_kinds => {
-                let status = status::status(&View::of(cluster));
+        let cluster = session.read_snapshot(ReadOptions::default()).await;
+        let problem = match &cluster {
+            Ok(cluster) if cluster.has_crds => {
+                let status = status::summarize_cluster(&ClusterView::new(cluster));
                 if status.is_settled() || Instant::now() >= deadline {
-                    print(&shown(session.common, &status)?)?;
-                    return Ok(Outcome::of(status.is_settled()));
+                    print_stdout(&render_report(session.global, &status)?)?;
+                    return Ok(CommandOutcome::from_health(status.is_settled()));
                 }
-                status.trouble()
+                status.describe_problem()
             }
             Ok(_) if Instant::now() >= deadline => bail!("the API server has no ServiceGroups: nothing is installed"),
             Ok(_) => "the API server has no ServiceGroups yet".to_owned(),
-            Err(_) if Instant::now() >= deadline => return cluster.map(|_| Outcome::Findings),
+            Err(_) if Instant::now() >= deadline => return cluster.map(|_| CommandOutcome::ProblemsFound),
             Err(error) => format!("{error:#}"),
         };
-        if trouble != said {
-            tell(format!("waiting: {trouble}"));
-            said = trouble;
+
+        if problem != last_problem {
+            print_stderr(format!("waiting: {problem}"));
+            last_problem = problem;
         }
-        sleep(EVERY.min(deadline.saturating_duration_since(Instant::now()))).await;
+        sleep(REFRESH_INTERVAL.min(deadline.saturating_duration_since(Instant::now()))).await;
     }
 }

@@ -22,7 +22,7 @@ pub struct KindSchema {
 
 /// Result of a validation.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Violations {
+pub struct SchemaViolations {
     /// Reasons why the API server rejects the object.
     pub errors: Vec<String>,
     /// Rules that could not be evaluated.
@@ -34,12 +34,12 @@ pub static SCHEMAS: LazyLock<Vec<KindSchema>> = LazyLock::new(|| {
     let embedded = |text| serde_saphyr::from_str::<Value>(text).unwrap_or_default();
     let metadata = embedded(include_str!("schema/metadata.yaml"));
 
-    let mut of_service = metadata.clone();
-    if let Some(name) = of_service.pointer_mut("/properties/name") {
+    let mut service_metadata = metadata.clone();
+    if let Some(name) = service_metadata.pointer_mut("/properties/name") {
         *name = json!({"type": "string", "maxLength": 63, "pattern": "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"});
     }
     let service = embedded(include_str!("schema/service.yaml"));
-    let mut schemas = vec![KindSchema::new("v1".to_owned(), "Service", service, of_service)];
+    let mut schemas = vec![KindSchema::new("v1".to_owned(), "Service", service, service_metadata)];
 
     for (_, definition) in crds::manifest::definitions() {
         let spec = definition.spec;
@@ -67,15 +67,15 @@ impl KindSchema {
     }
 
     /// The schema for the `apiVersion` and `kind` of an object.
-    pub fn of(object: &Value) -> Option<&'static Self> {
+    pub fn for_object(object: &Value) -> Option<&'static Self> {
         let (version, kind) = (object.get("apiVersion")?, object.get("kind")?);
         SCHEMAS
             .iter()
-            .find(|known| known.api_version == *version && known.kind == *kind)
+            .find(|schema| schema.api_version == *version && schema.kind == *kind)
     }
 
     /// The object as the API server stores it: without null fields and status, and with defaults.
-    pub fn stored(&self, object: &Value) -> Value {
+    pub fn with_defaults(&self, object: &Value) -> Value {
         let mut object = without_nulls(object);
         if let Some(fields) = object.as_object_mut() {
             fields.remove("status");
@@ -87,13 +87,13 @@ impl KindSchema {
     /// Checks names, types and limits of the fields.
     pub fn check_fields(&self, object: &Value) -> Vec<String> {
         let mut errors = Vec::new();
-        check_value(&self.schema, &self.stored(object), "", &mut errors);
+        check_value(&self.schema, &self.with_defaults(object), "", &mut errors);
         errors
     }
 
     /// Checks the fields, and the rules if the fields are valid.
-    pub fn validate(&self, object: &Value) -> Violations {
-        let mut violations = Violations {
+    pub fn validate(&self, object: &Value) -> SchemaViolations {
+        let mut violations = SchemaViolations {
             errors: self.check_fields(object),
             unchecked: Vec::new(),
         };
@@ -101,7 +101,7 @@ impl KindSchema {
             return violations;
         }
 
-        let failed = Validator::new().validate(&self.schema, &self.stored(object), None);
+        let failed = Validator::new().validate(&self.schema, &self.with_defaults(object), None);
         for rule in failed.err().iter().flat_map(|rules| rules.iter()) {
             let path = if rule.field_path.is_empty() {
                 "the object"
@@ -122,11 +122,8 @@ impl KindSchema {
 
 /// Whether `written` is `name`, or differs from it by case, separators or one letter.
 pub(crate) fn is_misspelling(written: &str, name: &str) -> bool {
-    let letters = |text: &str| {
-        text.to_lowercase()
-            .replace(|letter: char| !letter.is_alphanumeric(), "")
-    };
-    strsim::damerau_levenshtein(&letters(written), &letters(name)) <= 1
+    let normalize = |text: &str| text.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
+    strsim::damerau_levenshtein(&normalize(written), &normalize(name)) <= 1
 }
 
 fn without_nulls(value: &Value) -> Value {
@@ -160,7 +157,7 @@ fn check_value(schema: &Value, value: &Value, path: &str, errors: &mut Vec<Strin
 }
 
 fn check_object(schema: &Value, fields: &Map<String, Value>, path: &str, errors: &mut Vec<String>) {
-    let path_of = |key: &str| {
+    let child_path = |key: &str| {
         if path.is_empty() {
             key.to_owned()
         } else {
@@ -168,24 +165,24 @@ fn check_object(schema: &Value, fields: &Map<String, Value>, path: &str, errors:
         }
     };
     let properties = schema.get("properties").and_then(Value::as_object);
-    let is_open = schema.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(true));
+    let allows_unknown = schema.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(true));
 
     for (key, value) in fields {
         if let Some(names) = schema.get("propertyNames") {
             check_value(
                 names,
                 &key.as_str().into(),
-                &format!("the key of {}", path_of(key)),
+                &format!("the key of {}", child_path(key)),
                 errors,
             );
         }
         let known = properties.and_then(|properties| properties.get(key));
         if let Some(schema) = known.or_else(|| schema.get("additionalProperties")) {
-            check_value(schema, value, &path_of(key), errors);
-        } else if !is_open {
+            check_value(schema, value, &child_path(key), errors);
+        } else if !allows_unknown {
             let similar = properties.and_then(|known| known.keys().find(|known| is_misspelling(key, known)));
             let hint = similar.map(|known| format!(": write {known}")).unwrap_or_default();
-            errors.push(format!("unknown field {}{hint}", path_of(key)));
+            errors.push(format!("unknown field {}{hint}", child_path(key)));
         }
     }
 
@@ -193,13 +190,13 @@ fn check_object(schema: &Value, fields: &Map<String, Value>, path: &str, errors:
     let missing = required
         .filter_map(Value::as_str)
         .filter(|key| !fields.contains_key(*key));
-    errors.extend(missing.map(|key| format!("{} is missing", path_of(key))));
+    errors.extend(missing.map(|key| format!("{} is missing", child_path(key))));
 }
 
 /// The requirement that the type of a value does not meet, such as `be a list`.
 fn wrong_type(schema: &Value, value: &Value) -> Option<String> {
     let is_integer = value.is_i64() || value.is_u64();
-    let (is_right, expected) = match schema.get("type").and_then(Value::as_str) {
+    let (matches_type, expected) = match schema.get("type").and_then(Value::as_str) {
         Some("array") => (value.is_array(), "a list"),
         Some("boolean") => (value.is_boolean(), "true or false, without quotes"),
         Some("integer") => (is_integer, "a whole number, without quotes"),
@@ -211,7 +208,7 @@ fn wrong_type(schema: &Value, value: &Value) -> Option<String> {
         }
         _ => return None,
     };
-    (!is_right).then(|| format!("be {expected}"))
+    (!matches_type).then(|| format!("be {expected}"))
 }
 
 /// The first limit that a value of the right type exceeds, such as `be at most 255`.
@@ -232,7 +229,7 @@ fn exceeded_limit(schema: &Value, value: &Value) -> Option<String> {
         return Some(format!("match {pattern}"));
     }
 
-    let (size, [least, most], verb, unit) = match value {
+    let (size, [min_key, max_key], verb, unit) = match value {
         Value::Number(_) => (value.clone(), ["minimum", "maximum"], "be", ""),
         Value::String(text) => (
             text.chars().count().into(),
@@ -250,16 +247,18 @@ fn exceeded_limit(schema: &Value, value: &Value) -> Option<String> {
         Value::Null | Value::Bool(_) => return None,
     };
     let (size, limit) = (size.as_f64()?, |key| schema.get(key).and_then(Value::as_f64));
-    let too_small = limit(least).filter(|limit| size < *limit).map(|limit| ("least", limit));
-    let (bound, limit) = too_small.or_else(|| Some(("most", limit(most).filter(|limit| size > *limit)?)))?;
+    let too_small = limit(min_key)
+        .filter(|limit| size < *limit)
+        .map(|limit| ("least", limit));
+    let (bound, limit) = too_small.or_else(|| Some(("most", limit(max_key).filter(|limit| size > *limit)?)))?;
     Some(format!("{verb} at {bound} {limit}{unit}"))
 }
 
 fn matches_pattern(pattern: &str, text: &str) -> bool {
     thread_local! {
-        static COMPILED: RefCell<BTreeMap<String, Option<Regex>>> = RefCell::default();
+        static REGEX_CACHE: RefCell<BTreeMap<String, Option<Regex>>> = RefCell::default();
     }
-    COMPILED.with_borrow_mut(|compiled| {
+    REGEX_CACHE.with_borrow_mut(|compiled| {
         let regex = compiled
             .entry(pattern.to_owned())
             .or_insert_with(|| Regex::new(pattern).ok());

@@ -1,7 +1,7 @@
-//! `top`: the page of `ui` on a whole terminal.
+//! `top`: the dashboard in a terminal.
 //!
-//! [`Top`] is a value: it takes in pages and keys, says what is asked for, and draws itself. [`run`] has the terminal, the clock and the
-//! connection.
+//! [`TopScreen`] is a plain value: it takes data and keys, returns actions, and draws itself. [`run_top`] owns the
+//! terminal, the clock and the connection.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -19,164 +19,166 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 use tokio::sync::mpsc;
 
+use crate::commands::vips::VipRow as Vip;
+use crate::commands::{explain, nodes};
+use crate::dashboard::{self, DashboardData};
+use crate::dashboard_server::SnapshotCache;
 use crate::finding::Severity;
-use crate::page::{self, Page};
-use crate::render::{Ink, Report, age, bar, count};
-use crate::serve::Desk;
-use crate::ui::{self, Start};
-use crate::verb::vips::Row as Vip;
-use crate::verb::{explain, nodes};
-use crate::view::View;
+use crate::render::{Report, TextStyle, format_age, pluralize, usage_bar};
+use crate::ui::{self, DashboardOptions};
+use crate::view::ClusterView;
 
-/// Lines of what is wrong, of moves, and of groups at most.
-const MOST_LINES: usize = 5;
+/// For the findings, the moves and the groups.
+const MAX_SECTION_LINES: usize = 5;
 
-/// Action of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Asked {
-    /// All about a Service or an address.
+pub enum KeyAction {
     Explain(String),
     /// Simulates the loss of a node.
-    Drain(String),
-    /// The end.
+    SimulateDrain(String),
     Quit,
 }
 
 /// State of the screen.
 #[derive(Debug, Default)]
-pub struct Top {
-    page: Option<Page>,
-    /// Why what is shown is not newer.
-    trouble: Option<String>,
+pub struct TopScreen {
+    data: Option<DashboardData>,
+    /// Why the last read failed.
+    error: Option<String>,
     filter: String,
     is_typing: bool,
-    /// The row that is chosen, by what names it.
-    chosen: Option<String>,
+    /// The name of the selected row.
+    selected: Option<String>,
     table: TableState,
-    answer: Option<Answer>,
+    popup: Option<TextPopup>,
 }
 
-/// A text in front of everything.
 #[derive(Debug)]
-struct Answer {
+struct TextPopup {
     title: String,
     text: String,
     scroll: u16,
 }
 
 /// Name of a row: its address, or the Service that has none.
-fn name(vip: &Vip) -> String {
+fn row_name(vip: &Vip) -> String {
     vip.address
         .map(|ip| ip.to_string())
         .or_else(|| vip.services.first().cloned())
         .unwrap_or_default()
 }
 
-impl Top {
-    /// Shows another page.
-    pub fn show(&mut self, page: Page) {
-        self.page = Some(page);
-        self.trouble = None;
+impl TopScreen {
+    pub fn set_data(&mut self, data: DashboardData) {
+        self.data = Some(data);
+        self.error = None;
     }
 
-    /// Says why there is none.
-    pub fn fail(&mut self, why: String) {
-        self.trouble = Some(why);
+    pub fn set_error(&mut self, reason: String) {
+        self.error = Some(reason);
     }
 
-    /// Shows an answer.
-    pub fn answer(&mut self, title: &str, text: String) {
-        self.answer = Some(Answer {
+    pub fn show_popup(&mut self, title: &str, text: String) {
+        self.popup = Some(TextPopup {
             title: title.to_owned(),
             text,
             scroll: 0,
         });
     }
 
-    /// The addresses that fit the filter.
-    fn rows(&self) -> Vec<&Vip> {
+    fn filtered_rows(&self) -> Vec<&Vip> {
         let filter = self.filter.to_lowercase();
-        let fits = |vip: &&Vip| {
+        let matches_filter = |vip: &&Vip| {
             let texts = [&vip.group, &vip.owner, &vip.standby];
             let texts = texts.into_iter().flatten().chain(&vip.services);
             let mut texts = texts.map(|text| text.to_lowercase());
-            filter.is_empty() || name(vip).contains(&filter) || texts.any(|text| text.contains(&filter))
+            filter.is_empty() || row_name(vip).contains(&filter) || texts.any(|text| text.contains(&filter))
         };
-        self.page.iter().flat_map(|page| &page.vips).filter(fits).collect()
+        self.data
+            .iter()
+            .flat_map(|data| &data.vips)
+            .filter(matches_filter)
+            .collect()
     }
 
-    /// The place of the row that is chosen; the first where that one is gone.
-    fn place(&self, rows: &[&Vip]) -> usize {
-        let chosen = self.chosen.as_ref();
-        let place = rows.iter().position(|vip| Some(&name(vip)) == chosen);
-        place.unwrap_or_default()
+    /// The index of the selected row; 0 if that row is gone.
+    fn selected_index(&self, rows: &[&Vip]) -> usize {
+        let selected = self.selected.as_ref();
+        let index = rows.iter().position(|vip| Some(&row_name(vip)) == selected);
+        index.unwrap_or_default()
     }
 
-    fn choose(&mut self, by: isize) {
-        let rows = self.rows();
-        let place = self.place(&rows).saturating_add_signed(by);
-        let chosen = rows.get(place.min(rows.len().saturating_sub(1))).map(|vip| name(vip));
-        self.chosen = chosen;
+    fn move_selection(&mut self, offset: isize) {
+        let rows = self.filtered_rows();
+        let index = self.selected_index(&rows).saturating_add_signed(offset);
+        let selected = rows
+            .get(index.min(rows.len().saturating_sub(1)))
+            .map(|vip| row_name(vip));
+        self.selected = selected;
     }
 
-    /// Takes in a key.
-    pub fn key(&mut self, key: KeyEvent) -> Option<Asked> {
-        if key.kind == KeyEventKind::Release {
+    pub fn handle_key(&mut self, handle_key: KeyEvent) -> Option<KeyAction> {
+        if handle_key.kind == KeyEventKind::Release {
             return None;
         }
-        if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
-            return Some(Asked::Quit);
+        if handle_key.modifiers.contains(KeyModifiers::CONTROL) && handle_key.code == KeyCode::Char('c') {
+            return Some(KeyAction::Quit);
         }
-        if let Some(answer) = &mut self.answer {
-            match key.code {
-                KeyCode::Down | KeyCode::Char('j') => answer.scroll = answer.scroll.saturating_add(1),
-                KeyCode::Up | KeyCode::Char('k') => answer.scroll = answer.scroll.saturating_sub(1),
-                KeyCode::PageDown | KeyCode::Char(' ') => answer.scroll = answer.scroll.saturating_add(10),
-                KeyCode::PageUp => answer.scroll = answer.scroll.saturating_sub(10),
-                _ => self.answer = None,
+
+        if let Some(popup) = &mut self.popup {
+            match handle_key.code {
+                KeyCode::Down | KeyCode::Char('j') => popup.scroll = popup.scroll.saturating_add(1),
+                KeyCode::Up | KeyCode::Char('k') => popup.scroll = popup.scroll.saturating_sub(1),
+                KeyCode::PageDown | KeyCode::Char(' ') => popup.scroll = popup.scroll.saturating_add(10),
+                KeyCode::PageUp => popup.scroll = popup.scroll.saturating_sub(10),
+                _ => self.popup = None,
             }
             return None;
         }
+
         if self.is_typing {
-            match key.code {
+            match handle_key.code {
                 KeyCode::Enter => self.is_typing = false,
                 KeyCode::Esc => {
                     self.is_typing = false;
                     self.filter.clear();
                 }
                 KeyCode::Backspace => _ = self.filter.pop(),
-                KeyCode::Char(letter) => self.filter.push(letter),
+                KeyCode::Char(c) => self.filter.push(c),
                 _ => {}
             }
             return None;
         }
-        match key.code {
-            KeyCode::Char('q') => return Some(Asked::Quit),
+
+        match handle_key.code {
+            KeyCode::Char('q') => return Some(KeyAction::Quit),
             KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Esc => self.filter.clear(),
-            KeyCode::Down | KeyCode::Char('j') => self.choose(1),
-            KeyCode::Up | KeyCode::Char('k') => self.choose(-1),
-            KeyCode::PageDown => self.choose(10),
-            KeyCode::PageUp => self.choose(-10),
-            KeyCode::Home => self.choose(isize::MIN),
-            KeyCode::End => self.choose(isize::MAX),
+            KeyCode::Down | KeyCode::Char('j') => self.move_selection(1),
+            KeyCode::Up | KeyCode::Char('k') => self.move_selection(-1),
+            KeyCode::PageDown => self.move_selection(10),
+            KeyCode::PageUp => self.move_selection(-10),
+            KeyCode::Home => self.move_selection(isize::MIN),
+            KeyCode::End => self.move_selection(isize::MAX),
             KeyCode::Char('e') | KeyCode::Enter => {
-                let rows = self.rows();
-                return rows.get(self.place(&rows)).map(|vip| Asked::Explain(name(vip)));
+                let rows = self.filtered_rows();
+                return rows
+                    .get(self.selected_index(&rows))
+                    .map(|vip| KeyAction::Explain(row_name(vip)));
             }
             KeyCode::Char('d') => {
-                let rows = self.rows();
-                let owner = rows.get(self.place(&rows)).and_then(|vip| vip.owner.clone());
-                return owner.map(Asked::Drain);
+                let rows = self.filtered_rows();
+                let owner = rows.get(self.selected_index(&rows)).and_then(|vip| vip.owner.clone());
+                return owner.map(KeyAction::SimulateDrain);
             }
             _ => {}
         }
         None
     }
 
-    /// Draws all of it, without what others wrote to act on the terminal.
+    /// Draws the screen, without control characters from objects.
     pub fn draw(&mut self, frame: &mut Frame<'_>) {
-        self.fill(frame);
+        self.draw_sections(frame);
         for cell in &mut frame.buffer_mut().content {
             if let Cow::Owned(safe) = line(cell.symbol()) {
                 cell.set_symbol(&safe);
@@ -184,32 +186,42 @@ impl Top {
         }
     }
 
-    fn fill(&mut self, frame: &mut Frame<'_>) {
-        let Some(page) = &self.page else {
-            let text = self.trouble.as_deref().unwrap_or("reading the cluster…");
+    fn draw_sections(&mut self, frame: &mut Frame<'_>) {
+        let Some(data) = &self.data else {
+            let text = self.error.as_deref().unwrap_or("reading the cluster…");
             frame.render_widget(Paragraph::new(text), frame.area());
             return;
         };
-        let (found, groups, moved) = (found(page), groups(page), moved(page));
+
+        let (findings, groups, moves) = (finding_lines(data), group_lines(data), move_lines(data));
         let height = |lines: &[Line<'_>]| u16::try_from(lines.len()).unwrap_or(u16::MAX);
         let parts = [
             Constraint::Length(1),
-            Constraint::Length(height(&found)),
+            Constraint::Length(height(&findings)),
             Constraint::Min(3),
             Constraint::Length(height(&groups)),
-            Constraint::Length(height(&moved)),
+            Constraint::Length(height(&moves)),
             Constraint::Length(1),
         ];
-        let [head, needs, vips, full, below, foot] = Layout::vertical(parts).areas(frame.area());
-        let headline = match &self.trouble {
-            Some(why) => Line::styled(format!("as of {}: {why}", clock(page.time)), bad()),
-            None => headline(page),
+        let [
+            header_area,
+            findings_area,
+            vips_area,
+            groups_area,
+            moves_area,
+            footer_area,
+        ] = Layout::vertical(parts).areas(frame.area());
+
+        let headline = match &self.error {
+            Some(reason) => Line::styled(format!("as of {}: {reason}", format_time(data.time)), error_style()),
+            None => summary_line(data),
         };
-        frame.render_widget(Paragraph::new(headline), head);
-        frame.render_widget(Paragraph::new(found), needs);
-        frame.render_widget(Paragraph::new(groups), full);
-        frame.render_widget(Paragraph::new(moved), below);
-        let keys = if self.is_typing {
+        frame.render_widget(Paragraph::new(headline), header_area);
+        frame.render_widget(Paragraph::new(findings), findings_area);
+        frame.render_widget(Paragraph::new(groups), groups_area);
+        frame.render_widget(Paragraph::new(moves), moves_area);
+
+        let key_help = if self.is_typing {
             format!("/{}▏", self.filter)
         } else if self.filter.is_empty() {
             "/ filter  e explain  d simulate a drain  ↑↓ select  q quit".to_owned()
@@ -219,75 +231,80 @@ impl Top {
                 self.filter
             )
         };
-        frame.render_widget(Paragraph::new(Line::styled(keys, quiet())), foot);
-        let rows = self.rows();
+        frame.render_widget(Paragraph::new(Line::styled(key_help, dim_style())), footer_area);
+
+        let rows = self.filtered_rows();
         let mut state = self.table;
-        state.select((!rows.is_empty()).then(|| self.place(&rows)));
-        frame.render_stateful_widget(table(page, &rows), vips, &mut state);
+        state.select((!rows.is_empty()).then(|| self.selected_index(&rows)));
+        frame.render_stateful_widget(vip_table(data, &rows), vips_area, &mut state);
         self.table = state;
-        if let Some(answer) = &self.answer {
+
+        if let Some(popup) = &self.popup {
             let area = frame.area().inner(Margin::new(2, 1));
-            draw_answer(frame, area, answer);
+            draw_popup(frame, area, popup);
         }
     }
 }
 
-fn bad() -> Style {
+fn error_style() -> Style {
     Style::new().fg(Color::Red)
 }
 
-fn quiet() -> Style {
+fn dim_style() -> Style {
     Style::new().fg(Color::DarkGray)
 }
 
-fn clock(time: k8s_openapi::jiff::Timestamp) -> String {
+fn format_time(time: k8s_openapi::jiff::Timestamp) -> String {
     time.strftime("%H:%M:%S").to_string()
 }
 
-fn draw_answer(frame: &mut Frame<'_>, area: Rect, answer: &Answer) {
-    let block = Block::bordered().title(format!(" {} ", answer.title));
-    let text = Paragraph::new(answer.text.as_str())
+fn draw_popup(frame: &mut Frame<'_>, area: Rect, popup: &TextPopup) {
+    let block = Block::bordered().title(format!(" {} ", popup.title));
+    let text = Paragraph::new(popup.text.as_str())
         .block(block.title_bottom(" ↑↓ scroll, any other key closes "))
         .wrap(Wrap { trim: false })
-        .scroll((answer.scroll, 0));
+        .scroll((popup.scroll, 0));
     frame.render_widget(Clear, area);
     frame.render_widget(text, area);
 }
 
-fn headline(page: &Page) -> Line<'_> {
-    let header = &page.header;
-    let of = |is_well: bool, text: String| Span::styled(text, if is_well { Style::new() } else { bad() });
-    let decides = match &header.allocator {
-        Some(who) if header.allocator_alive => format!("{who} is active"),
+fn summary_line(data: &DashboardData) -> Line<'_> {
+    let header = &data.header;
+    let health_span =
+        |is_healthy: bool, text: String| Span::styled(text, if is_healthy { Style::new() } else { error_style() });
+    let leader_text = match &header.allocator {
+        Some(holder) if header.allocator_alive => format!("{holder} is active"),
         _ => "no allocator is active".to_owned(),
     };
     let addresses = format!(
         "{} of {} announced",
         header.announced,
-        count(header.addresses, "address")
+        pluralize(header.addresses, "address")
     );
+
     let mut spans = vec![
         Span::styled(
             format!("purelb {}", header.cluster),
             Style::new().add_modifier(Modifier::BOLD),
         ),
-        of(
+        health_span(
             header.agents >= header.agents_expected,
             format!("{}/{} agents", header.agents, header.agents_expected),
         ),
-        of(header.allocator_alive, decides),
-        of(header.announced >= header.addresses, addresses),
+        health_span(header.allocator_alive, leader_text),
+        health_span(header.announced >= header.addresses, addresses),
     ];
     if header.waiting > 0 {
-        spans.push(of(
+        spans.push(health_span(
             false,
-            format!("{} without address", count(header.waiting, "Service")),
+            format!("{} without address", pluralize(header.waiting, "Service")),
         ));
     }
-    spans.push(Span::styled(format!("{} UTC", clock(page.time)), quiet()));
+    spans.push(Span::styled(format!("{} UTC", format_time(data.time)), dim_style()));
+
     let mut line = Line::default();
-    for (number, span) in spans.into_iter().enumerate() {
-        if number > 0 {
+    for (index, span) in spans.into_iter().enumerate() {
+        if index > 0 {
             line.push_span(" · ");
         }
         line.push_span(span);
@@ -295,88 +312,100 @@ fn headline(page: &Page) -> Line<'_> {
     line
 }
 
-/// The first of what is wrong.
-fn found(page: &Page) -> Vec<Line<'_>> {
-    let mut lines: Vec<Line<'_>> = page
+/// The first findings.
+fn finding_lines(data: &DashboardData) -> Vec<Line<'_>> {
+    let mut lines: Vec<Line<'_>> = data
         .findings
         .iter()
-        .take(MOST_LINES)
+        .take(MAX_SECTION_LINES)
         .map(|finding| {
             let style = match finding.severity {
-                Severity::Error => bad(),
+                Severity::Error => error_style(),
                 Severity::Warning => Style::new().fg(Color::Yellow),
-                Severity::Note => quiet(),
+                Severity::Note => dim_style(),
             };
-            let sign = format!("{} {} ", finding.severity.sign(), finding.code);
+            let label = format!("{} {} ", finding.severity.symbol(), finding.code);
             Line::from(vec![
-                Span::styled(sign, style),
+                Span::styled(label, style),
                 Span::raw(format!("{}: {}", finding.object, finding.message)),
             ])
         })
         .collect();
-    let more = page.findings.len().saturating_sub(MOST_LINES) + page.left_out.findings;
+
+    let more = data.findings.len().saturating_sub(MAX_SECTION_LINES) + data.left_out.findings;
     if more > 0 {
-        lines.push(Line::styled(format!("{more} more: kubectl purelb check"), quiet()));
+        lines.push(Line::styled(format!("{more} more: kubectl purelb check"), dim_style()));
     }
     lines
 }
 
-fn groups(page: &Page) -> Vec<Line<'_>> {
-    let line = |group: &page::Group| {
-        let families = group.families.iter().map(|of| {
-            let size = of.free.map(|free| of.used.saturating_add(free));
-            let all = size.map_or_else(|| "many".to_owned(), |size| size.to_string());
-            format!("{} {}/{all}", bar(of.used, size.unwrap_or(u64::MAX)), of.used)
+fn group_lines(data: &DashboardData) -> Vec<Line<'_>> {
+    let line = |group: &dashboard::GroupCard| {
+        let families = group.families.iter().map(|usage| {
+            let size = usage.free.map(|free| usage.used.saturating_add(free));
+            let total = size.map_or_else(|| "many".to_owned(), |size| size.to_string());
+            format!(
+                "{} {}/{total}",
+                usage_bar(usage.used, size.unwrap_or(u64::MAX)),
+                usage.used
+            )
         });
         let families: Vec<String> = families.collect();
+
         let mut text = format!("{:<16} {}", group.name, families.join("  "));
         if group.waiting > 0 {
-            let _ = write!(text, "  {} without address", count(group.waiting, "Service"));
+            let _ = write!(text, "  {} without address", pluralize(group.waiting, "Service"));
         }
         if let Some(problem) = &group.problem {
             let _ = write!(text, "  {problem}");
         }
-        let is_well = group.waiting == 0 && group.problem.is_none();
-        Line::styled(text, if is_well { Style::new() } else { bad() })
+        let is_healthy = group.waiting == 0 && group.problem.is_none();
+        Line::styled(text, if is_healthy { Style::new() } else { error_style() })
     };
-    let mut all: Vec<&page::Group> = page.groups.iter().collect();
+
+    let mut sorted: Vec<&dashboard::GroupCard> = data.groups.iter().collect();
     // Groups that need attention come first.
-    all.sort_by_key(|group| group.waiting == 0 && group.problem.is_none());
-    all.into_iter().take(MOST_LINES).map(line).collect()
+    sorted.sort_by_key(|group| group.waiting == 0 && group.problem.is_none());
+    sorted.into_iter().take(MAX_SECTION_LINES).map(line).collect()
 }
 
-fn moved(page: &Page) -> Vec<Line<'_>> {
-    let moves = page.happened.iter().filter(|one| one.what == "moved").take(MOST_LINES);
-    let line = |one: &page::Happened| {
-        let gap = one
+fn move_lines(data: &DashboardData) -> Vec<Line<'_>> {
+    let moves = data
+        .happened
+        .iter()
+        .filter(|event| event.what == "moved")
+        .take(MAX_SECTION_LINES);
+    let line = |event: &dashboard::RecentEvent| {
+        let gap = event
             .milliseconds
             .map(|gap| format!(", {gap} ms away"))
             .unwrap_or_default();
         let text = format!(
             "{} {} {} → {}, {}{gap}",
-            clock(one.time),
-            one.address,
-            one.from.as_deref().unwrap_or("–"),
-            one.to.as_deref().unwrap_or("–"),
-            one.cause.as_deref().unwrap_or("moved"),
+            format_time(event.time),
+            event.address,
+            event.from.as_deref().unwrap_or("–"),
+            event.to.as_deref().unwrap_or("–"),
+            event.cause.as_deref().unwrap_or("moved"),
         );
-        Line::styled(text, quiet())
+        Line::styled(text, dim_style())
     };
     moves.map(line).collect()
 }
 
-fn table<'a>(page: &Page, rows: &[&'a Vip]) -> Table<'a> {
+fn vip_table<'a>(data: &DashboardData, rows: &[&'a Vip]) -> Table<'a> {
     let dash = |text: Option<&str>| text.unwrap_or("–").to_owned();
     let row = |vip: &&Vip| {
         let more = vip.services.len().saturating_sub(1) + vip.more_services.unwrap_or_default();
         let first = vip.services.first().cloned().unwrap_or_default();
         let service = if more > 0 { format!("{first} +{more}") } else { first };
         let owner = match vip.routed_by {
-            Some(nodes) => count(nodes, "node"),
+            Some(nodes) => pluralize(nodes, "node"),
             None => dash(vip.owner.as_deref()),
         };
         let since = vip.since.as_ref().and_then(|since| since.parse().ok());
-        let since = since.map(|since| age(page.time.duration_since(since).as_secs()));
+        let since = since.map(|since| format_age(data.time.duration_since(since).as_secs()));
+
         let cells = [
             vip.address.map_or_else(|| "<pending>".to_owned(), |ip| ip.to_string()),
             service,
@@ -386,8 +415,9 @@ fn table<'a>(page: &Page, rows: &[&'a Vip]) -> Table<'a> {
             dash(since.as_deref()),
             vip.state.clone(),
         ];
-        Row::new(cells).style(if vip.well { Style::new() } else { bad() })
+        Row::new(cells).style(if vip.well { Style::new() } else { error_style() })
     };
+
     let widths = [
         Constraint::Max(39),
         Constraint::Fill(3),
@@ -407,44 +437,47 @@ fn table<'a>(page: &Page, rows: &[&'a Vip]) -> Table<'a> {
 ///
 /// # Errors
 /// When there is no terminal.
-pub(crate) async fn run(client: Client, start: Start) -> Result<()> {
+pub(crate) async fn run_top(client: Client, options: DashboardOptions) -> Result<()> {
     if !std::io::stdout().is_terminal() {
         bail!("top needs a terminal. Use kubectl purelb status --watch instead");
     }
-    let (keys_in, mut keys) = mpsc::unbounded_channel();
-    let namespace = start.namespace.clone();
-    let desk = Arc::new(Desk::new(&start.name, &namespace));
-    let mut seen = desk.watch();
-    let reader = tokio::spawn(ui::read_on(client, start, desk));
+
+    let (key_tx, mut key_rx) = mpsc::unbounded_channel();
+    let namespace = options.namespace.clone();
+    let cache = Arc::new(SnapshotCache::new(&options.cluster_name, &namespace));
+    let mut state = cache.subscribe();
+    let reader = tokio::spawn(ui::refresh_loop(client, options, cache));
+
     let mut terminal = ratatui::try_init().context("the terminal")?;
     // The thread waits in a system call, and ends with the process.
     std::thread::spawn(move || {
         while let Ok(event) = event::read() {
-            if keys_in.send(event).is_err() {
+            if key_tx.send(event).is_err() {
                 return;
             }
         }
     });
-    let mut top = Top::default();
+
+    let mut screen = TopScreen::default();
     let outcome = loop {
-        if let Err(error) = terminal.draw(|frame| top.draw(frame)) {
+        if let Err(error) = terminal.draw(|frame| screen.draw(frame)) {
             break Err(error).context("the terminal");
         }
         tokio::select! {
-            Ok(()) = seen.changed() => {
-                let seen = seen.borrow_and_update();
-                match (&seen.trouble, &seen.reading) {
-                    (Some(why), _) => top.fail(why.to_string()),
-                    (None, Some(reading)) => top.show(reading.page.clone()),
+            Ok(()) = state.changed() => {
+                let state = state.borrow_and_update();
+                match (&state.error, &state.latest) {
+                    (Some(reason), _) => screen.set_error(reason.to_string()),
+                    (None, Some(latest)) => screen.set_data(latest.dashboard.clone()),
                     (None, None) => {}
                 }
             }
-            event = keys.recv() => match event {
-                Some(Event::Key(key)) => match (top.key(key), &seen.borrow().reading) {
-                    (Some(Asked::Quit), _) => break Ok(()),
-                    (Some(asked), Some(reading)) => {
-                        let (title, text) = said(&View::of(&reading.cluster), &asked, &namespace);
-                        top.answer(&title, text);
+            event = key_rx.recv() => match event {
+                Some(Event::Key(key)) => match (screen.handle_key(key), &state.borrow().latest) {
+                    (Some(KeyAction::Quit), _) => break Ok(()),
+                    (Some(action), Some(latest)) => {
+                        let (title, text) = run_action(&ClusterView::new(&latest.cluster), &action, &namespace);
+                        screen.show_popup(&title, text);
                     }
                     _ => {}
                 },
@@ -454,23 +487,25 @@ pub(crate) async fn run(client: Client, start: Start) -> Result<()> {
             _ = tokio::signal::ctrl_c() => break Ok(()),
         }
     };
+
     ratatui::restore();
     reader.abort();
     outcome
 }
 
-/// Runs the verb for an action. Returns a title and a text.
-pub fn said(view: &View<'_>, asked: &Asked, namespace: &str) -> (String, String) {
-    let (title, text) = match asked {
-        Asked::Explain(what) => (
-            format!("explain {what}"),
-            explain::explain(view, what, namespace).map(|all| explain::All::from(all).text(Ink::default())),
+/// Runs the command for an action. Returns a title and a text.
+pub fn run_action(view: &ClusterView<'_>, action: &KeyAction, namespace: &str) -> (String, String) {
+    let (title, text) = match action {
+        KeyAction::Explain(target) => (
+            format!("explain {target}"),
+            explain::explain_target(view, target, namespace)
+                .map(|explanations| explain::ExplainReport::from(explanations).to_text(TextStyle::default())),
         ),
-        Asked::Drain(node) => (
+        KeyAction::SimulateDrain(node) => (
             format!("without {node}"),
-            nodes::drain(view, node).map(|drain| nodes::said(&drain, Ink::default())),
+            nodes::simulate_drain(view, node).map(|drain| nodes::render_simulation(&drain, TextStyle::default())),
         ),
-        Asked::Quit => (String::new(), Ok(String::new())),
+        KeyAction::Quit => (String::new(), Ok(String::new())),
     };
     (title, text.unwrap_or_else(|error| format!("{error:#}")))
 }

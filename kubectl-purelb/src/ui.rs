@@ -1,4 +1,4 @@
-//! `ui`: reads the cluster for as long as somebody looks, and serves the page.
+//! `ui`: serves the dashboard, and reads the cluster while a client is connected.
 
 use std::convert::Infallible;
 use std::fs::OpenOptions;
@@ -12,121 +12,135 @@ use anyhow::{Context, Result, anyhow};
 use kube::Client;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::read::{self, Wanted};
-use crate::serve::{self, Desk, Rules};
+use crate::dashboard_server::{self, AccessRules, SnapshotCache};
+use crate::read::{self, ReadOptions};
 
-/// How long a reading may take.
-const READING: Duration = Duration::from_secs(30);
-/// How many times as long as a reading takes there is none.
-const REST: u32 = 4;
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause after a read is at least this many times as long as the read.
+const IDLE_TO_READ_RATIO: u32 = 4;
 
-/// Options of `ui`.
+/// Options of `ui` and `top`.
 #[derive(Clone, Debug)]
-pub(crate) struct Start {
-    /// Where the programs run, where it is said.
-    pub(crate) install: Option<String>,
+pub(crate) struct DashboardOptions {
+    /// `None`: detect it.
+    pub(crate) install_namespace: Option<String>,
     /// The namespace of Services that are named without one.
     pub(crate) namespace: String,
     /// Name of the cluster: the context of the kubeconfig.
-    pub(crate) name: String,
-    /// The port.
+    pub(crate) cluster_name: String,
     pub(crate) port: u16,
-    /// How often the cluster is read at most.
-    pub(crate) every: Duration,
+    /// The shortest time between two reads.
+    pub(crate) refresh_interval: Duration,
 }
 
-/// Reads the cluster once, says through `tell` where the page is, and serves it until the process ends.
+/// Reads the cluster once, passes the page's URL to `print_url`, and serves the page until the process ends.
 ///
 /// # Errors
 /// When the cluster cannot be read, or the port is taken.
-pub(crate) async fn run(client: Client, start: Start, tell: impl FnOnce(&str) -> Result<()>) -> Result<()> {
-    let desk = Arc::new(Desk::new(&start.name, &start.namespace));
-    let listener = serve::listen(start.port).await?;
+pub(crate) async fn run_dashboard(
+    client: Client,
+    options: DashboardOptions,
+    print_url: impl FnOnce(&str) -> Result<()>,
+) -> Result<()> {
+    let cache = Arc::new(SnapshotCache::new(&options.cluster_name, &options.namespace));
+    let listener = dashboard_server::listen_on_loopback(options.port).await?;
     let port = listener.local_addr().context("the port")?.port();
+
     // Report missing rights in the terminal, before a page opens.
-    let first = Box::pin(read::read(&client, start.install.as_deref(), WANTED)).await?;
-    put(&desk, Ok(first)).await;
-    let token = serve::token()?;
-    let rules = Rules::new(port, &token)?;
-    tell(&format!("http://127.0.0.1:{port}/?token={token}"))?;
-    tokio::spawn(serve::serve(listener, rules, Arc::clone(&desk)));
-    match read_on(client, start, desk).await {}
+    let snapshot = Box::pin(read::read_snapshot(
+        &client,
+        options.install_namespace.as_deref(),
+        DASHBOARD_READ_OPTIONS,
+    ))
+    .await?;
+    publish_snapshot(&cache, Ok(snapshot)).await;
+
+    let token = dashboard_server::generate_token()?;
+    let access = AccessRules::new(port, &token)?;
+    print_url(&format!("http://127.0.0.1:{port}/?token={token}"))?;
+
+    tokio::spawn(dashboard_server::serve_dashboard(listener, access, Arc::clone(&cache)));
+    match refresh_loop(client, options, cache).await {}
 }
 
-/// Reads the cluster for as long as somebody looks.
-pub(crate) async fn read_on(client: Client, start: Start, desk: Arc<Desk>) -> Infallible {
+/// Reads the cluster repeatedly while a client wants data.
+pub(crate) async fn refresh_loop(client: Client, options: DashboardOptions, cache: Arc<SnapshotCache>) -> Infallible {
     loop {
-        desk.wanted().await;
-        let began = Instant::now();
-        let reading = read::read(&client, start.install.as_deref(), WANTED);
-        let read = timeout(READING, Box::pin(reading)).await;
-        let read = read.unwrap_or_else(|_| Err(anyhow!("the API server has not answered for {READING:?}")));
-        put(&desk, read).await;
+        cache.wait_for_demand().await;
+        let started = Instant::now();
+        let read = read::read_snapshot(&client, options.install_namespace.as_deref(), DASHBOARD_READ_OPTIONS);
+        let snapshot = timeout(READ_TIMEOUT, Box::pin(read)).await;
+        let snapshot =
+            snapshot.unwrap_or_else(|_| Err(anyhow!("the API server has not answered for {READ_TIMEOUT:?}")));
+        publish_snapshot(&cache, snapshot).await;
         // A large cluster is read less often.
-        sleep(start.every.max(began.elapsed() * REST)).await;
+        sleep(options.refresh_interval.max(started.elapsed() * IDLE_TO_READ_RATIO)).await;
     }
 }
 
-const WANTED: Wanted = Wanted {
+const DASHBOARD_READ_OPTIONS: ReadOptions = ReadOptions {
     events: true,
     history: true,
-    others: true,
-    programs: false,
+    foreign_balancers: true,
+    program_states: false,
 };
 
-/// Has a reading judged, beside what answers.
-async fn put(desk: &Arc<Desk>, read: Result<crate::cluster::Cluster>) {
-    let desk = Arc::clone(desk);
-    let _ = tokio::task::spawn_blocking(move || desk.put(read)).await;
+/// Evaluates a snapshot on another thread, so that the server keeps responding.
+async fn publish_snapshot(cache: &Arc<SnapshotCache>, snapshot: Result<crate::cluster::ClusterSnapshot>) {
+    let cache = Arc::clone(cache);
+    let _ = tokio::task::spawn_blocking(move || cache.publish(snapshot)).await;
 }
 
-/// A file that leads a browser to a URL. Every user of a machine sees the arguments of its processes, and only this one reads the file. It
-/// is removed with this value.
+/// A file that redirects a browser to a URL, and is removed on drop. Every user of a machine can see the arguments of
+/// processes, but only its owner can read this file.
 #[derive(Debug)]
-pub(crate) struct Redirect(PathBuf);
+pub(crate) struct RedirectFile(PathBuf);
 
-impl Redirect {
-    /// Writes it into a directory.
+impl RedirectFile {
+    /// Writes the file into a directory.
     ///
     /// # Errors
     /// When the file cannot be written.
     pub(crate) fn new(directory: &Path, url: &str) -> Result<Self> {
-        let path = directory.join(format!("purelb-{}.html", serve::token()?));
+        let path = directory.join(format!("purelb-{}.html", dashboard_server::generate_token()?));
         let mut options = OpenOptions::new();
         options.write(true).create_new(true).mode(0o600);
         let mut file = options
             .open(&path)
             .with_context(|| format!("writing {}", path.display()))?;
-        let this = Self(path);
+
+        let redirect = Self(path);
         writeln!(
             file,
             "<!doctype html><meta charset=\"utf-8\"><meta http-equiv=\"refresh\" content=\"0; url={url}\"><a href=\"{url}\">kubectl purelb \
              ui</a>"
         )?;
-        Ok(this)
+        Ok(redirect)
     }
 
-    /// The file.
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 }
 
-impl Drop for Redirect {
+impl Drop for RedirectFile {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.0);
     }
 }
 
-/// Opens a URL in the user's browser. The answer has to live as long as the page may be loaded.
+/// Opens a URL in the user's browser. Keep the result as long as the page may be loaded.
 ///
 /// # Errors
-/// When there is no program that does.
-pub(crate) fn open(url: &str) -> Result<Redirect> {
+/// If the program that opens URLs cannot be started.
+pub(crate) fn open_browser(url: &str) -> Result<RedirectFile> {
     let program = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
-    let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let directory = own.filter(|path| path.is_dir()).unwrap_or_else(std::env::temp_dir);
-    let redirect = Redirect::new(&directory, url)?;
+    let runtime_dir = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
+    let directory = runtime_dir
+        .filter(|path| path.is_dir())
+        .unwrap_or_else(std::env::temp_dir);
+    let redirect = RedirectFile::new(&directory, url)?;
+
     let mut command = tokio::process::Command::new(program);
     command.arg(redirect.path()).stdin(std::process::Stdio::null());
     command
@@ -142,10 +156,11 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn the_url_with_its_token_is_in_a_file_for_this_user_alone() {
+    fn redirect_file_is_private_and_removed() {
         let url = "http://127.0.0.1:8479/?token=secret";
-        let redirect = Redirect::new(&std::env::temp_dir(), url).unwrap();
+        let redirect = RedirectFile::new(&std::env::temp_dir(), url).unwrap();
         let path = redirect.path().to_owned();
+
         assert!(!path.to_string_lossy().contains("secret"), "{path:?}");
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(
@@ -153,6 +168,7 @@ mod tests {
                 .unwrap()
                 .contains(&format!("url={url}\""))
         );
+
         drop(redirect);
         assert!(!path.exists());
     }

@@ -1,7 +1,7 @@
-//! A cluster as the programs judge it: their own code, run on what the API server says.
+//! Evaluates a snapshot of the cluster with the allocator's and the agents' own code.
 //!
-//! The allocator's part is its `groups`, `ledger`, `record`, `decide` and `nodes`, called in the order in which it starts; the
-//! agents' part their `config`, `picture` and `plan`, of which each node's `LBNode` is the kernel.
+//! The allocator's decisions run in the order of its start. For the agents' election, each node's `LBNode` stands in
+//! for its kernel.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,21 +16,21 @@ use crds::service::{ingress, is_load_balancer};
 use crds::servicegroup::Group;
 use crds::state::Watch;
 use crds::{Announce, Classes, LBNodeAgent, ServiceKey, annotations};
-use decisions::allocation::decide::decide;
-use decisions::allocation::groups::{GroupKey, Verdict, judge};
-use decisions::allocation::in_use::{of_node, of_service};
-use decisions::allocation::ledger::{Claim, Ledger};
-use decisions::allocation::nodes::{Nodes, Report};
-use decisions::allocation::record::{Standing, order};
+use decisions::allocation::cluster_addresses::{from_node, from_service};
+use decisions::allocation::decide::decide_addresses;
+use decisions::allocation::groups::{GroupKey, GroupValidity, validate_groups};
+use decisions::allocation::ledger::{AddressClaim, Ledger};
+use decisions::allocation::node_reports::{NodeReport, NodeReports};
+use decisions::allocation::ownership::{Ownership, startup_priority};
 use decisions::allocation::refusal::Refusal;
-use decisions::allocation::request::{self, Reading};
-use decisions::placement::api_cache::{self, Seen, node};
+use decisions::allocation::request::{self, ParsedService};
+use decisions::placement::api_cache::{self, WatchEvent, node};
 use decisions::placement::config::{self, ConfigError, NodeConfig};
-use decisions::placement::conflict::Findings;
-use decisions::placement::election::{self, Orders};
-use decisions::placement::kernel::{Address, Link, Snapshot};
-use decisions::placement::plan::{self, Announced, Candidate, PlanInput, Reason};
-use decisions::placement::verdicts::Verdicts;
+use decisions::placement::conflict::ConflictDetector;
+use decisions::placement::election::{self, ElectionCache};
+use decisions::placement::kernel::{KernelAddress, KernelSnapshot, Link};
+use decisions::placement::peer_state::PeerStates;
+use decisions::placement::plan::{self, Candidate, ManagedService, PlanInput, UnannouncedReason};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -38,104 +38,90 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
 
-use crate::cluster::{Cluster, SILENT_SECONDS, component};
+use crate::cluster::{AGENT_TIMEOUT_SECONDS, ClusterSnapshot, component_label};
 
-/// A cluster as the programs judge it.
+/// A snapshot of the cluster, with the decisions that the allocator and the agents would make on it.
 #[expect(missing_debug_implementations, reason = "it is shown as reports")]
-pub struct View<'a> {
-    /// Snapshot that the view was built from.
-    pub cluster: &'a Cluster,
+pub struct ClusterView<'a> {
+    pub cluster: &'a ClusterSnapshot,
     /// The load-balancer classes that the allocator serves.
     pub classes: Classes,
-    /// Verdict on each ServiceGroup.
-    pub verdicts: BTreeMap<GroupKey, Verdict>,
+    pub group_validity: BTreeMap<GroupKey, GroupValidity>,
     /// Used and free addresses.
     pub ledger: Ledger,
-    /// Services of ours.
-    pub holdings: BTreeMap<ServiceKey, Holding<'a>>,
-    /// Nodes, and agents that speak for nodes that are gone.
-    pub agents: BTreeMap<String, Agent<'a>>,
-    pub(crate) picture: api_cache::ApiCache,
+    /// Services that the allocator serves.
+    pub services: BTreeMap<ServiceKey, ServiceView<'a>>,
+    /// By node name, including agents whose Node is gone.
+    pub agents: BTreeMap<String, NodeAgent<'a>>,
+    pub(crate) api_cache: api_cache::ApiCache,
 }
 
 /// Addresses and pending requests of a Service.
 #[derive(Debug)]
-pub struct Holding<'a> {
-    /// The Service.
+pub struct ServiceView<'a> {
     pub service: &'a Service,
-    /// Request of the Service.
-    pub reading: Reading,
+    pub request_result: ParsedService,
     /// Controller that assigned its addresses.
-    pub standing: Standing,
-    /// Its addresses.
-    pub vips: Vec<Vip>,
+    pub ownership: Ownership,
+    pub vips: Vec<AssignedVip>,
     /// Reason why the request is not met.
-    pub waiting: Option<Waiting>,
+    pub pending: Option<PendingReason>,
 }
 
 /// An address of a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Vip {
-    /// The address.
+pub struct AssignedVip {
     pub ip: IpAddr,
     /// The ServiceGroup it came from.
     pub group: Option<String>,
     /// Announcing nodes.
-    pub voice: Voice,
+    pub announcement: Announcement,
 }
 
 /// Nodes that announce an address, or the reason why none does.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Voice {
+pub enum Announcement {
     /// One node.
     Local {
-        /// Its name.
         node: String,
-        /// The interface.
         interface: String,
-        /// Since when, where that node says so.
+        /// Since when, if the node reports it.
         since: Option<Timestamp>,
-        /// For how many seconds its agent has been silent, where it is.
-        silent: Option<i64>,
+        /// Age of the agent's last report, if that is overdue.
+        stale_seconds: Option<i64>,
     },
-    /// All that may; routers choose.
+    /// All eligible nodes; the routers choose among them.
     Routed {
         /// Problem on one of the nodes.
         remark: Option<String>,
     },
-    /// Nobody.
     Nobody {
-        /// A word.
         reason: String,
-        /// Why, and the way out.
-        why: String,
+        message: String,
     },
-    /// Nobody has said anything yet.
-    Unsaid,
+    /// No node has reported the address yet.
+    Unreported,
 }
 
-/// Why a Service waits.
+/// Why a Service lacks some or all of its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Waiting {
-    /// The word of its condition, such as `PoolExhausted`.
-    pub word: String,
-    /// The sentence.
-    pub sentence: String,
-    /// Since when it says so.
+pub struct PendingReason {
+    /// The reason of its condition, such as `PoolExhausted`.
+    pub reason: String,
+    pub message: String,
+    /// Last transition of the condition.
     pub since: Option<Timestamp>,
-    /// The Service has some of the requested addresses.
     pub is_partial: bool,
-    /// The group it is about, where it is about one.
+    /// The group concerned, if any.
     pub group: Option<String>,
 }
 
-/// State of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presence {
+pub enum AgentLiveness {
     /// Reports at least once a minute.
-    Speaking,
+    Reporting,
     /// Has not reported for this many seconds.
-    Silent(i64),
+    Stale(i64),
     /// Reported that it stops.
     Stopped,
     /// Has never reported.
@@ -144,18 +130,16 @@ pub enum Presence {
 
 /// A node and its agent.
 #[derive(Debug)]
-pub struct Agent<'a> {
-    /// The Node, where there is one.
+pub struct NodeAgent<'a> {
     pub node: Option<&'a Node>,
     /// Report of its agent.
-    pub said: Option<&'a LBNodeStatus>,
-    /// Whether it is heard.
-    pub presence: Presence,
+    pub status: Option<&'a LBNodeStatus>,
+    pub liveness: AgentLiveness,
     /// The LBNodeAgent that applies.
     pub config: Option<&'a LBNodeAgent>,
     /// Errors of LBNodeAgents on this node.
-    pub faults: Vec<(&'a LBNodeAgent, ConfigError)>,
-    /// The node is to carry no load balancer's traffic.
+    pub config_errors: Vec<(&'a LBNodeAgent, ConfigError)>,
+    /// The node is excluded from load balancing.
     pub is_excluded: bool,
     /// The DaemonSet wants an agent here.
     pub is_expected: bool,
@@ -163,15 +147,15 @@ pub struct Agent<'a> {
     pub pod: Option<&'a Pod>,
 }
 
-impl Agent<'_> {
+impl NodeAgent<'_> {
     /// Whether it announces addresses, or would.
-    pub(crate) fn is_carrying(&self) -> bool {
-        self.presence == Presence::Speaking && !self.said.is_none_or(|said| said.withdrawn)
+    pub(crate) fn can_announce(&self) -> bool {
+        self.liveness == AgentLiveness::Reporting && !self.status.is_none_or(|status| status.withdrawn)
     }
 
     /// The subnets that it can announce, each with the node's own address there.
     pub fn subnets(&self) -> Vec<(&str, IpNet)> {
-        let interfaces = self.said.iter().flat_map(|said| &said.interfaces);
+        let interfaces = self.status.iter().flat_map(|status| &status.interfaces);
         let subnets = interfaces.flat_map(|interface| {
             let nets = interface.subnets.iter().filter_map(|net| net.parse().ok());
             nets.map(|net| (interface.name.as_str(), net))
@@ -180,32 +164,31 @@ impl Agent<'_> {
     }
 
     /// Whether it can announce an address on an interface of its own.
-    pub fn is_near(&self, ip: IpAddr) -> bool {
+    pub fn has_subnet_for(&self, ip: IpAddr) -> bool {
         self.subnets().iter().any(|(_, net)| net.contains(&ip))
     }
 }
 
 /// Result of the election for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Elected {
-    /// This node.
+pub enum ElectionResult {
     Node(String),
-    /// All that may.
+    /// All eligible nodes.
     Routed,
-    /// Nobody.
-    Nobody(Reason),
+    Nobody(UnannouncedReason),
 }
 
-impl<'a> View<'a> {
-    /// Has the programs' code judge a cluster.
-    pub fn of(cluster: &'a Cluster) -> Self {
+impl<'a> ClusterView<'a> {
+    pub fn new(cluster: &'a ClusterSnapshot) -> Self {
         let is_default = cluster
             .allocator_env("DEFAULT_ANNOUNCER")
             .is_none_or(|announcer| announcer == annotations::BRAND);
         let classes = cluster.allocator_env("PURELB_LOAD_BALANCER_CLASSES");
         let classes: Option<Classes> = classes.and_then(|names| names.parse().ok());
-        let picture = picture_of(cluster);
-        let agents = agents(cluster, &picture);
+
+        let cache = build_api_cache(cluster);
+        let agents = collect_agents(cluster, &cache);
+
         let groups: BTreeMap<GroupKey, Arc<_>> = cluster
             .groups
             .iter()
@@ -215,144 +198,164 @@ impl<'a> View<'a> {
             })
             .collect();
         // Whether it has Netbox's token is a Secret of the allocator's.
-        let verdicts = judge(&groups, &cluster.namespace, |_| None);
+        let verdicts = validate_groups(&groups, &cluster.namespace, |_| None);
+
         let mut ledger = Ledger::default();
-        fill(&mut ledger, cluster, &verdicts);
+        seed_ledger(&mut ledger, cluster, &verdicts);
+
         let mut view = Self {
             cluster,
             classes: classes.unwrap_or_default().with_default(is_default),
-            verdicts,
+            group_validity: verdicts,
             ledger,
-            holdings: BTreeMap::new(),
+            services: BTreeMap::new(),
             agents,
-            picture,
+            api_cache: cache,
         };
-        view.adopt();
-        view.listen();
-        view.decide();
+        view.adopt_services();
+        view.apply_node_reports();
+        view.explain_pending();
         view
     }
 
-    /// Writes into the ledger what the Services say they hold, as the allocator does at its start.
-    fn adopt(&mut self) {
-        let mut services: Vec<(ServiceKey, &'a Service)> = self
+    /// Records the Services' current addresses in the ledger, as the allocator does at its start.
+    fn adopt_services(&mut self) {
+        let mut oldest_first: Vec<(ServiceKey, &'a Service)> = self
             .cluster
             .services
             .iter()
             .map(|service| (ServiceKey::of(service), service))
             .collect();
-        services.sort_by_cached_key(|(key, service)| {
+        oldest_first.sort_by_cached_key(|(key, service)| {
             let created = service.creation_timestamp().map(|time| time.0);
-            (order(service), created, key.clone())
+            (startup_priority(service), created, key.clone())
         });
-        for (key, service) in services {
+
+        for (key, service) in oldest_first {
             if !is_load_balancer(service) {
                 continue;
             }
-            let reading = request::read(service, &self.classes);
-            let is_served = !matches!(reading, Reading::NotOurs);
-            let standing = Standing::of(service, &self.ledger, &self.classes, is_served);
-            let held = standing.in_use();
+
+            let request_result = request::parse_service(service, &self.classes);
+            let is_served = !matches!(request_result, ParsedService::Unmanaged);
+            let ownership = Ownership::for_service(service, &self.ledger, &self.classes, is_served);
+
+            let held = ownership.addresses_in_use();
             if !held.is_empty() {
-                let claim = Claim {
-                    is_foreign: standing.is_shared(),
-                    ..request::claim(service)
+                let claim = AddressClaim {
+                    is_foreign: ownership.has_foreign_entries(),
+                    ..request::parse_claim(service)
                 };
                 self.ledger.hold(&key, &held, &claim);
             }
+
             if is_served {
-                let holding = Holding {
+                let managed = ServiceView {
                     service,
-                    reading,
-                    standing,
+                    request_result,
+                    ownership,
                     vips: Vec::new(),
-                    waiting: None,
+                    pending: None,
                 };
-                self.holdings.insert(key, holding);
+                self.services.insert(key, managed);
             }
         }
-        self.ledger.begin();
+
+        self.ledger.finish_initial_sync();
     }
 
-    /// Takes in what the nodes say of addresses.
-    fn listen(&mut self) {
+    /// Applies the announcements and address conflicts that the LBNodes report.
+    fn apply_node_reports(&mut self) {
         let cluster = self.cluster;
-        let mut nodes = Nodes::default();
-        let is_said = cluster.asked("lbnodes");
-        let mut held: BTreeMap<(IpAddr, &str), Option<Timestamp>> = BTreeMap::new();
+        let mut nodes = NodeReports::default();
+        let has_reports = cluster.was_read("lbnodes");
+        let mut announced_since: BTreeMap<(IpAddr, &str), Option<Timestamp>> = BTreeMap::new();
         for lbnode in &cluster.lbnodes {
             let Some(name) = lbnode.metadata.name.as_deref() else {
                 continue;
             };
-            nodes.hear(name, Report::of(lbnode), |_| true);
+            nodes.apply_report(name, NodeReport::from_lbnode(lbnode), |_| true);
             let announcing = lbnode.status.iter().flat_map(|status| &status.announcing);
-            for one in announcing.flat_map(|on| &on.addresses) {
-                if let Ok(ip) = one.ip.parse() {
-                    held.insert((ip, name), one.since.as_ref().map(|since| since.0));
+            for entry in announcing.flat_map(|interface| &interface.addresses) {
+                if let Ok(ip) = entry.ip.parse() {
+                    announced_since.insert((ip, name), entry.since.as_ref().map(|since| since.0));
                 }
             }
         }
-        nodes.know(|ip| self.ledger.holders_of(ip) > 0);
-        let mut strangers = Vec::new();
-        for (key, holding) in &mut self.holdings {
-            let granted = granted(holding, &self.ledger, key);
-            let said = if is_said {
-                nodes.of(holding.service, &granted)
+        nodes.finish_initial_sync(|ip| self.ledger.holder_count(ip) > 0);
+
+        let mut conflicts = Vec::new();
+        for (key, managed) in &mut self.services {
+            let granted = granted_addresses(managed, &self.ledger, key);
+            let reports = if has_reports {
+                nodes.for_service(managed.service, &granted)
             } else {
                 None
             };
-            let mut voices = said
-                .as_ref()
-                .map_or_else(|| spoken(holding.service), |said| voices(&said.announced));
-            for (ip, conflict) in said.into_iter().flat_map(|said| said.conflicts) {
-                strangers.push((key.clone(), ip, conflict));
+            let mut announcements = reports.as_ref().map_or_else(
+                || announcements_from_condition(managed.service),
+                |reports| announcements_from_reports(&reports.announced),
+            );
+            for (ip, conflict) in reports.into_iter().flat_map(|reports| reports.conflicts) {
+                conflicts.push((key.clone(), ip, conflict));
             }
-            holding.vips = granted
+
+            managed.vips = granted
                 .addresses
                 .into_iter()
                 .map(|(ip, group)| {
-                    let mut voice = voices.remove(&ip).unwrap_or(Voice::Unsaid);
-                    settle(&mut voice, ip, &held, &self.agents);
-                    Vip { ip, group, voice }
+                    let mut announcement = announcements.remove(&ip).unwrap_or(Announcement::Unreported);
+                    apply_owner_report(&mut announcement, ip, &announced_since, &self.agents);
+                    AssignedVip {
+                        ip,
+                        group,
+                        announcement,
+                    }
                 })
                 .collect();
         }
-        for (key, ip, conflict) in strangers {
-            let is_pinned = match self.holdings.get(&key).map(|holding| &holding.reading) {
-                Some(Reading::Wants(request)) => request.pins(ip),
+
+        for (key, ip, conflict) in conflicts {
+            let is_pinned = match self.services.get(&key).map(|managed| &managed.request_result) {
+                Some(ParsedService::Request(request)) => request.is_pinned(ip),
                 _ => true,
             };
-            if !is_pinned && self.ledger.holders_of(ip) == 1 {
+            if !is_pinned && self.ledger.holder_count(ip) == 1 {
                 let _ = self
                     .ledger
-                    .heed_stranger(&key, (ip, conflict.mac, &conflict.node), cluster.now);
+                    .quarantine(&key, (ip, conflict.mac, &conflict.node), cluster.now);
             }
         }
     }
 
-    /// Has the allocator's code decide about those that do not have all they ask for.
-    fn decide(&mut self) {
-        for (key, holding) in &mut self.holdings {
-            let said = record::condition(holding.service, record::ALLOCATED);
-            holding.waiting = match (&holding.standing, &holding.reading) {
-                (Standing::Overwritten { .. }, _) => said.filter(|said| said.status == "False").map(waiting),
-                (Standing::Foreign(_), _) | (_, Reading::NotOurs | Reading::OtherType(_)) => None,
-                (_, Reading::Invalid(_, refusal)) => Some(refused(refusal, said)),
-                (_, Reading::Wants(request)) => {
+    /// Runs the allocator's decision for each Service that lacks a requested address.
+    fn explain_pending(&mut self) {
+        for (key, managed) in &mut self.services {
+            let condition = record::condition(managed.service, record::ALLOCATED);
+            managed.pending = match (&managed.ownership, &managed.request_result) {
+                (Ownership::Overwritten { .. }, _) => condition
+                    .filter(|condition| condition.status == "False")
+                    .map(pending_from_condition),
+                (Ownership::Foreign(_), _) | (_, ParsedService::Unmanaged | ParsedService::OtherType(_)) => None,
+                (_, ParsedService::Invalid(_, refusal)) => Some(pending_from_refusal(refusal, condition)),
+                (_, ParsedService::Request(request)) => {
                     let held = self.ledger.addresses_of(key);
-                    let is_well = said.is_some_and(|said| said.status == "True" && said.reason == "Assigned");
-                    if is_well && !held.is_empty() {
+                    let is_assigned =
+                        condition.is_some_and(|condition| condition.status == "True" && condition.reason == "Assigned");
+                    if is_assigned && !held.is_empty() {
                         None
                     } else {
-                        match decide(&self.ledger, request, held) {
-                            Ok(grant) => grant.shortfall.map(|shortfall| Waiting {
+                        match decide_addresses(&self.ledger, request, held) {
+                            Ok(grant) => grant.shortfall.map(|shortfall| PendingReason {
                                 is_partial: true,
-                                word: "Incomplete".to_owned(),
-                                ..refused(&shortfall, said)
+                                reason: "Incomplete".to_owned(),
+                                ..pending_from_refusal(&shortfall, condition)
                             }),
                             // Only the allocator knows the provider's answer.
-                            Err(Refusal::Awaited { .. }) => said.filter(|said| said.status == "False").map(waiting),
-                            Err(refusal) => Some(refused(&refusal, said)),
+                            Err(Refusal::Awaited { .. }) => condition
+                                .filter(|condition| condition.status == "False")
+                                .map(pending_from_condition),
+                            Err(refusal) => Some(pending_from_refusal(&refusal, condition)),
                         }
                     }
                 }
@@ -361,40 +364,40 @@ impl<'a> View<'a> {
     }
 
     /// The valid ServiceGroups of the install namespace.
-    pub fn groups(&self) -> impl Iterator<Item = (&str, &Group)> {
-        self.verdicts.iter().filter_map(|((_, name), verdict)| match verdict {
-            Verdict::Valid(group) => Some((name.as_str(), group)),
-            _ => None,
-        })
+    pub fn valid_groups(&self) -> impl Iterator<Item = (&str, &Group)> {
+        self.group_validity
+            .iter()
+            .filter_map(|((_, name), verdict)| match verdict {
+                GroupValidity::Valid(group) => Some((name.as_str(), group)),
+                _ => None,
+            })
     }
 
-    /// Services of ours that have no address.
-    pub(crate) fn without_address(&self) -> impl Iterator<Item = (&ServiceKey, &Holding<'a>)> {
-        self.holdings.iter().filter(|(_, holding)| holding.vips.is_empty())
+    pub(crate) fn services_without_address(&self) -> impl Iterator<Item = (&ServiceKey, &ServiceView<'a>)> {
+        self.services.iter().filter(|(_, managed)| managed.vips.is_empty())
     }
 
-    /// All addresses with the Services that have them.
-    pub fn by_address(&self) -> BTreeMap<IpAddr, Vec<(&ServiceKey, &Vip)>> {
-        let mut all: BTreeMap<IpAddr, Vec<(&ServiceKey, &Vip)>> = BTreeMap::new();
-        for (key, holding) in &self.holdings {
-            for vip in &holding.vips {
-                all.entry(vip.ip).or_default().push((key, vip));
+    pub fn services_by_address(&self) -> BTreeMap<IpAddr, Vec<(&ServiceKey, &AssignedVip)>> {
+        let mut by_address: BTreeMap<IpAddr, Vec<(&ServiceKey, &AssignedVip)>> = BTreeMap::new();
+        for (key, managed) in &self.services {
+            for vip in &managed.vips {
+                by_address.entry(vip.ip).or_default().push((key, vip));
             }
         }
-        all
+        by_address
     }
 
     /// The agents' view of a Service that has addresses.
-    pub fn announced(&self, key: &ServiceKey) -> Option<&Announced> {
-        self.picture.announced().get(key)
+    pub fn announced_service(&self, key: &ServiceKey) -> Option<&ManagedService> {
+        self.api_cache.managed_services().get(key)
     }
 
-    /// The subnets of nodes that carry addresses, each with how many of them have it.
-    pub fn subnets(&self) -> BTreeMap<IpNet, usize> {
+    /// The subnets of the nodes that can announce addresses, each with its number of nodes.
+    pub fn node_count_by_subnet(&self) -> BTreeMap<IpNet, usize> {
         let mut subnets: BTreeMap<IpNet, usize> = BTreeMap::new();
-        for agent in self.agents.values().filter(|agent| agent.is_carrying()) {
-            let own: BTreeSet<IpNet> = agent.subnets().iter().map(|(_, net)| net.trunc()).collect();
-            for net in own {
+        for agent in self.agents.values().filter(|agent| agent.can_announce()) {
+            let node_subnets: BTreeSet<IpNet> = agent.subnets().iter().map(|(_, net)| net.trunc()).collect();
+            for net in node_subnets {
                 *subnets.entry(net).or_default() += 1;
             }
         }
@@ -402,29 +405,30 @@ impl<'a> View<'a> {
     }
 
     /// The nodes that could announce an address on an interface of their own, in the order of the election.
-    pub fn candidates(&self, ip: IpAddr) -> Vec<&str> {
-        let near = self
+    pub fn ranked_candidates(&self, ip: IpAddr) -> Vec<&str> {
+        let on_link = self
             .agents
             .iter()
-            .filter(|(_, agent)| agent.is_carrying() && agent.is_near(ip));
-        let mut order = election::order(near.map(|(name, _)| name.as_str()), ip);
+            .filter(|(_, agent)| agent.can_announce() && agent.has_subnet_for(ip));
+        let mut order = election::rank_nodes(on_link.map(|(name, _)| name.as_str()), ip);
+
         let group = self.ledger.group_of(ip);
-        if let Some(ranking) = group.and_then(|group| self.picture.groups().ranking(group)) {
-            order.retain(|node| ranking.place(node).is_some());
-            order.sort_by_key(|node| ranking.place(node));
+        if let Some(ranking) = group.and_then(|group| self.api_cache.groups().ranking(group)) {
+            order.retain(|node| ranking.tier_of(node).is_some());
+            order.sort_by_key(|node| ranking.tier_of(node));
         }
         order
     }
 
     /// The nodes with running agents by their state of forwarding. Nodes with the same reason have the status of the first.
-    pub(crate) fn forwarding(&self) -> Vec<(&ForwardingStatus, Vec<&str>)> {
+    pub(crate) fn nodes_by_forwarding(&self) -> Vec<(&ForwardingStatus, Vec<&str>)> {
         let mut by_reason: BTreeMap<&str, (&ForwardingStatus, Vec<&str>)> = BTreeMap::new();
         for (name, agent) in self
             .agents
             .iter()
-            .filter(|(_, agent)| agent.presence == Presence::Speaking)
+            .filter(|(_, agent)| agent.liveness == AgentLiveness::Reporting)
         {
-            if let Some(status) = agent.said.and_then(|said| said.forwarding.as_ref()) {
+            if let Some(status) = agent.status.and_then(|status| status.forwarding.as_ref()) {
                 by_reason
                     .entry(&status.reason)
                     .or_insert((status, Vec::new()))
@@ -436,173 +440,197 @@ impl<'a> View<'a> {
     }
 
     /// Runs the elections without these nodes: for all addresses, or for those in `only`.
-    pub fn elect(&self, without: &BTreeSet<&str>, only: Option<&BTreeSet<IpAddr>>) -> BTreeMap<IpAddr, Elected> {
-        let is_left = |name: &str| !without.contains(name);
-        let carrying = self
+    pub fn run_elections(
+        &self,
+        without: &BTreeSet<&str>,
+        only: Option<&BTreeSet<IpAddr>>,
+    ) -> BTreeMap<IpAddr, ElectionResult> {
+        let remains = |name: &str| !without.contains(name);
+        let active = self
             .agents
             .iter()
-            .filter(|(name, agent)| is_left(name) && agent.is_carrying());
-        let candidates: BTreeMap<String, Candidate> = carrying
+            .filter(|(name, agent)| remains(name) && agent.can_announce());
+        let candidates: BTreeMap<String, Candidate> = active
             .map(|(name, agent)| {
                 let candidate = Candidate {
                     addresses: agent.subnets().iter().map(|(_, net)| *net).collect(),
                     lacks_evidence: agent
-                        .said
-                        .and_then(|said| said.forwarding.as_ref())
+                        .status
+                        .and_then(|status| status.forwarding.as_ref())
                         .is_some_and(ForwardingStatus::is_fault),
                     ..Candidate::default()
                 };
                 (name.clone(), candidate)
             })
             .collect();
-        let services = self.picture.announced();
+
+        let services = self.api_cache.managed_services();
         let vips: Vec<IpAddr> = match only {
-            Some(only) => only.iter().copied().filter(|ip| services.has(*ip)).collect(),
+            Some(only) => only.iter().copied().filter(|ip| services.has_vip(*ip)).collect(),
             None => services.vips().collect(),
         };
         let Some(first) = candidates.keys().next() else {
-            let nobody = vips.into_iter().map(|vip| (vip, Elected::Nobody(Reason::Withdrawn)));
-            return nobody.collect();
+            let unowned = vips
+                .into_iter()
+                .map(|vip| (vip, ElectionResult::Nobody(UnannouncedReason::Withdrawn)));
+            return unowned.collect();
         };
-        let Ok(config) = NodeConfig::read(&LocalConfig::default()) else {
+
+        let Ok(config) = NodeConfig::from_spec(&LocalConfig::default()) else {
             return BTreeMap::new();
         };
-        let (kernel, extra) = kernel(self.agents.get(first), &config.dummy);
+        let (kernel, extra) = kernel_from_status(self.agents.get(first), &config.dummy_interface);
         let config = NodeConfig {
-            extra,
+            extra_interfaces: extra,
             detects_conflicts: false,
             ..config
         };
-        let orders = Orders::among(candidates.keys());
-        let decide = |node: &str, vips: Vec<IpAddr>| {
-            let picture = PlanInput {
+
+        let orders = ElectionCache::for_nodes(candidates.keys());
+        let place = |node: &str, vips: Vec<IpAddr>| {
+            let input = PlanInput {
                 node,
                 services,
-                groups: self.picture.groups(),
+                groups: self.api_cache.groups(),
                 candidates: &candidates,
-                orders: &orders,
-                heard: &Verdicts::default(),
-                let_go: &BTreeSet::new(),
+                election: &orders,
+                peer_states: &PeerStates::default(),
+                isolated_families: &BTreeSet::new(),
                 uncontested: &BTreeSet::new(),
                 kernel: &kernel,
                 config: &config,
-                findings: &Findings::default(),
-                reserved: &self.picture.reserved(),
+                conflicts: &ConflictDetector::default(),
+                reserved: &self.api_cache.reserved_addresses(),
             };
-            plan::decide(&picture, vips).verdicts
+            plan::plan_vips(&input, vips).placements
         };
-        // Plan for a node that is no candidate: it watches no other, which halves the work, and still learns each owner. For routed and
-        // unannounced addresses, plan for one of the real nodes.
-        let mut verdicts = decide("", vips);
-        let unheard = verdicts
+
+        // Plan for a node that is no candidate: it probes no peer, which halves the work, and still learns each owner.
+        // For routed and unannounced addresses, plan for one of the real nodes.
+        let mut verdicts = place("", vips);
+        let unresolved = verdicts
             .iter()
-            .filter(|(_, verdict)| !matches!(verdict, plan::Verdict::Other(_)));
-        let unheard: Vec<IpAddr> = unheard.map(|(ip, _)| *ip).collect();
-        if !unheard.is_empty() {
-            verdicts.extend(decide(first, unheard));
+            .filter(|(_, verdict)| !matches!(verdict, plan::Placement::OtherNode(_)));
+        let unresolved: Vec<IpAddr> = unresolved.map(|(ip, _)| *ip).collect();
+        if !unresolved.is_empty() {
+            verdicts.extend(place(first, unresolved));
         }
+
         let elected = verdicts.into_iter().map(|(ip, verdict)| {
             let elected = match verdict {
-                plan::Verdict::Local(_) | plan::Verdict::Unclear(_) | plan::Verdict::Taken(..) => {
-                    Elected::Node(first.clone())
+                plan::Placement::Local(_) | plan::Placement::PendingProbe(_) | plan::Placement::Conflict(..) => {
+                    ElectionResult::Node(first.clone())
                 }
-                plan::Verdict::Other(node) => Elected::Node(node),
-                plan::Verdict::Routed(_) | plan::Verdict::Nobody(Reason::EndpointElsewhere) => Elected::Routed,
-                plan::Verdict::Nobody(reason) => Elected::Nobody(reason),
+                plan::Placement::OtherNode(node) => ElectionResult::Node(node),
+                plan::Placement::Routed(_) | plan::Placement::Unannounced(UnannouncedReason::EndpointElsewhere) => {
+                    ElectionResult::Routed
+                }
+                plan::Placement::Unannounced(reason) => ElectionResult::Nobody(reason),
             };
             (ip, elected)
         });
         elected.collect()
     }
 
-    /// The node that takes each address over when the one goes that is to announce it now.
-    pub fn standbys(&self) -> BTreeMap<IpAddr, String> {
-        let mut of: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
-        for (ip, elected) in self.elect(&BTreeSet::new(), None) {
-            if let Elected::Node(node) = elected {
-                of.entry(node).or_default().insert(ip);
+    /// For each address, the node that takes over if its owner fails.
+    pub fn standby_nodes(&self) -> BTreeMap<IpAddr, String> {
+        let mut vips_by_owner: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
+        for (ip, elected) in self.run_elections(&BTreeSet::new(), None) {
+            if let ElectionResult::Node(node) = elected {
+                vips_by_owner.entry(node).or_default().insert(ip);
             }
         }
+
         let mut standbys = BTreeMap::new();
-        for (owner, ips) in of {
+        for (owner, ips) in vips_by_owner {
             let without = BTreeSet::from([owner.as_str()]);
-            for (ip, elected) in self.elect(&without, Some(&ips)) {
-                if let Elected::Node(node) = elected {
+            for (ip, elected) in self.run_elections(&without, Some(&ips)) {
+                if let ElectionResult::Node(node) = elected {
                     standbys.insert(ip, node);
                 }
             }
         }
+
         // The announcing node has the better list of members.
-        let said = self.cluster.programs.agents.values().flat_map(|agent| &agent.vips);
-        let said = said.filter_map(|vip| Some((vip.ip.parse().ok()?, vip.standby.clone()?)));
-        standbys.extend(said);
+        let reported = self
+            .cluster
+            .program_states
+            .agents
+            .values()
+            .flat_map(|agent| &agent.vips);
+        let reported = reported.filter_map(|vip| Some((vip.ip.parse().ok()?, vip.standby.clone()?)));
+        standbys.extend(reported);
         standbys
     }
 
-    /// How a node watches the one that announces an address, where it says so.
-    pub fn watch(&self, by: &str, owner: &str, ip: IpAddr) -> Option<&'a Watch> {
+    /// The state of a node's probe of an address's owner, if the node reports it.
+    pub fn probe_of_owner(&self, prober: &str, owner: &str, ip: IpAddr) -> Option<&'a Watch> {
         let subnets = self.agents.get(owner)?.subnets();
-        let (_, own) = subnets.iter().find(|(_, net)| net.contains(&ip))?;
-        self.cluster.programs.watch(by, owner, own.addr())
+        let (_, owner_net) = subnets.iter().find(|(_, net)| net.contains(&ip))?;
+        self.cluster.program_states.probe_state(prober, owner, owner_net.addr())
     }
 
     /// How many nodes hold routed addresses.
-    pub fn routing(&self) -> usize {
-        let carrying = self.agents.values().filter(|agent| agent.is_carrying());
-        carrying
-            .filter(|agent| agent.said.is_some_and(|said| said.routed > 0))
+    pub fn routing_node_count(&self) -> usize {
+        let active = self.agents.values().filter(|agent| agent.can_announce());
+        active
+            .filter(|agent| agent.status.is_some_and(|status| status.routed > 0))
             .count()
     }
 
-    /// Seconds from then to now, as the API server's clock has it.
-    pub fn since(&self, then: Timestamp) -> i64 {
+    /// Seconds since `then`, by the API server's clock.
+    pub fn seconds_since(&self, then: Timestamp) -> i64 {
         self.cluster.now.duration_since(then).as_secs()
     }
 }
 
-/// The addresses of ours that a Service has.
-fn granted(holding: &Holding<'_>, ledger: &Ledger, key: &ServiceKey) -> Granted {
-    if let Some(granted) = Granted::read(holding.service) {
+fn granted_addresses(managed: &ServiceView<'_>, ledger: &Ledger, key: &ServiceKey) -> Granted {
+    if let Some(granted) = Granted::read(managed.service) {
         return granted;
     }
-    let ips = match &holding.standing {
-        Standing::Ours(ips) | Standing::Adopted(ips) => ips.clone(),
+
+    let ips = match &managed.ownership {
+        Ownership::Managed(ips) | Ownership::Adopted(ips) => ips.clone(),
         _ => Vec::new(),
     };
-    let kept = decisions::allocation::decide::keep(ledger, key, ips);
+    let retained = decisions::allocation::decide::keep_addresses(ledger, key, ips);
     Granted {
-        announce: kept.announce.unwrap_or(Announce::Auto),
-        addresses: kept.addresses.into_iter().zip(kept.origins).collect(),
+        announce: retained.announce.unwrap_or(Announce::Auto),
+        addresses: retained.addresses.into_iter().zip(retained.origins).collect(),
     }
 }
 
-/// Adds what its node says of an address, or takes the word back where that node does not have it any more. The allocator goes by
-/// what was said last until another node speaks; when none does, nobody has it.
-fn settle(
-    voice: &mut Voice,
+/// Completes an announcement from its owner's report, or clears it if the owner no longer lists the address. The
+/// allocator keeps the last owner until another node reports the address.
+fn apply_owner_report(
+    announcement: &mut Announcement,
     ip: IpAddr,
-    held: &BTreeMap<(IpAddr, &str), Option<Timestamp>>,
-    agents: &BTreeMap<String, Agent<'_>>,
+    announced_since: &BTreeMap<(IpAddr, &str), Option<Timestamp>>,
+    agents: &BTreeMap<String, NodeAgent<'_>>,
 ) {
-    let Voice::Local {
-        node, since, silent, ..
-    } = voice
+    let Announcement::Local {
+        node,
+        since,
+        stale_seconds,
+        ..
+    } = announcement
     else {
         return;
     };
     let Some(agent) = agents.get(node) else { return };
-    match (held.get(&(ip, node.as_str())), agent.said) {
-        (Some(known), _) => {
-            *since = *known;
-            if let Presence::Silent(seconds) = agent.presence {
-                *silent = Some(seconds);
+
+    match (announced_since.get(&(ip, node.as_str())), agent.status) {
+        (Some(reported_since), _) => {
+            *since = *reported_since;
+            if let AgentLiveness::Stale(seconds) = agent.liveness {
+                *stale_seconds = Some(seconds);
             }
         }
-        // Of more than it lists some are not there.
-        (None, Some(said)) if usize::try_from(said.local).is_ok_and(|local| local <= MOST_VIPS) => {
-            *voice = Voice::Nobody {
+        // A longer list is truncated, so an absent address proves nothing.
+        (None, Some(status)) if usize::try_from(status.local).is_ok_and(|local| local <= MOST_VIPS) => {
+            *announcement = Announcement::Nobody {
                 reason: "Unannounced".to_owned(),
-                why: format!(
+                message: format!(
                     "no node reports that it announces it, and {node} did last. kubectl purelb check shows problems of the nodes"
                 ),
             };
@@ -611,155 +639,179 @@ fn settle(
     }
 }
 
-fn voices(announced: &record::Announced) -> BTreeMap<IpAddr, Voice> {
-    let voice = |voice: &record::Voice| match voice {
-        record::Voice::Local { node, interface } => Voice::Local {
+fn announcements_from_reports(announced: &record::Announced) -> BTreeMap<IpAddr, Announcement> {
+    let convert = |convert: &record::Voice| match convert {
+        record::Voice::Local { node, interface } => Announcement::Local {
             node: node.clone(),
             interface: interface.clone(),
             since: None,
-            silent: None,
+            stale_seconds: None,
         },
-        record::Voice::Routed { remark } => Voice::Routed { remark: remark.clone() },
-        record::Voice::Nobody { reason, why } => Voice::Nobody {
+        record::Voice::Routed { remark } => Announcement::Routed { remark: remark.clone() },
+        record::Voice::Nobody { reason, why: message } => Announcement::Nobody {
             reason: (*reason).to_owned(),
-            why: why.clone(),
+            message: message.clone(),
         },
     };
-    announced.0.iter().map(|(ip, said)| (*ip, voice(said))).collect()
+    announced
+        .0
+        .iter()
+        .map(|(ip, reported)| (*ip, convert(reported)))
+        .collect()
 }
 
 /// Announcing nodes according to a Service's condition, for users who may not read LBNodes.
-fn spoken(service: &Service) -> BTreeMap<IpAddr, Voice> {
-    let Some(said) = record::condition(service, record::ANNOUNCED) else {
+fn announcements_from_condition(service: &Service) -> BTreeMap<IpAddr, Announcement> {
+    let Some(condition) = record::condition(service, record::ANNOUNCED) else {
         return BTreeMap::new();
     };
     let owners = record::Announced::owners(service);
-    let entries = said.message.split("; ").filter_map(|entry| {
+
+    let entries = condition.message.split("; ").filter_map(|entry| {
         let (ip, rest) = entry.split_once(' ')?;
         let ip: IpAddr = ip.parse().ok()?;
-        let voice = if let Some((node, interface)) = owners.get(&ip) {
-            Voice::Local {
+        let announcement = if let Some((node, interface)) = owners.get(&ip) {
+            Announcement::Local {
                 node: node.clone(),
                 interface: interface.clone(),
                 since: None,
-                silent: None,
+                stale_seconds: None,
             }
-        } else if let Some(why) = rest.strip_prefix("by nobody: ") {
-            Voice::Nobody {
-                reason: said.reason.clone(),
-                why: why.to_owned(),
+        } else if let Some(message) = rest.strip_prefix("by nobody: ") {
+            Announcement::Nobody {
+                reason: condition.reason.clone(),
+                message: message.to_owned(),
             }
         } else {
             let remark = rest.strip_prefix("routed: ").map(ToOwned::to_owned);
-            Voice::Routed { remark }
+            Announcement::Routed { remark }
         };
-        Some((ip, voice))
+        Some((ip, announcement))
     });
     entries.collect()
 }
 
-fn refused(refusal: &Refusal, said: Option<&Condition>) -> Waiting {
-    let said = said.filter(|said| said.reason == refusal.word() && said.status == "False");
-    Waiting {
-        word: refusal.word().to_owned(),
-        sentence: refusal.to_string(),
-        since: said.map(|said| said.last_transition_time.0),
+fn pending_from_refusal(refusal: &Refusal, condition: Option<&Condition>) -> PendingReason {
+    let condition =
+        condition.filter(|condition| condition.reason == refusal.condition_reason() && condition.status == "False");
+    PendingReason {
+        reason: refusal.condition_reason().to_owned(),
+        message: refusal.to_string(),
+        since: condition.map(|condition| condition.last_transition_time.0),
         is_partial: false,
         group: refusal.group().map(ToOwned::to_owned),
     }
 }
 
-fn waiting(said: &Condition) -> Waiting {
-    Waiting {
-        word: said.reason.clone(),
-        sentence: said.message.clone(),
-        since: Some(said.last_transition_time.0),
+fn pending_from_condition(condition: &Condition) -> PendingReason {
+    PendingReason {
+        reason: condition.reason.clone(),
+        message: condition.message.clone(),
+        since: Some(condition.last_transition_time.0),
         is_partial: false,
         group: None,
     }
 }
 
-/// Tells a ledger of the groups and of the addresses that nobody may be given.
-fn fill(ledger: &mut Ledger, cluster: &Cluster, verdicts: &BTreeMap<GroupKey, Verdict>) {
+/// Adds the groups and the reserved addresses to a ledger.
+fn seed_ledger(ledger: &mut Ledger, cluster: &ClusterSnapshot, verdicts: &BTreeMap<GroupKey, GroupValidity>) {
     let mut valid = BTreeMap::new();
     let mut rejected = BTreeMap::new();
     for ((namespace, name), verdict) in verdicts {
         match verdict {
-            Verdict::Valid(group) => _ = valid.insert(name.to_string(), group.clone()),
+            GroupValidity::Valid(group) => _ = valid.insert(name.to_string(), group.clone()),
             other => {
-                if let Some(fault) = other.fault(namespace) {
+                if let Some(fault) = other.problem(namespace) {
                     rejected.entry(name.to_string()).or_insert(fault);
                 }
             }
         }
     }
+
     ledger.set_groups(valid);
     ledger.set_rejected(rejected);
+
     let reserved = ledger.reserved_mut();
     for node in &cluster.nodes {
-        reserved.set_node(&node.name_any(), Some(of_node(node)));
+        reserved.set_node(&node.name_any(), Some(from_node(node)));
     }
-    reserved.set_api_server("kubernetes", cluster.api_server.clone());
+    reserved.set_api_server("kubernetes", cluster.api_server_ips.clone());
     for (name, networks) in &cluster.service_networks {
         reserved.set_service_network(name, networks.clone());
     }
     for service in &cluster.services {
-        reserved.set_service(&ServiceKey::of(service), of_service(service));
+        reserved.set_service(&ServiceKey::of(service), from_service(service));
     }
     for node in &cluster.lbnodes {
-        let addresses = node.status.as_ref().map(decisions::allocation::nodes::addresses);
-        ledger.note_interfaces(Duration::ZERO, &node.name_any(), &addresses.unwrap_or_default());
+        let addresses = node
+            .status
+            .as_ref()
+            .map(decisions::allocation::node_reports::parse_addresses);
+        ledger.set_interface_addresses(Duration::ZERO, &node.name_any(), &addresses.unwrap_or_default());
     }
-    ledger.reserve();
+
+    ledger.apply_reservations();
 }
 
 /// Builds the cache that an agent would have.
-fn picture_of(cluster: &Cluster) -> api_cache::ApiCache {
-    let mut picture = api_cache::ApiCache::of("", &cluster.namespace);
+fn build_api_cache(cluster: &ClusterSnapshot) -> api_cache::ApiCache {
+    let mut cache = api_cache::ApiCache::new("", &cluster.namespace);
     let nodes = cluster.nodes.iter().filter_map(|node| {
         let value = serde_json::to_value(node).ok()?;
         serde_json::from_value::<node::WireNode>(value).ok()
     });
-    feed(&mut picture, nodes, Seen::Node);
-    let services = cluster.services.iter().map(|service| crds::Slim(service.clone()));
-    feed(&mut picture, services, Seen::Service);
-    feed(&mut picture, cluster.slices.iter().cloned(), Seen::Slice);
+    load_objects(&mut cache, nodes, WatchEvent::Node);
+
+    let services = cluster
+        .services
+        .iter()
+        .map(|service| crds::SlimService(service.clone()));
+    load_objects(&mut cache, services, WatchEvent::Service);
+    load_objects(&mut cache, cluster.slices.iter().cloned(), WatchEvent::Slice);
+
     let is_installed = |namespace: &Option<String>| namespace.as_deref() == Some(cluster.namespace.as_str());
     let groups = cluster
         .groups
         .iter()
         .filter(|group| is_installed(&group.metadata.namespace));
-    feed(&mut picture, groups.cloned(), Seen::Group);
+    load_objects(&mut cache, groups.cloned(), WatchEvent::Group);
     let agents = cluster
-        .agents
+        .agent_configs
         .iter()
         .filter(|agent| is_installed(&agent.metadata.namespace));
-    feed(&mut picture, agents.cloned(), Seen::Agent);
-    picture
+    load_objects(&mut cache, agents.cloned(), WatchEvent::Agent);
+    cache
 }
 
-fn feed<K>(picture: &mut api_cache::ApiCache, objects: impl Iterator<Item = K>, seen: fn(Event<K>) -> Seen) {
-    picture.see(seen(Event::Init));
+fn load_objects<K>(
+    cache: &mut api_cache::ApiCache,
+    objects: impl Iterator<Item = K>,
+    wrap_event: fn(Event<K>) -> WatchEvent,
+) {
+    cache.apply_event(wrap_event(Event::Init));
     for object in objects {
-        picture.see(seen(Event::InitApply(object)));
+        cache.apply_event(wrap_event(Event::InitApply(object)));
     }
-    picture.see(seen(Event::InitDone));
+    cache.apply_event(wrap_event(Event::InitDone));
 }
 
-/// The kernel of a node as far as its LBNode says, and the names of its interfaces.
-fn kernel(agent: Option<&Agent<'_>>, dummy: &str) -> (Snapshot, Vec<String>) {
-    let mut kernel = Snapshot::default();
+/// A node's kernel state as far as its LBNode shows it, and the names of its interfaces.
+fn kernel_from_status(agent: Option<&NodeAgent<'_>>, dummy: &str) -> (KernelSnapshot, Vec<String>) {
+    let mut kernel = KernelSnapshot::default();
     let mut names: Vec<String> = Vec::new();
-    for (name, net) in agent.map(Agent::subnets).unwrap_or_default() {
-        let place = names.iter().position(|known| known == name).unwrap_or_else(|| {
+    for (name, net) in agent.map(NodeAgent::subnets).unwrap_or_default() {
+        let position = names.iter().position(|existing| existing == name).unwrap_or_else(|| {
             names.push(name.to_owned());
             names.len() - 1
         });
-        let index = u32::try_from(place + 1).unwrap_or(u32::MAX);
-        kernel.addresses.push(Address::new(index, net.addr(), net.prefix_len()));
+        let index = u32::try_from(position + 1).unwrap_or(u32::MAX);
+        kernel
+            .addresses
+            .push(KernelAddress::new(index, net.addr(), net.prefix_len()));
     }
-    let all = names.iter().map(String::as_str).chain([dummy]);
-    kernel.links = all
+
+    let link_names = names.iter().map(String::as_str).chain([dummy]);
+    kernel.links = link_names
         .zip(1..)
         .map(|(name, index)| Link {
             index,
@@ -772,26 +824,28 @@ fn kernel(agent: Option<&Agent<'_>>, dummy: &str) -> (Snapshot, Vec<String>) {
     (kernel, names)
 }
 
-fn agents<'a>(cluster: &'a Cluster, picture: &api_cache::ApiCache) -> BTreeMap<String, Agent<'a>> {
+fn collect_agents<'a>(cluster: &'a ClusterSnapshot, cache: &api_cache::ApiCache) -> BTreeMap<String, NodeAgent<'a>> {
     let configs: Vec<&LBNodeAgent> = cluster
-        .agents
+        .agent_configs
         .iter()
         .filter(|agent| agent.namespace().as_deref() == Some(cluster.namespace.as_str()))
         .collect();
+
     let mut pods: BTreeMap<&str, &Pod> = BTreeMap::new();
-    let mut of_agents: Vec<&Pod> = cluster
+    let mut agent_pods: Vec<&Pod> = cluster
         .pods
         .iter()
-        .filter(|pod| component(pod) == Some("lbnodeagent"))
+        .filter(|pod| component_label(pod) == Some("lbnodeagent"))
         .collect();
-    // The newest of several counts.
-    of_agents.sort_by_key(|pod| Reverse(pod.creation_timestamp().map(|time| time.0)));
-    for pod in of_agents {
+    // If a node has several Pods, use the newest.
+    agent_pods.sort_by_key(|pod| Reverse(pod.creation_timestamp().map(|time| time.0)));
+    for pod in agent_pods {
         if let Some(node) = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) {
             pods.entry(node).or_insert(pod);
         }
     }
-    let said: BTreeMap<&str, &LBNodeStatus> = cluster
+
+    let statuses: BTreeMap<&str, &LBNodeStatus> = cluster
         .lbnodes
         .iter()
         .filter_map(|lbnode| Some((lbnode.metadata.name.as_deref()?, lbnode.status.as_ref()?)))
@@ -801,85 +855,95 @@ fn agents<'a>(cluster: &'a Cluster, picture: &api_cache::ApiCache) -> BTreeMap<S
         .iter()
         .filter_map(|node| Some((node.metadata.name.as_deref()?, node)))
         .collect();
-    let names: BTreeSet<&str> = nodes.keys().chain(said.keys()).copied().collect();
-    let agent = |name: &str| {
+    let names: BTreeSet<&str> = nodes.keys().chain(statuses.keys()).copied().collect();
+
+    let build_agent = |name: &str| {
         let node = nodes.get(name).copied();
-        let said = said.get(name).copied();
-        let is_excluded = picture.is_excluded(name);
-        let (config, mut faults) = match node {
-            Some(node) => config::select(configs.iter().copied(), node.labels()),
+        let status = statuses.get(name).copied();
+        let is_excluded = cache.is_excluded(name);
+
+        let (config, mut config_errors) = match node {
+            Some(node) => config::select_agent(configs.iter().copied(), node.labels()),
             None => (None, Vec::new()),
         };
         if let Some(chosen) = config
-            && let Some(Err(error)) = chosen.spec.local.as_ref().map(NodeConfig::read)
+            && let Some(Err(error)) = chosen.spec.local.as_ref().map(NodeConfig::from_spec)
         {
-            faults.push((chosen, error));
+            config_errors.push((chosen, error));
         }
-        Agent {
+
+        NodeAgent {
             node,
-            said,
-            presence: presence(cluster, said, is_excluded),
+            status,
+            liveness: agent_liveness(cluster, status, is_excluded),
             config,
-            faults,
+            config_errors,
             is_excluded,
-            is_expected: node.is_some_and(|node| is_expected(cluster, node)),
+            is_expected: node.is_some_and(|node| daemonset_selects(cluster, node)),
             pod: pods.get(name).copied(),
         }
     };
-    names.into_iter().map(|name| (name.to_owned(), agent(name))).collect()
+    names
+        .into_iter()
+        .map(|name| (name.to_owned(), build_agent(name)))
+        .collect()
 }
 
-fn presence(cluster: &Cluster, said: Option<&LBNodeStatus>, is_excluded: bool) -> Presence {
-    let Some(said) = said else {
-        return Presence::Missing;
+fn agent_liveness(cluster: &ClusterSnapshot, status: Option<&LBNodeStatus>, is_excluded: bool) -> AgentLiveness {
+    let Some(status) = status else {
+        return AgentLiveness::Missing;
     };
-    let Some(renewed) = &said.renewed else {
-        return Presence::Missing;
+    let Some(renewed) = &status.renewed else {
+        return AgentLiveness::Missing;
     };
-    let silent = cluster.now.duration_since(renewed.0).as_secs();
-    if said.withdrawn && !is_excluded {
-        Presence::Stopped
-    } else if silent > i64::try_from(SILENT_SECONDS).unwrap_or(i64::MAX) {
-        Presence::Silent(silent)
+
+    let age_seconds = cluster.now.duration_since(renewed.0).as_secs();
+    if status.withdrawn && !is_excluded {
+        AgentLiveness::Stopped
+    } else if age_seconds > i64::try_from(AGENT_TIMEOUT_SECONDS).unwrap_or(i64::MAX) {
+        AgentLiveness::Stale(age_seconds)
     } else {
-        Presence::Speaking
+        AgentLiveness::Reporting
     }
 }
 
-/// Whether the DaemonSet wants an agent on a node, as far as its selector and its tolerations say.
-fn is_expected(cluster: &Cluster, node: &Node) -> bool {
-    let Some(spec) = cluster.lbnodeagent.as_ref().and_then(|set| set.spec.as_ref()) else {
+/// Whether the DaemonSet's node selector and tolerations put an agent on a node.
+fn daemonset_selects(cluster: &ClusterSnapshot, node: &Node) -> bool {
+    let Some(spec) = cluster.agent_daemonset.as_ref().and_then(|set| set.spec.as_ref()) else {
         return false;
     };
     let Some(spec) = &spec.template.spec else {
         return false;
     };
+
     let has_affinity = spec
         .affinity
         .as_ref()
         .is_some_and(|affinity| affinity.node_affinity.is_some());
-    let mut wanted = spec.node_selector.iter().flatten();
-    let is_selected = wanted.all(|(key, value)| node.labels().get(key) == Some(value));
+    let mut selector = spec.node_selector.iter().flatten();
+    let is_selected = selector.all(|(key, value)| node.labels().get(key) == Some(value));
+
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    // The DaemonSet controller tolerates those of a node's condition by itself.
+    // The DaemonSet controller tolerates the taints of node conditions by itself.
     let mut taints =
         taints.filter(|taint| taint.effect != "PreferNoSchedule" && !taint.key.starts_with("node.kubernetes.io/"));
     let is_tolerated = taints.all(|taint| {
         let mut tolerations = spec.tolerations.iter().flatten();
         tolerations.any(|toleration| {
-            let is_key = toleration
+            let key_matches = toleration
                 .key
                 .as_deref()
                 .is_none_or(|key| key.is_empty() || key == taint.key);
-            let is_value = toleration.operator.as_deref() == Some("Exists") || toleration.value == taint.value;
+            let value_matches = toleration.operator.as_deref() == Some("Exists") || toleration.value == taint.value;
             let effect = toleration.effect.as_deref();
-            is_key && is_value && effect.is_none_or(|effect| effect.is_empty() || effect == taint.effect)
+            key_matches && value_matches && effect.is_none_or(|effect| effect.is_empty() || effect == taint.effect)
         })
     });
+
     is_selected && is_tolerated && !has_affinity
 }
 
 /// The addresses that a status shows.
-pub fn shown(service: &Service) -> Vec<IpAddr> {
+pub fn ingress_addresses(service: &Service) -> Vec<IpAddr> {
     ingress(service)
 }

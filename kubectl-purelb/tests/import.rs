@@ -1,4 +1,4 @@
-//! `import` on objects of each load balancer that it knows.
+//! `import`, on objects of each supported load balancer.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -6,33 +6,33 @@
     reason = "a test may panic"
 )]
 
-use kubectl_purelb::documents::Documents;
-use kubectl_purelb::files::Files;
-use kubectl_purelb::import::{Import, Options, import, import_files};
-use kubectl_purelb::render::{Format, Ink, Report, render};
-use kubectl_purelb::schema::{KindSchema, Violations};
-use kubectl_purelb::verb::import::{difference, imported};
+use kubectl_purelb::commands::import::{build_report, diff_with_cluster};
+use kubectl_purelb::documents::InputFiles;
+use kubectl_purelb::import::{ImportOptions, ImportResult, import_files, import_objects};
+use kubectl_purelb::manifests::CheckedManifests;
+use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::schema::{KindSchema, SchemaViolations};
 use serde_json::{Value, json};
 
-fn options() -> Options {
-    Options {
-        peers: Vec::new(),
+fn default_options() -> ImportOptions {
+    ImportOptions {
+        balancers: Vec::new(),
         namespace: "purelb".to_owned(),
         subnets: vec!["10.0.0.0/16".parse().unwrap(), "fd00::/64".parse().unwrap()],
-        is_loose: false,
+        skips_pinning: false,
     }
 }
 
-fn objects(text: &str) -> Vec<Value> {
+fn parse_objects(text: &str) -> Vec<Value> {
     serde_saphyr::from_multiple(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-fn of(text: &str) -> Import {
-    import(&objects(text), &options())
+fn import_text(text: &str) -> ImportResult {
+    import_objects(&parse_objects(text), &default_options())
 }
 
 /// Each group on a line: name, how, ranges with subnet and aggregation, and the Services that it is for.
-fn groups(import: &Import) -> Vec<String> {
+fn describe_groups(import: &ImportResult) -> Vec<String> {
     let line = |group: &crds::ServiceGroup| {
         assert!(group.spec.parse().is_ok(), "{group:?}");
         let spec = &group.spec;
@@ -48,6 +48,7 @@ fn groups(import: &Import) -> Vec<String> {
                 format!("{} in {}{}", pool.pool, pool.subnet, aggregation.replace('/', " as /"))
             })
             .collect();
+
         let mut line = format!(
             "{} {kind}: {}",
             group.metadata.name.as_deref().unwrap(),
@@ -74,23 +75,24 @@ fn groups(import: &Import) -> Vec<String> {
         }
         line
     };
+
     import.groups.iter().map(line).collect()
 }
 
-fn remarked(import: &Import, object: &str, part: &str) -> bool {
+fn has_remark(import: &ImportResult, object: &str, part: &str) -> bool {
     import
         .remarks
         .iter()
         .any(|remark| remark.object.contains(object) && remark.message.contains(part))
 }
 
-fn pool(name: &str, spec: &str) -> String {
+fn metallb_pool(name: &str, spec: &str) -> String {
     format!(
         "apiVersion: metallb.io/v1beta1\nkind: IPAddressPool\nmetadata: {{name: {name}, namespace: metallb-system, labels: {{zone: {name}}}}}\nspec: {spec}\n---\n"
     )
 }
 
-fn advertisement(kind: &str, spec: &str) -> String {
+fn metallb_object(kind: &str, spec: &str) -> String {
     format!(
         "apiVersion: metallb.io/v1beta1\nkind: {kind}\nmetadata: {{name: adv, namespace: metallb-system}}\nspec: {spec}\n---\n"
     )
@@ -98,31 +100,32 @@ fn advertisement(kind: &str, spec: &str) -> String {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
-fn pools_of_metallb_become_groups() {
-    let l2 = || advertisement("L2Advertisement", "{interfaces: [eth0]}");
-    let bgp = |spec: &str| advertisement("BGPAdvertisement", spec);
+fn metallb_pools_become_groups() {
+    let l2 = || metallb_object("L2Advertisement", "{interfaces: [eth0]}");
+    let bgp = |spec: &str| metallb_object("BGPAdvertisement", spec);
+
     for (name, text, expected, remarks) in [
         (
             "a CIDR, whose last address is given out",
-            pool("a", "{addresses: [10.1.0.0/24]}") + &l2(),
+            metallb_pool("a", "{addresses: [10.1.0.0/24]}") + &l2(),
             vec!["default local: 10.1.0.0/24 in 10.1.0.0/23"],
             vec![("IPAddressPool metallb-system/a", "becomes the group default"), ("metallb-system/a", "10.1.0.0/23 is a guess")],
         ),
         (
             "from first to last, in a subnet of the nodes",
-            pool("default", "{addresses: ['10.0.0.1-10.0.0.9', ' 10.0.0.20 - 10.0.0.21 ']}") + &l2(),
+            metallb_pool("default", "{addresses: ['10.0.0.1-10.0.0.9', ' 10.0.0.20 - 10.0.0.21 ']}") + &l2(),
             vec!["default local: 10.0.0.1-10.0.0.9 in 10.0.0.0/16, 10.0.0.20-10.0.0.21 in 10.0.0.0/16"],
             vec![],
         ),
         (
             "a CIDR with host bits is its network",
-            pool("default", "{addresses: [10.0.1.10/24]}") + &l2(),
+            metallb_pool("default", "{addresses: [10.0.1.10/24]}") + &l2(),
             vec!["default local: 10.0.1.0/24 in 10.0.0.0/16"],
             vec![],
         ),
         (
             "buggy addresses",
-            pool("default", "{avoidBuggyIPs: true, addresses: [10.0.1.0/24, 10.0.2.250-10.0.3.5, 10.0.4.1-10.0.4.9]}") + &l2(),
+            metallb_pool("default", "{avoidBuggyIPs: true, addresses: [10.0.1.0/24, 10.0.2.250-10.0.3.5, 10.0.4.1-10.0.4.9]}") + &l2(),
             vec![
                 "default local: 10.0.1.1-10.0.1.254 in 10.0.0.0/16, 10.0.2.250-10.0.2.254 in 10.0.0.0/16, 10.0.3.1-10.0.3.5 in 10.0.0.0/16, \
                  10.0.4.1-10.0.4.9 in 10.0.0.0/16",
@@ -131,21 +134,21 @@ fn pools_of_metallb_become_groups() {
         ),
         (
             "too many pieces without buggy addresses",
-            pool("default", "{avoidBuggyIPs: true, addresses: [10.0.0.0/17]}") + &l2(),
+            metallb_pool("default", "{avoidBuggyIPs: true, addresses: [10.0.0.0/17]}") + &l2(),
             vec!["default local: 10.0.0.0/17 in 10.0.0.0/16"],
             vec![("metallb-system/default", "more than 64 ranges")],
         ),
         (
             "both families",
-            pool("default", "{addresses: ['10.0.0.1-10.0.0.9', 'fd00::10-fd00::20', 'fd01::/120']}") + &l2(),
+            metallb_pool("default", "{addresses: ['10.0.0.1-10.0.0.9', 'fd00::10-fd00::20', 'fd01::/120']}") + &l2(),
             vec!["default local: 10.0.0.1-10.0.0.9 in 10.0.0.0/16, fd00::10-fd00::20 in fd00::/64, fd01::/120 in fd01::/64"],
             vec![],
         ),
         (
             "of those that are open the first by priority is for who asks for nothing",
-            pool("b", "{addresses: [10.0.1.1-10.0.1.9], serviceAllocation: {priority: 20}}")
-                + &pool("c", "{addresses: [10.0.2.1-10.0.2.9], serviceAllocation: {priority: 10}}")
-                + &pool("a", "{addresses: [10.0.3.1-10.0.3.9]}")
+            metallb_pool("b", "{addresses: [10.0.1.1-10.0.1.9], serviceAllocation: {priority: 20}}")
+                + &metallb_pool("c", "{addresses: [10.0.2.1-10.0.2.9], serviceAllocation: {priority: 10}}")
+                + &metallb_pool("a", "{addresses: [10.0.3.1-10.0.3.9]}")
                 + &l2(),
             vec![
                 "b local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16 in place 2",
@@ -156,14 +159,14 @@ fn pools_of_metallb_become_groups() {
         ),
         (
             "one that was given to nobody who did not ask is not called default",
-            pool("default", "{autoAssign: false, addresses: [10.0.1.1-10.0.1.9]}") + &l2(),
+            metallb_pool("default", "{autoAssign: false, addresses: [10.0.1.1-10.0.1.9]}") + &l2(),
             vec!["default-pool local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16"],
             vec![("metallb-system/default", "its group is called default-pool")],
         ),
         (
             "namespaces, of which one has two pools",
-            pool("a", "{addresses: [10.0.1.1-10.0.1.9], serviceAllocation: {priority: 5, namespaces: [shop, web]}}")
-                + &pool("b", "{addresses: [10.0.2.1-10.0.2.9], serviceAllocation: {priority: 9, namespaces: [shop]}}")
+            metallb_pool("a", "{addresses: [10.0.1.1-10.0.1.9], serviceAllocation: {priority: 5, namespaces: [shop, web]}}")
+                + &metallb_pool("b", "{addresses: [10.0.2.1-10.0.2.9], serviceAllocation: {priority: 9, namespaces: [shop]}}")
                 + &l2(),
             vec![
                 "a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16 for shop, web in place 1",
@@ -173,7 +176,7 @@ fn pools_of_metallb_become_groups() {
         ),
         (
             "selectors of Services and namespaces",
-            pool(
+            metallb_pool(
                 "a",
                 "{addresses: [10.0.1.1-10.0.1.9], serviceAllocation: {serviceSelectors: [{matchLabels: {app: x}}], namespaceSelectors: [{matchLabels: {x: y}}]}}",
             ) + &l2(),
@@ -182,22 +185,22 @@ fn pools_of_metallb_become_groups() {
         ),
         (
             "one selector of Services",
-            pool("a", "{addresses: [10.0.1.1-10.0.1.9], serviceAllocation: {serviceSelectors: [{matchLabels: {app: x}}]}}") + &l2(),
+            metallb_pool("a", "{addresses: [10.0.1.1-10.0.1.9], serviceAllocation: {serviceSelectors: [{matchLabels: {app: x}}]}}") + &l2(),
             vec![r#"a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16 with {"matchLabels":{"app":"x"}}"#],
             vec![],
         ),
         (
             "BGP, with an aggregation",
-            pool("a", "{addresses: [192.0.2.0/24]}") + &bgp("{aggregationLength: 26, localPref: 100, communities: ['1:2']}"),
+            metallb_pool("a", "{addresses: [192.0.2.0/24]}") + &bgp("{aggregationLength: 26, localPref: 100, communities: ['1:2']}"),
             vec!["default remote: 192.0.2.0/24 in 192.0.2.0/23 as /26"],
             vec![],
         ),
         (
             "BGP for one pool by name, L2 for another by label, none for the third",
-            pool("a", "{addresses: [10.0.1.1-10.0.1.9], autoAssign: false}")
-                + &pool("b", "{addresses: [198.51.100.1-198.51.100.9], autoAssign: false}")
-                + &pool("c", "{addresses: [10.0.3.1-10.0.3.9], autoAssign: false}")
-                + &advertisement("L2Advertisement", "{ipAddressPoolSelectors: [{matchLabels: {zone: a}}]}")
+            metallb_pool("a", "{addresses: [10.0.1.1-10.0.1.9], autoAssign: false}")
+                + &metallb_pool("b", "{addresses: [198.51.100.1-198.51.100.9], autoAssign: false}")
+                + &metallb_pool("c", "{addresses: [10.0.3.1-10.0.3.9], autoAssign: false}")
+                + &metallb_object("L2Advertisement", "{ipAddressPoolSelectors: [{matchLabels: {zone: a}}]}")
                 + &bgp("{ipAddressPools: [b]}"),
             vec![
                 "a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16",
@@ -208,21 +211,21 @@ fn pools_of_metallb_become_groups() {
         ),
         (
             "advertisements select Services and prefer nodes",
-            pool("default", "{addresses: [10.0.1.1-10.0.1.9]}")
-                + &advertisement("L2Advertisement", "{serviceSelectors: [{matchLabels: {a: b}}], preferredNodeSelectors: [{weight: 1}]}")
+            metallb_pool("default", "{addresses: [10.0.1.1-10.0.1.9]}")
+                + &metallb_object("L2Advertisement", "{serviceSelectors: [{matchLabels: {a: b}}], preferredNodeSelectors: [{weight: 1}]}")
                 + &bgp("{serviceSelectors: [{matchLabels: {a: c}}]}"),
             vec!["default local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16"],
             vec![("L2Advertisement", "serviceSelectors"), ("L2Advertisement", "preferredNodeSelectors"), ("BGPAdvertisement", "serviceSelectors")],
         ),
         (
             "both kinds for one",
-            pool("default", "{addresses: [10.0.1.1-10.0.1.9]}") + &l2() + &bgp("{nodeSelectors: [{matchLabels: {rack: a}}]}"),
+            metallb_pool("default", "{addresses: [10.0.1.1-10.0.1.9]}") + &l2() + &bgp("{nodeSelectors: [{matchLabels: {rack: a}}]}"),
             vec!["default local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16"],
             vec![("metallb-system/default", "by L2 and by BGP"), ("BGPAdvertisement", "only some nodes")],
         ),
         (
             "what does not read is left out",
-            pool("default", "{addresses: [10.0.1.9-10.0.1.1, nonsense, 10.0.1.1-fd00::1, 10.0.1.77, 10.0.0.0/40]}") + &pool("b", "{addresses: [x]}") + &l2(),
+            metallb_pool("default", "{addresses: [10.0.1.9-10.0.1.1, nonsense, 10.0.1.1-fd00::1, 10.0.1.77, 10.0.0.0/40]}") + &metallb_pool("b", "{addresses: [x]}") + &l2(),
             vec!["default local: 10.0.1.77 in 10.0.0.0/16"],
             vec![
                 ("default", "10.0.1.9-10.0.1.1 is left out: invalid IP range"),
@@ -234,9 +237,9 @@ fn pools_of_metallb_become_groups() {
         ),
         (
             "ranges that overlap inside, and with another",
-            pool("a", "{addresses: [10.0.1.1-10.0.1.9, 10.0.1.5-10.0.1.20], autoAssign: false}")
-                + &pool("b", "{addresses: [10.0.2.1-10.0.2.9], autoAssign: false}")
-                + &pool("c", "{addresses: [10.0.2.5], autoAssign: false}")
+            metallb_pool("a", "{addresses: [10.0.1.1-10.0.1.9, 10.0.1.5-10.0.1.20], autoAssign: false}")
+                + &metallb_pool("b", "{addresses: [10.0.2.1-10.0.2.9], autoAssign: false}")
+                + &metallb_pool("c", "{addresses: [10.0.2.5], autoAssign: false}")
                 + &l2(),
             vec!["b local: 10.0.2.1-10.0.2.9 in 10.0.0.0/16", "c local: 10.0.2.5 in 10.0.0.0/16"],
             vec![("metallb-system/a", "overlap; take the common addresses out of one; it is left out"), ("metallb-system/c", "overlaps")],
@@ -244,7 +247,7 @@ fn pools_of_metallb_become_groups() {
         (
             "a peer, a community and a profile",
             "apiVersion: metallb.io/v1beta2\nkind: BGPPeer\nmetadata: {name: tor, namespace: metallb-system}\nspec: {myASN: 64500, peerASN: 64501, peerAddress: 10.0.0.254, bfdProfile: quick, nodeSelectors: [{matchLabels: {rack: a}}]}\n---\n".to_owned()
-                + &advertisement("Community", "{communities: [{name: x, value: '1:2'}]}") + &advertisement("BFDProfile", "{}"),
+                + &metallb_object("Community", "{communities: [{name: x, value: '1:2'}]}") + &metallb_object("BFDProfile", "{}"),
             vec![],
             vec![("BGPPeer metallb-system/tor", "its BFD profile quick is not in the input")],
         ),
@@ -264,26 +267,27 @@ fn pools_of_metallb_become_groups() {
             vec![("ConfigMap metallb-system/config", "is not valid YAML")],
         ),
     ] {
-        let import = of(&text);
-        assert_eq!(groups(&import), expected, "{name}: {:#?}", import.remarks);
+        let import = import_text(&text);
+        assert_eq!(describe_groups(&import), expected, "{name}: {:#?}", import.remarks);
         for (object, part) in remarks {
-            assert!(remarked(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
+            assert!(has_remark(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
         }
     }
 }
 
 #[test]
-fn pools_of_kube_vip_become_groups() {
+fn kube_vip_pools_become_groups() {
     let config = |data: &str| {
         format!(
             "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: kubevip, namespace: kube-system}}\ndata: {data}\n---\n"
         )
     };
-    let set = |env: &str| {
+    let daemonset = |env: &str| {
         format!(
             "apiVersion: apps/v1\nkind: DaemonSet\nmetadata: {{name: kube-vip-ds, namespace: kube-system}}\nspec: {{template: {{spec: {{containers: [{{image: 'ghcr.io/kube-vip/kube-vip:v1', env: {env}}}]}}}}}}\n---\n"
         )
     };
+
     for (name, text, expected, remarks) in [
         (
             "ranges for all and for a namespace",
@@ -315,20 +319,25 @@ fn pools_of_kube_vip_become_groups() {
         (
             "BGP",
             config("{range-global: 192.0.2.1-192.0.2.9}")
-                + &set(
+                + &daemonset(
                     "[{name: svc_enable, value: 'true'}, {name: bgp_enable, value: 'true'}, {name: bgp_as, value: '64500'}, {name: bgp_peeraddress, value: 10.0.0.254}, {name: bgp_peeras, value: '64501'}, {name: cp_enable, value: 'true'}]",
                 ),
             vec!["default remote: 192.0.2.1-192.0.2.9 in 192.0.2.0/24 as /32"],
             vec![("kube-vip-ds", "it becomes a neighbor"), ("kube-vip-ds", "svc_enable")],
         ),
     ] {
-        let import = of(&text);
-        assert_eq!(groups(&import), expected, "{name}: {:#?}", import.remarks);
+        let import = import_text(&text);
+        assert_eq!(describe_groups(&import), expected, "{name}: {:#?}", import.remarks);
         for (object, part) in remarks {
-            assert!(remarked(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
+            assert!(
+                has_remark(&import, object, part),
+                "{name}: {part}: {:#?}",
+                import.remarks
+            );
         }
     }
-    let import = of(&set(
+
+    let import = import_text(&daemonset(
         "[{name: svc_enable, value: 'true'}, {name: vip_interface, value: ens18.100}]",
     ));
     assert_eq!(import.agents.len(), 1);
@@ -339,7 +348,7 @@ fn pools_of_kube_vip_become_groups() {
 }
 
 #[test]
-fn pools_of_cilium_become_groups() {
+fn cilium_pools_become_groups() {
     let object = |kind: &str, name: &str, spec: &str| {
         format!("apiVersion: cilium.io/v2alpha1\nkind: {kind}\nmetadata: {{name: {name}}}\nspec: {spec}\n---\n")
     };
@@ -351,6 +360,7 @@ fn pools_of_cilium_become_groups() {
             "{advertisements: [{advertisementType: Service, service: {addresses: [LoadBalancerIP]}}]}",
         )
     };
+
     for (name, text, expected, remarks) in [
         (
             "blocks of every form",
@@ -425,30 +435,36 @@ fn pools_of_cilium_become_groups() {
             vec![("IPPool a", "were not announced")],
         ),
     ] {
-        let import = of(&text);
-        assert_eq!(groups(&import), expected, "{name}: {:#?}", import.remarks);
+        let import = import_text(&text);
+        assert_eq!(describe_groups(&import), expected, "{name}: {:#?}", import.remarks);
         for (object, part) in remarks {
-            assert!(remarked(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
+            assert!(
+                has_remark(&import, object, part),
+                "{name}: {part}: {:#?}",
+                import.remarks
+            );
         }
     }
 }
 
 #[test]
-fn interfaces_and_nodes_become_one_lbnodeagent_or_none() {
+fn l2_settings_become_lbnodeagents() {
     let agents = |text: &str| -> Vec<Value> {
-        let import = of(text);
+        let import = import_text(text);
         import
             .agents
             .iter()
             .map(|agent| json!([agent.metadata.name, agent.spec]))
             .collect()
     };
-    let l2 = |spec: &str| advertisement("L2Advertisement", spec);
+    let l2 = |spec: &str| metallb_object("L2Advertisement", spec);
+
     assert_eq!(agents(&l2("{}")), Vec::<Value>::new());
     assert_eq!(
         agents(&l2("{interfaces: [eth0, br+x.5]}")),
         [json!(["default", {"local": {"localInterface": "^(eth0|br\\+x\\.5)$"}}])]
     );
+
     let racks =
         "{nodeSelectors: [{matchLabels: {rack: a}}, {matchExpressions: [{key: rack, operator: In, values: [b]}]}]}";
     assert_eq!(
@@ -458,23 +474,25 @@ fn interfaces_and_nodes_become_one_lbnodeagent_or_none() {
             json!(["default-2", {"local": {}, "nodeSelector": {"matchExpressions": [{"key": "rack", "operator": "In", "values": ["b"]}]}}]),
         ]
     );
+
     let several = l2("{interfaces: [eth0]}") + &l2("{interfaces: [eth1]}");
     assert_eq!(agents(&several), Vec::<Value>::new());
-    assert!(remarked(
-        &of(&several),
+    assert!(has_remark(
+        &import_text(&several),
         "L2Advertisement",
         "Write one for each kind of node"
     ));
-    let wrong = "apiVersion: cilium.io/v2alpha1\nkind: CiliumL2AnnouncementPolicy\nmetadata: {name: l2}\nspec: {loadBalancerIPs: true, interfaces: ['eth(']}\n";
-    assert_eq!(agents(wrong), Vec::<Value>::new());
-    assert!(remarked(
-        &of(wrong),
+
+    let invalid = "apiVersion: cilium.io/v2alpha1\nkind: CiliumL2AnnouncementPolicy\nmetadata: {name: l2}\nspec: {loadBalancerIPs: true, interfaces: ['eth(']}\n";
+    assert_eq!(agents(invalid), Vec::<Value>::new());
+    assert!(has_remark(
+        &import_text(invalid),
         "CiliumL2AnnouncementPolicy l2",
         "cannot be translated"
     ));
 }
 
-fn service(name: &str, annotations: &str, spec: &str, ips: &[&str]) -> String {
+fn service_manifest(name: &str, annotations: &str, spec: &str, ips: &[&str]) -> String {
     let ips: Vec<Value> = ips.iter().map(|ip| json!({"ip": ip})).collect();
     format!(
         "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, namespace: web, annotations: {annotations}}}\nspec: {{type: LoadBalancer, ports: [{{port: 80}}]{spec}}}\nstatus: {{loadBalancer: {{ingress: {}}}}}\n---\n",
@@ -484,112 +502,113 @@ fn service(name: &str, annotations: &str, spec: &str, ips: &[&str]) -> String {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
-fn services_ask_for_what_they_have() {
+fn services_are_pinned_to_current_addresses() {
     let pools = || {
-        pool("first", "{addresses: [10.0.1.1-10.0.1.99, 'fd00::1-fd00::99']}")
-            + &pool("dmz", "{addresses: [10.0.2.1-10.0.2.99], autoAssign: false}")
-            + &pool(
+        metallb_pool("first", "{addresses: [10.0.1.1-10.0.1.99, 'fd00::1-fd00::99']}")
+            + &metallb_pool("dmz", "{addresses: [10.0.2.1-10.0.2.99], autoAssign: false}")
+            + &metallb_pool(
                 "web",
                 "{addresses: [10.0.3.1-10.0.3.9], serviceAllocation: {namespaces: [web]}}",
             )
-            + &advertisement("L2Advertisement", "{interfaces: [eth0]}")
+            + &metallb_object("L2Advertisement", "{interfaces: [eth0]}")
     };
+
     for (name, text, expected, remarks) in [
         (
             "named no pool",
-            service("s", "{metallb.io/ip-allocated-from-pool: first}", "", &["10.0.1.7"]),
+            service_manifest("s", "{metallb.io/ip-allocated-from-pool: first}", "", &["10.0.1.7"]),
             json!({"purelb.io/addresses": "10.0.1.7", "purelb.io/allocated-by": "PureLB"}),
             vec![],
         ),
         (
             "named the pool that has another name here",
-            service("s", "{metallb.universe.tf/address-pool: first}", "", &["10.0.1.7", "fd00::7"]),
+            service_manifest("s", "{metallb.universe.tf/address-pool: first}", "", &["10.0.1.7", "fd00::7"]),
             json!({"purelb.io/addresses": "10.0.1.7,fd00::7", "purelb.io/allocated-by": "PureLB", "purelb.io/service-group": "default"}),
             vec![],
         ),
         (
             "got its address from a pool that it does not name",
-            service("s", "{}", "", &["10.0.2.7"]),
+            service_manifest("s", "{}", "", &["10.0.2.7"]),
             json!({"purelb.io/addresses": "10.0.2.7", "purelb.io/allocated-by": "PureLB", "purelb.io/service-group": "dmz"}),
             vec![],
         ),
         (
             "from its namespace's own",
-            service("s", "{}", "", &["10.0.3.7"]),
+            service_manifest("s", "{}", "", &["10.0.3.7"]),
             json!({"purelb.io/addresses": "10.0.3.7", "purelb.io/allocated-by": "PureLB"}),
             vec![],
         ),
         (
             "insists, and has nothing yet",
-            service("s", "{metallb.io/loadBalancerIPs: '10.0.1.8, fd00::8'}", "", &[]),
+            service_manifest("s", "{metallb.io/loadBalancerIPs: '10.0.1.8, fd00::8'}", "", &[]),
             json!({"purelb.io/addresses": "10.0.1.8,fd00::8"}),
             vec![],
         ),
         (
             "insists on another",
-            service("s", "{metallb.io/loadBalancerIPs: 10.0.1.8}", "", &["10.0.1.7"]),
+            service_manifest("s", "{metallb.io/loadBalancerIPs: 10.0.1.8}", "", &["10.0.1.7"]),
             json!({"purelb.io/addresses": "10.0.1.8", "purelb.io/allocated-by": "PureLB"}),
             vec![("web/s", "requests 10.0.1.8 but has 10.0.1.7")],
         ),
         (
             "spec.loadBalancerIP, as kube-vip writes it",
-            service("s", "{kube-vip.io/loadbalancerIPs: 10.0.1.8, kube-vip.io/vipHost: node1}", ", loadBalancerIP: 10.0.1.8", &["10.0.1.8"]),
+            service_manifest("s", "{kube-vip.io/loadbalancerIPs: 10.0.1.8, kube-vip.io/vipHost: node1}", ", loadBalancerIP: 10.0.1.8", &["10.0.1.8"]),
             json!({"purelb.io/addresses": "10.0.1.8", "purelb.io/allocated-by": "PureLB"}),
             vec![],
         ),
         (
             "traffic policy Local",
-            service("s", "{}", ", externalTrafficPolicy: Local", &["10.0.1.8"]),
+            service_manifest("s", "{}", ", externalTrafficPolicy: Local", &["10.0.1.8"]),
             json!({"purelb.io/addresses": "10.0.1.8", "purelb.io/allocated-by": "PureLB", "purelb.io/allow-local": ""}),
             vec![],
         ),
         (
             "Cilium's words",
-            service("s", "{lbipam.cilium.io/ips: 10.0.1.8, lbipam.cilium.io/sharing-key: k, lbipam.cilium.io/sharing-cross-namespace: '*'}", "", &[]),
+            service_manifest("s", "{lbipam.cilium.io/ips: 10.0.1.8, lbipam.cilium.io/sharing-key: k, lbipam.cilium.io/sharing-cross-namespace: '*'}", "", &[]),
             json!({"purelb.io/addresses": "10.0.1.8", "purelb.io/allow-shared-ip": "k", "purelb.io/allow-shared-ip-namespaces": "*"}),
             vec![],
         ),
         (
             "older words of Cilium's",
-            service("s", "{io.cilium/lb-ipam-ips: 10.0.1.8, io.cilium/lb-ipam-sharing-key: k}", "", &[]),
+            service_manifest("s", "{io.cilium/lb-ipam-ips: 10.0.1.8, io.cilium/lb-ipam-sharing-key: k}", "", &[]),
             json!({"purelb.io/addresses": "10.0.1.8", "purelb.io/allow-shared-ip": "k"}),
             vec![],
         ),
         (
             "two of a family",
-            service("s", "{}", "", &["10.0.1.8", "10.0.1.9"]),
+            service_manifest("s", "{}", "", &["10.0.1.8", "10.0.1.9"]),
             json!({"purelb.io/addresses": "10.0.1.8,10.0.1.9", "purelb.io/allocated-by": "PureLB"}),
             vec![],
         ),
         (
             "of two pools",
-            service("s", "{}", "", &["10.0.1.8", "10.0.2.9"]),
+            service_manifest("s", "{}", "", &["10.0.1.8", "10.0.2.9"]),
             json!({"purelb.io/addresses": "10.0.1.8,10.0.2.9", "purelb.io/allocated-by": "PureLB", "purelb.io/service-group": "default,dmz"}),
             vec![],
         ),
         (
             "an address of no pool",
-            service("s", "{metallb.io/address-pool: dmz}", "", &["10.9.9.9"]),
+            service_manifest("s", "{metallb.io/address-pool: dmz}", "", &["10.9.9.9"]),
             json!({"purelb.io/service-group": "dmz"}),
             vec![("web/s", "10.9.9.9, which is in none of these pools")],
         ),
-        ("another's altogether", service("s", "{}", "", &["203.0.113.9"]), json!(null), vec![]),
+        ("another's altogether", service_manifest("s", "{}", "", &["203.0.113.9"]), json!(null), vec![]),
         (
             "that does not read",
-            service("s", "{a: true}", "", &["10.0.1.7"]),
+            service_manifest("s", "{a: true}", "", &["10.0.1.7"]),
             json!(null),
             vec![("Service web/s", "cannot be parsed: metadata.annotations.a must be a string")],
         ),
-        ("of a cloud", service("s", "{}", "", &[]), json!(null), vec![]),
+        ("of a cloud", service_manifest("s", "{}", "", &[]), json!(null), vec![]),
         (
             "another class",
-            service("s", "{}", ", loadBalancerClass: metallb.io/metallb", &["10.0.1.7"]),
+            service_manifest("s", "{}", ", loadBalancerClass: metallb.io/metallb", &["10.0.1.7"]),
             json!(null),
             vec![("web/s", "kubectl purelb move web/s replaces the class"), ("web/s", "add it to the chart's loadBalancerClasses")],
         ),
         (
             "another class, which is served here",
-            service("s", "{}", ", loadBalancerClass: metallb.io/metallb", &["10.0.1.7"]).replace(
+            service_manifest("s", "{}", ", loadBalancerClass: metallb.io/metallb", &["10.0.1.7"]).replace(
                 "status: {",
                 "status: {conditions: [{type: purelb.io/Served, status: 'True', reason: LoadBalancerClass, message: metallb.io/metallb by the installation in namespace purelb, lastTransitionTime: '2026-01-01T00:00:00Z'}], ",
             ),
@@ -598,19 +617,19 @@ fn services_ask_for_what_they_have() {
         ),
         (
             "DHCP",
-            service("s", "{kube-vip.io/loadbalancerIPs: 0.0.0.0}", "", &[]),
+            service_manifest("s", "{kube-vip.io/loadbalancerIPs: 0.0.0.0}", "", &[]),
             json!(null),
             vec![("web/s", "DHCP")],
         ),
         (
             "two annotations for one thing",
-            service("s", "{metallb.io/loadBalancerIPs: 10.0.1.8, metallb.universe.tf/loadBalancerIPs: 10.0.1.9}", "", &[]),
+            service_manifest("s", "{metallb.io/loadBalancerIPs: 10.0.1.8, metallb.universe.tf/loadBalancerIPs: 10.0.1.9}", "", &[]),
             json!({"purelb.io/addresses": "10.0.1.8"}),
             vec![("web/s", "metallb.universe.tf/loadBalancerIPs is left out")],
         ),
         (
             "nonsense, unknown words and an unknown pool",
-            service("s", "{metallb.io/loadBalancerIPs: x, metallb.io/what: v, metallb.io/address-pool: z, kube-vip.io/serviceInterface: eth1}", "", &[]),
+            service_manifest("s", "{metallb.io/loadBalancerIPs: x, metallb.io/what: v, metallb.io/address-pool: z, kube-vip.io/serviceInterface: eth1}", "", &[]),
             json!(null),
             vec![("web/s", "not a list of addresses: x"), ("web/s", "metallb.io/what has no equivalent"), ("web/s", "pool z, which does not exist"), ("web/s", "kube-vip.io/serviceInterface is eth1")],
         ),
@@ -622,30 +641,34 @@ fn services_ask_for_what_they_have() {
         ),
         (
             "said in our words before",
-            service("s", "{purelb.io/service-group: dmz, purelb.io/addresses: 10.0.2.7, purelb.io/allocated-by: PureLB, metallb.io/address-pool: first}", "", &["10.0.2.7"]),
+            service_manifest("s", "{purelb.io/service-group: dmz, purelb.io/addresses: 10.0.2.7, purelb.io/allocated-by: PureLB, metallb.io/address-pool: first}", "", &["10.0.2.7"]),
             json!(null),
             vec![],
         ),
         (
             "at a node's address",
             "apiVersion: v1\nkind: Node\nmetadata: {name: n}\nstatus: {addresses: [{type: InternalIP, address: 10.0.0.7}]}\n---\napiVersion: apps/v1\nkind: DaemonSet\nmetadata: {name: svclb-s-1, namespace: kube-system}\n---\n".to_owned()
-                + &service("s", "{}", "", &["10.0.0.7"]),
+                + &service_manifest("s", "{}", "", &["10.0.0.7"]),
             json!(null),
             vec![("K3s' servicelb", "--disable=servicelb")],
         ),
     ] {
-        let import = of(&(pools() + &text));
-        let found = import.services.first().map(|service| &service.annotations);
-        assert_eq!(json!(found), expected, "{name}: {:#?}", import.remarks);
+        let import = import_text(&(pools() + &text));
+        let actual = import.services.first().map(|service| &service.annotations);
+        assert_eq!(json!(actual), expected, "{name}: {:#?}", import.remarks);
         for (object, part) in remarks {
-            assert!(remarked(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
+            assert!(has_remark(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
         }
     }
-    let loose = Options {
-        is_loose: true,
-        ..options()
+
+    let unpinned = ImportOptions {
+        skips_pinning: true,
+        ..default_options()
     };
-    let import = import(&objects(&(pools() + &service("s", "{}", "", &["10.0.2.7"]))), &loose);
+    let import = import_objects(
+        &parse_objects(&(pools() + &service_manifest("s", "{}", "", &["10.0.2.7"]))),
+        &unpinned,
+    );
     assert_eq!(
         json!(import.services[0].annotations),
         json!({"purelb.io/allocated-by": "PureLB", "purelb.io/service-group": "dmz"})
@@ -653,15 +676,20 @@ fn services_ask_for_what_they_have() {
 }
 
 #[test]
-fn services_that_share_an_address_may_go_on() {
-    let other = |text: String| text.replace("namespace: web", "namespace: shop");
-    let text = pool("default", "{addresses: [10.0.1.1-10.0.1.99]}")
-        + &service("a", "{metallb.io/allow-shared-ip: k}", "", &["10.0.1.7"])
-        + &other(service("b", "{metallb.io/allow-shared-ip: k}", "", &["10.0.1.7"]))
-        + &service("c", "{}", "", &["10.0.1.8"])
-        + &service("d", "{}", "", &["10.0.1.8"]);
-    let import = of(&text);
-    let of_name = |name: &str| {
+fn shared_address_stays_shared() {
+    let in_shop = |text: String| text.replace("namespace: web", "namespace: shop");
+    let text = metallb_pool("default", "{addresses: [10.0.1.1-10.0.1.99]}")
+        + &service_manifest("a", "{metallb.io/allow-shared-ip: k}", "", &["10.0.1.7"])
+        + &in_shop(service_manifest(
+            "b",
+            "{metallb.io/allow-shared-ip: k}",
+            "",
+            &["10.0.1.7"],
+        ))
+        + &service_manifest("c", "{}", "", &["10.0.1.8"])
+        + &service_manifest("d", "{}", "", &["10.0.1.8"]);
+    let import = import_text(&text);
+    let sharing_of = |name: &str| {
         let mut services = import.services.iter();
         let annotations = &services.find(|service| service.name == name).unwrap().annotations;
         let get = |key: &str| annotations.get(key).cloned();
@@ -670,67 +698,75 @@ fn services_that_share_an_address_may_go_on() {
             get("purelb.io/allow-shared-ip-namespaces"),
         )
     };
-    assert_eq!(of_name("a"), (Some("k".to_owned()), Some("shop".to_owned())));
-    assert_eq!(of_name("b"), (Some("k".to_owned()), Some("web".to_owned())));
-    assert_eq!(of_name("c"), (Some("shared-10.0.1.8".to_owned()), None));
-    assert_eq!(of_name("d"), (Some("shared-10.0.1.8".to_owned()), None));
+
+    assert_eq!(sharing_of("a"), (Some("k".to_owned()), Some("shop".to_owned())));
+    assert_eq!(sharing_of("b"), (Some("k".to_owned()), Some("web".to_owned())));
+    assert_eq!(sharing_of("c"), (Some("shared-10.0.1.8".to_owned()), None));
+    assert_eq!(sharing_of("d"), (Some("shared-10.0.1.8".to_owned()), None));
 }
 
 #[test]
-fn two_load_balancers_have_names_beside_each_other_and_one_alone_may_be_asked_for() {
-    let text = pool("default", "{addresses: [10.0.1.1-10.0.1.9]}")
+fn group_names_stay_unique_across_balancers() {
+    let text = metallb_pool("default", "{addresses: [10.0.1.1-10.0.1.9]}")
         + "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: kubevip, namespace: kube-system}\ndata: {range-global: 10.0.2.1-10.0.2.9}\n";
     assert_eq!(
-        groups(&of(&text)),
+        describe_groups(&import_text(&text)),
         [
             "default local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16 in place 2",
             "default-2 local: 10.0.2.1-10.0.2.9 in 10.0.0.0/16 in place 1"
         ]
     );
-    // A group of ours that is called default already stays what it is.
-    let ours = "---\napiVersion: purelb.io/v2\nkind: ServiceGroup\nmetadata: {name: default, namespace: purelb}\nspec: {local: {v4pool: {pool: 10.0.9.1, subnet: 10.0.0.0/16}}}\n";
+
+    // An existing group `default` keeps its name.
+    let existing_default = "---\napiVersion: purelb.io/v2\nkind: ServiceGroup\nmetadata: {name: default, namespace: purelb}\nspec: {local: {v4pool: {pool: 10.0.9.1, subnet: 10.0.0.0/16}}}\n";
     assert_eq!(
-        groups(&of(&(pool("a", "{addresses: [10.0.1.1-10.0.1.9]}") + ours))),
+        describe_groups(&import_text(
+            &(metallb_pool("a", "{addresses: [10.0.1.1-10.0.1.9]}") + existing_default)
+        )),
         ["a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16"]
     );
-    let one = Options {
-        peers: vec![kubectl_purelb::import::Peer::KubeVip],
-        ..options()
+
+    let kube_vip_only = ImportOptions {
+        balancers: vec![kubectl_purelb::import::SourceBalancer::KubeVip],
+        ..default_options()
     };
     assert_eq!(
-        groups(&import(&objects(&text), &one)),
+        describe_groups(&import_objects(&parse_objects(&text), &kube_vip_only)),
         ["default local: 10.0.2.1-10.0.2.9 in 10.0.0.0/16"]
     );
 }
 
 #[test]
-fn what_is_printed_is_read_again_and_what_is_there_already_is_no_difference() {
-    let text = pool("first", "{addresses: [10.0.1.1-10.0.1.99]}")
-        + &advertisement("L2Advertisement", "{interfaces: [eth0]}")
-        + &service("s", "{metallb.io/allow-shared-ip: \"it's: one\"}", "", &["10.0.1.7"]);
-    let there = objects(&text);
-    let result = imported(&of(&text));
-    let yaml = render(&result, Format::Table, Ink::default()).unwrap();
+fn output_parses_and_second_import_has_no_diff() {
+    let text = metallb_pool("first", "{addresses: [10.0.1.1-10.0.1.99]}")
+        + &metallb_object("L2Advertisement", "{interfaces: [eth0]}")
+        + &service_manifest("s", "{metallb.io/allow-shared-ip: \"it's: one\"}", "", &["10.0.1.7"]);
+    let existing = parse_objects(&text);
+    let result = build_report(&import_text(&text));
+    let yaml = render_as(&result, OutputFormat::Table, TextStyle::default()).unwrap();
+
     assert!(yaml.starts_with("# Apply with: kubectl apply --server-side"), "{yaml}");
     assert!(yaml.contains("\n# IPAddressPool metallb-system/first: "), "{yaml}");
-    let files = Files::from_documents(&Documents::from_text(&yaml).unwrap());
+    let files = CheckedManifests::from_documents(&InputFiles::from_text(&yaml).unwrap());
     assert_eq!(
-        (files.groups.len(), files.agents.len(), files.services.len()),
+        (files.groups.len(), files.agent_configs.len(), files.services.len()),
         (1, 1, 0)
     );
-    for format in [Format::Yaml, Format::Json] {
-        let list = objects(&render(&result, format, Ink::default()).unwrap()).remove(0);
+
+    for format in [OutputFormat::Yaml, OutputFormat::Json] {
+        let list = parse_objects(&render_as(&result, format, TextStyle::default()).unwrap()).remove(0);
         let items = list["items"].as_array().unwrap();
         assert!(items.iter().all(|item| item["apiVersion"] == "purelb.io/v2"), "{list}");
         assert_eq!(list["services"][0]["annotations"]["purelb.io/addresses"], "10.0.1.7");
     }
+
     assert_eq!(
-        result.commands(),
+        result.annotate_script(),
         "kubectl annotate --overwrite service/s --namespace=web purelb.io/addresses=10.0.1.7 purelb.io/allocated-by=PureLB \
          'purelb.io/allow-shared-ip=it'\\''s: one'\n"
     );
     assert_eq!(
-        result.names(),
+        result.object_names(),
         [
             "servicegroup/purelb/default",
             "lbnodeagent/purelb/default",
@@ -738,9 +774,14 @@ fn what_is_printed_is_read_again_and_what_is_there_already_is_no_difference() {
         ]
     );
 
-    let shown = render(&difference(&result, &there), Format::Table, Ink::default()).unwrap();
+    let output = render_as(
+        &diff_with_cluster(&result, &existing),
+        OutputFormat::Table,
+        TextStyle::default(),
+    )
+    .unwrap();
     assert_eq!(
-        shown,
+        output,
         "+ ServiceGroup/purelb/default
   + spec.local.v4pools: [{\"pool\":\"10.0.1.1-10.0.1.99\",\"subnet\":\"10.0.0.0/16\"}]
 + LBNodeAgent/purelb/default
@@ -751,31 +792,37 @@ fn what_is_printed_is_read_again_and_what_is_there_already_is_no_difference() {
   + metadata.annotations[purelb.io/allow-shared-ip]: \"it's: one\"
 "
     );
-    let mut after = objects(&yaml);
-    after.extend(there);
-    let annotations = of(&text).services.remove(0).annotations;
+    let mut after = parse_objects(&yaml);
+    after.extend(existing);
+    let annotations = import_text(&text).services.remove(0).annotations;
     after.last_mut().unwrap()["metadata"]["annotations"] = json!(annotations);
-    // Imported again it is the same.
-    let result = imported(&import(&after, &options()));
-    let shown = render(&difference(&result, &after), Format::Table, Ink::default()).unwrap();
-    assert_eq!(shown, "no difference\n");
+    // A second import changes nothing.
+    let result = build_report(&import_objects(&after, &default_options()));
+    let output = render_as(
+        &diff_with_cluster(&result, &after),
+        OutputFormat::Table,
+        TextStyle::default(),
+    )
+    .unwrap();
+    assert_eq!(output, "no difference\n");
 }
 
-/// Every line end that some YAML parser knows, and what acts on a terminal.
-const ENDS: [&str; 6] = ["\n", "\r", "\r\n", "\u{85}", "\u{2028}", "\u{2029}"];
+/// The line endings of all YAML parsers.
+const LINE_ENDINGS: [&str; 6] = ["\n", "\r", "\r\n", "\u{85}", "\u{2028}", "\u{2029}"];
 
-fn is_tame(text: &str) -> bool {
+fn is_sanitized(text: &str) -> bool {
     text.split('\n')
         .all(|line| matches!(crds::event::line(line), std::borrow::Cow::Borrowed(_)))
 }
 
 #[test]
-fn what_the_author_of_an_object_writes_adds_no_object_to_the_yaml() {
-    let pools =
-        pool("first", "{addresses: [10.0.1.1-10.0.1.99]}") + &advertisement("L2Advertisement", "{interfaces: [eth0]}");
+fn untrusted_text_cannot_inject_yaml() {
+    let pools = metallb_pool("first", "{addresses: [10.0.1.1-10.0.1.99]}")
+        + &metallb_object("L2Advertisement", "{interfaces: [eth0]}");
     let config = |config: Value| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "config", "namespace": "metallb-system"}, "data": config});
-    for end in ENDS {
-        let wild = [
+
+    for end in LINE_ENDINGS {
+        let hostile = [
             "x",
             "---",
             "apiVersion: v1",
@@ -785,9 +832,10 @@ fn what_the_author_of_an_object_writes_adds_no_object_to_the_yaml() {
         ]
         .join(end);
         let service = |key: &str| {
-            json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s", "namespace": "web", "annotations": {key: wild}},
+            json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s", "namespace": "web", "annotations": {key: hostile}},
                 "spec": {"type": "LoadBalancer", "ports": [{"port": 80}]}, "status": {"loadBalancer": {"ingress": [{"ip": "10.0.1.7"}]}}})
         };
+
         let keys = [
             "metallb.io/address-pool",
             "metallb.universe.tf/address-pool",
@@ -801,40 +849,51 @@ fn what_the_author_of_an_object_writes_adds_no_object_to_the_yaml() {
             "lbipam.cilium.io/sharing-cross-namespace",
         ];
         let mut written: Vec<Value> = keys.iter().map(|key| service(key)).collect();
-        written.push(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": wild, "namespace": wild},
-            "spec": {"type": "LoadBalancer", "loadBalancerClass": wild}, "status": {"loadBalancer": {"ingress": [{"ip": "10.0.1.7"}]}}}));
-        written.push(config(json!({"config": json!({"address-pools": [{"name": wild, "protocol": "layer2", "addresses": [wild, "10.0.2.1-10.0.2.9"]}],
-            "peers": [{"peer-address": wild, "my-asn": wild}]}).to_string()})));
-        written.push(config(json!({"config": format!("address-pools: [}} {wild}")})));
+        written.push(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": hostile, "namespace": hostile},
+            "spec": {"type": "LoadBalancer", "loadBalancerClass": hostile}, "status": {"loadBalancer": {"ingress": [{"ip": "10.0.1.7"}]}}}));
+        written.push(config(json!({"config": json!({"address-pools": [{"name": hostile, "protocol": "layer2", "addresses": [hostile, "10.0.2.1-10.0.2.9"]}],
+            "peers": [{"peer-address": hostile, "my-asn": hostile}]}).to_string()})));
+        written.push(config(json!({"config": format!("address-pools: [}} {hostile}")})));
         written.push(
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "kubevip", "namespace": "kube-system"},
-            "data": {format!("cidr-{wild}"): wild, wild.clone(): wild, "range-shop": "10.0.3.1-10.0.3.9"}}),
+            "data": {format!("cidr-{hostile}"): hostile, hostile.clone(): hostile, "range-shop": "10.0.3.1-10.0.3.9"}}),
         );
+
         for object in written {
-            let mut objects = objects(&pools);
+            let mut objects = parse_objects(&pools);
             objects.push(object.clone());
-            let import = import(&objects, &options());
-            let result = imported(&import);
+            let import = import_objects(&objects, &default_options());
+            let result = build_report(&import);
             assert!(!result.is_empty());
-            for format in [Format::Table, Format::Yaml, Format::Json, Format::Name] {
-                let text = render(&result, format, Ink::default()).unwrap();
-                assert!(is_tame(&text), "{object}: {text:?}");
-                if format == Format::Table {
-                    let read: Vec<Value> =
+            for format in [
+                OutputFormat::Table,
+                OutputFormat::Yaml,
+                OutputFormat::Json,
+                OutputFormat::Name,
+            ] {
+                let text = render_as(&result, format, TextStyle::default()).unwrap();
+                assert!(is_sanitized(&text), "{object}: {text:?}");
+                if format == OutputFormat::Table {
+                    let parsed: Vec<Value> =
                         serde_saphyr::from_multiple(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
-                    let kinds = read.iter().map(|object| object["kind"].as_str().unwrap_or_default());
+                    let kinds = parsed.iter().map(|object| object["kind"].as_str().unwrap_or_default());
                     let known = ["ServiceGroup", "LBNodeAgent", ""];
                     assert!(kinds.into_iter().all(|kind| known.contains(&kind)), "{object}: {text}");
                 }
             }
-            let commands = result.commands();
-            assert!(is_tame(&commands), "{commands:?}");
+            let commands = result.annotate_script();
+            assert!(is_sanitized(&commands), "{commands:?}");
             assert_eq!(commands.lines().count(), import.services.len(), "{commands:?}");
-            let difference = render(&difference(&result, &[]), Format::Table, Ink::default()).unwrap();
-            assert!(is_tame(&difference), "{difference:?}");
+            let difference = render_as(
+                &diff_with_cluster(&result, &[]),
+                OutputFormat::Table,
+                TextStyle::default(),
+            )
+            .unwrap();
+            assert!(is_sanitized(&difference), "{difference:?}");
             for remark in &import.remarks {
                 assert!(
-                    is_tame(&remark.to_string()) && !remark.to_string().contains('\n'),
+                    is_sanitized(&remark.to_string()) && !remark.to_string().contains('\n'),
                     "{remark:?}"
                 );
             }
@@ -843,7 +902,7 @@ fn what_the_author_of_an_object_writes_adds_no_object_to_the_yaml() {
 }
 
 #[test]
-fn configurations_count_where_the_controller_of_their_load_balancer_runs() {
+fn only_controller_namespaces_are_trusted() {
     let binding = |name: &str, namespace: &str| {
         format!(
             "apiVersion: rbac.authorization.k8s.io/v1\nkind: ClusterRoleBinding\nmetadata: {{name: '{name}'}}\nsubjects: [{{kind: ServiceAccount, name: controller, namespace: {namespace}}}]\n---\n"
@@ -859,12 +918,13 @@ fn configurations_count_where_the_controller_of_their_load_balancer_runs() {
             "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: kubevip, namespace: {namespace}}}\ndata: {{range-global: 10.0.1.1-10.0.1.9}}\n---\n"
         )
     };
-    let set = |namespace: &str| {
+    let daemonset = |namespace: &str| {
         format!(
             "apiVersion: apps/v1\nkind: DaemonSet\nmetadata: {{name: kube-vip-ds, namespace: {namespace}}}\nspec: {{template: {{spec: {{containers: [{{image: kube-vip, env: [{{name: svc_enable, value: 'true'}}, {{name: vip_interface, value: eth9}}]}}]}}}}}}\n---\n"
         )
     };
-    let evil = |text: String| text.replace("metallb-system", "evil");
+    let in_untrusted_namespace = |text: String| text.replace("metallb-system", "evil");
+
     for (name, text, count, ignored) in [
         ("the usual namespace", config("metallb-system"), 1, None),
         ("another one", config("evil"), 0, Some("ConfigMap evil/config")),
@@ -888,7 +948,7 @@ fn configurations_count_where_the_controller_of_their_load_balancer_runs() {
         ),
         (
             "pools of another namespace",
-            evil(pool("default", "{addresses: [10.0.1.1-10.0.1.9]}")),
+            in_untrusted_namespace(metallb_pool("default", "{addresses: [10.0.1.1-10.0.1.9]}")),
             0,
             Some("IPAddressPool evil/default"),
         ),
@@ -902,11 +962,11 @@ fn configurations_count_where_the_controller_of_their_load_balancer_runs() {
         ),
         (
             "a DaemonSet with kube-vip's image",
-            set("evil"),
+            daemonset("evil"),
             0,
             Some("DaemonSet evil/kube-vip-ds"),
         ),
-        ("its own DaemonSet", set("kube-system"), 1, None),
+        ("its own DaemonSet", daemonset("kube-system"), 1, None),
         (
             "a file without namespaces",
             config("evil").replace(", namespace: evil", ""),
@@ -914,12 +974,12 @@ fn configurations_count_where_the_controller_of_their_load_balancer_runs() {
             None,
         ),
     ] {
-        let import = of(&text);
+        let import = import_text(&text);
         assert_eq!(import.groups.len() + import.agents.len(), count, "{name}: {import:?}");
-        let is_ignored = |object: &str| remarked(&import, object, "ignored");
+        let is_ignored = |object: &str| has_remark(&import, object, "ignored");
         assert!(ignored.is_none_or(is_ignored), "{name}: {:#?}", import.remarks);
         assert_eq!(
-            remarked(&import, "", "ignored"),
+            has_remark(&import, "", "ignored"),
             ignored.is_some(),
             "{name}: {:#?}",
             import.remarks
@@ -927,7 +987,7 @@ fn configurations_count_where_the_controller_of_their_load_balancer_runs() {
     }
 }
 
-const OFFICE_AND_PUBLIC: &str = "
+const POOLS_SELECTED_BY_EXPRESSION: &str = "
 {apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: office, namespace: metallb-system, labels: {reach: lan}}, spec: {addresses: [192.168.40.10-192.168.40.50]}}
 ---
 {apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: public, namespace: metallb-system, labels: {reach: wan}}, spec: {addresses: [203.0.113.64/27], autoAssign: false}}
@@ -943,7 +1003,7 @@ metadata: {name: wan, namespace: metallb-system}
 spec: {ipAddressPoolSelectors: [{matchExpressions: [{key: reach, operator: In, values: [wan]}]}]}
 ";
 
-const TWO_LENGTHS: &str = "
+const TWO_AGGREGATION_LENGTHS: &str = "
 {apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: leased, namespace: metallb-system}, spec: {addresses: [198.51.100.0/24]}}
 ---
 {apiVersion: metallb.io/v1beta1, kind: BGPAdvertisement, metadata: {name: hosts, namespace: metallb-system}, spec: {aggregationLength: 32, communities: ['65535:65282']}}
@@ -951,7 +1011,7 @@ const TWO_LENGTHS: &str = "
 {apiVersion: metallb.io/v1beta1, kind: BGPAdvertisement, metadata: {name: transit, namespace: metallb-system}, spec: {aggregationLength: 24}}
 ";
 
-const LABELLED_SERVICES: &str = "
+const POOL_FOR_LABELED_SERVICES: &str = "
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
 metadata: {name: edge, namespace: metallb-system}
@@ -960,18 +1020,18 @@ spec:
   serviceAllocation: {priority: 10, namespaces: [shop], serviceSelectors: [{matchLabels: {exposure: public}}]}
 ";
 
-const ON_REQUEST: &str = "
+const POOL_WITHOUT_AUTO_ASSIGN: &str = "
 {apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: bank, namespace: metallb-system}, spec: {autoAssign: false, addresses: [10.44.0.0/28], serviceAllocation: {namespaces: [billing]}}}
 ";
 
-const CONFIG_OF_HELM: &str = r#"
+const HELM_CONFIG_MAP: &str = r#"
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: metallb, namespace: metallb-system, labels: {app.kubernetes.io/managed-by: Helm}}
 data: {config: "address-pools:\n- {name: home, protocol: layer2, addresses: [192.168.1.230-192.168.1.250]}\n"}
 "#;
 
-const OLD_PEER: &str = r#"
+const LEGACY_BGP_PEER: &str = r#"
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: config, namespace: metallb-system}
@@ -991,11 +1051,11 @@ spec: {template: {spec: {containers: [{name: kube-vip, image: "ghcr.io/kube-vip/
   {name: bgp_peeraddress, value: ""}, {name: bgp_peeras, value: "65000"}, {name: bgp_peers, value: "10.7.0.2:65010::false,10.7.0.3:65010::false"}]}]}}}
 "#;
 
-const OVERLAPPING: &str = "
+const OVERLAPPING_CIDRS: &str = "
 {apiVersion: v1, kind: ConfigMap, metadata: {name: kubevip, namespace: kube-system}, data: {cidr-global: '10.20.0.64/28,10.20.0.72/29'}}
 ";
 
-const NEVER_USED: &str = "
+const UNUSED_RANGE: &str = "
 {apiVersion: v1, kind: ConfigMap, metadata: {name: kubevip, namespace: kube-system}, data: {cidr-global: 10.21.0.0/28, range-shop: 10.21.0.40-10.21.0.49}}
 ";
 
@@ -1014,11 +1074,11 @@ spec:
 ";
 
 #[test]
-fn manifests_as_people_write_them_keep_their_meaning() {
+fn real_world_manifests_keep_their_meaning() {
     for (name, text, expected, remarks) in [
         (
             "pools are chosen by expressions",
-            OFFICE_AND_PUBLIC,
+            POOLS_SELECTED_BY_EXPRESSION,
             vec![
                 "default local: 192.168.40.10-192.168.40.50 in 192.168.40.0/24",
                 "public remote: 203.0.113.64/27 in 203.0.113.0/24 as /32",
@@ -1027,7 +1087,7 @@ fn manifests_as_people_write_them_keep_their_meaning() {
         ),
         (
             "a pool is announced by routes of two lengths",
-            TWO_LENGTHS,
+            TWO_AGGREGATION_LENGTHS,
             vec!["default remote: 198.51.100.0/24 in 198.51.100.0/23 as /32"],
             vec![(
                 "IPAddressPool metallb-system/leased",
@@ -1036,7 +1096,7 @@ fn manifests_as_people_write_them_keep_their_meaning() {
         ),
         (
             "only some Services of a namespace get addresses",
-            LABELLED_SERVICES,
+            POOL_FOR_LABELED_SERVICES,
             vec![
                 r#"edge local: 203.0.113.8-203.0.113.15 in 203.0.113.0/24 for shop with {"matchLabels":{"exposure":"public"}}"#,
             ],
@@ -1044,19 +1104,19 @@ fn manifests_as_people_write_them_keep_their_meaning() {
         ),
         (
             "a pool of a namespace is given out on request",
-            ON_REQUEST,
+            POOL_WITHOUT_AUTO_ASSIGN,
             vec!["bank local: 10.44.0.0/28 in 10.44.0.0/24"],
             vec![("bank", "only some Services of namespace billing")],
         ),
         (
             "the old configuration has the name of Helm's release",
-            CONFIG_OF_HELM,
+            HELM_CONFIG_MAP,
             vec!["default local: 192.168.1.230-192.168.1.250 in 192.168.1.0/24"],
             vec![],
         ),
         (
             "an old peer has a port, a password, BFD and nodes",
-            OLD_PEER,
+            LEGACY_BGP_PEER,
             vec!["default remote: 10.90.0.0/22 in 10.90.0.0/21 as /32"],
             vec![("peer 10.9.0.1", "Its password is not carried over")],
         ),
@@ -1068,13 +1128,13 @@ fn manifests_as_people_write_them_keep_their_meaning() {
         ),
         (
             "ranges of kube-vip overlap",
-            OVERLAPPING,
+            OVERLAPPING_CIDRS,
             vec!["default local: 10.20.0.64/28 in 10.20.0.0/24"],
             vec![],
         ),
         (
             "a range of kube-vip was never used",
-            NEVER_USED,
+            UNUSED_RANGE,
             vec!["default local: 10.21.0.1-10.21.0.15 in 10.21.0.0/24"],
             vec![("range-shop", "never used it, since cidr-global comes first")],
         ),
@@ -1085,25 +1145,29 @@ fn manifests_as_people_write_them_keep_their_meaning() {
             vec![],
         ),
     ] {
-        let options = Options {
+        let options = ImportOptions {
             subnets: Vec::new(),
-            ..options()
+            ..default_options()
         };
-        let import = import(&objects(text), &options);
-        assert_eq!(groups(&import), expected, "{name}: {:#?}", import.remarks);
-        let of_interfaces = import.agents.iter().filter(|agent| agent.spec.local.is_some());
-        assert_eq!(of_interfaces.count(), 0, "{name}: {:?}", import.agents);
+        let import = import_objects(&parse_objects(text), &options);
+        assert_eq!(describe_groups(&import), expected, "{name}: {:#?}", import.remarks);
+        let local_agents = import.agents.iter().filter(|agent| agent.spec.local.is_some());
+        assert_eq!(local_agents.count(), 0, "{name}: {:?}", import.agents);
         for (object, part) in remarks {
-            assert!(remarked(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
+            assert!(
+                has_remark(&import, object, part),
+                "{name}: {part}: {:#?}",
+                import.remarks
+            );
         }
-        for wrong in ["by L2 and by BGP", "s3cret", "address: ?"] {
-            assert!(!remarked(&import, "", wrong), "{name}: {:#?}", import.remarks);
+        for invalid in ["by L2 and by BGP", "s3cret", "address: ?"] {
+            assert!(!has_remark(&import, "", invalid), "{name}: {:#?}", import.remarks);
         }
     }
 }
 
 #[test]
-fn ranges_that_overlap_in_kube_vip_are_one() {
+fn overlapping_kube_vip_ranges_are_merged() {
     for (ranges, expected) in [
         ("10.0.0.1-10.0.0.9,10.0.0.5-10.0.0.20", "10.0.0.1-10.0.0.20"),
         ("10.0.0.5,10.0.0.1-10.0.0.9,10.0.0.9-10.0.0.9", "10.0.0.1-10.0.0.9"),
@@ -1116,44 +1180,45 @@ fn ranges_that_overlap_in_kube_vip_are_one() {
         let text = format!(
             "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: kubevip, namespace: kube-system}}, data: {{range-global: '{ranges}'}}}}"
         );
-        let import = of(&text);
+        let import = import_text(&text);
         let pools = &import.groups[0].spec.local.as_ref().unwrap().pools;
-        let found = pools.v4pools.iter().chain(&pools.v6pools).flatten();
-        let found: Vec<&str> = found.map(|pool| pool.pool.as_str()).collect();
-        assert_eq!(found.join(" "), expected, "{ranges}");
+        let actual = pools.v4pools.iter().chain(&pools.v6pools).flatten();
+        let actual: Vec<&str> = actual.map(|pool| pool.pool.as_str()).collect();
+        assert_eq!(actual.join(" "), expected, "{ranges}");
     }
 }
 
 /// The values of the chart that objects become.
-fn values(text: &str) -> Value {
-    let values = imported(&of(text)).values();
-    values.map_or(Value::Null, |values| objects(&values).remove(0))
+fn imported_chart_values(text: &str) -> Value {
+    let values = build_report(&import_text(text)).chart_values();
+    values.map_or(Value::Null, |values| parse_objects(&values).remove(0))
 }
 
 #[test]
-fn bgp_sessions_become_values_of_the_chart() {
+fn bgp_sessions_become_chart_values() {
     let peer = |name: &str, spec: &str| {
         format!(
             "apiVersion: metallb.io/v1beta2\nkind: BGPPeer\nmetadata: {{name: {name}, namespace: metallb-system}}\nspec: {spec}\n---\n"
         )
     };
-    let of_all = peer(
+    let cluster_peer = peer(
         "a",
         "{myASN: 64500, peerASN: 64501, peerAddress: 10.0.0.254, holdTime: 1m30s, ebgpMultiHop: true, passwordSecret: {name: bgp}}",
     );
-    let of_rack = peer(
+    let rack_peer = peer(
         "b",
         "{myASN: 64500, peerASN: 64502, peerAddress: 'fd00::1', nodeSelectors: [{matchLabels: {rack: a}}], peerPort: 1179, vrf: red, routerID: 10.0.0.1, disableMP: false}",
     );
     let unnumbered = peer("c", "{myASN: 64500, dynamicASN: external, interface: eth1}");
-    assert_eq!(values(""), Value::Null);
+
+    assert_eq!(imported_chart_values(""), Value::Null);
     let fast = peer(
         "d",
         "{myASN: 64509, peerASN: 1, peerAddress: 10.0.0.9, enableGracefulRestart: true, bfdProfile: adv}",
-    ) + &advertisement("BFDProfile", "{transmitInterval: 2000}");
-    let both = of_all + &of_rack + &unnumbered + &fast;
+    ) + &metallb_object("BFDProfile", "{transmitInterval: 2000}");
+    let both = cluster_peer + &rack_peer + &unnumbered + &fast;
     assert_eq!(
-        values(&both),
+        imported_chart_values(&both),
         json!({"bird": {"enabled": true}, "bgp": {"localAS": 64500, "bfd": {"interval": 2000}, "neighbors": [
             {"name": "a", "address": "10.0.0.254", "as": 64501, "holdTime": 90, "multihop": 255, "passwordSecret": {"name": "bgp", "key": "password"}},
             {"name": "b", "address": "fd00::1", "as": 64502, "port": 1179, "nodeSelector": {"matchLabels": {"rack": "a"}}},
@@ -1161,7 +1226,8 @@ fn bgp_sessions_become_values_of_the_chart() {
             {"name": "d", "address": "10.0.0.9", "as": 1, "localAS": 64509, "bfd": true, "gracefulRestart": true},
         ]}})
     );
-    let import = of(&both);
+
+    let import = import_text(&both);
     for (object, part) in [
         ("BGPPeer metallb-system/a", "Copy the Secret bgp"),
         ("BGPPeer metallb-system/b", "not carried over: routerID, vrf"),
@@ -1170,16 +1236,16 @@ fn bgp_sessions_become_values_of_the_chart() {
             "it becomes a neighbor of the LBNodeAgent bgp",
         ),
     ] {
-        assert!(remarked(&import, object, part), "{part}: {:#?}", import.remarks);
+        assert!(has_remark(&import, object, part), "{part}: {:#?}", import.remarks);
     }
-    // They are in the comments as well, and what is printed reads as before.
-    let text = render(&imported(&import), Format::Table, Ink::default()).unwrap();
+    // The values are in the comments too, and the output is still valid YAML.
+    let text = render_as(&build_report(&import), OutputFormat::Table, TextStyle::default()).unwrap();
     assert!(text.contains("\n#   bgp:\n"), "{text}");
     assert!(serde_saphyr::from_multiple::<Value>(&text).is_ok(), "{text}");
 }
 
 #[test]
-fn metallbs_bgp_settings_become_neighbors_and_routes() {
+fn metallb_bgp_becomes_neighbors_and_routes() {
     let object = |kind: &str, name: &str, spec: &str| {
         let version = if kind == "BGPPeer" { "v1beta2" } else { "v1beta1" };
         format!(
@@ -1204,7 +1270,8 @@ fn metallbs_bgp_settings_become_neighbors_and_routes() {
         object("BGPAdvertisement", "plain", "{ipAddressPools: [second]}"),
     ]
     .concat();
-    let import = of(&text);
+
+    let import = import_text(&text);
     let agent = import
         .agents
         .iter()
@@ -1222,6 +1289,7 @@ fn metallbs_bgp_settings_become_neighbors_and_routes() {
             {"name": "up", "interface": "eth1", "as": "external", "localAS": 64600},
         ]}})
     );
+
     let routes: Vec<Value> = import.groups.iter().map(|group| json!(group.spec.routes)).collect();
     let first =
         json!([{"neighbors": ["tor"], "communities": ["64500:7", "64500:1:2", "64500:8"], "localPreference": 200}]);
@@ -1231,12 +1299,12 @@ fn metallbs_bgp_settings_become_neighbors_and_routes() {
         ("BFDProfile metallb-system/fast", "not carried over: echoMode"),
         ("IPAddressPool metallb-system/first", "no Community defines unknown"),
     ] {
-        assert!(remarked(&import, object, part), "{part}: {:#?}", import.remarks);
+        assert!(has_remark(&import, object, part), "{part}: {:#?}", import.remarks);
     }
 }
 
 #[test]
-fn purelbs_bgp_configuration_becomes_values_of_the_chart() {
+fn purelb_bgp_config_becomes_chart_values() {
     let configuration = |namespace: &str| {
         format!(
             "
@@ -1261,15 +1329,17 @@ spec:
 "
         )
     };
+
     let text = configuration("purelb-system");
     assert_eq!(
-        values(&text),
+        imported_chart_values(&text),
         json!({"bird": {"enabled": true}, "bgp": {"localAS": 65000, "neighbors": [
             {"address": "192.0.2.1", "as": 65001, "bfd": true, "holdTime": 9, "passwordSecret": {"name": "bgp", "key": "tor"}},
             {"address": "2001:db8::1", "as": 65002, "localAS": 65009, "multihop": 3, "nodeSelector": {"matchLabels": {"rack": "a"}}},
         ]}})
     );
-    let import = of(&text);
+
+    let import = import_text(&text);
     for (object, part) in [
         ("BGPConfiguration purelb-system/default", "the upgrade removes"),
         (
@@ -1280,13 +1350,13 @@ spec:
         ("neighbor 192.0.2.1", "not carried over: family l2vpn-evpn"),
         ("neighbor 192.0.2.9", "adminDown"),
     ] {
-        assert!(remarked(&import, object, part), "{part}: {:#?}", import.remarks);
+        assert!(has_remark(&import, object, part), "{part}: {:#?}", import.remarks);
     }
-    assert_eq!(values(&configuration("evil")), Value::Null);
+    assert_eq!(imported_chart_values(&configuration("evil")), Value::Null);
 }
 
 /// `spec.routes` of each group.
-fn routes(import: &Import) -> Value {
+fn routes_by_group(import: &ImportResult) -> Value {
     let routes = import.groups.iter().map(|group| {
         let name = group.metadata.name.clone().unwrap();
         (name, json!(group.spec.routes))
@@ -1295,23 +1365,23 @@ fn routes(import: &Import) -> Value {
 }
 
 #[test]
-fn without_attributes_all_neighbors_learn_the_routes() {
+fn plain_advertisement_sets_no_routes() {
     let peer = "{apiVersion: metallb.io/v1beta2, kind: BGPPeer, metadata: {name: tor}, spec: {myASN: 64500, peerASN: 64501, peerAddress: 10.0.0.254}}\n---\n";
     let bare = "{apiVersion: metallb.io/v1beta1, kind: BGPAdvertisement, metadata: {name: all, namespace: metallb-system}}\n---\n";
     for text in [
-        pool("a", "{addresses: [10.9.0.0/24]}") + peer + bare,
-        pool("a", "{addresses: [10.9.0.0/24]}") + peer + &advertisement("BGPAdvertisement", "{peers: [tor]}"),
-        OLD_PEER.to_owned(),
+        metallb_pool("a", "{addresses: [10.9.0.0/24]}") + peer + bare,
+        metallb_pool("a", "{addresses: [10.9.0.0/24]}") + peer + &metallb_object("BGPAdvertisement", "{peers: [tor]}"),
+        LEGACY_BGP_PEER.to_owned(),
     ] {
-        let import = of(&text);
-        assert_eq!(routes(&import), json!({"default": null}), "{text}");
+        let import = import_text(&text);
+        assert_eq!(routes_by_group(&import), json!({"default": null}), "{text}");
         assert!(import.groups[0].spec.remote.is_some(), "{text}");
     }
 }
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
-fn what_cilium_advertises_becomes_routes() {
+fn cilium_advertisements_become_routes() {
     let object = |kind: &str, name: &str, spec: &str| {
         let labels = format!("labels: {{advertise: {name}}}");
         format!("{{apiVersion: cilium.io/v2, kind: {kind}, metadata: {{name: {name}, {labels}}}, spec: {spec}}}\n---\n")
@@ -1330,10 +1400,10 @@ fn what_cilium_advertises_becomes_routes() {
         )
     };
     let attributes =
-        |of: &str| format!("attributes: {{communities: {{standard: ['64512:{of}']}}, localPreference: {of}}}");
+        |value: &str| format!("attributes: {{communities: {{standard: ['64512:{value}']}}, localPreference: {value}}}");
     let config =
         |name: &str, families: &str| object("CiliumBGPPeerConfig", name, &format!("{{families: [{families}]}}"));
-    let learns = |family: &str, name: &str| {
+    let family_config = |family: &str, name: &str| {
         format!("{{afi: {family}, safi: unicast, advertisements: {{matchLabels: {{advertise: {name}}}}}}}")
     };
     let peers = |peers: &str| {
@@ -1347,6 +1417,7 @@ fn what_cilium_advertises_becomes_routes() {
         format!("{{name: {name}, peerASN: 64513, peerAddress: '{address}', peerConfigRef: {{name: {config}}}}}")
     };
     let blue = ", serviceSelector: {matchLabels: {color: blue}}";
+
     for (name, text, expected, remarks) in [
         (
             "one advertisement",
@@ -1367,8 +1438,11 @@ fn what_cilium_advertises_becomes_routes() {
             pool("a", "10.9.0.0/24", "")
                 + &advert("x", &format!("{all}, {}", attributes("100")))
                 + &advert("w", &format!("{all}, {}", attributes("200")))
-                + &config("one", &format!("{}, {}", learns("ipv4", "x"), learns("ipv6", "w")))
-                + &config("none", &learns("ipv4", "z"))
+                + &config(
+                    "one",
+                    &format!("{}, {}", family_config("ipv4", "x"), family_config("ipv6", "w")),
+                )
+                + &config("none", &family_config("ipv4", "z"))
                 + &peers(
                     &[
                         peer("tor", "10.0.0.1", "one"),
@@ -1477,18 +1551,22 @@ fn what_cilium_advertises_becomes_routes() {
             vec![("ServiceGroups", "a and default have different routes for 10.9.0.0/24")],
         ),
     ] {
-        let import = of(&text);
-        assert_eq!(routes(&import), expected, "{name}: {:#?}", import.remarks);
+        let import = import_text(&text);
+        assert_eq!(routes_by_group(&import), expected, "{name}: {:#?}", import.remarks);
         assert!(import.groups.iter().all(|group| group.spec.remote.is_some()), "{name}");
         for (object, part) in remarks {
-            assert!(remarked(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
+            assert!(
+                has_remark(&import, object, part),
+                "{name}: {part}: {:#?}",
+                import.remarks
+            );
         }
     }
 }
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
-fn policies_of_purelb_become_routes() {
+fn purelb_policies_become_routes() {
     let groups = "
 {apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: web, namespace: purelb}, spec: {remote: {
   v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24, aggregation: /32}, v6pool: {pool: 'fd09::/120', subnet: 'fd09::/64', aggregation: /128}}}}
@@ -1520,6 +1598,7 @@ spec:
 "
         )
     };
+
     let nothing = json!({});
     for (name, applied, statements, expected, remarks) in [
         (
@@ -1586,19 +1665,24 @@ spec:
             )],
         ),
     ] {
-        let import = of(&format!("{groups}{}", configuration(applied, statements)));
-        assert_eq!(routes(&import), expected, "{name}: {:#?}", import.remarks);
+        let import = import_text(&format!("{groups}{}", configuration(applied, statements)));
+        assert_eq!(routes_by_group(&import), expected, "{name}: {:#?}", import.remarks);
         for (object, part) in remarks {
-            assert!(remarked(&import, object, part), "{name}: {part}: {:#?}", import.remarks);
+            assert!(
+                has_remark(&import, object, part),
+                "{name}: {part}: {:#?}",
+                import.remarks
+            );
         }
         for group in &import.groups {
             assert!(group.spec.parse().is_ok(), "the group is printed whole: {group:?}");
         }
     }
-    let alone = of(&configuration("", "{name: a, actions: {routeAction: reject}}"));
-    assert_eq!(routes(&alone), json!({}));
+
+    let alone = import_text(&configuration("", "{name: a, actions: {routeAction: reject}}"));
+    assert_eq!(routes_by_group(&alone), json!({}));
     assert!(
-        remarked(
+        has_remark(
             &alone,
             "BGPConfiguration",
             "remote ServiceGroups, but no such group exists"
@@ -1609,10 +1693,11 @@ spec:
 }
 
 #[test]
-fn nodes_of_metallbs_advertisements_become_those_of_the_group() {
+fn metallb_node_selectors_move_to_group() {
     let [a, b] = ["a", "b"].map(|rack| json!({"matchLabels": {"rack": rack}}));
     let preferred = json!([{"weight": 10, "preference": b}]);
     let (l2, bgp, nothing) = ("L2Advertisement", "BGPAdvertisement", json!([null, null]));
+
     for (kind, specs, expected) in [
         (bgp, vec![json!({"nodeSelectors": [a]})], &json!([a, null])),
         (bgp, vec![json!({"nodeSelectors": [a, b]})], &nothing),
@@ -1630,18 +1715,18 @@ fn nodes_of_metallbs_advertisements_become_those_of_the_group() {
     ] {
         let text: String = specs
             .iter()
-            .map(|spec| advertisement(kind, &spec.to_string()))
+            .map(|spec| metallb_object(kind, &spec.to_string()))
             .collect();
-        let import = of(&(pool("default", "{addresses: [10.0.1.1-10.0.1.9]}") + &text));
+        let import = import_text(&(metallb_pool("default", "{addresses: [10.0.1.1-10.0.1.9]}") + &text));
         let spec = &import.groups[0].spec;
         assert_eq!(json!([spec.node_selector, spec.preferred_nodes]), *expected, "{text}");
-        let is_named = remarked(&import, "", "only some nodes") || remarked(&import, "", "preferredNodeSelectors");
+        let is_named = has_remark(&import, "", "only some nodes") || has_remark(&import, "", "preferredNodeSelectors");
         assert_eq!(is_named, *expected == nothing, "{text}");
     }
 }
 
 /// An object of MetalLB or Cilium without a namespace.
-fn resource(kind: &str, name: &str, spec: &str) -> String {
+fn custom_resource(kind: &str, name: &str, spec: &str) -> String {
     let version = if kind.starts_with("Cilium") {
         "cilium.io/v2"
     } else {
@@ -1651,7 +1736,7 @@ fn resource(kind: &str, name: &str, spec: &str) -> String {
 }
 
 /// kube-vip's `DaemonSet` with the variables `NAME=VALUE` and further fields of its Pod.
-fn kube_vip(variables: &str, pod: &str) -> String {
+fn kube_vip_daemonset(variables: &str, pod: &str) -> String {
     let env = variables.split(' ').map(|variable| variable.split_once('=').unwrap());
     let env: Value = env.map(|(name, value)| json!({"name": name, "value": value})).collect();
     format!(
@@ -1671,70 +1756,79 @@ fn kube_vip_range() -> String {
     config_map("kubevip", &json!({"range-global": "10.0.1.10-10.0.1.20"}))
 }
 
-fn lan() -> String {
-    pool("default", "{addresses: [10.0.1.10-10.0.1.20]}")
+fn lan_pool() -> String {
+    metallb_pool("default", "{addresses: [10.0.1.10-10.0.1.20]}")
 }
 
 const LOCAL_LAN: &str = "default local: 10.0.1.10-10.0.1.20 in 10.0.0.0/16";
 const ROUTED_LAN: &str = "default remote: 10.0.1.10-10.0.1.20 in 10.0.0.0/16 as /32";
 
-fn of_files(text: &str) -> Import {
-    import_files(&Documents::from_text(text).unwrap(), &options())
+fn import_as_files(text: &str) -> ImportResult {
+    import_files(&InputFiles::from_text(text).unwrap(), &default_options())
 }
 
 /// `spec.bgp` of the LBNodeAgent `bgp`.
-fn bgp_of(import: &Import) -> Value {
+fn bgp_spec(import: &ImportResult) -> Value {
     json!(import.agents.iter().find_map(|agent| agent.spec.bgp.as_ref()))
 }
 
 #[track_caller]
-fn assert_remark(import: &Import, object: &str, part: &str) {
+fn assert_remark(import: &ImportResult, object: &str, part: &str) {
     assert!(
-        remarked(import, object, part),
+        has_remark(import, object, part),
         "{object}: {part}: {:#?}",
         import.remarks
     );
 }
 
 #[test]
-fn files_can_use_any_one_namespace_or_none() {
-    let l2 = lan() + &advertisement("L2Advertisement", "{}");
-    assert_eq!(groups(&of_files(&l2.replace("metallb-system", "metallb"))), [LOCAL_LAN]);
-    let elsewhere = (kube_vip_range() + &kube_vip("svc_enable=true vip_routingtable=true", ""))
+fn files_may_use_one_namespace_or_none() {
+    let l2 = lan_pool() + &metallb_object("L2Advertisement", "{}");
+    assert_eq!(
+        describe_groups(&import_as_files(&l2.replace("metallb-system", "metallb"))),
+        [LOCAL_LAN]
+    );
+    let elsewhere = (kube_vip_range() + &kube_vip_daemonset("svc_enable=true vip_routingtable=true", ""))
         .replace("{name: kube-vip}", "{name: kube-vip, namespace: vip}")
         .replace(r#""name":"kubevip""#, r#""name":"kubevip","namespace":"vip""#);
-    assert_eq!(groups(&of_files(&elsewhere)), [ROUTED_LAN]);
+    assert_eq!(describe_groups(&import_as_files(&elsewhere)), [ROUTED_LAN]);
 
-    let two = of_files(&(lan().replace("metallb-system", "a") + &lan().replace("metallb-system", "b")));
+    let two =
+        import_as_files(&(lan_pool().replace("metallb-system", "a") + &lan_pool().replace("metallb-system", "b")));
     assert!(two.groups.is_empty() && two.failure.is_some(), "{two:?}");
 
-    let without = lan() + &resource("BGPAdvertisement", "a", "{}");
-    assert_eq!(groups(&of_files(&without)), [ROUTED_LAN]);
+    let without = lan_pool() + &custom_resource("BGPAdvertisement", "a", "{}");
+    assert_eq!(describe_groups(&import_as_files(&without)), [ROUTED_LAN]);
 
-    let web = service("s", "{metallb.io/loadBalancerIPs: 10.0.1.11}", "", &[]).replace("namespace: web, ", "");
-    let import = of_files(&(lan() + &web));
+    let web = service_manifest("s", "{metallb.io/loadBalancerIPs: 10.0.1.11}", "", &[]).replace("namespace: web, ", "");
+    let import = import_as_files(&(lan_pool() + &web));
     assert_eq!(
-        imported(&import).commands(),
+        build_report(&import).annotate_script(),
         "kubectl annotate --overwrite service/s purelb.io/addresses=10.0.1.11\n"
     );
     assert_remark(&import, "Service s", "no namespace");
 }
 
 #[test]
-fn services_in_files_share_a_requested_address_across_namespaces() {
+fn requested_address_is_shared_across_namespaces() {
     let metallb = "{metallb.io/allow-shared-ip: k, metallb.io/loadBalancerIPs: 10.0.1.11}";
     let kube_vip = "{kube-vip.io/loadbalancerIPs: 10.0.1.11}";
     let cilium = "{lbipam.cilium.io/sharing-key: k, lbipam.cilium.io/ips: 10.0.1.11}";
+
     for (first, second, is_shared) in [
-        (service("a", metallb, "", &[]), service("b", metallb, "", &[]), true),
         (
-            service("a", metallb, "", &["10.0.1.11"]),
-            service("b", metallb, "", &[]),
+            service_manifest("a", metallb, "", &[]),
+            service_manifest("b", metallb, "", &[]),
             true,
         ),
         (
-            service("a", metallb, "", &[]),
-            service(
+            service_manifest("a", metallb, "", &["10.0.1.11"]),
+            service_manifest("b", metallb, "", &[]),
+            true,
+        ),
+        (
+            service_manifest("a", metallb, "", &[]),
+            service_manifest(
                 "b",
                 "{metallb.universe.tf/allow-shared-ip: k}",
                 ", loadBalancerIP: 10.0.1.11",
@@ -1742,36 +1836,44 @@ fn services_in_files_share_a_requested_address_across_namespaces() {
             ),
             true,
         ),
-        (service("a", kube_vip, "", &[]), service("b", kube_vip, "", &[]), true),
         (
-            service("a", metallb, "", &[]),
-            service("b", &metallb.replace("ip: k", "ip: j"), "", &[]),
+            service_manifest("a", kube_vip, "", &[]),
+            service_manifest("b", kube_vip, "", &[]),
+            true,
+        ),
+        (
+            service_manifest("a", metallb, "", &[]),
+            service_manifest("b", &metallb.replace("ip: k", "ip: j"), "", &[]),
             false,
         ),
-        (service("a", cilium, "", &[]), service("b", cilium, "", &[]), false),
+        (
+            service_manifest("a", cilium, "", &[]),
+            service_manifest("b", cilium, "", &[]),
+            false,
+        ),
     ] {
-        let import = of_files(&(lan() + &first + &second.replace("namespace: web", "namespace: shop")));
-        let of = |index: usize, key: &str| import.services[index].annotations.get(key).map(String::as_str);
-        let namespaces = [0, 1].map(|index| of(index, "purelb.io/allow-shared-ip-namespaces"));
+        let import = import_as_files(&(lan_pool() + &first + &second.replace("namespace: web", "namespace: shop")));
+        let annotation = |index: usize, key: &str| import.services[index].annotations.get(key).map(String::as_str);
+        let namespaces = [0, 1].map(|index| annotation(index, "purelb.io/allow-shared-ip-namespaces"));
         let expected = if is_shared {
             [Some("web"), Some("shop")]
         } else {
             [None, None]
         };
         assert_eq!(namespaces, expected, "{first}{second}");
-        assert!(of(0, "purelb.io/allow-shared-ip").is_some(), "{second}");
+        assert!(annotation(0, "purelb.io/allow-shared-ip").is_some(), "{second}");
     }
 }
 
 #[test]
 fn kube_vip_without_services_adds_nothing() {
-    let metallb = lan() + &advertisement("L2Advertisement", "{interfaces: [lan0]}");
-    let alone = of(&metallb);
+    let metallb = lan_pool() + &metallb_object("L2Advertisement", "{interfaces: [lan0]}");
+    let alone = import_text(&metallb);
     for variables in [
         "cp_enable=true vip_arp=true vip_interface=mgmt0",
         "cp_enable=true svc_enable=false bgp_enable=true bgp_as=64600 bgp_peers=10.0.0.1:64601",
     ] {
-        let import = of(&(metallb.clone() + &kube_vip(variables, "")));
+        let import = import_text(&(metallb.clone() + &kube_vip_daemonset(variables, "")));
         assert_eq!(
             json!([import.groups, import.agents]),
             json!([alone.groups, alone.agents])
@@ -1780,16 +1882,25 @@ fn kube_vip_without_services_adds_nothing() {
         assert!(import.failure.is_none());
     }
 
-    let by_flags = kube_vip("a=", "").replace("[manager]", "[manager, --services, --interface, eth3]");
+    let by_flags = kube_vip_daemonset("a=", "").replace("[manager]", "[manager, --services, --interface, eth3]");
     assert_eq!(
-        of(&by_flags).agents[0].spec.local.as_ref().unwrap().local_interface(),
+        import_text(&by_flags).agents[0]
+            .spec
+            .local
+            .as_ref()
+            .unwrap()
+            .local_interface(),
         "^(eth3)$"
     );
-    assert!(of(&kube_vip("svc_enable=${SERVICES}", "")).failure.is_some());
+    assert!(
+        import_text(&kube_vip_daemonset("svc_enable=${SERVICES}", ""))
+            .failure
+            .is_some()
+    );
 }
 
 #[test]
-fn kube_vip_keeps_all_routers_with_their_settings() {
+fn kube_vip_routers_keep_their_settings() {
     let peers =
         "10.0.0.1:64601::false:1790,[fd00::1]:64601::True:::true;500;500;4,unnumbered:eth2:64601,unnumbered:eth3";
     for enabled in ["true", "True", "TRUE", "1", "t", "T"] {
@@ -1797,10 +1908,10 @@ fn kube_vip_keeps_all_routers_with_their_settings() {
             "svc_enable={enabled} bgp_enable={enabled} bgp_as=64600 bgp_peers={peers} bgp_peeraddress=10.0.0.2 bgp_peeras=64602 \
              bgp_hold_time=15"
         );
-        let import = of(&(kube_vip_range() + &kube_vip(&variables, "")));
-        assert_eq!(groups(&import), [ROUTED_LAN]);
+        let import = import_text(&(kube_vip_range() + &kube_vip_daemonset(&variables, "")));
+        assert_eq!(describe_groups(&import), [ROUTED_LAN]);
         assert_eq!(
-            bgp_of(&import),
+            bgp_spec(&import),
             json!({"as": 64600, "bfd": {"interval": 500, "multiplier": 4}, "neighbors": [
                 {"address": "10.0.0.1", "as": 64601, "port": 1790, "holdTime": 15},
                 {"address": "fd00::1", "as": 64601, "multihop": 255, "bfd": true, "holdTime": 15},
@@ -1809,25 +1920,26 @@ fn kube_vip_keeps_all_routers_with_their_settings() {
                 {"address": "10.0.0.2", "as": 64602, "holdTime": 15},
             ]})
         );
-        assert!(!remarked(&import, "", "carried over"), "{:#?}", import.remarks);
+        assert!(!has_remark(&import, "", "carried over"), "{:#?}", import.remarks);
     }
 }
 
 #[test]
-fn kube_vip_keeps_its_choice_of_nodes() {
+fn kube_vip_node_selection_is_kept() {
     let affinity = |terms: &str| {
         format!(
             ", affinity: {{nodeAffinity: {{requiredDuringSchedulingIgnoredDuringExecution: {{nodeSelectorTerms: [{terms}]}}}}}}"
         )
     };
-    let layer2 = |pod: &str| of(&(kube_vip_range() + &kube_vip("svc_enable=true vip_interface=eth1", pod)));
+    let layer2 =
+        |pod: &str| import_text(&(kube_vip_range() + &kube_vip_daemonset("svc_enable=true vip_interface=eth1", pod)));
 
     let edge = json!({"matchLabels": {"edge": "yes"}});
     let import = layer2(", nodeSelector: {edge: 'yes', kubernetes.io/os: linux}");
     assert_eq!(json!(import.groups[0].spec.node_selector), edge);
     let variables = "svc_enable=true bgp_enable=true bgp_peers=10.0.0.1:64601";
-    let import = of(&(kube_vip_range() + &kube_vip(variables, ", nodeSelector: {edge: 'yes'}")));
-    assert_eq!(bgp_of(&import)["neighbors"][0]["nodeSelector"], edge);
+    let import = import_text(&(kube_vip_range() + &kube_vip_daemonset(variables, ", nodeSelector: {edge: 'yes'}")));
+    assert_eq!(bgp_spec(&import)["neighbors"][0]["nodeSelector"], edge);
 
     let import = layer2(&affinity(
         "{matchExpressions: [{key: a, operator: Exists}]}, {matchExpressions: [{key: b, operator: Exists}]}",
@@ -1848,29 +1960,33 @@ fn kube_vip_keeps_its_choice_of_nodes() {
 }
 
 #[test]
-fn kube_vip_pools_are_found_or_named_as_missing() {
-    let provider = kube_vip("KUBEVIP_CONFIG_MAP=pools", "")
+fn kube_vip_pools_are_found_or_reported() {
+    let provider = kube_vip_daemonset("KUBEVIP_CONFIG_MAP=pools", "")
         .replace("DaemonSet", "Deployment")
         .replace("image: kube-vip", "image: kube-vip-cloud-provider");
     let pools = kube_vip_range().replace("kubevip", "pools");
     let unused = kube_vip_range().replace("10.0.1.", "10.0.2.");
-    assert_eq!(groups(&of(&(provider + &pools + &unused))), [LOCAL_LAN]);
-    assert_eq!(groups(&of_files(&pools)), [LOCAL_LAN]);
+    assert_eq!(
+        describe_groups(&import_text(&(provider + &pools + &unused))),
+        [LOCAL_LAN]
+    );
+    assert_eq!(describe_groups(&import_as_files(&pools)), [LOCAL_LAN]);
 
-    let web = service("s", "{kube-vip.io/loadbalancerIPs: 10.0.0.77}", "", &[]);
-    let import = of_files(&(kube_vip("svc_enable=true", "") + &web));
+    let web = service_manifest("s", "{kube-vip.io/loadbalancerIPs: 10.0.0.77}", "", &[]);
+    let import = import_as_files(&(kube_vip_daemonset("svc_enable=true", "") + &web));
     assert_remark(&import, "kube-vip", "no ConfigMap");
     assert_remark(&import, "web/s", "10.0.0.77, which is in none of these pools");
 }
 
 #[test]
-fn sessions_keep_every_setting_that_has_an_equivalent() {
+fn bgp_sessions_keep_supported_settings() {
     let old = "{peers: [{peer-address: 10.0.0.1, my-asn: 64600, peer-asn: 64601, bfd-profile: slow}], \
                bfd-profiles: [{name: slow, receive-interval: 2000, transmit-interval: 100}]}";
     let slow = json!({"as": 64600, "bfd": {"interval": 2000}, "neighbors": [{"address": "10.0.0.1", "as": 64601, "bfd": true}]});
+
     for (text, expected) in [
         (
-            resource(
+            custom_resource(
                 "BGPPeer",
                 "r",
                 "{myASN: 64600, dynamicASN: external, peerAddress: 10.9.0.1, ebgpMultiHop: true, peerPort: 1790}",
@@ -1878,17 +1994,17 @@ fn sessions_keep_every_setting_that_has_an_equivalent() {
             json!({"as": 64600, "neighbors": [{"name": "r", "address": "10.9.0.1", "as": "external", "multihop": 255, "port": 1790}]}),
         ),
         (
-            resource(
+            custom_resource(
                 "BGPPeer",
                 "''",
                 "{myASN: 64600, peerASN: 64601, peerAddress: 10.0.0.1, bfdProfile: slow, holdTime: 0s}",
-            ) + &resource("BFDProfile", "slow", "{receiveInterval: 2000}"),
+            ) + &custom_resource("BFDProfile", "slow", "{receiveInterval: 2000}"),
             slow.clone(),
         ),
         (config_map("config", &json!({"config": old})), slow.clone()),
         (config_map("bgp-config", &json!({"config.yaml": old})), slow),
         (
-            resource(
+            custom_resource(
                 "CiliumBGPPeeringPolicy",
                 "p",
                 "{virtualRouters: [{localASN: 64600, serviceSelector: {}, neighbors: [{peerAddress: 10.0.0.1/32, peerASN: 64601, \
@@ -1898,42 +2014,45 @@ fn sessions_keep_every_setting_that_has_an_equivalent() {
                 {"address": "10.0.0.1", "as": 64601, "gracefulRestart": true, "passwordSecret": {"name": "tor", "key": "password"}}]}),
         ),
     ] {
-        let import = of(&text);
-        assert_eq!(bgp_of(&import), expected, "{text}");
-        assert!(!remarked(&import, "", "carried over"), "{:#?}", import.remarks);
+        let import = import_text(&text);
+        assert_eq!(bgp_spec(&import), expected, "{text}");
+        assert!(!has_remark(&import, "", "carried over"), "{:#?}", import.remarks);
     }
 }
 
 #[test]
-fn cilium_pools_follow_their_policies_and_advertisements() {
-    let pool = resource(
+fn cilium_pool_mode_follows_policies() {
+    let pool = custom_resource(
         "CiliumLoadBalancerIPPool",
         "default",
         "{blocks: [{start: 10.0.1.10, stop: 10.0.1.20}]}",
     );
     let entries = "{advertisementType: PodCIDR}, {advertisementType: Service, service: {addresses: [LoadBalancerIP, ClusterIP]}, selector: {}}";
-    let routes = resource(
+    let routes = custom_resource(
         "CiliumBGPAdvertisement",
         "a",
         &format!("{{advertisements: [{entries}]}}"),
     );
-    let import = of(&(pool + &routes + &resource("CiliumL2AnnouncementPolicy", "l2", "{externalIPs: true}")));
-    assert_eq!(groups(&import), [ROUTED_LAN]);
+
+    let import =
+        import_text(&(pool + &routes + &custom_resource("CiliumL2AnnouncementPolicy", "l2", "{externalIPs: true}")));
+    assert_eq!(describe_groups(&import), [ROUTED_LAN]);
     assert_remark(&import, "Advertisement a", "(PodCIDR)");
     assert_remark(&import, "Advertisement a", "(ClusterIP)");
-    assert!(!remarked(&import, "", "and by BGP"), "{:#?}", import.remarks);
+    assert!(!has_remark(&import, "", "and by BGP"), "{:#?}", import.remarks);
 }
 
 #[test]
-fn groups_lack_the_addresses_that_were_never_assigned() {
+fn unassignable_addresses_are_excluded() {
     let cilium = |blocks: &str| {
-        resource(
+        custom_resource(
             "CiliumLoadBalancerIPPool",
             "p",
             &format!("{{allowFirstLastIPs: 'No', blocks: [{blocks}]}}"),
         )
     };
     let kube_vip = |data: Value| config_map("kubevip", &data);
+
     for (text, expected) in [
         (cilium("{cidr: 10.0.4.0/24}"), "10.0.4.1-10.0.4.254"),
         (
@@ -1954,20 +2073,21 @@ fn groups_lack_the_addresses_that_were_never_assigned() {
             "10.0.4.250-10.0.4.254 10.0.5.1-10.0.5.5",
         ),
     ] {
-        let import = of(&text);
+        let import = import_text(&text);
         let pools = &import.groups[0].spec.local.as_ref().unwrap().pools;
-        let found = pools.v4pools.iter().chain(&pools.v6pools).flatten();
+        let actual = pools.v4pools.iter().chain(&pools.v6pools).flatten();
         assert_eq!(
-            found.map(|pool| pool.pool.as_str()).collect::<Vec<_>>().join(" "),
+            actual.map(|pool| pool.pool.as_str()).collect::<Vec<_>>().join(" "),
             expected
         );
     }
 }
 
 #[test]
-fn unreadable_input_is_named_and_makes_the_import_incomplete() {
-    let second = |spec: &str| pool("b", spec);
+fn unreadable_input_makes_import_incomplete() {
+    let second = |spec: &str| metallb_pool("b", spec);
     let good = || second("{addresses: [10.0.2.0/28]}");
+
     for (text, part) in [
         (second("{addresses: 10.0.2.0/28}"), "addresses must be a list"),
         (second("{adresses: [10.0.2.0/28]}"), "no usable range"),
@@ -1990,11 +2110,11 @@ fn unreadable_input_is_named_and_makes_the_import_incomplete() {
             "write kind: ConfigMap",
         ),
         (
-            advertisement("BGPAdvertisement", "{aggregationLength: 33}"),
+            metallb_object("BGPAdvertisement", "{aggregationLength: 33}"),
             "from 8 to 32",
         ),
         (
-            resource(
+            custom_resource(
                 "BGPPeer",
                 "r",
                 "{myASN: 1, peerASN: 2, peerAddress: 10.0.0.1, peerPort: 70000}",
@@ -2002,22 +2122,22 @@ fn unreadable_input_is_named_and_makes_the_import_incomplete() {
             "peerPort must be",
         ),
         (
-            resource("BGPPeer", "r", "{myASN: 1, peerASN: 2, interface: 'a b'}"),
+            custom_resource("BGPPeer", "r", "{myASN: 1, peerASN: 2, interface: 'a b'}"),
             "interface must match",
         ),
     ] {
-        let import = of_files(&(lan() + &text));
+        let import = import_as_files(&(lan_pool() + &text));
         assert_remark(&import, "", part);
         assert!(import.failure.is_some() && !import.groups.is_empty(), "{text}");
     }
 
-    let quoted = of(&(lan() + &advertisement("BGPAdvertisement", "{aggregationLength: '30'}")));
-    assert_eq!(groups(&quoted), [ROUTED_LAN.replace("/32", "/30")]);
+    let quoted = import_text(&(lan_pool() + &metallb_object("BGPAdvertisement", "{aggregationLength: '30'}")));
+    assert_eq!(describe_groups(&quoted), [ROUTED_LAN.replace("/32", "/30")]);
     assert!(quoted.failure.is_none());
 }
 
 #[test]
-fn settings_inside_other_objects_are_named() {
+fn embedded_settings_are_reported() {
     let gateway = "{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {name: g}, \
                    spec: {infrastructure: {annotations: {lbipam.cilium.io/ips: 10.0.1.11}}}}\n---\n";
     let release = |values: &str| {
@@ -2026,7 +2146,7 @@ fn settings_inside_other_objects_are_named() {
         )
     };
     let annotated = release("{service: {annotations: {metallb.io/address-pool: default}}}");
-    let import = of_files(&(lan() + gateway + &annotated));
+    let import = import_as_files(&(lan_pool() + gateway + &annotated));
     assert_remark(&import, "Gateway g", "purelb.io/addresses for lbipam.cilium.io/ips");
     assert_remark(
         &import,
@@ -2039,12 +2159,12 @@ fn settings_inside_other_objects_are_named() {
         "{configInline: {address-pools: [{name: a}]}}",
         "{extra: [{kind: IPAddressPool, spec: {}}]}",
     ] {
-        let import = of_files(&release(values));
+        let import = import_as_files(&release(values));
         assert_remark(&import, "HelmRelease r", "helm template");
         assert!(import.failure.is_some());
     }
     assert_remark(
-        &of_files("env: {svc_enable: 'true'}"),
+        &import_as_files("env: {svc_enable: 'true'}"),
         "without a kind in -",
         "svc_enable",
     );
@@ -2052,9 +2172,9 @@ fn settings_inside_other_objects_are_named() {
 
 #[test]
 fn pool_outside_the_nodes_subnets_is_reported() {
-    let import = of(&pool("a", "{addresses: [10.7.0.1-10.7.0.9]}"));
+    let import = import_text(&metallb_pool("a", "{addresses: [10.7.0.1-10.7.0.9]}"));
     assert_remark(&import, "metallb-system/a", "no node would announce 10.7.0.1-10.7.0.9");
-    assert!(!remarked(&import, "", "--subnet"), "{:#?}", import.remarks);
+    assert!(!has_remark(&import, "", "--subnet"), "{:#?}", import.remarks);
 }
 
 #[test]
@@ -2064,17 +2184,18 @@ fn passwords_are_never_printed() {
         config_map("config", &json!({"config": config}))
     };
     let peers = |password: &str| {
-        kube_vip(
+        kube_vip_daemonset(
             &format!("svc_enable=true bgp_enable=true bgp_peers=10.0.0.1:2:{password}:false"),
             "",
         )
     };
+
     for text in [
         old("password: 73915528"),
         old("pasword: 73915528"),
         old("password: 73915528\n    wrong: indentation"),
         old("password: *73915528"),
-        resource(
+        custom_resource(
             "BGPPeer",
             "r",
             "{myASN: 1, peerASN: 2, peerAddress: 10.0.0.1, password: 73915528, md5: '73915528'}",
@@ -2083,13 +2204,13 @@ fn passwords_are_never_printed() {
         peers("7391:5528"),
         peers("7391:x:5528"),
         peers("7391,5528"),
-        kube_vip("svc_enable=true bgp_peers=10.0.0.1:2:73915528 token=73915528", ""),
-        kube_vip("svc_enable=true", "").replace("[manager]", "[manager, --peerPass=73915528]"),
+        kube_vip_daemonset("svc_enable=true bgp_peers=10.0.0.1:2:73915528 token=73915528", ""),
+        kube_vip_daemonset("svc_enable=true", "").replace("[manager]", "[manager, --peerPass=73915528]"),
     ] {
-        let import = of_files(&text);
-        let shown = render(&imported(&import), Format::Json, Ink::default()).unwrap();
+        let import = import_as_files(&text);
+        let output = render_as(&build_report(&import), OutputFormat::Json, TextStyle::default()).unwrap();
         assert!(!import.remarks.is_empty(), "{text}");
-        assert!(!shown.contains("7391") && !shown.contains("5528"), "{shown}");
+        assert!(!output.contains("7391") && !output.contains("5528"), "{output}");
     }
 }
 
@@ -2100,56 +2221,58 @@ fn full_configurations() -> Vec<Vec<Value>> {
         "{{myASN: 1, peerASN: 2, peerAddress: 10.0.0.1, peerPort: 1790, holdTime: 30s, ebgpMultiHop: true, bfdProfile: p, \
          enableGracefulRestart: true, passwordSecret: {{name: s}}, nodeSelectors: [{selector}], vrf: red}}"
     );
+
     let metallb = [
-        resource(
+        custom_resource(
             "IPAddressPool",
             "a",
             &format!(
                 "{{addresses: [10.1.0.0/24], avoidBuggyIPs: true, serviceAllocation: {{priority: 3, namespaces: [x], serviceSelectors: [{selector}]}}}}"
             ),
         ),
-        resource("IPAddressPool", "b", "{addresses: [10.0.2.0/28]}"),
-        resource("IPAddressPool", "c", "{addresses: [10.0.3.0/28], autoAssign: false}"),
-        resource(
+        custom_resource("IPAddressPool", "b", "{addresses: [10.0.2.0/28]}"),
+        custom_resource("IPAddressPool", "c", "{addresses: [10.0.3.0/28], autoAssign: false}"),
+        custom_resource(
             "L2Advertisement",
             "l2",
             &format!(
                 "{{ipAddressPools: [b], interfaces: [eth1], nodeSelectors: [{selector}], preferredNodeSelectors: [{{weight: 5, preference: {selector}}}]}}"
             ),
         ),
-        resource(
+        custom_resource(
             "BGPAdvertisement",
             "bgp",
             &format!(
                 "{{ipAddressPools: [a], aggregationLength: 28, communities: [x], localPref: 7, peers: [r], nodeSelectors: [{selector}]}}"
             ),
         ),
-        resource("Community", "c", "{communities: [{name: x, value: '1:2'}]}"),
-        resource("BGPPeer", "r", &peer),
-        resource(
+        custom_resource("Community", "c", "{communities: [{name: x, value: '1:2'}]}"),
+        custom_resource("BGPPeer", "r", &peer),
+        custom_resource(
             "BGPPeer",
             "q",
             "{myASN: 1, dynamicASN: external, interface: eth2, peerPort: 1791, ebgpMultiHop: true, password: x}",
         ),
-        resource(
+        custom_resource(
             "BFDProfile",
             "p",
             "{receiveInterval: 900, transmitInterval: 800, detectMultiplier: 5}",
         ),
     ];
+
     let cilium = [
-        resource(
+        custom_resource(
             "CiliumLoadBalancerIPPool",
             "a",
             "{blocks: [{cidr: 10.1.0.0/24}, {start: 10.2.0.1, stop: 10.2.0.9}], allowFirstLastIPs: 'No'}",
         ),
-        resource(
+        custom_resource(
             "CiliumBGPAdvertisement",
             "a",
             "{advertisements: [{advertisementType: Service, service: {addresses: [LoadBalancerIP], aggregationLengthIPv4: 28}, selector: {}, \
              attributes: {localPreference: 5, communities: {standard: ['1:2']}}}, {advertisementType: PodCIDR}]}",
         ),
-        resource(
+        custom_resource(
             "CiliumBGPClusterConfig",
             "c",
             &format!(
@@ -2157,13 +2280,14 @@ fn full_configurations() -> Vec<Vec<Value>> {
                  peerConfigRef: {{name: p}}}}]}}]}}"
             ),
         ),
-        resource(
+        custom_resource(
             "CiliumBGPPeerConfig",
             "p",
             "{authSecretRef: s, ebgpMultihop: 4, timers: {holdTimeSeconds: 12, keepAliveTimeSeconds: 4}, transport: {peerPort: 1790}, \
              gracefulRestart: {enabled: true, restartTimeSeconds: 15}, families: [{afi: ipv4, advertisements: {}}]}",
         ),
     ];
+
     let purelb = format!(
         "{{apiVersion: bgp.purelb.io/v1, kind: BGPConfiguration, metadata: {{name: a}}, spec: {{global: {{asn: 1}}, \
          netlinkImport: {{enabled: true, interfaceList: [kube-lb0]}}, neighbors: [{{config: {{neighborInterface: eth1, localAsn: 3, peerGroup: g}}, \
@@ -2171,14 +2295,15 @@ fn full_configurations() -> Vec<Vec<Value>> {
          authPasswordSecretRef: {{name: s, key: k}}}}, ebgpMultihop: {{enabled: true, multihopTtl: 3}}, bfd: {{enabled: true}}, \
          timers: {{config: {{holdTime: 30}}}}, gracefulRestart: {{enabled: true}}}}]}}}}"
     );
+
     [metallb.concat(), cilium.concat(), purelb]
         .iter()
-        .map(|text| objects(text))
+        .map(|text| parse_objects(text))
         .collect()
 }
 
 /// JSON pointers to a value and to all its parts.
-fn pointers(value: &Value, at: &str) -> Vec<String> {
+fn json_pointers(value: &Value, pointer: &str) -> Vec<String> {
     let parts: Vec<(String, &Value)> = match value {
         Value::Object(fields) => fields.iter().map(|(key, part)| (key.clone(), part)).collect(),
         Value::Array(items) => items
@@ -2190,28 +2315,31 @@ fn pointers(value: &Value, at: &str) -> Vec<String> {
     };
     let below = parts
         .into_iter()
-        .flat_map(|(key, part)| pointers(part, &format!("{at}/{key}")));
-    below.chain([at.to_owned()]).collect()
+        .flat_map(|(key, part)| json_pointers(part, &format!("{pointer}/{key}")));
+    below.chain([pointer.to_owned()]).collect()
 }
 
 #[test]
-fn every_field_is_converted_or_named() {
+fn every_field_is_converted_or_reported() {
     for objects in full_configurations() {
-        let whole = import(&objects, &options());
-        assert!(whole.failure.is_none(), "{:#?}", whole.remarks);
-        for item in json!(imported(&whole))["items"].as_array().unwrap() {
-            assert_eq!(KindSchema::of(item).unwrap().validate(item), Violations::default());
+        let baseline = import_objects(&objects, &default_options());
+        assert!(baseline.failure.is_none(), "{:#?}", baseline.remarks);
+        for item in json!(build_report(&baseline))["items"].as_array().unwrap() {
+            assert_eq!(
+                KindSchema::for_object(item).unwrap().validate(item),
+                SchemaViolations::default()
+            );
         }
 
         for (index, object) in objects.iter().enumerate() {
-            for pointer in pointers(&object["spec"], "/spec") {
+            for pointer in json_pointers(&object["spec"], "/spec") {
                 let with = |value: Value| {
                     let mut changed = objects.clone();
                     *changed[index].pointer_mut(&pointer).unwrap() = value;
-                    import(&changed, &options())
+                    import_objects(&changed, &default_options())
                 };
-                let differs = |other: Import| json!(imported(&other)) != json!(imported(&whole));
-                let (value, place) = (
+                let differs = |other: ImportResult| json!(build_report(&other)) != json!(build_report(&baseline));
+                let (value, location) = (
                     object.pointer(&pointer).unwrap(),
                     format!("{} {pointer}", object["kind"]),
                 );
@@ -2221,11 +2349,11 @@ fn every_field_is_converted_or_named() {
                     }
                     Value::Object(mut fields) => {
                         fields.insert("newField".to_owned(), "on".into());
-                        assert!(remarked(&with(fields.into()), "", "newField"), "{place}");
-                        assert!(differs(with("text".into())), "{place} as a text");
+                        assert!(has_remark(&with(fields.into()), "", "newField"), "{location}");
+                        assert!(differs(with("text".into())), "{location} as a text");
                     }
-                    Value::Array(_) => assert!(differs(with("text".into())), "{place} as a text"),
-                    _ => assert!(differs(with(Value::Null)), "{place} has no effect"),
+                    Value::Array(_) => assert!(differs(with("text".into())), "{location} as a text"),
+                    _ => assert!(differs(with(Value::Null)), "{location} has no effect"),
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Each verb on clusters that are written down.
+//! The commands, on snapshots from fixtures.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -13,47 +13,48 @@ use std::time::{Duration, Instant};
 
 use crds::state::AgentState;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kubectl_purelb::cluster::{Cluster, Other, Programs, Proxy, Unasked, class_served, recognise};
-use kubectl_purelb::documents::Documents;
-use kubectl_purelb::files::Files;
-use kubectl_purelb::finding::{CODES, findings};
-use kubectl_purelb::render::{Format, Ink, Report, render};
-use kubectl_purelb::verb::moving::Way;
-use kubectl_purelb::verb::{
-    bgp, check, clusters, drain, events, explain, history, ip, moving, nodes, pin, pools, status, version, vips,
+use kubectl_purelb::cluster::{
+    ClusterSnapshot, FailedRead, ForeignBalancer, KubeProxyConfig, ProgramStates, configured_class, identify_balancer,
 };
-use kubectl_purelb::view::View;
-use kubectl_purelb::{report, traffic};
+use kubectl_purelb::commands::move_plan::MoveStrategy;
+use kubectl_purelb::commands::{
+    bgp, check, clusters, drain, events, explain, history, ip, move_plan, nodes, pin, pools, status, version, vips,
+};
+use kubectl_purelb::documents::InputFiles;
+use kubectl_purelb::finding::{CODES, collect_findings};
+use kubectl_purelb::manifests::CheckedManifests;
+use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::view::ClusterView;
+use kubectl_purelb::{support_bundle, traffic_check};
 use serde_json::{Value, json};
-use world::{NOW, healthy, with};
+use world::{NOW, cluster_with, healthy_cluster};
 
-fn text(report: &impl Report) -> String {
-    render(report, Format::Table, Ink::default()).unwrap()
+fn render_table(report: &impl Report) -> String {
+    render_as(report, OutputFormat::Table, TextStyle::default()).unwrap()
 }
 
-/// Code and object of what is found.
-fn found(cluster: &Cluster) -> Vec<(&'static str, String)> {
-    let found = findings(&View::of(cluster)).into_iter();
-    found.map(|finding| (finding.code, finding.object)).collect()
+fn codes_and_objects(cluster: &ClusterSnapshot) -> Vec<(&'static str, String)> {
+    let all_findings = collect_findings(&ClusterView::new(cluster)).into_iter();
+    all_findings.map(|finding| (finding.code, finding.object)).collect()
 }
 
-fn sentence(cluster: &Cluster, code: &str) -> String {
-    let found = findings(&View::of(cluster));
-    let of_code = found.iter().find(|finding| finding.code == code);
-    of_code
-        .unwrap_or_else(|| panic!("{code} is not among {found:#?}"))
+fn finding_message(cluster: &ClusterSnapshot, code: &str) -> String {
+    let all_findings = collect_findings(&ClusterView::new(cluster));
+    let finding = all_findings.iter().find(|finding| finding.code == code);
+    finding
+        .unwrap_or_else(|| panic!("{code} is not among {all_findings:#?}"))
         .message
         .clone()
 }
 
 #[test]
-fn nothing_is_wrong_with_a_healthy_cluster() {
-    let cluster = healthy();
-    assert_eq!(found(&cluster), []);
-    let report = check::check(&View::of(&cluster));
-    assert!(report.is_well(true));
+fn check_passes_on_healthy_cluster() {
+    let cluster = healthy_cluster();
+    assert_eq!(codes_and_objects(&cluster), []);
+    let report = check::check_cluster(&ClusterView::new(&cluster));
+    assert!(report.is_healthy(true));
     assert_eq!(
-        text(&report),
+        render_table(&report),
         "installation
   √ allocator-a is active (Lease renewed 2 s ago)
   √ 3 agents running, all of the same version
@@ -72,12 +73,12 @@ all is well
 }
 
 #[test]
-fn status_is_a_cluster_on_a_few_lines() {
-    let cluster = healthy();
-    let report = status::status(&View::of(&cluster));
+fn status_summarizes_cluster() {
+    let cluster = healthy_cluster();
+    let report = status::summarize_cluster(&ClusterView::new(&cluster));
     assert!(report.is_settled());
     assert_eq!(
-        text(&report),
+        render_table(&report),
         "purelb 0.1.0 in namespace purelb   all is well
   allocator   allocator-a is active (Lease renewed 2 s ago)
   agents      3/3 running, all receive 3
@@ -86,31 +87,37 @@ fn status_is_a_cluster_on_a_few_lines() {
   last move   10.0.0.1 c → a, 101 ms away, 1m10s ago, silent
 "
     );
-    let mut dead = healthy();
+
+    let mut dead = healthy_cluster();
     dead.lease = None;
-    let report = status::status(&View::of(&dead));
+    let report = status::summarize_cluster(&ClusterView::new(&dead));
     assert!(
-        !report.is_settled() && report.trouble().starts_with("PLB102"),
+        !report.is_settled() && report.describe_problem().starts_with("PLB102"),
         "{}",
-        report.trouble()
+        report.describe_problem()
     );
+
     // The allocator has not seen it yet, and nothing is wrong.
-    let mut young = healthy();
+    let mut young = healthy_cluster();
     let mut service = young.services[0].clone();
     service.metadata.name = Some("young".into());
     service.metadata.creation_timestamp = Some(Time(young.now));
     (service.metadata.annotations, service.status) = (None, None);
     young.services.push(service);
-    let report = status::status(&View::of(&young));
-    assert!(report.is_well() && !report.is_settled(), "{report:?}");
-    assert!(report.trouble().ends_with("1 Service waiting"), "{}", report.trouble());
+    let report = status::summarize_cluster(&ClusterView::new(&young));
+    assert!(report.is_healthy() && !report.is_settled(), "{report:?}");
+    assert!(
+        report.describe_problem().ends_with("1 Service waiting"),
+        "{}",
+        report.describe_problem()
+    );
 }
 
 #[test]
-fn services_of_another_load_balancer_move_each_by_its_way() {
-    let service = |name: &str, ip: &str, port: u16, more: &str| {
+fn move_picks_strategy_per_service() {
+    let service = |name: &str, ip: &str, port: u16, extra: &str| {
         format!(
-            "{{kind: Service, metadata: {{name: {name}}}, spec: {{type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{{port: {port}}}]{more}}}, status: {{loadBalancer: {{ingress: [{{ip: {ip}}}]}}}}}}"
+            "{{kind: Service, metadata: {{name: {name}}}, spec: {{type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{{port: {port}}}]{extra}}}, status: {{loadBalancer: {{ingress: [{{ip: {ip}}}]}}}}}}"
         )
     };
     let objects = [
@@ -122,78 +129,84 @@ fn services_of_another_load_balancer_move_each_by_its_way() {
         service("outside", "10.7.0.1", 80, ""),
         service("new", "''", 80, ""),
     ];
-    let cluster = with(&objects.each_ref().map(String::as_str));
-    let view = View::of(&cluster);
-    let plan = moving::plan(&view, &[], &BTreeSet::new());
-    let steps: Vec<(String, Way)> = plan
+    let cluster = cluster_with(&objects.each_ref().map(String::as_str));
+    let view = ClusterView::new(&cluster);
+
+    let plan = move_plan::plan_move(&view, &[], &BTreeSet::new());
+    let steps: Vec<(String, MoveStrategy)> = plan
         .steps
         .iter()
         .map(|step| {
             let names: Vec<&str> = step.services.keys().map(|key| key.name.as_str()).collect();
-            (names.join(" "), step.way)
+            (names.join(" "), step.strategy)
         })
         .collect();
     let expected = [
-        ("fixed", Way::Release),
-        ("one other", Way::Release),
-        ("plain", Way::Overlap),
+        ("fixed", MoveStrategy::Release),
+        ("one other", MoveStrategy::Release),
+        ("plain", MoveStrategy::Overlap),
     ];
-    assert_eq!(steps, expected.map(|(names, way)| (names.to_owned(), way)));
+    assert_eq!(steps, expected.map(|(names, strategy)| (names.to_owned(), strategy)));
+
     let fixed = plan.steps[0].services.values().next().unwrap();
     assert_eq!(fixed["purelb.io/addresses"], "10.0.0.5");
     assert_eq!(fixed["purelb.io/allocated-by"], "PureLB");
-    let shown = plan.text();
+
+    let output = plan.describe();
     for part in [
         "default/plain keeps 10.0.0.4. Both load balancers announce it",
         "default/fixed keeps 10.0.0.5 and gets the class purelb.io/purelb",
         "not moved: Service default/node: it uses the nodes' own addresses",
         "not moved: Service default/outside: no ServiceGroup contains 10.7.0.1",
     ] {
-        assert!(shown.contains(part), "{part}: {shown}");
+        assert!(output.contains(part), "{part}: {output}");
     }
     assert!(
-        !shown.contains("default/web") && !shown.contains("default/new"),
-        "{shown}"
+        !output.contains("default/web") && !output.contains("default/new"),
+        "{output}"
     );
+
     // A user who names the Service accepts another address.
     let named = BTreeSet::from([crds::ServiceKey::new("default", "node")]);
-    let plan = moving::plan(&view, &[], &named);
-    assert_eq!((plan.steps.len(), plan.left.len()), (1, 0));
-    assert!(plan.text().contains("gets ANOTHER ADDRESS"), "{}", plan.text());
+    let plan = move_plan::plan_move(&view, &[], &named);
+    assert_eq!((plan.steps.len(), plan.skipped.len()), (1, 0));
+    assert!(plan.describe().contains("gets ANOTHER ADDRESS"), "{}", plan.describe());
 }
 
 #[test]
-fn what_is_connected_to_is_what_clients_may_connect_to() {
-    let cluster = with(&[
+fn traffic_targets_need_tcp_and_endpoints() {
+    let cluster = cluster_with(&[
         "{kind: Service, metadata: {name: udp}, spec: {type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{port: 53, protocol: UDP}]}}",
     ]);
-    let targets = traffic::targets(&View::of(&cluster));
+    let targets = traffic_check::probe_targets(&ClusterView::new(&cluster));
     let names: Vec<(String, String)> = targets
         .iter()
         .map(|(to, key)| (to.to_string(), key.to_string()))
         .collect();
     assert_eq!(names, [("10.0.0.1:80".to_owned(), "default/web".to_owned())]);
-    let mut empty = healthy();
+
+    let mut empty = healthy_cluster();
     empty.slices.clear();
-    assert!(traffic::targets(&View::of(&empty)).is_empty());
+    assert!(traffic_check::probe_targets(&ClusterView::new(&empty)).is_empty());
 }
 
 #[test]
-fn each_cluster_of_a_kubeconfig_has_a_line() {
-    let mut dead = healthy();
+fn all_contexts_has_one_row_per_cluster() {
+    let mut dead = healthy_cluster();
     dead.lease = None;
-    let empty = Cluster {
-        has_kinds: false,
-        ..Cluster::default()
+    let empty = ClusterSnapshot {
+        has_crds: false,
+        ..ClusterSnapshot::default()
     };
-    let mut read = vec![
-        ("prod".to_owned(), Ok(healthy())),
+    let mut snapshots = vec![
+        ("prod".to_owned(), Ok(healthy_cluster())),
         ("edge".to_owned(), Ok(dead)),
         ("new".to_owned(), Ok(empty)),
     ];
-    let seen = clusters::clusters(&read);
-    let shown = text(&seen);
-    let lines: Vec<&str> = shown.lines().collect();
+
+    let summary = clusters::summarize_clusters(&snapshots);
+    let output = render_table(&summary);
+    let lines: Vec<&str> = output.lines().collect();
     assert_eq!(
         lines[..2],
         [
@@ -203,127 +216,140 @@ fn each_cluster_of_a_kubeconfig_has_a_line() {
     );
     assert!(
         lines[2].starts_with("edge     0.1.0    3/3     1/1        0     1 error, first PLB102 Lease"),
-        "{shown}"
+        "{output}"
     );
     assert_eq!(
         lines[3],
         "new      –        –       –          –     nothing is installed"
     );
-    assert_eq!(seen.are_well(), Some(false));
-    drop(read.remove(1));
-    assert_eq!(clusters::clusters(&read).are_well(), Some(true));
-    read.push(("gone".to_owned(), Err(anyhow::anyhow!("connection refused"))));
-    let seen = clusters::clusters(&read);
-    assert_eq!(seen.are_well(), None);
-    assert!(text(&seen).ends_with("not reachable: connection refused\n"));
+    assert_eq!(summary.all_healthy(), Some(false));
+
+    drop(snapshots.remove(1));
+    assert_eq!(clusters::summarize_clusters(&snapshots).all_healthy(), Some(true));
+
+    snapshots.push(("gone".to_owned(), Err(anyhow::anyhow!("connection refused"))));
+    let summary = clusters::summarize_clusters(&snapshots);
+    assert_eq!(summary.all_healthy(), None);
+    assert!(render_table(&summary).ends_with("not reachable: connection refused\n"));
 }
 
 #[test]
-fn ip_shows_what_is_on_the_nodes_interfaces() {
+fn ip_lists_addresses_by_interface() {
     let routed = [
         "{kind: ServiceGroup, metadata: {name: far, namespace: purelb}, spec: {remote: {v4pool: {pool: 10.9.0.1-10.9.0.4, subnet: 10.9.0.0/24, aggregation: /32}}}}",
         "{kind: Service, metadata: {name: far}, spec: {type: LoadBalancer, clusterIP: 10.96.0.2, ports: [{port: 80}]}, status: {loadBalancer: {ingress: [{ip: 10.9.0.1}]}, conditions: [
             {type: purelb.io/Allocated, status: 'True', reason: Assigned, message: from pool far, lastTransitionTime: '2026-01-01T11:00:00Z'},
             {type: purelb.io/Granted, status: 'True', reason: Remote, message: 10.9.0.1 from far, lastTransitionTime: '2026-01-01T11:00:00Z'}]}}",
     ];
-    let mut cluster = with(&routed);
-    said(&mut cluster, 0).routed = 1;
-    let view = View::of(&cluster);
-    let shown = |word: Option<&str>| text(&ip::ip(&view, word).unwrap());
+    let mut cluster = cluster_with(&routed);
+    agent_status(&mut cluster, 0).routed = 1;
+    let view = ClusterView::new(&cluster);
+    let output = |target: Option<&str>| render_table(&ip::list_addresses(&view, target).unwrap());
+
     assert_eq!(
-        shown(Some("a")),
+        output(Some("a")),
         "NODE  INTERFACE  ADDRESS        WHOSE             SINCE
 a     eth0       10.0.0.101/16  the node          –
 a     eth0       10.0.0.1       default/web       1m10s
 a     kube-lb0   1 address      Services, routed  –
 "
     );
-    assert_eq!(shown(None).lines().count(), 6);
-    assert!(shown(Some("10.0.0.1")).contains("a     eth0       10.0.0.1  default/web  1m10s"));
-    assert!(shown(Some("10.9.0.1")).contains("a     kube-lb0   10.9.0.1  default/far  –"));
-    assert_eq!(shown(Some("10.0.0.7")), "no node reports this address\n");
-    assert!(ip::ip(&view, Some("x")).is_err());
+    assert_eq!(output(None).lines().count(), 6);
+    assert!(output(Some("10.0.0.1")).contains("a     eth0       10.0.0.1  default/web  1m10s"));
+    assert!(output(Some("10.9.0.1")).contains("a     kube-lb0   10.9.0.1  default/far  –"));
+    assert_eq!(output(Some("10.0.0.7")), "no node reports this address\n");
+    assert!(ip::list_addresses(&view, Some("x")).is_err());
 }
 
 #[test]
-fn vips_say_who_has_an_address_and_who_is_next() {
-    let cluster = with(&[
+fn vips_show_owner_and_standby() {
+    let cluster = cluster_with(&[
         "{kind: Service, metadata: {name: bad, annotations: {purelb.io/service-group: defualt}}, spec: {type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{port: 80}]}}",
     ]);
-    let view = View::of(&cluster);
-    let all = vips::vips(&view, &vips::Filter::default());
+    let view = ClusterView::new(&cluster);
+
+    let report = vips::list_vips(&view, &vips::VipFilter::default());
     assert_eq!(
-        text(&all),
+        render_table(&report),
         "ADDRESS    SERVICE      GROUP    OWNER  STANDBY  SINCE  STATE
 10.0.0.1   default/web  default  a      c        1m10s  ok
 <pending>  default/bad  defualt  –      –        –      unknown pool \"defualt\": the ServiceGroups are default
 "
     );
-    let of = |filter: vips::Filter| vips::vips(&view, &filter).names();
-    let problems = vips::Filter {
+
+    let names_for = |filter: vips::VipFilter| vips::list_vips(&view, &filter).object_names();
+    let problems = vips::VipFilter {
         problems: true,
-        ..vips::Filter::default()
+        ..vips::VipFilter::default()
     };
-    assert_eq!(of(problems), ["default/bad"]);
-    let node = |node: &str| vips::Filter {
+    assert_eq!(names_for(problems), ["default/bad"]);
+    let node = |node: &str| vips::VipFilter {
         node: Some(node.to_owned()),
-        ..vips::Filter::default()
+        ..vips::VipFilter::default()
     };
-    assert_eq!((of(node("a")), of(node("c")).len()), (vec!["10.0.0.1".to_owned()], 0));
+    assert_eq!(
+        (names_for(node("a")), names_for(node("c")).len()),
+        (vec!["10.0.0.1".to_owned()], 0)
+    );
 }
 
 #[test]
-fn pools_show_how_full_they_are_and_who_serves_them() {
-    let cluster = with(&[
+fn pools_show_usage_and_serving_nodes() {
+    let cluster = cluster_with(&[
         "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: nowhere, namespace: purelb}, spec: {local: {v4pool: {pool: 10.9.0.1-10.9.0.4, subnet: 10.9.0.0/24}}}}",
     ]);
-    let view = View::of(&cluster);
-    let report = pools::pools(&view, &pools::Options::default());
+    let view = ClusterView::new(&cluster);
+
+    let report = pools::list_pools(&view, &pools::PoolsArgs::default());
     assert_eq!(
-        text(&report),
+        render_table(&report),
         "GROUP    KIND   RANGE              USED  FREE  FULL            WAIT  SERVED BY  PROBLEM
 default  local  10.0.0.1-10.0.0.9  1     8     ▇▇░░░░░░░░ 11%  0     3 nodes
 nowhere  local  10.9.0.1-10.9.0.4  0     4     ░░░░░░░░░░ 0%   0     0 nodes    no node has 10.9.0.0/24
 "
     );
-    let options = pools::Options {
+
+    let options = pools::PoolsArgs {
         group: Some("default".to_owned()),
         map: true,
         free: true,
         services: true,
-        ..pools::Options::default()
+        ..pools::PoolsArgs::default()
     };
-    let shown = text(&pools::pools(&view, &options));
-    assert!(shown.contains("10.0.0.1  █········\n"), "{shown}");
-    assert!(shown.contains("default next free: 10.0.0.2 10.0.0.3"), "{shown}");
-    assert!(shown.contains("10.0.0.1  default/web\n"), "{shown}");
+    let output = render_table(&pools::list_pools(&view, &options));
+    assert!(output.contains("10.0.0.1  █········\n"), "{output}");
+    assert!(output.contains("default next free: 10.0.0.2 10.0.0.3"), "{output}");
+    assert!(output.contains("10.0.0.1  default/web\n"), "{output}");
 }
 
 #[test]
-fn a_drain_is_simulated_by_the_election_itself() {
-    let cluster = healthy();
-    let view = View::of(&cluster);
-    let report = text(&nodes::nodes(&view, None, Some("a")).unwrap());
+fn simulated_drain_follows_election() {
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let report = render_table(&nodes::list_nodes(&view, None, Some("a")).unwrap());
     assert!(
         report.ends_with("\nif a fails:\n  10.0.0.1 → c\n  all its addresses remain announced\n"),
         "{report}"
     );
-    let report = text(&nodes::nodes(&view, None, Some("c")).unwrap());
+
+    let report = render_table(&nodes::list_nodes(&view, None, Some("c")).unwrap());
     assert!(
         report.ends_with("\nif c fails:\n  all its addresses remain announced\n"),
         "{report}"
     );
+
     assert!(
-        nodes::nodes(&view, None, Some("x"))
+        nodes::list_nodes(&view, None, Some("x"))
             .unwrap_err()
             .to_string()
             .contains("The nodes are a, b, c")
     );
-    let mut alone = healthy();
+
+    let mut alone = healthy_cluster();
     alone
         .lbnodes
         .retain(|lbnode| lbnode.metadata.name.as_deref() == Some("a"));
-    let report = text(&nodes::nodes(&View::of(&alone), None, Some("a")).unwrap());
+    let report = render_table(&nodes::list_nodes(&ClusterView::new(&alone), None, Some("a")).unwrap());
     assert!(
         report.contains("no node announces 10.0.0.1: no node can announce addresses"),
         "{report}"
@@ -331,34 +357,37 @@ fn a_drain_is_simulated_by_the_election_itself() {
 }
 
 #[test]
-fn nodes_that_ignore_the_label_are_not_excluded_and_cannot_be_drained() {
+fn node_ignoring_label_cannot_be_drained() {
     for ignores in [false, true] {
-        let mut cluster = healthy();
-        let label = (drain::LABEL.to_owned(), String::new());
+        let mut cluster = healthy_cluster();
+        let label = (drain::EXCLUDE_LABEL.to_owned(), String::new());
         cluster.nodes[0].metadata.labels.get_or_insert_default().extend([label]);
-        cluster.agents[0].spec.ignore_exclude_label = Some(ignores);
-        let view = View::of(&cluster);
+        cluster.agent_configs[0].spec.ignore_exclude_label = Some(ignores);
+        let view = ClusterView::new(&cluster);
         assert_eq!(view.agents["a"].is_excluded, !ignores);
-        let refusal = drain::check(&view, "a").err().map(|error| error.to_string());
+        let refusal = drain::ensure_drainable(&view, "a").err().map(|error| error.to_string());
         assert_eq!(refusal.is_some(), ignores, "{refusal:?}");
-        assert!(refusal.is_none_or(|why| why.contains("LBNodeAgent purelb/default has ignoreExcludeLabel")));
+        assert!(refusal.is_none_or(|reason| reason.contains("LBNodeAgent purelb/default has ignoreExcludeLabel")));
     }
 }
 
 #[test]
-fn explain_says_that_kube_proxy_of_the_owner_is_dead() {
+fn explain_reports_dead_kube_proxy_on_owner() {
     for (node, is_owner) in [(0, true), (1, false)] {
-        let mut cluster = healthy();
-        said(&mut cluster, node).problem = Some(decisions::placement::problem::Ailment::Silent.sentence("a", 10256));
-        let all = explain::All::from(explain::explain(&View::of(&cluster), "web", "default").unwrap());
-        let text = text(&all);
+        let mut cluster = healthy_cluster();
+        agent_status(&mut cluster, node).problem =
+            Some(decisions::placement::problem::KubeProxyFault::StoppedAnswering.message("a", 10256));
+        let report = explain::ExplainReport::from(
+            explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap(),
+        );
+        let text = render_table(&report);
         assert_eq!(text.contains("PLB214"), is_owner, "{text}");
-        assert_eq!(all.is_well(), !is_owner);
+        assert_eq!(report.is_healthy(), !is_owner);
     }
 }
 
 /// Adds the programs' state, from YAML.
-fn programs(cluster: &mut Cluster) {
+fn add_program_states(cluster: &mut ClusterSnapshot) {
     let agent = |text: &str| -> AgentState { serde_saphyr::from_str(text).unwrap() };
     let owner = agent(
         "node: a
@@ -372,95 +401,105 @@ moves: [{time: '2026-01-01T11:58:50Z', ip: 10.0.0.1, from: c, cause: silent, mil
         "node: b
 watches: [{node: a, address: 10.0.0.101, interface: eth0, verdict: agent, steady: true, since: '2026-01-01T11:56:00Z'}]",
     );
-    let out = agent("node: c\ninterfaces: [{name: eth1, subnets: [10.0.0.103/16], whyNot: it is down}]");
-    for state in [owner, standby, out] {
-        cluster.programs.agents.insert(state.node.clone(), state);
+    let excluded = agent("node: c\ninterfaces: [{name: eth1, subnets: [10.0.0.103/16], whyNot: it is down}]");
+    for state in [owner, standby, excluded] {
+        cluster.program_states.agents.insert(state.node.clone(), state);
     }
+
     let leader = "instance: allocator-a
 leads: true
 changes: [{time: '2026-01-01T11:40:00Z', ip: 10.0.0.7, service: default/old, what: taken}]";
     let leader = serde_saphyr::from_str(leader).unwrap();
-    cluster.programs.allocators.insert("allocator-a".to_owned(), leader);
+    cluster
+        .program_states
+        .allocators
+        .insert("allocator-a".to_owned(), leader);
 }
 
 #[test]
-fn what_only_the_programs_know_is_shown_where_they_were_asked() {
-    let mut cluster = healthy();
-    // c has lost its interface, and says so in its LBNode.
-    said(&mut cluster, 2).interfaces.clear();
-    let without = text(&explain::All::from(
-        explain::explain(&View::of(&cluster), "web", "default").unwrap(),
+fn program_state_adds_detail_to_reports() {
+    let mut cluster = healthy_cluster();
+    // c has lost its interface, and reports that in its LBNode.
+    agent_status(&mut cluster, 2).interfaces.clear();
+    let without_state = render_table(&explain::ExplainReport::from(
+        explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap(),
     ));
     assert!(
-        without.contains("standby b\n") && without.contains("c (it does not have the subnet)"),
-        "{without}"
+        without_state.contains("standby b\n") && without_state.contains("c (it does not have the subnet)"),
+        "{without_state}"
     );
-    programs(&mut cluster);
-    let view = View::of(&cluster);
-    let with = text(&explain::All::from(explain::explain(&view, "web", "default").unwrap()));
+
+    add_program_states(&mut cluster);
+    let view = ClusterView::new(&cluster);
+    let with_state = render_table(&explain::ExplainReport::from(
+        explain::explain_target(&view, "web", "default").unwrap(),
+    ));
     for part in [
         "standby b, which has watched a for 4m: its agent answers",
         "c (eth1 has the subnet, and it is down)",
         "01-01 09:00:00 handed-over 10.0.0.1 b → a",
     ] {
-        assert!(with.contains(part), "{part}: {with}");
+        assert!(with_state.contains(part), "{part}: {with_state}");
     }
+
     let wide = |report: &str| report.split_whitespace().collect::<Vec<_>>().join(" ");
-    let ink = Ink {
+    let style = TextStyle {
         is_wide: true,
-        ..Ink::default()
+        ..TextStyle::default()
     };
-    let shown = wide(&vips::vips(&view, &vips::Filter::default()).text(ink));
+    let output = wide(&vips::list_vips(&view, &vips::VipFilter::default()).to_text(style));
     assert!(
-        shown.contains("10.0.0.1 default/web default a b 1m10s 2026-01-01T11:56:00Z eth0"),
-        "{shown}"
+        output.contains("10.0.0.1 default/web default a b 1m10s 2026-01-01T11:56:00Z eth0"),
+        "{output}"
     );
-    let shown = wide(&nodes::nodes(&view, None, None).unwrap().text(ink));
-    assert!(shown.contains("1/1 answer 2026-01-01T10:00:00Z 0.1.0"), "{shown}");
-    assert!(shown.ends_with("c announces nothing on eth1: it is down"), "{shown}");
-    let shown = text(&events::events(&view, Some("10.0.0.7"), "default", None).unwrap());
+    let output = wide(&nodes::list_nodes(&view, None, None).unwrap().to_text(style));
+    assert!(output.contains("1/1 answer 2026-01-01T10:00:00Z 0.1.0"), "{output}");
+    assert!(output.ends_with("c announces nothing on eth1: it is down"), "{output}");
+
+    let output = render_table(&events::list_events(&view, Some("10.0.0.7"), "default", None).unwrap());
     assert!(
-        shown.contains("Service default/old") && shown.contains("is no longer assigned to it"),
-        "{shown}"
+        output.contains("Service default/old") && output.contains("is no longer assigned to it"),
+        "{output}"
     );
 
     // Missing rights are reported once.
-    cluster.programs = Programs::default();
-    let why = "you may not get pods/proxy in namespace purelb".to_owned();
+    cluster.program_states = ProgramStates::default();
+    let reason = "you may not get pods/proxy in namespace purelb".to_owned();
     let pods = ["a", "b", "c", "d"].map(|pod| format!("lbnodeagent-{pod}"));
-    cluster.programs.silent.insert(why, pods.into());
-    let shown = text(&explain::All::from(
-        explain::explain(&View::of(&cluster), "web", "default").unwrap(),
+    cluster.program_states.failures.insert(reason, pods.into());
+    let output = render_table(&explain::ExplainReport::from(
+        explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap(),
     ));
     let expected = "? not asked: the state of lbnodeagent-a, lbnodeagent-b, lbnodeagent-c, 1 more: you may not get pods/proxy in namespace purelb\n";
-    assert!(shown.ends_with(expected), "{shown}");
+    assert!(output.ends_with(expected), "{output}");
 }
 
 #[test]
-fn a_report_has_what_the_verbs_say_and_the_objects_they_go_by() {
-    let mut cluster = healthy();
-    programs(&mut cluster);
-    let files = report::files(&View::of(&cluster), "default").unwrap();
-    let of = |path: &str| {
+fn support_bundle_has_reports_objects_and_state() {
+    let mut cluster = healthy_cluster();
+    add_program_states(&mut cluster);
+    let files = support_bundle::collect_files(&ClusterView::new(&cluster), "default").unwrap();
+    let file_text = |path: &str| {
         files
             .iter()
             .find(|file| file.path == path)
             .map(|file| file.text.as_str())
     };
-    assert!(of("check.txt").unwrap().ends_with("all is well\n"));
-    assert!(of("objects/services.yaml").unwrap().contains("name: web"));
-    assert!(of("state/agent-a.yaml").unwrap().contains("standby: b"));
-    assert!(of("state/allocator-a.yaml").unwrap().contains("leads: true"));
+
+    assert!(file_text("check.txt").unwrap().ends_with("all is well\n"));
+    assert!(file_text("objects/services.yaml").unwrap().contains("name: web"));
+    assert!(file_text("state/agent-a.yaml").unwrap().contains("standby: b"));
+    assert!(file_text("state/allocator-a.yaml").unwrap().contains("leads: true"));
 }
 
 #[test]
-fn explain_says_what_was_asked_given_and_announced() {
-    let cluster = healthy();
-    let view = View::of(&cluster);
-    let all = explain::All::from(explain::explain(&view, "web", "default").unwrap());
-    assert!(all.is_well());
+fn explain_shows_request_allocation_and_owner() {
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let report = explain::ExplainReport::from(explain::explain_target(&view, "web", "default").unwrap());
+    assert!(report.is_healthy());
     assert_eq!(
-        text(&all),
+        render_table(&report),
         "default/web has 10.0.0.1, and it is announced.
   asked      no group named → group default; one address
   given      10.0.0.1 from 10.0.0.1-10.0.0.9 of group default (1 used, 8 free)
@@ -473,25 +512,29 @@ fn explain_says_what_was_asked_given_and_announced() {
   01-01 11:50:00 AddressAssigned Assigned
 "
     );
+
     for (address, expected) in [
         ("10.0.0.1", "default/web has 10.0.0.1"),
         ("10.0.0.5", "10.0.0.5 is free"),
         ("10.99.0.5", "10.99.0.5 is in no group"),
     ] {
-        let said = text(&explain::All::from(explain::explain(&view, address, "x").unwrap()));
-        assert!(said.starts_with(expected), "{said}");
+        let output = render_table(&explain::ExplainReport::from(
+            explain::explain_target(&view, address, "x").unwrap(),
+        ));
+        assert!(output.starts_with(expected), "{output}");
     }
-    let error = explain::explain(&view, "web", "shop").unwrap_err().to_string();
+
+    let error = explain::explain_target(&view, "web", "shop").unwrap_err().to_string();
     assert_eq!(error, "there is no Service shop/web. Did you mean default/web?");
 }
 
 /// Each case adds objects to a healthy cluster. It expects codes, and a part of the first finding's message.
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
-fn objects_that_are_wrong_are_named_with_the_way_out() {
-    let service = |name: &str, more: &str, annotations: &str| {
+fn misconfigured_objects_get_finding_with_fix() {
+    let service = |name: &str, extra: &str, annotations: &str| {
         format!(
-            "{{kind: Service, metadata: {{name: {name}, creationTimestamp: '2026-01-01T11:00:00Z', annotations: {{{annotations}}}}}, spec: {{type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{{port: 80}}]{more}}}}}"
+            "{{kind: Service, metadata: {{name: {name}, creationTimestamp: '2026-01-01T11:00:00Z', annotations: {{{annotations}}}}}, spec: {{type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{{port: 80}}]{extra}}}}}"
         )
     };
     let group = |name: &str, namespace: &str, spec: &str| {
@@ -505,6 +548,7 @@ fn objects_that_are_wrong_are_named_with_the_way_out() {
             "{{apiVersion: purelb.io/v2, kind: LBNodeAgent, metadata: {{name: {name}, namespace: {namespace}}}, spec: {spec}}}"
         )
     };
+
     for (name, objects, expected, part) in [
         (
             "unknown group",
@@ -615,22 +659,23 @@ fn objects_that_are_wrong_are_named_with_the_way_out() {
         ),
     ] {
         let objects: Vec<&str> = objects.iter().map(String::as_str).collect();
-        let cluster = with(&objects);
-        let codes: BTreeSet<&str> = found(&cluster).into_iter().map(|(code, _)| code).collect();
+        let cluster = cluster_with(&objects);
+        let codes: BTreeSet<&str> = codes_and_objects(&cluster).into_iter().map(|(code, _)| code).collect();
         assert_eq!(codes, expected.iter().copied().collect(), "{name}");
-        let sentence = sentence(&cluster, expected[0]);
-        assert!(sentence.contains(part), "{name}: {sentence}");
+        let message = finding_message(&cluster, expected[0]);
+        assert!(message.contains(part), "{name}: {message}");
     }
 }
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
-fn what_agents_and_the_allocator_do_not_do_is_named() {
-    type Change = fn(&mut Cluster);
-    let cases: [(&str, Change, &str, &str); 20] = [
+fn agent_and_allocator_faults_get_findings() {
+    type ClusterEdit = fn(&mut ClusterSnapshot);
+
+    let cases: [(&str, ClusterEdit, &str, &str); 20] = [
         (
             "no definitions",
-            |cluster| cluster.has_kinds = false,
+            |cluster| cluster.has_crds = false,
             "PLB101",
             "helm install",
         ),
@@ -654,28 +699,28 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
         ),
         (
             "one that fell silent",
-            |cluster| said(cluster, 2).renewed = None,
+            |cluster| agent_status(cluster, 2).renewed = None,
             "PLB104",
             "no agent has reported",
         ),
         (
             "one that stopped",
-            |cluster| said(cluster, 2).withdrawn = true,
+            |cluster| agent_status(cluster, 2).withdrawn = true,
             "PLB104",
             "has stopped",
         ),
         (
             "two versions",
-            |cluster| said(cluster, 0).version = "0.2.0".to_owned(),
+            |cluster| agent_status(cluster, 0).version = "0.2.0".to_owned(),
             "PLB105",
             "0.1.0 and 0.2.0",
         ),
         (
             "another load balancer",
             |cluster| {
-                cluster.others.push(Other {
+                cluster.foreign_balancers.push(ForeignBalancer {
                     name: "MetalLB",
-                    by: "DaemonSet metallb-system/speaker".to_owned(),
+                    workload: "DaemonSet metallb-system/speaker".to_owned(),
                     advice: "give it --lb-class",
                     class: Some("metallb.io/metallb".to_owned()),
                 });
@@ -686,9 +731,9 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
         (
             "another load balancer for a class of ours",
             |cluster| {
-                cluster.others.push(Other {
+                cluster.foreign_balancers.push(ForeignBalancer {
                     name: "MetalLB",
-                    by: "DaemonSet metallb-system/speaker".to_owned(),
+                    workload: "DaemonSet metallb-system/speaker".to_owned(),
                     advice: "give it --lb-class",
                     class: Some("purelb.io/purelb".to_owned()),
                 });
@@ -698,34 +743,36 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
         ),
         (
             "an old Kubernetes",
-            |cluster| cluster.version = Some("v1.30.9".to_owned()),
+            |cluster| cluster.kubernetes_version = Some("v1.30.9".to_owned()),
             "PLB107",
             "1.31 is the oldest",
         ),
         (
             "one that hears nobody",
-            |cluster| said(cluster, 1).members = 1,
+            |cluster| agent_status(cluster, 1).members = 1,
             "PLB201",
             "b receives gossip from no other agent, and 3 agents are running",
         ),
         (
             "no LBNodeAgent",
-            |cluster| cluster.agents.clear(),
+            |cluster| cluster.agent_configs.clear(),
             "PLB202",
             "there is no LBNodeAgent",
         ),
         (
             "a node's problem",
-            |cluster| said(cluster, 0).problem = Some("localInterface \"^bond\" matches no interface".to_owned()),
+            |cluster| {
+                agent_status(cluster, 0).problem = Some("localInterface \"^bond\" matches no interface".to_owned())
+            },
             "PLB206",
             "^bond",
         ),
         (
             "a port that is closed",
             |cluster| {
-                said(cluster, 0).problem = Some(format!(
+                agent_status(cluster, 0).problem = Some(format!(
                     "the agent does not {}: b",
-                    decisions::placement::problem::CLOSED_PORT
+                    decisions::placement::problem::CLOSED_PORT_MARKER
                 ));
             },
             "PLB213",
@@ -733,16 +780,18 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
         ),
         (
             "a port filter that the kernel refuses",
-            |cluster| said(cluster, 0).problem = Some(decisions::placement::problem::OPEN_PORTS.to_owned()),
+            |cluster| {
+                agent_status(cluster, 0).problem = Some(decisions::placement::problem::OPEN_PORTS_MARKER.to_owned())
+            },
             "PLB219",
             "all ports of this node are open",
         ),
         (
             "two problems, of which one is that kube-proxy is dead",
             |cluster| {
-                let proxy = decisions::placement::problem::Ailment::Silent.sentence("a", 10256);
+                let proxy = decisions::placement::problem::KubeProxyFault::StoppedAnswering.message("a", 10256);
                 let problems = ["localInterface \"^bond\" matches no interface".to_owned(), proxy];
-                said(cluster, 0).problem = crds::lbnode::join_problems(problems);
+                agent_status(cluster, 0).problem = crds::lbnode::join_problems(problems);
             },
             "PLB214",
             "kube-proxy of this node no longer answers on port 10256",
@@ -751,7 +800,8 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
             "a switch that prevents forwarding",
             |cluster| {
                 let reason = crds::lbnode::ForwardingReason::DscpRewritten;
-                said(cluster, 0).forwarding = Some(crds::lbnode::ForwardingStatus::inactive(reason, "another DSCP"));
+                agent_status(cluster, 0).forwarding =
+                    Some(crds::lbnode::ForwardingStatus::inactive(reason, "another DSCP"));
             },
             "PLB215",
             "forwarding is off: another DSCP",
@@ -759,7 +809,7 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
         (
             "a session that is down",
             |cluster| {
-                said(cluster, 0).routing_daemon = Some(
+                agent_status(cluster, 0).routing_daemon = Some(
                     serde_json::from_value(serde_json::json!({"name": "BIRD", "sessions": [
                         {"neighbor": "10.0.9.9", "state": "Active"}, {"neighbor": "10.0.9.8", "state": "Established"}]}))
                     .unwrap(),
@@ -771,7 +821,7 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
         (
             "IPVS",
             |cluster| {
-                cluster.proxy = Some(Proxy {
+                cluster.kube_proxy = Some(KubeProxyConfig {
                     mode: "ipvs".to_owned(),
                     strict_arp: false,
                 });
@@ -786,29 +836,30 @@ fn what_agents_and_the_allocator_do_not_do_is_named() {
             "there is no ServiceGroup",
         ),
     ];
+
     for (name, change, code, part) in cases {
-        let mut cluster = healthy();
+        let mut cluster = healthy_cluster();
         change(&mut cluster);
-        let sentence = sentence(&cluster, code);
-        assert!(sentence.contains(part), "{name}: {sentence}");
+        let message = finding_message(&cluster, code);
+        assert!(message.contains(part), "{name}: {message}");
     }
 }
 
-/// The other states in which users find their clusters: objects that differ from a healthy cluster's, what the agents say, the code that names
-/// the cause, and a part of its sentence.
+/// Each case has objects that differ from a healthy cluster's, a change of the agents' reports, the expected code, and
+/// a part of its message.
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
-fn the_cause_is_named_where_all_looks_well() {
-    type Change = fn(&mut Cluster);
-    const SAME: Change = |_| {};
+fn hidden_causes_get_findings() {
+    type ClusterEdit = fn(&mut ClusterSnapshot);
+    const UNCHANGED: ClusterEdit = |_| {};
     let service = |name: &str, spec: &str, annotations: &str, status: &str| {
         format!(
             "{{kind: Service, metadata: {{name: {name}, creationTimestamp: '2026-01-01T11:00:00Z', annotations: {{{annotations}}}}}, spec: {{type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{{port: 80}}]{spec}}}, status: {{{status}}}}}"
         )
     };
-    let has = |ip: &str, group: &str, way: &str| {
+    let assigned_status = |ip: &str, group: &str, strategy: &str| {
         format!(
-            "loadBalancer: {{ingress: [{{ip: {ip}}}]}}, conditions: [{{type: purelb.io/Allocated, status: 'True', reason: Assigned, message: from pool {group}, lastTransitionTime: '2026-01-01T11:00:00Z'}}, {{type: purelb.io/Granted, status: 'True', reason: {way}, message: {ip} from {group}, lastTransitionTime: '2026-01-01T11:00:00Z'}}]"
+            "loadBalancer: {{ingress: [{{ip: {ip}}}]}}, conditions: [{{type: purelb.io/Allocated, status: 'True', reason: Assigned, message: from pool {group}, lastTransitionTime: '2026-01-01T11:00:00Z'}}, {{type: purelb.io/Granted, status: 'True', reason: {strategy}, message: {ip} from {group}, lastTransitionTime: '2026-01-01T11:00:00Z'}}]"
         )
     };
     let group = |name: &str, version: &str, spec: &str| {
@@ -817,30 +868,31 @@ fn the_cause_is_named_where_all_looks_well() {
         )
     };
     let pool = |pool: &str| format!("{{local: {{v4pool: {{pool: {pool}, subnet: 10.0.0.0/16}}}}}}");
-    let far = "{remote: {v4pool: {pool: 10.9.0.1-10.9.0.4, subnet: 10.9.0.0/24, aggregation: /32}}}";
-    let unadvertised: Change = |cluster| {
-        for number in 0..3 {
-            said(cluster, number).routed = 1;
-            said(cluster, number).unadvertised = vec![crds::lbnode::Unannounced {
+    let remote_spec = "{remote: {v4pool: {pool: 10.9.0.1-10.9.0.4, subnet: 10.9.0.0/24, aggregation: /32}}}";
+    let unadvertised: ClusterEdit = |cluster| {
+        for index in 0..3 {
+            agent_status(cluster, index).routed = 1;
+            agent_status(cluster, index).unadvertised = vec![crds::lbnode::Unannounced {
                 ip: "10.9.0.1".to_owned(),
                 reason: "NotAdvertised".to_owned(),
                 message: "BIRD has no session that is established".to_owned(),
             }];
         }
     };
-    let cases: Vec<(&str, Vec<String>, Change, &str, &str)> = vec![
+
+    let cases: Vec<(&str, Vec<String>, ClusterEdit, &str, &str)> = vec![
         (
             "an image that cannot be pulled",
             vec!["{kind: Pod, metadata: {name: allocator-a, namespace: purelb, labels: {component: allocator}}, spec: {containers: []}, status: {containerStatuses: [
                 {name: allocator, image: x, imageID: '', ready: false, restartCount: 0, state: {waiting: {reason: ImagePullBackOff, message: no such image}}}]}}".to_owned()],
-            SAME,
+            UNCHANGED,
             "PLB103",
             "ImagePullBackOff: no such image",
         ),
         (
             "the only LBNodeAgent is for other nodes",
             vec!["{kind: LBNodeAgent, metadata: {name: default, namespace: purelb}, spec: {local: {}, nodeSelector: {matchLabels: {rack: x}}}}".to_owned()],
-            SAME,
+            UNCHANGED,
             "PLB203",
             "no LBNodeAgent applies to this node",
         ),
@@ -848,10 +900,10 @@ fn the_cause_is_named_where_all_looks_well() {
             "every node is excluded",
             vec![],
             |cluster| {
-                for number in 0..3 {
+                for index in 0..3 {
                     let label = ("node.kubernetes.io/exclude-from-external-load-balancers".to_owned(), String::new());
-                    cluster.nodes[number].metadata.labels.get_or_insert_default().extend([label]);
-                    said(cluster, number).withdrawn = true;
+                    cluster.nodes[index].metadata.labels.get_or_insert_default().extend([label]);
+                    agent_status(cluster, index).withdrawn = true;
                 }
             },
             "PLB208",
@@ -862,7 +914,7 @@ fn the_cause_is_named_where_all_looks_well() {
             vec![],
             |cluster| {
                 let daemon = serde_json::json!({"name": "BIRD", "problem": "Connection refused"});
-                said(cluster, 0).routing_daemon = Some(serde_json::from_value(daemon).unwrap());
+                agent_status(cluster, 0).routing_daemon = Some(serde_json::from_value(daemon).unwrap());
             },
             "PLB210",
             "BIRD on this node does not answer the agent: Connection refused",
@@ -870,31 +922,31 @@ fn the_cause_is_named_where_all_looks_well() {
         (
             "a full group",
             vec![group("default", "v2", &pool("10.0.0.1"))],
-            SAME,
+            UNCHANGED,
             "PLB304",
             "the next Service will wait",
         ),
         (
             "one that waits for a full group",
             vec![group("default", "v2", &pool("10.0.0.1")), service("s", "", "", "")],
-            SAME,
+            UNCHANGED,
             "PLB412",
             "default/web",
         ),
         (
             "a routed address and no routing daemon",
             vec![
-                group("far", "v2", far),
-                service("s", "", "purelb.io/service-group: far", &has("10.9.0.1", "far", "Remote")),
+                group("far", "v2", remote_spec),
+                service("s", "", "purelb.io/service-group: far", &assigned_status("10.9.0.1", "far", "Remote")),
             ],
-            SAME,
+            UNCHANGED,
             "PLB306",
             "no agent finds a routing daemon on its node",
         ),
         (
             "a group that was edited while Services had its addresses",
             vec![group("default", "v2", &pool("10.0.0.5-10.0.0.9"))],
-            SAME,
+            UNCHANGED,
             "PLB307",
             "1 Service keeps an address outside of its ranges (10.0.0.1 default/web)",
         ),
@@ -902,7 +954,7 @@ fn the_cause_is_named_where_all_looks_well() {
             "foreign hosts in a pool",
             vec!["{kind: ServiceGroup, metadata: {name: default, namespace: purelb, creationTimestamp: '2026-01-01T10:00:00Z'}, spec: {local: {v4pool: {pool: 10.0.0.1-10.0.0.9, subnet: 10.0.0.0/16}}}, status: {conditions: [
                 {type: ForeignHosts, status: 'True', reason: Found, message: the host 02:00:00:00:00:01 has 10.0.0.7, lastTransitionTime: '2026-01-01T11:00:00Z'}]}}".to_owned()],
-            SAME,
+            UNCHANGED,
             "PLB309",
             "02:00:00:00:00:01 has 10.0.0.7",
         ),
@@ -912,22 +964,22 @@ fn the_cause_is_named_where_all_looks_well() {
                 group("one", "v2", "{namespaces: [default], local: {v4pool: {pool: 10.0.1.1, subnet: 10.0.0.0/16}}}"),
                 group("two", "v2", "{namespaces: [default], local: {v4pool: {pool: 10.0.1.2, subnet: 10.0.0.0/16}}}"),
             ],
-            SAME,
+            UNCHANGED,
             "PLB310",
             "use \"default\"",
         ),
         (
             "both families required of a group that has one",
             vec![service("s", ", ipFamilyPolicy: RequireDualStack, ipFamilies: [IPv4, IPv6], clusterIPs: [10.96.0.9, 'fd00::9']", "", "")],
-            SAME,
+            UNCHANGED,
             "PLB413",
             "IPv6",
         ),
         (
             "both families preferred of a group that has one",
             vec![service("web", ", ipFamilyPolicy: PreferDualStack, ipFamilies: [IPv4, IPv6], clusterIPs: [10.96.0.9, 'fd00::9']", "",
-                &has("10.0.0.1", "default", "Local").replace("reason: Assigned", "reason: Incomplete"))],
-            SAME,
+                &assigned_status("10.0.0.1", "default", "Local").replace("reason: Assigned", "reason: Incomplete"))],
+            UNCHANGED,
             "PLB422",
             "has only some of the addresses that it asks for",
         ),
@@ -937,7 +989,7 @@ fn the_cause_is_named_where_all_looks_well() {
                 group("shops", "v2", "{namespaces: [shop], enforceNamespaces: true, local: {v4pool: {pool: 10.0.1.1, subnet: 10.0.0.0/16}}}"),
                 service("s", "", "purelb.io/service-group: shops", ""),
             ],
-            SAME,
+            UNCHANGED,
             "PLB416",
             "shops",
         ),
@@ -948,31 +1000,31 @@ fn the_cause_is_named_where_all_looks_well() {
                 service("s", "", "purelb.io/service-group: elsewhere",
                     "conditions: [{type: purelb.io/Allocated, status: 'False', reason: ProviderUnavailable, message: ipam does not answer, lastTransitionTime: '2026-01-01T11:00:00Z'}]"),
             ],
-            SAME,
+            UNCHANGED,
             "PLB417",
             "ipam does not answer",
         ),
         (
             "an address of each pool, and shared ones",
             vec![service("s", "", "purelb.io/multi-pool: 'true', purelb.io/allow-shared-ip: x", "")],
-            SAME,
+            UNCHANGED,
             "PLB418",
             "multi-pool",
         ),
         (
             "an address that no router hears of",
-            vec![group("far", "v2", far), service("s", "", "purelb.io/service-group: far", &has("10.9.0.1", "far", "Remote"))],
+            vec![group("far", "v2", remote_spec), service("s", "", "purelb.io/service-group: far", &assigned_status("10.9.0.1", "far", "Remote"))],
             unadvertised,
             "PLB432",
             "BIRD has no session",
         ),
         (
             "one that some nodes do not advertise",
-            vec![group("far", "v2", far), service("s", "", "purelb.io/service-group: far", &has("10.9.0.1", "far", "Remote"))],
+            vec![group("far", "v2", remote_spec), service("s", "", "purelb.io/service-group: far", &assigned_status("10.9.0.1", "far", "Remote"))],
             |cluster| {
-                said(cluster, 1).routed = 1;
-                said(cluster, 0).routed = 1;
-                said(cluster, 0).unadvertised = vec![crds::lbnode::Unannounced {
+                agent_status(cluster, 1).routed = 1;
+                agent_status(cluster, 0).routed = 1;
+                agent_status(cluster, 0).unadvertised = vec![crds::lbnode::Unannounced {
                     ip: "10.9.0.1".to_owned(),
                     reason: "NotAdvertised".to_owned(),
                     message: "BIRD has no session that is established".to_owned(),
@@ -989,149 +1041,165 @@ fn the_cause_is_named_where_all_looks_well() {
             "no ready endpoint",
         ),
     ];
-    let mut wrong = Vec::new();
+
+    let mut failures = Vec::new();
     for (name, objects, change, code, part) in cases {
         let objects: Vec<&str> = objects.iter().map(String::as_str).collect();
-        let mut cluster = with(&objects);
+        let mut cluster = cluster_with(&objects);
         change(&mut cluster);
-        let found = findings(&View::of(&cluster));
-        if !found
+        let actual = collect_findings(&ClusterView::new(&cluster));
+        if !actual
             .iter()
             .any(|finding| finding.code == code && finding.message.contains(part))
         {
-            wrong.push((name, found));
+            failures.push((name, actual));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
-fn said(cluster: &mut Cluster, number: usize) -> &mut crds::LBNodeStatus {
-    cluster.lbnodes[number].status.as_mut().unwrap()
+fn agent_status(cluster: &mut ClusterSnapshot, index: usize) -> &mut crds::LBNodeStatus {
+    cluster.lbnodes[index].status.as_mut().unwrap()
 }
 
 #[test]
-fn why_nobody_announces_is_what_the_nodes_say() {
-    let unannounced = |reason: &str, why: &str| {
-        let mut cluster = healthy();
-        for number in 0..3 {
-            said(&mut cluster, number).announcing.clear();
+fn unannounced_vip_reason_comes_from_nodes() {
+    let unannounced = |reason: &str, message: &str| {
+        let mut cluster = healthy_cluster();
+        for index in 0..3 {
+            agent_status(&mut cluster, index).announcing.clear();
         }
-        said(&mut cluster, 0).unannounced = vec![crds::lbnode::Unannounced {
+        agent_status(&mut cluster, 0).unannounced = vec![crds::lbnode::Unannounced {
             ip: "10.0.0.1".to_owned(),
             reason: reason.to_owned(),
-            message: why.to_owned(),
+            message: message.to_owned(),
         }];
         cluster
     };
+
     let cluster = unannounced("NoEndpoint", "no endpoint; start a Pod");
     assert_eq!(
-        sentence(&cluster, "PLB430"),
+        finding_message(&cluster, "PLB430"),
         "no node announces 10.0.0.1: no endpoint; start a Pod"
     );
-    let mut cluster = healthy();
-    for number in 0..3 {
-        said(&mut cluster, number).announcing.clear();
+
+    let mut cluster = healthy_cluster();
+    for index in 0..3 {
+        agent_status(&mut cluster, index).announcing.clear();
     }
-    said(&mut cluster, 0).conflicts = vec![crds::lbnode::Found {
+    agent_status(&mut cluster, 0).conflicts = vec![crds::lbnode::Found {
         ip: "10.0.0.1".to_owned(),
         mac: "02:00:00:00:00:01".to_owned(),
         interface: "eth0".to_owned(),
     }];
-    assert!(sentence(&cluster, "PLB431").contains("the host 02:00:00:00:00:01 has it already"));
-    let map = pools::Options {
+    assert!(finding_message(&cluster, "PLB431").contains("the host 02:00:00:00:00:01 has it already"));
+    let map = pools::PoolsArgs {
         map: true,
-        ..pools::Options::default()
+        ..pools::PoolsArgs::default()
     };
-    let shown = text(&pools::pools(&View::of(&cluster), &map));
-    assert!(shown.contains("▒········"), "{shown}");
+    let output = render_table(&pools::list_pools(&ClusterView::new(&cluster), &map));
+    assert!(output.contains("▒········"), "{output}");
+
     // The allocator uses the last report until another node reports.
-    let mut cluster = healthy();
-    said(&mut cluster, 0).announcing.clear();
-    assert!(sentence(&cluster, "PLB430").contains("no node reports that it announces it, and a did last"));
-    // An agent that is silent may be dead, and with it what it announced.
-    let mut cluster = healthy();
-    said(&mut cluster, 0).renewed = Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(
+    let mut cluster = healthy_cluster();
+    agent_status(&mut cluster, 0).announcing.clear();
+    assert!(finding_message(&cluster, "PLB430").contains("no node reports that it announces it, and a did last"));
+
+    // An agent that stopped reporting may be dead, and its addresses unreachable.
+    let mut cluster = healthy_cluster();
+    agent_status(&mut cluster, 0).renewed = Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(
         "2026-01-01T11:50:00Z".parse().unwrap(),
     ));
-    assert!(sentence(&cluster, "PLB434").contains("a announced 10.0.0.1 last, and its agent has not reported for 10m"));
+    assert!(
+        finding_message(&cluster, "PLB434")
+            .contains("a announced 10.0.0.1 last, and its agent has not reported for 10m")
+    );
 }
 
 #[test]
-fn another_controllers_address_is_told_whether_it_wrote_over_ours_or_not() {
+fn foreign_controller_address_is_reported() {
     let other = "{kind: Service, metadata: {name: web, creationTimestamp: '2026-01-01T11:00:00Z'}, spec: {type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{port: 80}]},
         status: {loadBalancer: {ingress: [{ip: 192.168.1.77}]}CONDITIONS}}";
     let granted = ", conditions: [{type: purelb.io/Granted, status: 'True', reason: Local, message: 10.0.0.1 from default, lastTransitionTime: '2026-01-01T11:00:00Z'}]";
-    let cluster = with(&[&other.replace("CONDITIONS", granted)]);
+    let cluster = cluster_with(&[&other.replace("CONDITIONS", granted)]);
     assert!(
-        sentence(&cluster, "PLB419")
+        finding_message(&cluster, "PLB419")
             .contains("another controller wrote 192.168.1.77 into its status, where 10.0.0.1 was")
     );
-    let cluster = with(&[&other.replace("CONDITIONS", "")]);
-    assert!(sentence(&cluster, "PLB421").contains("192.168.1.77"));
+    let cluster = cluster_with(&[&other.replace("CONDITIONS", "")]);
+    assert!(finding_message(&cluster, "PLB421").contains("192.168.1.77"));
 }
 
 #[test]
-fn what_may_not_be_read_is_said_and_nothing_is_made_of_it() {
-    let mut cluster = healthy();
+fn forbidden_reads_cause_no_findings() {
+    let mut cluster = healthy_cluster();
     cluster.lbnodes.clear();
     cluster.lease = None;
-    for what in ["lbnodes", "leases"] {
-        cluster.unasked.push(Unasked {
-            what: what.to_owned(),
-            why: "forbidden".to_owned(),
+    for resource in ["lbnodes", "leases"] {
+        cluster.failed_reads.push(FailedRead {
+            resource: resource.to_owned(),
+            reason: "forbidden".to_owned(),
         });
     }
-    let codes: Vec<&str> = found(&cluster).into_iter().map(|(code, _)| code).collect();
+
+    let codes: Vec<&str> = codes_and_objects(&cluster).into_iter().map(|(code, _)| code).collect();
     assert_eq!(codes, Vec::<&str>::new());
-    let shown = text(&check::check(&View::of(&cluster)));
-    assert!(shown.contains("? not asked: lbnodes: forbidden\n"), "{shown}");
-    // The condition says who announces, where the nodes may not be asked.
-    let shown = text(&vips::vips(&View::of(&cluster), &vips::Filter::default()));
-    assert!(shown.contains("10.0.0.1  default/web  default  a "), "{shown}");
+    let output = render_table(&check::check_cluster(&ClusterView::new(&cluster)));
+    assert!(output.contains("? not asked: lbnodes: forbidden\n"), "{output}");
+
+    // Without LBNodes, the Service's condition names the owner.
+    let output = render_table(&vips::list_vips(
+        &ClusterView::new(&cluster),
+        &vips::VipFilter::default(),
+    ));
+    assert!(output.contains("10.0.0.1  default/web  default  a "), "{output}");
 }
 
 #[test]
-fn objects_that_are_not_applied_are_judged_as_if_they_were() {
-    let cluster = healthy();
-    let judged = |text_: &str| {
-        let files = Files::from_documents(&Documents::from_text(text_).unwrap());
-        let report = check::of_files(&View::of(&cluster), &files, "default");
+fn manifests_are_checked_as_if_applied() {
+    let cluster = healthy_cluster();
+    let check_files = |input: &str| {
+        let files = CheckedManifests::from_documents(&InputFiles::from_text(input).unwrap());
+        let report = check::check_manifests(&ClusterView::new(&cluster), &files, "default");
         report
             .findings()
             .iter()
             .map(|finding| (finding.code, finding.object.clone()))
             .collect::<Vec<_>>()
     };
+
     let group = "apiVersion: purelb.io/v2\nkind: ServiceGroup\nmetadata: {name: g, namespace: purelb}\nspec: {local: {v4pool: {pool: 10.0.0.5, subnet: 10.0.0.0/16}}}\n";
-    assert_eq!(judged(group), [("PLB302", "ServiceGroup purelb/g".to_owned())]);
+    assert_eq!(check_files(group), [("PLB302", "ServiceGroup purelb/g".to_owned())]);
     let service = "apiVersion: v1\nkind: Service\nmetadata: {name: s, annotations: {purelb.io/service-group: nosuch}}\nspec: {type: LoadBalancer, ports: [{port: 80}]}\n";
     let both = format!("{group}---\n{service}---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: x}}\n");
     assert_eq!(
-        judged(&both),
+        check_files(&both),
         [
             ("PLB302", "ServiceGroup purelb/g".to_owned()),
             ("PLB410", "Service default/s".to_owned())
         ]
     );
-    let fine = "apiVersion: v1\nkind: Service\nmetadata: {name: s}\nspec: {type: LoadBalancer, ports: [{port: 80}]}\n";
-    assert_eq!(judged(fine), []);
+
+    let valid = "apiVersion: v1\nkind: Service\nmetadata: {name: s}\nspec: {type: LoadBalancer, ports: [{port: 80}]}\n";
+    assert_eq!(check_files(valid), []);
 }
 
 #[test]
-fn events_and_moves_stand_in_the_order_of_time() {
-    let cluster = healthy();
-    let view = View::of(&cluster);
-    let shown = text(&events::events(&view, None, "default", None).unwrap());
+fn events_and_moves_are_sorted_by_time() {
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let output = render_table(&events::list_events(&view, None, "default", None).unwrap());
     assert_eq!(
-        shown,
+        output,
         "TIME            KIND    REASON           OBJECT               WHAT
 01-01 11:50:00  Normal  AddressAssigned  Service default/web  Assigned
 01-01 11:58:50  Move    silent           Service default/web  10.0.0.1 c → a, 101 ms away
 "
     );
-    let count = |what: Option<&str>, seconds| {
-        let report = events::events(&view, what, "default", seconds).unwrap();
-        report.names().len()
+
+    let count = |target: Option<&str>, seconds| {
+        let report = events::list_events(&view, target, "default", seconds).unwrap();
+        report.object_names().len()
     };
     assert_eq!(count(Some("web"), None), 2);
     assert_eq!(count(Some("web"), Some(120)), 1);
@@ -1141,20 +1209,22 @@ fn events_and_moves_stand_in_the_order_of_time() {
 }
 
 #[test]
-fn the_history_says_who_had_which_address_when() {
-    let mut cluster = healthy();
-    let text_ = [
+fn history_lists_holders_and_moves() {
+    let mut cluster = healthy_cluster();
+    let input = [
         r#"{"time":"2026-01-01T08:00:00Z","ip":"10.0.0.1","what":"given","service":"shop/old","group":"default","noticed":true}"#,
         r#"{"time":"2026-01-01T10:00:00Z","ip":"10.0.0.1","what":"taken","service":"shop/old"}"#,
         r#"{"time":"2026-01-01T11:00:00Z","ip":"10.0.0.1","what":"given","service":"default/web","group":"default"}"#,
         r#"{"time":"2026-01-01T09:00:00Z","ip":"10.0.0.1","what":"moved","from":"a","to":"c","cause":"departed"}"#,
         r#"{"time":"2026-01-01T09:30:00Z","ip":"10.0.0.2","what":"taken","service":"shop/other","noticed":true}"#,
     ];
-    cluster.history = decisions::allocation::history::entries(&text_.join("\n")).collect();
-    let view = View::of(&cluster);
-    let shown = |word: Option<&str>, seconds| text(&history::history(&view, word, "default", seconds));
+    cluster.history = decisions::allocation::history::parse_entries(&input.join("\n")).collect();
+    let view = ClusterView::new(&cluster);
+    let output =
+        |target: Option<&str>, seconds| render_table(&history::list_history(&view, target, "default", seconds));
+
     assert_eq!(
-        shown(Some("10.0.0.1"), None),
+        output(Some("10.0.0.1"), None),
         "ADDRESS   SERVICE      FROM                            UNTIL
 10.0.0.1  shop/old     2026-01-01 08:00:00 or earlier  2026-01-01 10:00:00
 10.0.0.1  default/web  2026-01-01 11:00:00             now
@@ -1169,42 +1239,45 @@ TIME                 ADDRESS   WHAT   SERVICE      HOW
 history since 2026-01-01 08:00:00, UTC
 "
     );
-    let of_web = shown(Some("web"), None);
+
+    let web_history = output(Some("web"), None);
     assert!(
-        !of_web.contains("shop/old") && of_web.contains("c → a, silent"),
-        "{of_web}"
+        !web_history.contains("shop/old") && web_history.contains("c → a, silent"),
+        "{web_history}"
     );
-    assert!(shown(Some("shop/other"), None).contains("before  2026-01-01 09:30:00"));
-    assert!(!shown(None, Some(1_800)).contains("given"));
-    assert!(shown(Some("shop/nobody"), None).starts_with("no history"));
-    // Where nothing is kept, what the cluster says now is shown.
-    let cluster = healthy();
-    let view = View::of(&cluster);
-    let shown = text(&history::history(&view, Some("10.0.0.1"), "default", None));
-    assert!(shown.contains("10.0.0.1  default/web  before  now"), "{shown}");
+    assert!(output(Some("shop/other"), None).contains("before  2026-01-01 09:30:00"));
+    assert!(!output(None, Some(1_800)).contains("given"));
+    assert!(output(Some("shop/nobody"), None).starts_with("no history"));
+
+    // Without a history, the current state is shown.
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let output = render_table(&history::list_history(&view, Some("10.0.0.1"), "default", None));
+    assert!(output.contains("10.0.0.1  default/web  before  now"), "{output}");
 }
 
 #[test]
-fn pins_are_commands_and_no_objects_to_apply() {
-    let cluster = healthy();
-    let view = View::of(&cluster);
-    let shown = text(&pin::pin(&view, None));
+fn pin_prints_commands_not_manifests() {
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let output = render_table(&pin::pin_addresses(&view, None));
     assert_eq!(
-        shown.lines().skip(1).collect::<Vec<_>>(),
+        output.lines().skip(1).collect::<Vec<_>>(),
         ["kubectl annotate --overwrite service/web --namespace=default purelb.io/addresses=10.0.0.1"]
     );
-    assert!(json!(pin::pin(&view, None))["items"][0].get("kind").is_none());
-    assert!(pin::pin(&view, Some("shop")).names().is_empty());
+    assert!(json!(pin::pin_addresses(&view, None))["items"][0].get("kind").is_none());
+    assert!(pin::pin_addresses(&view, Some("shop")).object_names().is_empty());
 }
 
 #[test]
-fn verbs_know_pools_that_follow_the_prefix() {
+fn commands_support_prefix_following_pools() {
     let group = |status: &str| {
         format!(
             "{{kind: ServiceGroup, metadata: {{name: six, namespace: purelb}}, spec: {{local: {{v6pool: {{pool: '::1:0/112'}}}}}}, status: {status}}}"
         )
     };
-    assert!(sentence(&with(&[&group("{}")]), "PLB301").contains("its pool ::1:0/112 has no prefix"));
+    assert!(finding_message(&cluster_with(&[&group("{}")]), "PLB301").contains("its pool ::1:0/112 has no prefix"));
+
     let changed = "{detected: {prefix: '2001:db8:b::/64', oldPrefixes: [{prefix: '2001:db8:a::/64', until: '2026-01-01T12:05:00Z'}]}}";
     let service = "
 kind: Service
@@ -1215,119 +1288,132 @@ status:
   conditions:
   - {type: purelb.io/Granted, status: 'True', reason: Local, message: '2001:db8:b::1:7 from six, 2001:db8:a::1:7 from six', lastTransitionTime: '2026-01-01T11:00:00Z'}
 ";
-    let cluster = with(&[&group(changed), service]);
-    assert!(found(&cluster).iter().all(|(code, _)| *code != "PLB307"));
-    let view = View::of(&cluster);
-    let pins = json!(pin::pin(&view, None));
+    let cluster = cluster_with(&[&group(changed), service]);
+    assert!(codes_and_objects(&cluster).iter().all(|(code, _)| *code != "PLB307"));
+
+    let view = ClusterView::new(&cluster);
+    let pins = json!(pin::pin_addresses(&view, None));
     assert_eq!(
         pins["items"][0]["metadata"]["annotations"]["purelb.io/addresses"],
         "::1:7"
     );
-    let shown = text(&explain::All::from(explain::explain(&view, "six", "default").unwrap()));
-    assert!(shown.contains("from an old prefix of group six"), "{shown}");
+    let output = render_table(&explain::ExplainReport::from(
+        explain::explain_target(&view, "six", "default").unwrap(),
+    ));
+    assert!(output.contains("from an old prefix of group six"), "{output}");
 }
 
 #[test]
-fn sessions_and_versions_are_those_that_the_nodes_say() {
-    let mut cluster = healthy();
+fn bgp_and_version_show_node_reports() {
+    let mut cluster = healthy_cluster();
     assert_eq!(
-        text(&bgp::sessions(&View::of(&cluster), None)),
+        render_table(&bgp::list_sessions(&ClusterView::new(&cluster), None)),
         "no agent finds a routing daemon\n"
     );
-    said(&mut cluster, 0).routing_daemon = Some(
+
+    agent_status(&mut cluster, 0).routing_daemon = Some(
         serde_json::from_value(
             serde_json::json!({"name": "BIRD", "sessions": [{"neighbor": "10.0.9.9", "state": "Active"}]}),
         )
         .unwrap(),
     );
-    said(&mut cluster, 0).routed = 1;
-    let view = View::of(&cluster);
+    agent_status(&mut cluster, 0).routed = 1;
+    let view = ClusterView::new(&cluster);
+
     assert_eq!(
-        text(&bgp::sessions(&view, None)),
+        render_table(&bgp::list_sessions(&view, None)),
         "NODE  DAEMON  NEIGHBOUR  STATE   SINCE  PREFIXES  LAST ERROR
 a     BIRD    10.0.9.9   Active  –      –         –
 no routing daemon: b, c
 "
     );
-    assert!(text(&bgp::routes(&view, None)).contains("a     1       0"));
-    let shown = text(&version::version(&view));
-    assert!(shown.contains("agents      0.1.0 (3 nodes)\n"), "{shown}");
+    assert!(render_table(&bgp::list_routes(&view, None)).contains("a     1       0"));
+    let output = render_table(&version::collect_versions(&view));
+    assert!(output.contains("agents      0.1.0 (3 nodes)\n"), "{output}");
 }
 
 #[test]
-fn json_and_yaml_say_what_they_are() {
-    let cluster = healthy();
-    let view = View::of(&cluster);
-    let report = status::status(&view);
+fn json_and_yaml_have_kind_and_version() {
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let report = status::summarize_cluster(&view);
     let json: serde_json::Value =
-        serde_json::from_str(&render(&report, Format::Json, Ink::default()).unwrap()).unwrap();
+        serde_json::from_str(&render_as(&report, OutputFormat::Json, TextStyle::default()).unwrap()).unwrap();
     assert_eq!(
         (json["kind"].as_str(), json["version"].as_u64()),
         (Some("Status"), Some(1))
     );
     assert_eq!(json["allocator"]["decides"], "allocator-a");
-    let yaml = render(&report, Format::Yaml, Ink::default()).unwrap();
+
+    let yaml = render_as(&report, OutputFormat::Yaml, TextStyle::default()).unwrap();
     let yaml: serde_json::Value = serde_saphyr::from_str(&yaml).unwrap();
     assert_eq!(yaml, json);
 }
 
 #[test]
-fn every_code_has_an_explanation_and_a_place_in_the_docs() {
+fn every_finding_code_is_documented() {
     let page = include_str!("../../docs/codes.md");
     for code in CODES {
         let row = format!("\n| <a id=\"{}\">", code.name.to_lowercase());
         assert!(page.contains(&row), "{}", code.name);
-        let shown = text(&check::explained(&code.name.to_lowercase()).unwrap());
+        let output = render_table(&check::explain_code(&code.name.to_lowercase()).unwrap());
         let anchor = format!("docs/codes.md#{}", code.name.to_lowercase());
         for part in [code.name, code.title, "\nCheck: ", "\nFix:   ", &anchor] {
-            assert!(shown.contains(part), "{part:?} is missing: {shown}");
+            assert!(output.contains(part), "{part:?} is missing: {output}");
         }
-        assert!(!shown.contains("]("), "a link is no Markdown in a terminal: {shown}");
+        assert!(!output.contains("]("), "a link is no Markdown in a terminal: {output}");
     }
-    assert!(check::explained("PLB999").is_none());
+    assert!(check::explain_code("PLB999").is_none());
 }
 
 #[test]
-fn two_thousand_addresses_on_fifty_nodes_take_no_time() {
-    let cluster = world::large(2_000, 50);
-    let began = Instant::now();
-    let view = View::of(&cluster);
-    let judged = began.elapsed();
-    let report = status::status(&view);
-    let summed = began.elapsed();
-    let vips = vips::vips(&view, &vips::Filter::default());
-    let listed = began.elapsed();
-    let checked = check::check(&view);
-    let took = began.elapsed();
-    assert!(report.is_well() && vips.names().len() == 2_000, "{}", text(&report));
-    assert!(checked.is_well(false), "{}", text(&checked));
-    println!("view {judged:?}, status by {summed:?}, vips by {listed:?}, check by {took:?}");
-    assert!(took < Duration::from_mins(1), "{took:?}");
+fn commands_are_fast_with_2000_vips() {
+    let cluster = world::large_cluster(2_000, 50);
+
+    let started = Instant::now();
+    let view = ClusterView::new(&cluster);
+    let view_time = started.elapsed();
+    let report = status::summarize_cluster(&view);
+    let status_time = started.elapsed();
+    let vips = vips::list_vips(&view, &vips::VipFilter::default());
+    let vips_time = started.elapsed();
+    let checked = check::check_cluster(&view);
+    let total_time = started.elapsed();
+
+    assert!(
+        report.is_healthy() && vips.object_names().len() == 2_000,
+        "{}",
+        render_table(&report)
+    );
+    assert!(checked.is_healthy(false), "{}", render_table(&checked));
+    println!("view {view_time:?}, status by {status_time:?}, vips by {vips_time:?}, check by {total_time:?}");
+    assert!(total_time < Duration::from_mins(1), "{total_time:?}");
 }
 
-/// Where in an object people who are no administrators may write a text, or a node that was taken over: each place of a string there.
-fn places(object: &Value) -> Vec<String> {
-    fn walk(at: &str, value: &Value, found: &mut Vec<String>) {
+/// JSON pointers to the strings of an object that ordinary users or a compromised node can write.
+fn string_pointers(object: &Value) -> Vec<String> {
+    fn walk(pointer: &str, value: &Value, pointers: &mut Vec<String>) {
         match value {
             Value::Object(fields) => {
                 for (key, value) in fields {
                     walk(
-                        &format!("{at}/{}", key.replace('~', "~0").replace('/', "~1")),
+                        &format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1")),
                         value,
-                        found,
+                        pointers,
                     );
                 }
             }
             Value::Array(items) => {
-                for (number, value) in items.iter().enumerate() {
-                    walk(&format!("{at}/{number}"), value, found);
+                for (index, value) in items.iter().enumerate() {
+                    walk(&format!("{pointer}/{index}"), value, pointers);
                 }
             }
-            Value::String(_) => found.push(at.to_owned()),
+            Value::String(_) => pointers.push(pointer.to_owned()),
             _ => {}
         }
     }
-    let mut found = Vec::new();
+
+    let mut pointers = Vec::new();
     for part in [
         "/metadata/annotations",
         "/spec",
@@ -1338,18 +1424,20 @@ fn places(object: &Value) -> Vec<String> {
         "/endpoints",
     ] {
         if let Some(value) = object.pointer(part) {
-            walk(part, value, &mut found);
+            walk(part, value, &mut pointers);
         }
     }
-    let is_time = |place: &String| ["ime", "since", "renewed"].iter().any(|end| place.ends_with(end));
-    found.retain(|place| !is_time(place));
-    found
+
+    let is_time = |pointer: &String| ["ime", "since", "renewed"].iter().any(|end| pointer.ends_with(end));
+    pointers.retain(|pointer| !is_time(pointer));
+    pointers
 }
 
 #[test]
-fn no_text_of_others_begins_a_line_or_acts_on_the_terminal() {
-    const WILD: &str = "\nFORGED\rFORGED\u{85}FORGED\u{2028}FORGED\u{2029}FORGED \u{1b}[2J\u{9b}2J\u{202e}\u{7}";
-    let more = [
+fn untrusted_text_cannot_control_terminal() {
+    const HOSTILE_TEXT: &str =
+        "\nFORGED\rFORGED\u{85}FORGED\u{2028}FORGED\u{2029}FORGED \u{1b}[2J\u{9b}2J\u{202e}\u{7}";
+    let extra = [
         "{kind: Service, metadata: {name: waits, creationTimestamp: '2026-01-01T11:00:00Z', annotations: {purelb.io/service-group: dmz, purelb.io/adresses: x}}, \
           spec: {type: LoadBalancer, clusterIP: 10.96.0.3, ports: [{port: 80}]}, status: {conditions: [\
           {type: purelb.io/Allocated, status: 'False', reason: UnknownPool, message: there is no ServiceGroup dmz, lastTransitionTime: '2026-01-01T11:00:00Z'}]}}",
@@ -1363,67 +1451,87 @@ fn no_text_of_others_begins_a_line_or_acts_on_the_terminal() {
         "{kind: Pod, metadata: {name: allocator-a, namespace: purelb, labels: {component: allocator}}, spec: {containers: [{name: allocator, image: 'x:1'}]}, \
           status: {containerStatuses: [{name: allocator, image: x, imageID: x, ready: false, restartCount: 3, state: {waiting: {reason: CrashLoopBackOff, message: it failed}}}]}}",
     ];
-    let objects = world::objects(&more);
+
+    let objects = world::objects_with(&extra);
     let mut tried = 0;
-    for (number, object) in objects.iter().enumerate() {
-        for place in places(object) {
+    for (index, object) in objects.iter().enumerate() {
+        for pointer in string_pointers(object) {
             let mut objects = objects.clone();
-            let written = objects[number].pointer_mut(&place).unwrap();
-            *written = format!("{}{WILD}", written.as_str().unwrap()).into();
-            let cluster = world::cluster(objects);
-            let view = View::of(&cluster);
-            let all_pools = pools::Options {
+            let written = objects[index].pointer_mut(&pointer).unwrap();
+            *written = format!("{}{HOSTILE_TEXT}", written.as_str().unwrap()).into();
+            let cluster = world::cluster_from(objects);
+            let view = ClusterView::new(&cluster);
+
+            let all_pools = pools::PoolsArgs {
                 map: true,
                 free: true,
                 services: true,
-                ..pools::Options::default()
+                ..pools::PoolsArgs::default()
             };
-            let mut shown = Vec::new();
-            for format in [Format::Table, Format::Wide, Format::Name, Format::Json, Format::Yaml] {
+            let mut output = Vec::new();
+            for format in [
+                OutputFormat::Table,
+                OutputFormat::Wide,
+                OutputFormat::Name,
+                OutputFormat::Json,
+                OutputFormat::Yaml,
+            ] {
                 let mut show = |name: &str, text: anyhow::Result<String>| {
-                    shown.push((format!("{name} as {format:?}"), text.unwrap()));
+                    output.push((format!("{name} as {format:?}"), text.unwrap()));
                 };
-                let ink = Ink {
-                    has_colours: false,
-                    is_wide: format == Format::Wide,
+                let style = TextStyle {
+                    has_colors: false,
+                    is_wide: format == OutputFormat::Wide,
                 };
-                show("status", render(&status::status(&view), format, ink));
-                show("check", render(&check::check(&view), format, ink));
+                show("status", render_as(&status::summarize_cluster(&view), format, style));
+                show("check", render_as(&check::check_cluster(&view), format, style));
                 show(
                     "vips",
-                    render(&vips::vips(&view, &vips::Filter::default()), format, ink),
+                    render_as(&vips::list_vips(&view, &vips::VipFilter::default()), format, style),
                 );
-                show("pools", render(&pools::pools(&view, &all_pools), format, ink));
+                show("pools", render_as(&pools::list_pools(&view, &all_pools), format, style));
                 show(
                     "nodes",
-                    render(&nodes::nodes(&view, None, Some("a")).unwrap(), format, ink),
+                    render_as(&nodes::list_nodes(&view, None, Some("a")).unwrap(), format, style),
                 );
-                show("ip", render(&ip::ip(&view, None).unwrap(), format, ink));
+                show(
+                    "ip",
+                    render_as(&ip::list_addresses(&view, None).unwrap(), format, style),
+                );
                 show(
                     "events",
-                    render(&events::events(&view, None, "default", None).unwrap(), format, ink),
+                    render_as(
+                        &events::list_events(&view, None, "default", None).unwrap(),
+                        format,
+                        style,
+                    ),
                 );
                 show(
                     "history",
-                    render(&history::history(&view, None, "default", None), format, ink),
+                    render_as(&history::list_history(&view, None, "default", None), format, style),
                 );
-                show("bgp sessions", render(&bgp::sessions(&view, None), format, ink));
-                show("bgp routes", render(&bgp::routes(&view, None), format, ink));
-                show("pin", render(&pin::pin(&view, None), format, ink));
-                show("version", render(&version::version(&view), format, ink));
+                show(
+                    "bgp sessions",
+                    render_as(&bgp::list_sessions(&view, None), format, style),
+                );
+                show("bgp routes", render_as(&bgp::list_routes(&view, None), format, style));
+                show("pin", render_as(&pin::pin_addresses(&view, None), format, style));
+                show("version", render_as(&version::collect_versions(&view), format, style));
                 for service in ["web", "waits", "other", "foreign"] {
-                    let all = explain::All::from(explain::explain(&view, service, "default").unwrap());
-                    show("explain", render(&all, format, ink));
+                    let report =
+                        explain::ExplainReport::from(explain::explain_target(&view, service, "default").unwrap());
+                    show("explain", render_as(&report, format, style));
                 }
             }
-            let plan = moving::plan(&view, &world::objects(&more), &BTreeSet::new());
-            shown.push(("move".to_owned(), plan.text()));
-            for (what, text) in shown {
-                let is_tame = |text: &str| matches!(crds::event::line(text), std::borrow::Cow::Borrowed(_));
+
+            let plan = move_plan::plan_move(&view, &world::objects_with(&extra), &BTreeSet::new());
+            output.push(("move".to_owned(), plan.describe()));
+            for (name, text) in output {
+                let is_sanitized = |text: &str| matches!(crds::event::line(text), std::borrow::Cow::Borrowed(_));
                 assert!(
                     text.split('\n')
-                        .all(|line| is_tame(line) && !line.starts_with("FORGED")),
-                    "{} {} at {place}: {what} is {text:?}",
+                        .all(|line| is_sanitized(line) && !line.starts_with("FORGED")),
+                    "{} {} at {pointer}: {name} is {text:?}",
                     object["kind"],
                     object["metadata"]["name"]
                 );
@@ -1431,11 +1539,12 @@ fn no_text_of_others_begins_a_line_or_acts_on_the_terminal() {
             tried += 1;
         }
     }
+
     assert!(tried > 80, "{tried}");
 }
 
 #[test]
-fn the_class_of_another_load_balancer_is_read() {
+fn foreign_class_is_read_from_flag_or_env() {
     for (container, expected) in [
         (
             json!({"name": "a", "args": ["--port=7472", "--lb-class=example.org/a=b"]}),
@@ -1453,43 +1562,46 @@ fn the_class_of_another_load_balancer_is_read() {
         (json!({"name": "a", "args": ["manager"]}), None),
     ] {
         let pod = serde_json::from_value(json!({"containers": [container]})).unwrap();
-        assert_eq!(class_served(&pod), expected, "{container}");
+        assert_eq!(configured_class(&pod), expected, "{container}");
     }
 }
 
 #[test]
-fn a_cluster_of_purelb_is_told_what_an_installation_takes_from_it() {
-    let mut cluster = with(&[
+fn preinstall_check_warns_about_purelb() {
+    let mut cluster = cluster_with(&[
         "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: far, namespace: shop, creationTimestamp: '2026-01-01T11:00:00Z'}, spec: {local: {v4pool: {pool: 10.0.1.1, subnet: 10.0.0.0/16}}}}",
         "{kind: Service, metadata: {name: netbox, creationTimestamp: '2026-01-01T11:00:00Z', annotations: {purelb.io/allocated-by: PureLB, purelb.io/allocated-from: netbox}}, \
           spec: {type: LoadBalancer, clusterIP: 10.96.0.7, ports: [{port: 80}]}, status: {loadBalancer: {ingress: [{ip: 172.16.0.1}]}}}",
         "{kind: Service, metadata: {name: other, creationTimestamp: '2026-01-01T11:00:00Z'}, \
           spec: {type: LoadBalancer, clusterIP: 10.96.0.8, ports: [{port: 80}]}, status: {loadBalancer: {ingress: [{ip: 172.16.0.2}]}}}",
     ]);
-    cluster.speaker = Some("DaemonSet purelb/lbnodeagent".to_owned());
+    cluster.purelb_speaker = Some("DaemonSet purelb/lbnodeagent".to_owned());
+
     for image in [
         "registry.gitlab.com/purelb/purelb/lbnodeagent:v0.13.0",
         "ghcr.io/purelb/purelb/lbnodeagent:v0.16.6",
         "registry.gitlab.com/purelb/purelb:v0.5.0",
     ] {
-        let found = recognise("DaemonSet", "purelb/lbnodeagent", ["localhost/x", image]).unwrap();
-        assert_eq!(found.name, "PureLB", "{image}");
-        cluster.others = vec![found];
+        let balancer = identify_balancer("DaemonSet", "purelb/lbnodeagent", ["localhost/x", image]).unwrap();
+        assert_eq!(balancer.name, "PureLB", "{image}");
+        cluster.foreign_balancers = vec![balancer];
     }
-    let own = recognise(
+
+    let bellwether = identify_balancer(
         "DaemonSet",
         "purelb/lbnodeagent",
         ["localhost/bellwether/lbnodeagent:0.1.0"],
     );
-    assert_eq!(own, None);
-    let report = check::before_install(&View::of(&cluster));
-    let found: Vec<(&str, &str)> = report
+    assert_eq!(bellwether, None);
+
+    let report = check::check_before_install(&ClusterView::new(&cluster));
+    let actual: Vec<(&str, &str)> = report
         .findings()
         .iter()
         .map(|finding| (finding.code, finding.object.as_str()))
         .collect();
     assert_eq!(
-        found,
+        actual,
         [
             ("PLB106", "PureLB"),
             ("PLB108", "DaemonSet purelb/lbnodeagent"),
@@ -1500,8 +1612,8 @@ fn a_cluster_of_purelb_is_told_what_an_installation_takes_from_it() {
 }
 
 #[test]
-fn the_page_of_codes_is_that_of_the_table() {
+fn codes_page_is_up_to_date() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/codes.md");
-    let is_same = std::fs::read_to_string(page).unwrap() == kubectl_purelb::finding::page();
+    let is_same = std::fs::read_to_string(page).unwrap() == kubectl_purelb::finding::render_codes_page();
     assert!(is_same, "docs/codes.md is out of date: make crds");
 }

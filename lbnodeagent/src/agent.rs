@@ -1,25 +1,25 @@
 //! The agent of a node as a value. Each change (of an object of the API, of a member, of the kernel) leads to a turn, and so does time.
 //!
-//! [`Agent::turn`] has the order of all steps. It reaches the node only through a [`Host`]: [`crate::runtime`] is one, and so is a simulation.
+//! [`Agent::step`] has the order of all steps. It reaches the node only through a [`Host`]: [`crate::runtime`] is one, and so is a simulation.
 //! Each part of the agent owns its state. No step waits for the API server: while it is away, the last known objects count.
 
-mod agenda;
 mod announcements;
-mod configuration;
+mod bypass;
+mod config_selector;
 mod conflicts;
-mod dataplane;
+mod context;
+mod effect_queue;
 mod forwarding;
 mod host;
+mod isolated_vips;
 mod jobs;
-mod leaving;
 mod liveness;
 mod owners;
 mod participation;
 mod port_filter;
-mod prefixes;
-mod report;
-mod rivals;
-mod situation;
+mod reporter;
+mod shutdown;
+mod stale_prefixes;
 mod status;
 mod vips;
 
@@ -30,139 +30,146 @@ use std::time::Duration;
 
 use crds::Family;
 pub use daemon::Now;
-use decisions::placement::api_cache::Seen;
+use decisions::placement::api_cache::WatchEvent;
 use decisions::placement::config::NodeConfig;
-use decisions::placement::plan::User;
-use decisions::placement::scope::{Place, Scope};
+use decisions::placement::plan::AddressUser;
+use decisions::placement::scope::{LinkAddress, ReconcileScope};
 use kube::runtime::watcher;
 
-use self::agenda::Agenda;
-use self::configuration::Configuration;
-use self::dataplane::DataPlane;
-use self::forwarding::Forwarding;
-pub use self::host::{Effect, HeldChange, Host, SentOn};
-use self::jobs::{Demand, Jobs};
+use self::bypass::BypassController;
+use self::config_selector::ConfigSelector;
+use self::context::Context;
+pub use self::context::{AgentSettings, PeerView};
+use self::effect_queue::EffectQueue;
+use self::forwarding::ForwardingController;
+pub use self::host::{AnnouncedVipsDelta, Effect, ForwardingOutcome, Host};
 pub use self::jobs::{Job, JobResult};
-use self::liveness::{Electorate, Liveness};
-use self::participation::Participation;
-use self::port_filter::VipPorts;
-use self::prefixes::StalePrefixes;
-use self::report::NodeReport;
-use self::situation::Situation;
-pub use self::situation::{Facts, Settings};
+use self::jobs::{JobInputs, JobScheduler};
+use self::liveness::{CandidateSet, PeerTracker};
+use self::participation::ElectionParticipation;
+use self::port_filter::PortFilterController;
+use self::reporter::NodeReporter;
+use self::stale_prefixes::StalePrefixDetector;
 use self::vips::VipPlanner;
-use crate::dataplane::port_filter::external_ips::ExternalService;
-use crate::liveness::members::Meta;
-use crate::report::metrics::Metrics;
-use crate::vips::kernel::{KernelError, Snapshot};
+use crate::dataplane::port_filter::external_ips::ExternalIpService;
+use crate::liveness::members::NodeMeta;
+use crate::report::metrics::AgentMetrics;
+use crate::vips::kernel::{KernelError, KernelSnapshot};
 use crate::vips::neighbor::frame::Mac;
 use crate::vips::routers::LinkPrefix;
 
 /// Wait before a failed step is tried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time between looks at everything if no change is known.
-const LOOK_AT_ALL: Duration = Duration::from_mins(5);
+const FULL_SYNC_INTERVAL: Duration = Duration::from_mins(5);
 
 /// A single event.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "moved once per watch event")]
-pub enum Input {
+pub enum AgentInput {
     /// An object of the API came, changed or went.
-    Seen(Seen),
+    Watch(WatchEvent),
     /// A Service that is no load balancer came, changed or went.
-    OtherService(watcher::Event<ExternalService>),
+    OtherService(watcher::Event<ExternalIpService>),
     /// The answer to an [`Effect::Ask`]: who has which of these addresses.
-    Asked(Vec<Place>, io::Result<BTreeMap<IpAddr, Mac>>),
+    ConflictProbeDone(Vec<LinkAddress>, io::Result<BTreeMap<IpAddr, Mac>>),
     /// A host told the neighbours on a link that an address lives there, though this node announces it.
-    Claimed(Place, Mac),
-    /// The answer to an [`Effect::ProbeRivals`]: the host that answers for each address.
-    Rivals(BTreeMap<IpAddr, Mac>),
+    AddressClaimed(LinkAddress, Mac),
+    /// The answer to an [`Effect::ProbeIsolatedVips`]: the host that answers for each address.
+    IsolationProbeDone(BTreeMap<IpAddr, Mac>),
     /// The answer to an [`Effect::SolicitRouters`]: the advertised prefixes.
-    Advertised(BTreeSet<LinkPrefix>),
+    PrefixesAdvertised(BTreeSet<LinkPrefix>),
     /// Another node considered this one dead, and has announced its VIPs meanwhile.
     TakenOver,
     /// A [`Job`] has ended.
-    Done(JobResult),
+    JobDone(JobResult),
 }
 
 /// Results of the last look at everything. Until the next one, single VIPs are decided by them.
 #[derive(Debug)]
-struct Basis {
+struct LastFullSync {
     config: NodeConfig,
     /// Links and addresses, without VIPs.
-    kernel: Snapshot,
-    electorate: Electorate,
+    kernel: KernelSnapshot,
+    nodes: CandidateSet,
     /// Addresses that no Service may have.
-    reserved: BTreeMap<IpAddr, User>,
+    reserved: BTreeMap<IpAddr, AddressUser>,
 }
 
 /// The agent of one node.
 #[derive(Debug)]
 pub struct Agent {
-    known: Situation,
-    agenda: Agenda,
-    jobs: Jobs,
+    ctx: Context,
+    effects: EffectQueue,
+    jobs: JobScheduler,
     /// None while this node takes no part in elections.
-    basis: Option<Basis>,
-    configuration: Configuration,
-    participation: Participation,
-    prefixes: StalePrefixes,
-    liveness: Liveness,
+    last_sync: Option<LastFullSync>,
+    config_selector: ConfigSelector,
+    participation: ElectionParticipation,
+    stale_prefixes: StalePrefixDetector,
+    liveness: PeerTracker,
     vips: VipPlanner,
-    forwarding: Forwarding,
-    ports: VipPorts,
-    dataplane: DataPlane,
-    report: NodeReport,
+    forwarding: ForwardingController,
+    port_filter: PortFilterController,
+    dataplane: BypassController,
+    reporter: NodeReporter,
 }
 
 impl Agent {
     /// An agent that knows nothing yet. `generation` is greater than that of any process before it on this node, and no 0.
-    pub fn new(settings: Settings, metrics: Metrics, generation: u64) -> Self {
+    pub fn new(settings: AgentSettings, metrics: AgentMetrics, generation: u64) -> Self {
         Self {
-            known: Situation::new(settings, metrics),
-            agenda: Agenda::default(),
-            jobs: Jobs::default(),
-            basis: None,
-            configuration: Configuration::default(),
-            participation: Participation::new(generation),
-            prefixes: StalePrefixes::default(),
-            liveness: Liveness::default(),
+            ctx: Context::new(settings, metrics),
+            effects: EffectQueue::default(),
+            jobs: JobScheduler::default(),
+            last_sync: None,
+            config_selector: ConfigSelector::default(),
+            participation: ElectionParticipation::new(generation),
+            stale_prefixes: StalePrefixDetector::default(),
+            liveness: PeerTracker::default(),
             vips: VipPlanner::default(),
-            forwarding: Forwarding::default(),
-            ports: VipPorts::default(),
-            dataplane: DataPlane::default(),
-            report: NodeReport::default(),
+            forwarding: ForwardingController::default(),
+            port_filter: PortFilterController::default(),
+            dataplane: BypassController::default(),
+            reporter: NodeReporter::default(),
         }
     }
 
-    /// Notes an event. The next [`Agent::turn`] decides about all events since the last one.
-    pub fn take(&mut self, now: Now, input: Input) {
-        let Self { known, agenda, .. } = self;
-        known.now = now;
+    /// Notes an event. The next [`Agent::step`] decides about all events since the last one.
+    pub fn handle_input(&mut self, now: Now, input: AgentInput) {
+        let Self { ctx, effects, .. } = self;
+        ctx.now = now;
         match input {
-            Input::Seen(seen) => {
-                self.ports.see(known, &seen, agenda);
-                known.see(seen, agenda);
-                if self.basis.is_none() {
-                    agenda.look_at_all(now.at);
+            AgentInput::Watch(event) => {
+                self.port_filter.apply_event(ctx, &event, effects);
+                ctx.apply_event(event, effects);
+                if self.last_sync.is_none() {
+                    effects.requeue_all(now.uptime);
                 }
             }
-            Input::OtherService(event) => self.ports.see_other(known, &event, agenda),
-            Input::TakenOver => agenda.announce_again(),
-            Input::Done(result) => {
+            AgentInput::OtherService(event) => self.port_filter.apply_other_event(ctx, &event, effects),
+            AgentInput::TakenOver => effects.request_reannounce(),
+            AgentInput::JobDone(result) => {
                 if let JobResult::Forwarding(check) = &result {
-                    self.forwarding.finish_check(known, check);
+                    self.forwarding.finish_check(ctx, check);
                 }
-                if self.jobs.done(known, result) {
-                    agenda.look_at_all(now.at);
+                if self.jobs.handle_result(ctx, result) {
+                    effects.requeue_all(now.uptime);
                 }
             }
-            Input::Asked(places, answer) => self.vips.answered(known, &places, answer, agenda),
-            Input::Rivals(hosts) => self.vips.rivals().answered(now.at, &hosts, agenda),
-            Input::Advertised(prefixes) => self.prefixes.answered(now.at, &prefixes, agenda),
-            Input::Claimed(place, mac) => {
-                if let Some(basis) = &self.basis {
-                    self.vips.claimed(known, basis, place, mac, agenda);
+            AgentInput::ConflictProbeDone(addresses, result) => {
+                self.vips.handle_conflict_probe(ctx, &addresses, result, effects)
+            }
+            AgentInput::IsolationProbeDone(hosts) => self
+                .vips
+                .isolated_mut()
+                .handle_probe_result(now.uptime, &hosts, effects),
+            AgentInput::PrefixesAdvertised(prefixes) => self
+                .stale_prefixes
+                .handle_advertisements(now.uptime, &prefixes, effects),
+            AgentInput::AddressClaimed(address, mac) => {
+                if let Some(last_sync) = &self.last_sync {
+                    self.vips.handle_claim(ctx, last_sync, address, mac, effects);
                 }
             }
         }
@@ -170,259 +177,289 @@ impl Agent {
 
     /// Notes the families in which other nodes probe this one, and the number of gossip bytes received since the start. Returns whether a
     /// turn about everything is necessary.
-    pub(crate) fn looks_round(&mut self, asked_in: BTreeSet<Family>, received: u64) -> bool {
-        self.liveness.listen(asked_in, received)
+    pub(crate) fn record_inbound_traffic(&mut self, probed_families: BTreeSet<Family>, gossip_bytes: u64) -> bool {
+        self.liveness.record_inbound_traffic(probed_families, gossip_bytes)
     }
 
     /// When the next turn is due if nothing happens.
-    pub fn wake_at(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Duration> {
         // Only turns with a basis do these.
-        let of_basis = [self.report.due(), self.vips.conflicts().ahead()].map(|at| at.filter(|_| self.basis.is_some()));
-        let others = [self.agenda.next_look(), self.vips.announced_again_at(), self.jobs.due()];
-        let all = of_basis.into_iter().chain(others).chain([self.ports.due()]);
-        all.flatten().min()
+        let while_participating = [self.reporter.next_deadline(), self.vips.conflicts().next_deadline()]
+            .map(|deadline| deadline.filter(|_| self.last_sync.is_some()));
+        let others = [
+            self.effects.next_deadline(),
+            self.vips.next_reannounce(),
+            self.jobs.next_deadline(),
+        ];
+        let deadlines = while_participating
+            .into_iter()
+            .chain(others)
+            .chain([self.port_filter.next_deadline()]);
+        deadlines.flatten().min()
     }
 
-    /// Takes a turn: about everything if `is_about_all`, or if an event or the time requires it, and else about single VIPs.
+    /// Takes a turn: about everything if `is_full_sync`, or if an event or the time requires it, and else about single VIPs.
     ///
     /// # Errors
     /// If the connection to the kernel has ended. After other errors the agent tries again.
-    pub async fn turn(&mut self, host: &mut impl Host, is_about_all: bool) -> Result<(), KernelError> {
-        self.known.now = host.now();
-        let touched = self.known.cluster.touched();
-        let scope = self.agenda.due(self.known.now.at, touched, is_about_all);
-        let is_about_all = scope == Scope::All;
-        self.basis = match (scope, self.basis.take()) {
-            (Scope::Vips(vips), Some(mut basis)) => {
-                self.look_at(host, &mut basis, vips).await;
-                if self.report.is_due(self.known.now.at, self.vips.plan().verdicts.len()) {
-                    self.write_status(&basis.kernel, Some(&basis.config));
+    pub async fn step(&mut self, host: &mut impl Host, is_full_sync: bool) -> Result<(), KernelError> {
+        self.ctx.now = host.now();
+        let changed_vips = self.ctx.cluster.take_dirty_scope();
+        let scope = self
+            .effects
+            .take_due_scope(self.ctx.now.uptime, changed_vips, is_full_sync);
+        let is_full_sync = scope == ReconcileScope::All;
+        self.last_sync = match (scope, self.last_sync.take()) {
+            (ReconcileScope::Vips(vips), Some(mut last_sync)) => {
+                self.reconcile_vips(host, &mut last_sync, vips).await;
+                if self
+                    .reporter
+                    .is_status_due(self.ctx.now.uptime, self.vips.plan().placements.len())
+                {
+                    self.update_status(&last_sync.kernel, Some(&last_sync.config));
                 }
-                Some(basis)
+                Some(last_sync)
             }
             // This node takes no part in elections: only jobs are due.
-            (Scope::Vips(_), None) => None,
-            (Scope::All, basis) => {
-                let died = self.known.learn(host.facts(), &mut self.agenda);
-                if let Some(basis) = basis.filter(|_| !died.is_empty()) {
-                    self.fail_over(host, basis, &died).await;
+            (ReconcileScope::Vips(_), None) => None,
+            (ReconcileScope::All, last_sync) => {
+                let dead_nodes = self.ctx.update_peer_view(host.peer_view(), &mut self.effects);
+                if let Some(last_sync) = last_sync.filter(|_| !dead_nodes.is_empty()) {
+                    self.fail_over(host, last_sync, &dead_nodes).await;
                 }
-                self.look_at_all(host).await.or_else(|error| self.retry(error))?
+                self.reconcile_all(host)
+                    .await
+                    .or_else(|error| self.schedule_retry(error))?
             }
         };
-        self.direct_connections(host, is_about_all).await;
-        self.filter_ports(host).await;
+        self.update_dataplane(host, is_full_sync).await;
+        self.sync_port_filter(host).await;
         self.start_jobs();
-        self.flush(host).await;
+        self.flush_effects(host).await;
         Ok(())
     }
 
     /// Replaces nodes that have just died, by the last look at everything: clients wait for this.
-    async fn fail_over(&mut self, host: &mut impl Host, mut basis: Basis, died: &BTreeSet<String>) {
-        self.look_at(host, &mut basis, self.vips.of(died)).await;
-        self.dataplane.suspect(&self.known);
+    async fn fail_over(&mut self, host: &mut impl Host, mut last_sync: LastFullSync, dead_nodes: &BTreeSet<String>) {
+        self.reconcile_vips(host, &mut last_sync, self.vips.vips_owned_by(dead_nodes))
+            .await;
+        self.dataplane.update_suspects(&self.ctx);
         self.mark_dead_peers();
-        self.forward(host).await;
+        self.sync_forwarding(host).await;
     }
 
     /// Decides about single VIPs by the last look at everything.
-    async fn look_at(&mut self, host: &mut impl Host, basis: &mut Basis, vips: BTreeSet<IpAddr>) {
+    async fn reconcile_vips(&mut self, host: &mut impl Host, last_sync: &mut LastFullSync, vips: BTreeSet<IpAddr>) {
         if vips.is_empty() {
             return;
         }
-        self.known.metrics.looked("some");
-        basis.kernel.addresses.extend(host.held(&vips));
-        if self.place(host, basis, Scope::Vips(vips)).await {
-            self.agenda.gather(self.known.now.at);
+        self.ctx.metrics.record_reconcile("some");
+        last_sync.kernel.addresses.extend(host.cached_addresses(&vips));
+        if self.place_vips(host, last_sync, ReconcileScope::Vips(vips)).await {
+            self.effects.start_batching(self.ctx.now.uptime);
         }
-        self.report.write_soon(self.known.now.at);
-        basis.kernel.addresses.retain(|address| !address.is_ours);
+        self.reporter.request_status_update(self.ctx.now.uptime);
+        last_sync.kernel.addresses.retain(|address| !address.is_managed);
     }
 
     /// Judges all nodes, and decides about all VIPs. Returns no basis while this node takes no part in elections.
-    async fn look_at_all(&mut self, host: &mut impl Host) -> Result<Option<Basis>, KernelError> {
-        self.liveness.admit(&self.known, &mut self.agenda);
-        if !self.known.cluster.is_ready() || !self.participation.settle(&self.known, &mut self.agenda) {
+    async fn reconcile_all(&mut self, host: &mut impl Host) -> Result<Option<LastFullSync>, KernelError> {
+        self.liveness.update_allowlist(&self.ctx, &mut self.effects);
+        if !self.ctx.cluster.is_ready() || !self.participation.try_join(&self.ctx, &mut self.effects) {
             return Ok(None);
         }
-        let Some((config, mut kernel)) = self.configure(host).await? else {
+        let Some((config, mut kernel)) = self.load_config(host).await? else {
             return Ok(None);
         };
-        let Self { known, agenda, .. } = self;
-        known.metrics.looked("all");
-        self.configuration.stand_in(known, &mut kernel);
-        self.vips.claim_leftovers(known, &config, &mut kernel);
-        self.prefixes.check(known, &config, &mut kernel, agenda);
-        self.liveness.calm(known, &mut kernel, agenda);
-        let Some(this) = self.participation.introduce(known, &kernel, &config, agenda) else {
-            let others = self.liveness.others(known, false);
-            self.vips.look_around(known, &kernel, &config, &others);
+        let Self { ctx, effects, .. } = self;
+        ctx.metrics.record_reconcile("all");
+        self.config_selector.add_fallback_interfaces(ctx, &mut kernel);
+        self.vips.adopt_leftovers(ctx, &config, &mut kernel);
+        self.stale_prefixes.deprecate_stale(ctx, &config, &mut kernel, effects);
+        self.liveness.damp_links(ctx, &mut kernel, effects);
+        let Some(local) = self.participation.build_meta(ctx, &kernel, &config, effects) else {
+            let others = self.liveness.peer_candidates(ctx, false);
+            self.vips.record_current_owners(ctx, &kernel, &config, &others);
             return Ok(None);
         };
-        let families = self.vips.families(known);
-        let electorate = self.liveness.judge(known, &kernel, &config, &this, families, agenda);
-        self.forwarding.update_peers(known, &kernel, &config, &this);
-        let reserved = self.vips.prepare(known, &kernel, &electorate);
-        let mut basis = Basis {
+        let families = self.vips.families_in_use(ctx);
+        let nodes = self
+            .liveness
+            .evaluate_nodes(ctx, &kernel, &config, &local, families, effects);
+        self.forwarding.update_peers(ctx, &kernel, &config, &local);
+        let reserved = self.vips.prepare_election(ctx, &kernel, &nodes);
+        let mut last_sync = LastFullSync {
             config,
             kernel,
-            electorate,
+            nodes,
             reserved,
         };
-        self.place(host, &basis, Scope::All).await;
-        self.write_status(&basis.kernel, Some(&basis.config));
+        self.place_vips(host, &last_sync, ReconcileScope::All).await;
+        self.update_status(&last_sync.kernel, Some(&last_sync.config));
         // The members come last: they release the addresses that have moved here.
-        let meta = Meta {
+        let meta = NodeMeta {
             is_starting: false,
-            given_back: self.vips.given_back(),
-            ..this.meta.with_forwarding(self.forwarding.flags(&self.known))
+            handback_count: self.vips.handback_count(),
+            ..local.meta.with_forwarding(self.forwarding.flags(&self.ctx))
         };
-        self.participation.tell(meta, &mut self.agenda);
-        self.agenda.look_at_all(self.known.now.at + LOOK_AT_ALL);
-        basis.kernel.addresses.retain(|address| !address.is_ours);
-        Ok(Some(basis))
+        self.participation.publish_meta(meta, &mut self.effects);
+        self.effects.requeue_all(self.ctx.now.uptime + FULL_SYNC_INTERVAL);
+        last_sync.kernel.addresses.retain(|address| !address.is_managed);
+        Ok(Some(last_sync))
     }
 
     /// Lists the kernel's state, and selects the settings of this node. Withdraws everything if no LBNodeAgent applies.
-    async fn configure(&mut self, host: &mut impl Host) -> Result<Option<(NodeConfig, Snapshot)>, KernelError> {
-        self.flush(host).await;
-        let mut kernel = host.look().await?;
-        self.known.now = host.now();
-        let (config, told) = self.configuration.choose(&self.known, &kernel);
-        self.report.tell_of_configuration(&self.known, told, &mut self.agenda);
+    async fn load_config(&mut self, host: &mut impl Host) -> Result<Option<(NodeConfig, KernelSnapshot)>, KernelError> {
+        self.flush_effects(host).await;
+        let mut kernel = host.snapshot().await?;
+        self.ctx.now = host.now();
+        let (config, warnings) = self.config_selector.select_config(&self.ctx, &kernel);
+        self.reporter.emit_config_events(&self.ctx, warnings, &mut self.effects);
         let Some(config) = config else {
-            self.idle(host, &kernel).await;
+            self.withdraw_all(host, &kernel).await;
             return Ok(None);
         };
-        if !self.configuration.has_dummy(&config, &kernel) {
-            let link = host.ensure_dummy(&config.dummy).await?;
-            self.configuration.use_dummy(&config.dummy, &link, &mut self.agenda);
-            self.flush(host).await;
-            kernel = host.look().await?;
-            self.known.now = host.now();
+        if !self.config_selector.is_dummy_ready(&config, &kernel) {
+            let link = host.ensure_dummy(&config.dummy_interface).await?;
+            self.config_selector
+                .use_dummy(&config.dummy_interface, &link, &mut self.effects);
+            self.flush_effects(host).await;
+            kernel = host.snapshot().await?;
+            self.ctx.now = host.now();
         }
         Ok(Some((config, kernel)))
     }
 
     /// Decides about VIPs, has the kernel hold them, and informs neighbours and users. Returns whether any address was changed.
-    async fn place(&mut self, host: &mut impl Host, basis: &Basis, scope: Scope) -> bool {
-        let Self { known, agenda, .. } = self;
-        let began = known.now.at;
-        let (decided, changes) = self.vips.decide(known, basis, scope, self.report.memory(), agenda);
+    async fn place_vips(&mut self, host: &mut impl Host, last_sync: &LastFullSync, scope: ReconcileScope) -> bool {
+        let Self { ctx, effects, .. } = self;
+        let started_at = ctx.now.uptime;
+        let (decision, changes) = self
+            .vips
+            .plan_vips(ctx, last_sync, scope, self.reporter.history(), effects);
         self.liveness
-            .watch(&decided.plan, &decided.scope, &basis.electorate, agenda);
+            .update_probe_targets(&decision.plan, &decision.scope, &last_sync.nodes, effects);
         // Open connections need their rules before the first packet arrives.
-        self.forwarding.prepare(known, &decided);
-        self.forward(host).await;
-        if self.ports.decide(&self.known, &basis.kernel, &decided.scope) {
-            self.filter_ports(host).await;
+        self.forwarding.apply_plan(ctx, &decision);
+        self.sync_forwarding(host).await;
+        if self
+            .port_filter
+            .reconcile(&self.ctx, &last_sync.kernel, &decision.scope)
+        {
+            self.sync_port_filter(host).await;
         }
-        let applied = host.apply(changes).await;
+        let applied = host.change_addresses(changes).await;
 
-        let Self { known, agenda, .. } = self;
-        known.now = host.now();
-        let announced = self.vips.applied(known, basis, &decided, &applied, agenda);
-        self.flush(host).await;
+        let Self { ctx, effects, .. } = self;
+        ctx.now = host.now();
+        let announced = self.vips.handle_applied(ctx, last_sync, &decision, &applied, effects);
+        self.flush_effects(host).await;
 
-        let Self { known, agenda, .. } = self;
-        self.report.tell(known, &self.vips, &decided, &announced, agenda);
-        self.report.count_takeovers(known, &decided.takeovers, began);
-        self.vips.remember(known, decided);
-        if !self.vips.families(known).is_subset(&basis.electorate.families) {
+        let Self { ctx, effects, .. } = self;
+        self.reporter
+            .emit_vip_events(ctx, &self.vips, &decision, &announced, effects);
+        self.reporter.record_takeovers(ctx, &decision.takeovers, started_at);
+        self.vips.commit_decision(ctx, decision);
+        if !self
+            .vips
+            .families_in_use(ctx)
+            .is_subset(&last_sync.nodes.probed_families)
+        {
             // The first VIP of its family: from now on nodes monitor each other by that family all the time.
-            agenda.look_at_all(known.now.at);
+            effects.requeue_all(ctx.now.uptime);
         }
         !applied.is_empty()
     }
 
     /// Directs connections to living nodes, and new ones away from Pods of dead nodes.
-    async fn direct_connections(&mut self, host: &mut impl Host, is_about_all: bool) {
+    async fn update_dataplane(&mut self, host: &mut impl Host, is_full_sync: bool) {
         let Self {
-            known,
-            agenda,
+            ctx,
+            effects,
             dataplane,
             ..
         } = self;
-        let moved = known.cluster.moved();
-        self.forwarding.follow_pods(known, &moved, &self.vips.plan().verdicts);
-        let is_settled = self.participation.is_settled();
-        if is_about_all && is_settled {
-            dataplane.suspect(known);
+        let changed_services = ctx.cluster.take_changed_services();
+        self.forwarding
+            .reconcile_services(ctx, &changed_services, &self.vips.plan().placements);
+        let has_joined = self.participation.has_joined();
+        if is_full_sync && has_joined {
+            dataplane.update_suspects(ctx);
         }
-        if !known.settings.bypasses {
-            dataplane.bypass_nothing();
-        } else if is_settled && dataplane.bypass_dead_pods(known, is_about_all, &moved, agenda) {
-            self.report.write_soon(known.now.at);
+        if !ctx.settings.bypass_dead_nodes {
+            dataplane.remove_stale_table();
+        } else if has_joined && dataplane.bypass_dead_pods(ctx, is_full_sync, &changed_services, effects) {
+            self.reporter.request_status_update(ctx.now.uptime);
         }
-        if is_about_all {
+        if is_full_sync {
             self.mark_dead_peers();
         }
-        self.forward(host).await;
-        self.forwarding.report(&self.known, &mut self.agenda);
-        let flags = self.forwarding.flags(&self.known);
-        self.participation.update_forwarding(flags, &mut self.agenda);
+        self.sync_forwarding(host).await;
+        self.forwarding.report_status(&self.ctx, &mut self.effects);
+        let flags = self.forwarding.flags(&self.ctx);
+        self.participation.update_forwarding(flags, &mut self.effects);
     }
 
     fn mark_dead_peers(&mut self) {
-        let is_dead = |node: &str| self.dataplane.seems_dead(&self.known, node);
-        self.forwarding.mark_dead(&self.known, is_dead);
+        let is_dead = |node: &str| self.dataplane.seems_dead(&self.ctx, node);
+        self.forwarding.mark_dead(&self.ctx, is_dead);
     }
 
     /// Updates the kernel's table that closes other ports of VIPs.
-    async fn filter_ports(&mut self, host: &mut impl Host) {
-        if self.ports.write_table(&mut self.known, host).await {
-            self.report.write_soon(self.known.now.at);
+    async fn sync_port_filter(&mut self, host: &mut impl Host) {
+        if self.port_filter.write_table(&mut self.ctx, host).await {
+            self.reporter.request_status_update(self.ctx.now.uptime);
         }
     }
 
     /// Starts the work that is due, and for which no turn waits.
     fn start_jobs(&mut self) {
-        let Self { known, agenda, .. } = self;
-        if let Some(basis) = &self.basis {
-            self.vips.look_ahead(known, basis, agenda);
+        let Self { ctx, effects, .. } = self;
+        if let Some(last_sync) = &self.last_sync {
+            self.vips.probe_upcoming_if_due(ctx, last_sync, effects);
         }
-        self.vips.announcements().repeat(known.now.at, agenda);
-        let demand = Demand {
-            status: self.report.status(),
+        self.vips.announcements_mut().reannounce_due(ctx.now.uptime, effects);
+        let job_inputs = JobInputs {
+            status: self.reporter.status(),
             suspects: self.dataplane.suspects(),
-            bypassed: self.dataplane.bypassed(),
-            routed: self.vips.announcements().routed(),
-            is_alone: self.liveness.is_alone(),
-            port_filter: self.ports.fingerprint(),
+            bypassed: self.dataplane.bypassed_ports(),
+            routed: self.vips.announcements_mut().routed_vips(),
+            is_isolated: self.liveness.is_isolated(),
+            port_filter: self.port_filter.fingerprint(),
         };
-        let has_table = self.forwarding.flags(known).has_table;
-        if self.jobs.start_forwarding_check(known.now.at, has_table) {
-            agenda.act(Effect::Start(Job::CheckForwarding(self.forwarding.begin_check(known))));
+        let has_table = self.forwarding.flags(ctx).has_table;
+        if self.jobs.start_forwarding_check(ctx.now.uptime, has_table) {
+            effects.push(Effect::StartJob(Job::CheckForwarding(self.forwarding.begin_check(ctx))));
         }
-        for job in self.jobs.start(known, &demand) {
-            agenda.act(Effect::Start(job));
+        for job in self.jobs.start_due_jobs(ctx, &job_inputs) {
+            effects.push(Effect::StartJob(job));
         }
     }
 
     /// Carries out the effects so far, and updates the nodes to which the kernel forwards packets.
-    async fn forward(&mut self, host: &mut impl Host) {
-        self.flush(host).await;
-        if let Some(update) = self.forwarding.next_update(&self.known, &mut self.agenda) {
-            let result = host.forward(update).await;
-            self.known.now = host.now();
-            self.forwarding.finish_update(&self.known, result, &mut self.agenda);
+    async fn sync_forwarding(&mut self, host: &mut impl Host) {
+        self.flush_effects(host).await;
+        if let Some(update) = self.forwarding.next_update(&self.ctx, &mut self.effects) {
+            let result = host.update_forwarding(update).await;
+            self.ctx.now = host.now();
+            self.forwarding.finish_update(&self.ctx, result, &mut self.effects);
         }
     }
 
     /// Carries out the effects so far.
-    async fn flush(&mut self, host: &mut impl Host) {
-        for effect in self.agenda.take_effects() {
-            host.act(effect).await;
+    async fn flush_effects(&mut self, host: &mut impl Host) {
+        for effect in self.effects.take_effects() {
+            host.execute(effect).await;
         }
     }
 
     /// Has a failed look at everything repeated, if that can help.
-    fn retry(&mut self, error: KernelError) -> Result<Option<Basis>, KernelError> {
+    fn schedule_retry(&mut self, error: KernelError) -> Result<Option<LastFullSync>, KernelError> {
         if matches!(error, KernelError::Closed) {
             return Err(error);
         }
         tracing::error!(%error, "reconciling failed, will try again");
-        self.agenda.look_at_all(self.known.now.at + RETRY);
+        self.effects.requeue_all(self.ctx.now.uptime + RETRY_DELAY);
         Ok(None)
     }
 }

@@ -2,6 +2,6 @@
 
 pub mod bypass;
 pub mod forwarding;
+pub mod kube_proxy;
 pub(crate) mod netfilter;
 pub mod port_filter;
-pub mod proxy;

@@ -1,4 +1,4 @@
-//! The node agent: puts the addresses of Services on this node's interfaces and announces them to the neighbours.
+//! The node agent: adds the addresses of Services to this node's interfaces and announces them to the neighbours.
 //!
 //! [`agent`] decides, and [`runtime`] connects it to the kernel, the other nodes and the API server. Both build on [`report`], [`dataplane`],
 //! [`liveness`] and [`vips`], of which each uses only those after it. [`bgp`] runs beside the routing daemon.

@@ -1,12 +1,12 @@
-//! Detection of living nodes: gossip, the standby watch, and the conclusions from both.
+//! Detection of live nodes: gossip, the failure detector, and the conclusions from both.
 
 pub mod allowlist;
+pub mod blocked_port;
 pub mod candidates;
+pub mod detector;
 pub mod isolation;
 pub mod link_damping;
 pub mod members;
+pub mod probe_assignment;
 pub(crate) mod restart;
 mod sockets;
-pub mod standby;
-pub mod unanswered;
-pub mod watch_assignment;

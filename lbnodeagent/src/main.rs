@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Parser;
-use lbnodeagent::agent::Settings;
-use lbnodeagent::dataplane::proxy;
-use lbnodeagent::liveness::members::{Keys, QUIET_DIRECTIVES};
-use lbnodeagent::report::metrics::Metrics;
-use lbnodeagent::report::routing::Daemon;
+use lbnodeagent::agent::AgentSettings;
+use lbnodeagent::bgp::status::DaemonSocket;
+use lbnodeagent::dataplane::kube_proxy;
+use lbnodeagent::liveness::members::{GossipKeys, MEMBERLIST_LOG_FILTER};
+use lbnodeagent::report::metrics::AgentMetrics;
 use lbnodeagent::runtime;
 
 /// Announces addresses of Services from this node.
 #[derive(Parser)]
 #[command(version)]
-struct Flags {
+struct AgentFlags {
     #[command(flatten)]
-    common: daemon::Common,
+    common: daemon::CommonFlags,
     /// Name of this node, as the API server knows it.
     #[arg(long, env = "PURELB_NODE_NAME")]
     node_name: String,
@@ -40,7 +40,7 @@ struct Flags {
         env = "PURELB_ROUTING_DAEMON",
         default_value = "bird=/run/purelb/bird/bird.ctl"
     )]
-    routing_daemon: Daemon,
+    routing_daemon: DaemonSocket,
     /// Direct new connections away from Pods of dead nodes, until Kubernetes removes these Pods from their Services.
     #[arg(long, env = "PURELB_BYPASS_DEAD_NODES", default_value = "true", action = clap::ArgAction::Set)]
     bypass_dead_nodes: bool,
@@ -51,52 +51,57 @@ struct Flags {
     #[arg(long, env = "PURELB_RESET_AFTER_SECONDS", default_value = "30")]
     reset_after_seconds: u16,
     /// Health port of kube-proxy or its replacement, on loopback. 0 turns the check off.
-    #[arg(long, env = "PURELB_KUBE_PROXY_HEALTH_PORT", default_value_t = proxy::PORT)]
+    #[arg(long, env = "PURELB_KUBE_PROXY_HEALTH_PORT", default_value_t = kube_proxy::DEFAULT_HEALTH_PORT)]
     kube_proxy_health_port: u16,
 }
 
-/// How long tasks have that are still under way when everything is done: they have nothing to do any more.
-const LAST_TASKS: Duration = Duration::from_millis(500);
-/// Threads, on however large a node: while one of them reads a long list, the other gossips.
-const THREADS: usize = 2;
+/// Time that remaining tasks get at exit. They have no work left by then.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Enough for a node of any size: one thread gossips while the other parses a long list.
+const WORKER_THREADS: usize = 2;
 
 fn main() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(THREADS)
+        .worker_threads(WORKER_THREADS)
         .enable_all()
         .build()?;
     let result = runtime.block_on(run());
-    runtime.shutdown_timeout(LAST_TASKS);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result
 }
 
 async fn run() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os().skip(1).peekable();
     if arguments.next_if(|argument| argument == "bgp").is_some() {
-        return lbnodeagent::bgp::run::run(std::iter::once("lbnodeagent bgp".into()).chain(arguments)).await;
+        return lbnodeagent::bgp::config::sidecar::run(std::iter::once("lbnodeagent bgp".into()).chain(arguments))
+            .await;
     }
-    let mut flags = Flags::parse();
-    flags.common.log_level = format!("{},{QUIET_DIRECTIVES}", flags.common.log_level);
-    let metrics = Metrics::default();
-    metrics.gossip.record();
-    flags.common.start_log_with(metrics.gossip.layer())?;
-    let (client, api_server) = flags.common.bare_client_and_server().await?;
-    let second = flags
+
+    let mut flags = AgentFlags::parse();
+    flags.common.log_level = format!("{},{MEMBERLIST_LOG_FILTER}", flags.common.log_level);
+    let metrics = AgentMetrics::default();
+    metrics.gossip.install_recorder();
+    flags.common.init_logging_with(metrics.gossip.log_layer())?;
+
+    let (client, api_server) = flags.common.connect_without_retries().await?;
+
+    let secondary_keys = flags
         .second_gossip_key
         .iter()
         .filter(|key| !key.is_empty())
         .map(String::as_bytes);
-    let asked = daemon::serve(&flags.common.listen, Some(flags.host), metrics.registry(), &client).await?;
-    let keys = Keys::new(flags.gossip_key.as_bytes(), second).context("ML_GROUP")?;
-    let settings = Settings {
+    let http_handles = daemon::serve_http(&flags.common.listen, Some(flags.host), metrics.registry(), &client).await?;
+    let keys = GossipKeys::new(flags.gossip_key.as_bytes(), secondary_keys).context("ML_GROUP")?;
+
+    let settings = AgentSettings {
         node: flags.node_name,
         host: flags.host,
         api_server,
         namespace: flags.common.namespace,
-        routers_follow_in: Duration::from_secs(flags.routers_follow_seconds.into()),
+        route_withdrawal_delay: Duration::from_secs(flags.routers_follow_seconds.into()),
         routing_daemon: Some(flags.routing_daemon),
-        bypasses: flags.bypass_dead_nodes,
-        forwards: flags.send_flows_on,
+        bypass_dead_nodes: flags.bypass_dead_nodes,
+        forward_connections: flags.send_flows_on,
         reset_after: (flags.reset_after_seconds > 0).then(|| Duration::from_secs(flags.reset_after_seconds.into())),
         proxy_port: Some(flags.kube_proxy_health_port).filter(|port| *port > 0),
     };
@@ -107,11 +112,12 @@ async fn run() -> anyhow::Result<()> {
         namespace = settings.namespace,
         "Bellwether's node agent starts"
     );
-    let stop = async {
-        match daemon::asked_to_stop().await {
+
+    let shutdown_signal = async {
+        match daemon::shutdown_signal().await {
             Ok(signal) => tracing::info!(signal, "stopping"),
             Err(error) => tracing::error!(%error, "cannot install signal handlers"),
         }
     };
-    runtime::run(client, settings, keys, metrics, asked, Box::pin(stop)).await
+    runtime::run(client, settings, keys, metrics, http_handles, Box::pin(shutdown_signal)).await
 }

@@ -1,4 +1,4 @@
-//! The runtime of the agent: carries out its effects and passes events to it. Nothing is decided here.
+//! The agent's runtime: feeds it inputs and executes its effects on Linux. It makes no decisions.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use crds::event::LBNODEAGENT;
 use crds::state::AgentState;
-use daemon::{Question, Questions, Ready, Reporter, Selection};
-use decisions::placement::api_cache::{self, Seen};
+use daemon::{EventRecorder, Readiness, StateRequest, StateRequests, WatchSelector};
+use decisions::placement::api_cache::{self, WatchEvent};
 use futures::future::LocalBoxFuture;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -21,343 +21,379 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::agent::{Agent, Effect, Facts, Host, Input, Job, JobResult, Now, SentOn, Settings};
-use crate::dataplane::forwarding::evidence::Probe;
-use crate::dataplane::forwarding::{self, Check, TableUpdate};
-use crate::dataplane::port_filter::{self, FilterChange, Fingerprint};
-use crate::dataplane::{bypass, netfilter, proxy};
+use crate::agent::{Agent, AgentInput, AgentSettings, Effect, ForwardingOutcome, Host, Job, JobResult, Now, PeerView};
+use crate::dataplane::forwarding::health::HopProbe;
+use crate::dataplane::forwarding::{self, ForwardingCheck, TableUpdate};
+use crate::dataplane::port_filter::{self, FilterChange, TableFingerprint};
+use crate::dataplane::{bypass, kube_proxy, netfilter};
 use crate::liveness::allowlist::PeerAllowlist;
-use crate::liveness::members::{self, Keys, Living, Members, MembersError, Peers};
-use crate::liveness::standby::{self, Term, Verdict, Watcher, WatcherError};
+use crate::liveness::detector::{self, DetectorError, DetectorHandle, PeerState, TargetTiming};
+use crate::liveness::members::{self, GossipError, GossipKeys, LiveMembers, Membership, PeerAddresses};
 use crate::liveness::{isolation, restart};
+use crate::report::bgp_monitor::DaemonSnapshot;
 use crate::report::lbnode;
-use crate::report::metrics::Metrics;
-use crate::report::routing::DaemonState;
-use crate::vips::kernel::{Address, Applied, Change, DummyLink, IPVS_INTERFACE, Kernel, KernelError, Snapshot};
-use crate::vips::neighbor::Announcer;
-use crate::vips::refresh::Held;
-use crate::vips::{contest, probe, routers};
+use crate::report::metrics::AgentMetrics;
+use crate::vips::kernel::{
+    AddressChange, AppliedChange, DummyLink, IPVS_INTERFACE, KernelAddress, KernelClient, KernelError, KernelSnapshot,
+};
+use crate::vips::neighbor::NeighborAnnouncer;
+use crate::vips::reannounce::AnnouncedVips;
+use crate::vips::{claims, conflict_probe, routers};
 
-/// How often it is looked whether other nodes still ask this one.
-const LOOK_ROUND: Duration = Duration::from_secs(5);
-/// How long an agent that ends waits for its last status to be written.
-const LAST_WORD: Duration = Duration::from_secs(1);
+/// Time between checks whether probes and gossip of other nodes still arrive.
+const INBOUND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Time that a stopping agent waits for its last status to be written.
+const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs until `stop` resolves, then hands over what this node announces and leaves. `keys` are those of the gossip; `questions` come by HTTP.
+/// Runs until `stop` resolves, then hands over this node's VIPs and leaves the gossip.
 ///
 /// # Errors
 /// When gossip or netlink cannot start, or the input streams end.
 pub fn run(
     client: Client,
-    settings: Settings,
-    keys: Keys,
-    metrics: Metrics,
-    asked: (Ready, Questions),
+    settings: AgentSettings,
+    keys: GossipKeys,
+    metrics: AgentMetrics,
+    http_handles: (Readiness, StateRequests),
     stop: LocalBoxFuture<'static, ()>,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    // In boxes, so that who calls this does not compile all of it again.
-    Box::pin(live(client, settings, keys, metrics, asked, stop))
+    // Boxed, so that the caller's crate does not compile the future again.
+    Box::pin(run_event_loop(client, settings, keys, metrics, http_handles, stop))
 }
 
-async fn live(
+async fn run_event_loop(
     client: Client,
-    settings: Settings,
-    keys: Keys,
-    metrics: Metrics,
-    (ready, mut questions): (Ready, Questions),
+    settings: AgentSettings,
+    keys: GossipKeys,
+    metrics: AgentMetrics,
+    (ready, mut state_requests): (Readiness, StateRequests),
     mut stop: LocalBoxFuture<'static, ()>,
 ) -> anyhow::Result<()> {
-    let kernel = Kernel::connect().context("reaching the kernel; the agent needs NET_ADMIN")?;
-    let announcer = Announcer::open()
+    let kernel = KernelClient::connect().context("reaching the kernel; the agent needs NET_ADMIN")?;
+    let announcer = NeighborAnnouncer::open()
         .context("announcing addresses; the agent needs NET_RAW")?
-        .counting(metrics.sent.clone());
-    let known = PeerAllowlist::default();
-    let (members, living) = start_gossip(&settings, &keys, &known, &metrics).await?;
-    let watcher = start_watching(&settings, keys, &known, &metrics)?;
-    let (sender, mut inputs) = mpsc::unbounded_channel();
+        .with_counters(metrics.announcements.clone());
 
-    let mut host = Linux {
+    let allowlist = PeerAllowlist::default();
+    let (members, live_members) = start_gossip(&settings, &keys, &allowlist, &metrics).await?;
+    let detector = start_failure_detector(&settings, keys, &allowlist, &metrics)?;
+    let (input_tx, mut inputs) = mpsc::unbounded_channel();
+
+    let mut host = LinuxHost {
         started: Instant::now(),
         kernel: &kernel,
         members: &members,
-        watcher: &watcher,
+        detector: &detector,
         announcer: Arc::new(announcer),
-        living,
-        heard: watcher.verdicts(),
-        known,
-        reporter: Reporter::new(
+        live_members,
+        peer_states: detector.peer_states(),
+        allowlist,
+        reporter: EventRecorder::new(
             client.clone(),
             LBNODEAGENT,
             &settings.node,
             metrics.client.events_dropped.clone(),
         ),
         ready,
-        inputs: sender,
+        inputs: input_tx,
         client,
         settings: Arc::new(settings.clone()),
         peers: watch::Sender::default(),
-        held: watch::Sender::default(),
-        writing: None,
+        announced_vips: watch::Sender::default(),
+        status_write: None,
     };
-    watch_all(&host.client, &settings.namespace, &host.reporter, &host.inputs);
-    host.start_hearing();
-    let mut joining = std::pin::pin!(members.keep_joined(host.peers.subscribe()));
-    let gossip = metrics.gossip.clone();
-    let mut agent = Agent::new(settings, metrics, generation());
-    // Before this node takes part: it could not serve the addresses that it would take.
-    let rules = JobResult::ProxyRules(proxy::rules_in_kernel(host.settings.host).await);
-    agent.take(host.now(), Input::Done(rules));
-    let mut look_round = looking_round();
+
+    start_api_watches(&host.client, &settings.namespace, &host.reporter, &host.inputs);
+    host.spawn_claim_listener();
+    let mut join_loop = std::pin::pin!(members.keep_joined(host.peers.subscribe()));
+
+    let gossip_metrics = metrics.gossip.clone();
+    let mut agent = Agent::new(settings, metrics, process_generation());
+    // Must be known before this node joins elections, or it could take addresses that it cannot serve.
+    let proxy_rules = JobResult::ProxyRules(kube_proxy::has_kernel_rules(host.settings.host).await);
+    agent.handle_input(host.now(), AgentInput::JobDone(proxy_rules));
+
+    let mut inbound_check = inbound_check_ticker();
     loop {
-        let wake = agent.wake_at().map(|at| host.started + at);
-        let mut is_about_all = true;
+        let deadline = agent.next_deadline().map(|at| host.started + at);
+        let mut is_full_sync = true;
         tokio::select! {
             input = inputs.recv() => {
-                agent.take(host.now(), input.context("the agent's inputs ended")?);
-                is_about_all = false;
+                agent.handle_input(host.now(), input.context("the agent's inputs ended")?);
+                is_full_sync = false;
             }
-            Ok(()) = host.living.changed() => {}
-            Ok(()) = host.heard.changed() => {}
+            Ok(()) = host.live_members.changed() => {}
+            Ok(()) = host.peer_states.changed() => {}
             () = kernel.changed() => {}
-            () = watcher.taken_over() => {
+            () = detector.taken_over() => {
                 tracing::info!("another node announced addresses of this node meanwhile: announcing them again");
-                agent.take(host.now(), Input::TakenOver);
-                is_about_all = false;
+                agent.handle_input(host.now(), AgentInput::TakenOver);
+                is_full_sync = false;
             }
-            () = gossip.refused() => {
+            () = gossip_metrics.first_decrypt_failure() => {
                 tracing::warn!("Dropped a gossip packet that does not decrypt; further ones are not logged");
                 continue;
             }
-            _ = look_round.tick() => {
-                if !agent.looks_round(watcher.asked_in(), gossip.received()) { continue }
+            _ = inbound_check.tick() => {
+                if !agent.record_inbound_traffic(detector.probed_families(), gossip_metrics.received_bytes()) { continue }
             }
-            question = questions.next() => {
-                tokio::spawn(answer(question, agent.state(host.now()), watcher.terms()));
+            request = state_requests.next() => {
+                tokio::spawn(respond_with_state(request, agent.state(host.now()), detector.timings()));
                 continue;
             }
-            () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => is_about_all = false,
-            // memberlist has ended by itself: without it nodes would take each other for dead.
-            () = &mut joining => anyhow::bail!("gossip has ended"),
+            () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => is_full_sync = false,
+            // Without memberlist, nodes would consider each other dead.
+            () = &mut join_loop => anyhow::bail!("gossip has ended"),
             () = &mut stop => break,
         }
-        // Inputs that have piled up meanwhile are decided in one go.
+
+        // One step handles all inputs that are queued.
         while let Ok(input) = inputs.try_recv() {
-            agent.take(host.now(), input);
+            agent.handle_input(host.now(), input);
         }
-        is_about_all |= host.living.has_changed().unwrap_or(true) || host.heard.has_changed().unwrap_or(false);
-        agent.turn(&mut host, is_about_all).await?;
+        is_full_sync |=
+            host.live_members.has_changed().unwrap_or(true) || host.peer_states.has_changed().unwrap_or(false);
+        agent.step(&mut host, is_full_sync).await?;
     }
-    agent.leave(&mut host, members.snapshot().len() > 1).await;
-    if let Some(writing) = host.writing {
-        let _ = tokio::time::timeout(LAST_WORD, writing).await;
+
+    agent.shut_down(&mut host, members.snapshot().len() > 1).await;
+    if let Some(status_write) = host.status_write {
+        let _ = tokio::time::timeout(FINAL_STATUS_TIMEOUT, status_write).await;
     }
     members.leave().await;
     Ok(())
 }
 
-/// Answers what this node knows, and how it watches others, which the watch says.
-async fn answer(question: Question, mut state: AgentState, terms: oneshot::Receiver<Vec<Term>>) {
-    let terms = terms.await.unwrap_or_default();
-    let terms: HashMap<(&str, String), &Term> = terms
+/// Answers a request for `/state`, after adding the timings of the failure detector.
+async fn respond_with_state(
+    request: StateRequest,
+    mut state: AgentState,
+    timings: oneshot::Receiver<Vec<TargetTiming>>,
+) {
+    let timings = timings.await.unwrap_or_default();
+    let timings: HashMap<(&str, String), &TargetTiming> = timings
         .iter()
-        .map(|term| ((term.watched.node.as_str(), term.watched.address.to_string()), term))
+        .map(|timing| ((timing.target.node.as_str(), timing.target.address.to_string()), timing))
         .collect();
+
     for watch in &mut state.watches {
-        if let Some(term) = terms.get(&(watch.node.as_str(), watch.address.clone())) {
-            watch.since = Timestamp::now().checked_sub(term.since.elapsed()).ok().map(Time);
-            watch.patience = u32::try_from(term.patience.as_millis()).ok();
+        if let Some(timing) = timings.get(&(watch.node.as_str(), watch.address.clone())) {
+            watch.since = Timestamp::now().checked_sub(timing.since.elapsed()).ok().map(Time);
+            watch.patience = u32::try_from(timing.timeout.as_millis()).ok();
         }
     }
-    question.answer(state);
+
+    request.reply(state);
 }
 
-/// Tells this process from those before it on this node.
-fn generation() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(1, |since| since.as_secs().max(1))
+/// Distinguishes this process from earlier ones on this node.
+fn process_generation() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    since_epoch.map_or(1, |since_epoch| since_epoch.as_secs().max(1))
 }
 
-/// Ticks every [`LOOK_ROUND`], and never sooner after a tick that came late.
-fn looking_round() -> tokio::time::Interval {
-    let mut ticks = tokio::time::interval(LOOK_ROUND);
+/// A late tick delays the following ones.
+fn inbound_check_ticker() -> tokio::time::Interval {
+    let mut ticks = tokio::time::interval(INBOUND_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     ticks
 }
 
 async fn start_gossip(
-    settings: &Settings,
-    keys: &Keys,
-    known: &PeerAllowlist,
-    metrics: &Metrics,
-) -> Result<(Members, watch::Receiver<Living>), MembersError> {
-    Members::start(members::Config {
-        known: known.clone(),
-        refused: metrics.gossip.streams_refused.clone(),
-        ..members::Config::new(&settings.node, settings.host, keys.clone())
+    settings: &AgentSettings,
+    keys: &GossipKeys,
+    allowlist: &PeerAllowlist,
+    metrics: &AgentMetrics,
+) -> Result<(Membership, watch::Receiver<LiveMembers>), GossipError> {
+    Membership::start(members::GossipConfig {
+        allowlist: allowlist.clone(),
+        refused_streams: metrics.gossip.streams_refused.clone(),
+        ..members::GossipConfig::new(&settings.node, settings.host, keys.clone())
     })
     .await
 }
 
-fn start_watching(
-    settings: &Settings,
-    keys: Keys,
-    known: &PeerAllowlist,
-    metrics: &Metrics,
-) -> Result<Watcher, WatcherError> {
-    Watcher::start(&standby::Config {
-        counters: metrics.standby.clone(),
-        known: known.clone(),
-        ..standby::Config::new(&settings.node, keys)
+fn start_failure_detector(
+    settings: &AgentSettings,
+    keys: GossipKeys,
+    allowlist: &PeerAllowlist,
+    metrics: &AgentMetrics,
+) -> Result<DetectorHandle, DetectorError> {
+    DetectorHandle::start(&detector::DetectorConfig {
+        counters: metrics.detector.clone(),
+        allowlist: allowlist.clone(),
+        ..detector::DetectorConfig::new(&settings.node, keys)
     })
 }
 
 /// Starts all watches. The allocator reports unreadable fields of the kinds that it reads too.
-fn watch_all(client: &Client, namespace: &str, reporter: &Reporter, inputs: &mpsc::UnboundedSender<Input>) {
-    let all = Selection::default();
+fn start_api_watches(
+    client: &Client,
+    namespace: &str,
+    reporter: &EventRecorder,
+    inputs: &mpsc::UnboundedSender<AgentInput>,
+) {
+    let everything = WatchSelector::default();
     // First, so that the port filter is ready before the agent adds addresses.
-    let others = Selection::OTHER_SERVICES;
-    daemon::watch(Api::all(client.clone()), others, inputs, Input::OtherService);
-    daemon::watch(Api::all(client.clone()), Selection::LOAD_BALANCERS, inputs, |e| {
-        Input::Seen(Seen::Service(e))
+    let other_services = WatchSelector::OTHER_SERVICES;
+    daemon::spawn_watch(
+        Api::all(client.clone()),
+        other_services,
+        inputs,
+        AgentInput::OtherService,
+    );
+    daemon::spawn_watch(Api::all(client.clone()), WatchSelector::LOAD_BALANCERS, inputs, |e| {
+        AgentInput::Watch(WatchEvent::Service(e))
     });
-    daemon::watch(Api::all(client.clone()), all, inputs, |e| Input::Seen(Seen::Node(e)));
-    let slices = Selection {
-        labels: Some(api_cache::SLICES),
-        ..all
+    daemon::spawn_watch(Api::all(client.clone()), everything, inputs, |e| {
+        AgentInput::Watch(WatchEvent::Node(e))
+    });
+    let slices = WatchSelector {
+        labels: Some(api_cache::SLICE_LABEL_SELECTOR),
+        ..everything
     };
-    daemon::watch_and_report(Api::all(client.clone()), slices, reporter, inputs, |e| {
-        Input::Seen(Seen::Slice(e))
+    daemon::spawn_watch_with_events(Api::all(client.clone()), slices, reporter, inputs, |e| {
+        AgentInput::Watch(WatchEvent::Slice(e))
     });
-    daemon::watch(Api::namespaced(client.clone(), namespace), all, inputs, |e| {
-        Input::Seen(Seen::Group(e))
+    daemon::spawn_watch(Api::namespaced(client.clone(), namespace), everything, inputs, |e| {
+        AgentInput::Watch(WatchEvent::Group(e))
     });
-    daemon::watch(Api::namespaced(client.clone(), namespace), all, inputs, |e| {
-        Input::Seen(Seen::Agent(e))
+    daemon::spawn_watch(Api::namespaced(client.clone(), namespace), everything, inputs, |e| {
+        AgentInput::Watch(WatchEvent::Agent(e))
     });
 }
 
-/// The interfaces on which the kernel answers ARP for the addresses of all others. Of `arp_ignore` the greater value counts, that of the
-/// interface or that of `all` (ip-sysctl). Empty unless kube-proxy is in IPVS mode: nodes can have hundreds of interfaces, and each turn asks.
-fn answering_for_all() -> BTreeSet<String> {
+/// The interfaces on which the kernel answers ARP for the addresses of all other interfaces. The greater `arp_ignore`
+/// applies: that of the interface or that of `all` (ip-sysctl).
+/// Empty unless kube-proxy is in IPVS mode: a node can have hundreds of interfaces, and every full sync calls this.
+fn arp_flux_interfaces() -> BTreeSet<String> {
     if if_nametoindex(IPVS_INTERFACE).is_err() {
         return BTreeSet::new();
     }
+
     let conf = std::path::Path::new("/proc/sys/net/ipv4/conf");
-    let answers = |interface: &str| {
-        let shown = std::fs::read_to_string(conf.join(interface).join("arp_ignore"));
-        shown.is_ok_and(|shown| shown.trim() == "0")
+    let answers_any_address = |interface: &str| {
+        let value = std::fs::read_to_string(conf.join(interface).join("arp_ignore"));
+        value.is_ok_and(|value| value.trim() == "0")
     };
-    if !answers("all") {
+
+    if !answers_any_address("all") {
         return BTreeSet::new();
     }
+
     let interfaces = std::fs::read_dir(conf).into_iter().flatten().flatten();
     let names = interfaces.filter_map(|interface| interface.file_name().into_string().ok());
-    names.filter(|name| answers(name)).collect()
+    names.filter(|name| answers_any_address(name)).collect()
 }
 
 /// The node on which this process runs.
-struct Linux<'a> {
+struct LinuxHost<'a> {
     started: Instant,
-    settings: Arc<Settings>,
+    settings: Arc<AgentSettings>,
     client: Client,
-    kernel: &'a Kernel,
-    members: &'a Members,
-    living: watch::Receiver<Living>,
-    peers: watch::Sender<Peers>,
-    watcher: &'a Watcher,
-    heard: watch::Receiver<standby::Verdicts>,
-    announcer: Arc<Announcer>,
-    held: watch::Sender<Held>,
-    /// Hosts that may speak to this agent.
-    known: PeerAllowlist,
-    reporter: Reporter,
-    ready: Ready,
-    inputs: mpsc::UnboundedSender<Input>,
+    kernel: &'a KernelClient,
+    members: &'a Membership,
+    live_members: watch::Receiver<LiveMembers>,
+    peers: watch::Sender<PeerAddresses>,
+    detector: &'a DetectorHandle,
+    peer_states: watch::Receiver<detector::PeerStates>,
+    announcer: Arc<NeighborAnnouncer>,
+    announced_vips: watch::Sender<AnnouncedVips>,
+    /// Hosts that may contact this agent.
+    allowlist: PeerAllowlist,
+    reporter: EventRecorder,
+    ready: Readiness,
+    inputs: mpsc::UnboundedSender<AgentInput>,
     /// The last write of the LBNode.
-    writing: Option<JoinHandle<()>>,
+    status_write: Option<JoinHandle<()>>,
 }
 
-impl Host for Linux<'_> {
+impl Host for LinuxHost<'_> {
     fn now(&self) -> Now {
         Now::since(self.started)
     }
 
-    fn facts(&mut self) -> Facts {
-        let heard = self.heard.borrow_and_update().clone();
-        let silent = heard.iter().filter(|(_, verdict)| **verdict == Verdict::Silent);
-        let last_signs = silent.filter_map(|(watched, _)| {
-            let last = self.watcher.last_sign(watched)?;
-            Some((watched.clone(), last.saturating_duration_since(self.started)))
+    fn peer_view(&mut self) -> PeerView {
+        let peer_states = self.peer_states.borrow_and_update().clone();
+        let silent = peer_states.iter().filter(|(_, state)| **state == PeerState::Silent);
+        let last_seen = silent.filter_map(|(target, _)| {
+            let seen_at = self.detector.last_seen_at(target)?;
+            Some((target.clone(), seen_at.saturating_duration_since(self.started)))
         });
-        Facts {
-            last_signs: last_signs.collect(),
-            living: self.living.borrow_and_update().clone(),
-            refusal: self.members.refusal(),
-            heard,
-            answering_for_all: answering_for_all(),
+
+        PeerView {
+            last_seen: last_seen.collect(),
+            live_members: self.live_members.borrow_and_update().clone(),
+            join_refusal: self.members.join_refusal(),
+            peer_states,
+            arp_flux_interfaces: arp_flux_interfaces(),
         }
     }
 
-    async fn look(&mut self) -> Result<Snapshot, KernelError> {
+    async fn snapshot(&mut self) -> Result<KernelSnapshot, KernelError> {
         self.kernel.snapshot().await
     }
 
-    fn held(&mut self, vips: &BTreeSet<IpAddr>) -> Vec<Address> {
-        self.kernel.held(vips.iter().copied())
+    fn cached_addresses(&mut self, vips: &BTreeSet<IpAddr>) -> Vec<KernelAddress> {
+        self.kernel.cached_addresses(vips.iter().copied())
     }
 
     async fn ensure_dummy(&mut self, name: &str) -> Result<DummyLink, KernelError> {
         self.kernel.ensure_dummy(name).await
     }
 
-    async fn forward(&mut self, update: TableUpdate) -> SentOn {
-        if !update.families.is_empty() && !netfilter::is_tracking() {
-            return SentOn::NotNow;
+    async fn update_forwarding(&mut self, update: TableUpdate) -> ForwardingOutcome {
+        if !update.families.is_empty() && !netfilter::is_conntrack_active() {
+            return ForwardingOutcome::NoConntrack;
         }
-        let apply = move || forwarding::nft::apply(&update, bypass::nft::masquerade, forwarding::ELEMENT_TIMEOUT);
-        beside(apply).await.map_or_else(SentOn::Refused, |()| SentOn::Done)
+        let apply = move || forwarding::nft::apply(&update, bypass::nft::masquerade_mark, forwarding::ELEMENT_TIMEOUT);
+        run_blocking(apply)
+            .await
+            .map_or_else(ForwardingOutcome::Refused, |()| ForwardingOutcome::Applied)
     }
 
-    async fn filter_ports(&mut self, change: FilterChange) -> io::Result<Fingerprint> {
-        beside(move || port_filter::nft::apply(&change, port_filter::ADDRESS_TIMEOUT)).await
+    async fn update_port_filter(&mut self, change: FilterChange) -> io::Result<TableFingerprint> {
+        run_blocking(move || port_filter::nft::apply(&change, port_filter::VIP_TIMEOUT)).await
     }
 
-    async fn apply(&mut self, changes: Vec<Change>) -> Vec<Applied> {
+    async fn change_addresses(&mut self, changes: Vec<AddressChange>) -> Vec<AppliedChange> {
         self.kernel.apply(&changes).await
     }
 
     async fn expects_restart(&mut self) -> bool {
-        restart::is_expected(&self.client, &self.settings.namespace).await
+        restart::is_restart_expected(&self.client, &self.settings.namespace).await
     }
 
-    async fn act(&mut self, effect: Effect) {
+    async fn execute(&mut self, effect: Effect) {
         match effect {
             Effect::RemoveDummy(name) => {
                 if let Err(error) = self.kernel.remove_dummy(&name).await {
                     tracing::warn!(interface = name, %error, "dummy interface not removed");
                 }
             }
-            Effect::SetHeldVips(change) => self.held.send_modify(|held| change.apply(held)),
+            Effect::UpdateAnnouncedVips(change) => self.announced_vips.send_modify(|announced| change.apply(announced)),
             Effect::Announce {
                 target,
                 repetition,
-                verifies,
+                verify_ownership,
             } => {
-                // Before each round it is verified that this node still holds it there: on that link, which is up, and with that
-                // Ethernet address.
-                let (announcer, held) = (self.announcer.clone(), self.held.subscribe());
+                // Each round first checks that the VIP is still on that link, that the link is up, and that its MAC is
+                // the same.
+                let (announcer, announced) = (self.announcer.clone(), self.announced_vips.subscribe());
                 tokio::spawn(async move {
-                    let holds = || held.borrow().get(&target.ip) == Some(&target);
-                    announcer.repeat(target, repetition, || !verifies || holds()).await;
+                    let is_still_local = || announced.borrow().get(&target.ip) == Some(&target);
+                    announcer
+                        .announce_repeatedly(target, repetition, || !verify_ownership || is_still_local())
+                        .await;
                 });
             }
-            Effect::AnnounceAgain(targets) => {
-                let (announcer, held) = (self.announcer.clone(), self.held.subscribe());
+            Effect::Reannounce(targets) => {
+                let (announcer, announced) = (self.announcer.clone(), self.announced_vips.subscribe());
                 tokio::spawn(async move {
                     for target in targets {
                         // The address may have moved while the link's queue was full.
-                        let holds = held.borrow().get(&target.ip) == Some(&target);
-                        if holds && let Err(error) = announcer.announce(&target).await {
+                        let is_still_local = announced.borrow().get(&target.ip) == Some(&target);
+                        if is_still_local && let Err(error) = announcer.announce(&target).await {
                             tracing::debug!(vip = %target.ip, link = target.link, %error, "repeated announcement not sent");
                         }
                         // Gossip shares the threads with thousands of these.
@@ -365,45 +401,51 @@ impl Host for Linux<'_> {
                     }
                 });
             }
-            Effect::Ask(places, question) => {
+            Effect::ProbeConflicts(addresses, probe) => {
                 let (announcer, inputs) = (self.announcer.clone(), self.inputs.clone());
                 tokio::spawn(async move {
-                    let answer = probe::ask(&announcer, &question).await;
-                    let _ = inputs.send(Input::Asked(places, answer));
+                    let result = conflict_probe::find_foreign_hosts(&announcer, &probe).await;
+                    let _ = inputs.send(AgentInput::ConflictProbeDone(addresses, result));
                 });
             }
-            Effect::ProbeRivals(question) => {
+            Effect::ProbeIsolatedVips(probe) => {
                 let announcer = self.announcer.clone();
-                self.spawn_probe(async move { probe::ask(&announcer, &question).await }, Input::Rivals);
+                self.spawn_probe(
+                    async move { conflict_probe::find_foreign_hosts(&announcer, &probe).await },
+                    AgentInput::IsolationProbeDone,
+                );
             }
             Effect::SolicitRouters(prefixes) => {
-                self.spawn_probe(async move { routers::solicit(&prefixes).await }, Input::Advertised);
+                self.spawn_probe(
+                    async move { routers::solicit_prefixes(&prefixes).await },
+                    AgentInput::PrefixesAdvertised,
+                );
             }
             Effect::SetPeers(peers) => _ = self.peers.send_replace(peers),
-            Effect::SetAllowlist(addresses) => self.known.set(addresses),
+            Effect::SetAllowlist(addresses) => self.allowlist.set(addresses),
             Effect::UpdateMeta(meta) => match self.members.set_meta(&meta).await {
                 Ok(0) => {}
                 Ok(left_out) => tracing::warn!(left_out, "too many subnets for the gossip: the last ones are left out"),
                 Err(error) => tracing::warn!(%error, "metadata not sent to the members"),
             },
-            Effect::Watch(watching) => self.watcher.watch(watching),
-            Effect::SetAlerted(members) => self.watcher.tell(members),
-            Effect::Forget(watched) => self.watcher.forget(watched),
-            Effect::EmitEvent(object, notice) => self.reporter.tell_of(*object, &notice),
-            Effect::Ready(ready) => self.ready.set(ready),
-            Effect::Start(job) => self.start(job),
-            Effect::Pause(pause) => tokio::time::sleep(pause).await,
+            Effect::SetProbeTargets(assignment) => self.detector.set_targets(assignment),
+            Effect::SetAlertRecipients(members) => self.detector.set_alert_recipients(members),
+            Effect::ResetPeerState(target) => self.detector.reset_target(target),
+            Effect::EmitEvent(object, notice) => self.reporter.emit_event_for_ref(*object, &notice),
+            Effect::SetReady(ready) => self.ready.set(ready),
+            Effect::StartJob(job) => self.spawn_job(job),
+            Effect::Sleep(pause) => tokio::time::sleep(pause).await,
         }
     }
 }
 
-impl Linux<'_> {
-    /// Starts to hear which hosts claim addresses that this node announces.
-    fn start_hearing(&self) {
-        let (held, inputs) = (self.held.subscribe(), self.inputs.clone());
-        let report = move |place, mac| _ = inputs.send(Input::Claimed(place, mac));
+impl LinuxHost<'_> {
+    /// Detects hosts that claim addresses which this node announces.
+    fn spawn_claim_listener(&self) {
+        let (announced, inputs) = (self.announced_vips.subscribe(), self.inputs.clone());
+        let report = move |address, mac| _ = inputs.send(AgentInput::AddressClaimed(address, mac));
         tokio::spawn(async move {
-            let Err(error) = contest::keep_hearing(held, report).await;
+            let Err(error) = claims::watch_claims(announced, report).await;
             tracing::error!(%error, "cannot detect whether other hosts claim addresses of Services");
         });
     }
@@ -412,68 +454,72 @@ impl Linux<'_> {
     fn spawn_probe<T: Default + 'static>(
         &self,
         probe: impl Future<Output = io::Result<T>> + Send + 'static,
-        wrap: fn(T) -> Input,
+        to_input: fn(T) -> AgentInput,
     ) {
         let inputs = self.inputs.clone();
         tokio::spawn(async move {
-            let answer = probe
+            let result = probe
                 .await
                 .inspect_err(|error| tracing::warn!(%error, "cannot probe the segment"));
-            let _ = inputs.send(wrap(answer.unwrap_or_default()));
+            let _ = inputs.send(to_input(result.unwrap_or_default()));
         });
     }
 
-    /// Runs a job in a task of its own.
-    fn start(&mut self, job: Job) {
+    fn spawn_job(&mut self, job: Job) {
         let (client, settings, inputs) = (self.client.clone(), self.settings.clone(), self.inputs.clone());
         let announcer = self.announcer.clone();
         let is_write = matches!(job, Job::WriteLbNode(..));
-        // The last status of an agent that leaves must not overtake the one before it.
-        let before = self.writing.take_if(|_| is_write);
+        // The final status of a stopping agent must not overtake the previous one.
+        let previous_write = self.status_write.take_if(|_| is_write);
+
         let task = tokio::spawn(async move {
-            if let Some(before) = before {
-                let _ = before.await;
+            if let Some(previous_write) = previous_write {
+                let _ = previous_write.await;
             }
-            let _ = inputs.send(Input::Done(work(job, &client, &settings, &announcer).await));
+            let _ = inputs.send(AgentInput::JobDone(run_job(job, &client, &settings, &announcer).await));
         });
         if is_write {
-            self.writing = Some(task);
+            self.status_write = Some(task);
         }
     }
 }
 
-/// Does a job.
-async fn work(job: Job, client: &Client, settings: &Settings, announcer: &Announcer) -> JobResult {
+async fn run_job(job: Job, client: &Client, settings: &AgentSettings, announcer: &NeighborAnnouncer) -> JobResult {
     match job {
         Job::WriteLbNode(owner, status) => {
-            JobResult::LbNode(lbnode::write(client, &settings.namespace, &settings.node, owner, &status).await)
+            JobResult::LbNode(lbnode::write_status(client, &settings.namespace, &settings.node, owner, &status).await)
         }
         Job::ProbeSuspect(name, suspect) => {
-            JobResult::Suspect(name, suspect, bypass::jobs::answers_at(suspect.address).await)
+            JobResult::Suspect(name, suspect, bypass::jobs::probe_host(suspect.address).await)
         }
-        Job::Bypass(change) => JobResult::Bypass(beside(|| change.apply()).await),
+        Job::UpdateBypass(change) => JobResult::Bypass(run_blocking(|| change.apply()).await),
         Job::CheckForwarding(probes) => JobResult::Forwarding(check_forwarding(announcer, &probes).await),
         Job::CheckPortFilter(expected) => {
-            let found = beside(port_filter::nft::read_fingerprint).await;
-            JobResult::PortFilter(found.is_ok_and(|found| found != expected).then_some(expected))
+            let actual = run_blocking(port_filter::nft::read_fingerprint).await;
+            JobResult::PortFilter(actual.is_ok_and(|actual| actual != expected).then_some(expected))
         }
-        Job::ProbeApiServer => JobResult::ApiServer(isolation::ask_api_server(client).await),
-        Job::ProbeProxy(port) => JobResult::Proxy(proxy::ask(port).await),
-        Job::ReadProxyRules => JobResult::ProxyRules(proxy::rules_in_kernel(settings.host).await),
-        Job::ReadRoutes(daemon, vips) => JobResult::Routes(DaemonState::read(&daemon, &vips).await),
+        Job::ProbeApiServer => JobResult::ApiServer(isolation::probe_api_server(client).await),
+        Job::ProbeProxy(port) => JobResult::Proxy(kube_proxy::probe_health(port).await),
+        Job::ReadProxyRules => JobResult::ProxyRules(kube_proxy::has_kernel_rules(settings.host).await),
+        Job::ReadRoutes(daemon, vips) => JobResult::Routes(DaemonSnapshot::read(&daemon, &vips).await),
     }
 }
 
-async fn check_forwarding(announcer: &Announcer, probes: &[Probe]) -> Check {
-    let probes = forwarding::probe::run(announcer, probes).await.unwrap_or_else(|error| {
-        tracing::debug!(%error, "forwarding was not probed");
-        Vec::new()
-    });
-    let tables = forwarding::nft::read();
-    Check { tables, probes }
+async fn check_forwarding(announcer: &NeighborAnnouncer, probes: &[HopProbe]) -> ForwardingCheck {
+    let probes = forwarding::probe::run_probes(announcer, probes)
+        .await
+        .unwrap_or_else(|error| {
+            tracing::debug!(%error, "forwarding was not probed");
+            Vec::new()
+        });
+    let tables = forwarding::nft::read_all_counters();
+    ForwardingCheck {
+        counters: tables,
+        probes,
+    }
 }
 
 /// Runs blocking work on a thread of its own, so that gossip goes on.
-async fn beside<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await?
 }

@@ -1,31 +1,31 @@
-//! The due time of work that runs beside the turns of the agent.
+//! Scheduling of work that runs in the background, between the steps of the agent.
 
 use std::time::Duration;
 
 /// Starts a job when it is due, and never twice at a time. Time is a parameter.
 #[derive(Debug, Default)]
-pub struct Timer {
+pub struct JobTimer {
     is_running: bool,
     not_before: Duration,
-    due: Option<Duration>,
+    deadline: Option<Duration>,
 }
 
-impl Timer {
-    /// Whether to start the job now. It is wanted from the time `wanted` on, or not at all.
-    pub fn start(&mut self, now: Duration, wanted: Option<Duration>) -> bool {
-        self.due = wanted.filter(|_| !self.is_running).map(|at| at.max(self.not_before));
-        let starts = self.due.take_if(|due| *due <= now).is_some();
-        self.is_running |= starts;
-        starts
+impl JobTimer {
+    /// Returns whether to start the job now. It is wanted from `wanted_at` on, or not at all.
+    pub fn try_start(&mut self, now: Duration, wanted_at: Option<Duration>) -> bool {
+        self.deadline = wanted_at.filter(|_| !self.is_running).map(|at| at.max(self.not_before));
+        let is_due = self.deadline.take_if(|deadline| *deadline <= now).is_some();
+        self.is_running |= is_due;
+        is_due
     }
 
-    /// Notes that the job has ended, and must not start again before this time.
-    pub const fn done(&mut self, not_before: Duration) {
+    /// Records that the job has ended, and must not start again before this time.
+    pub const fn finish(&mut self, not_before: Duration) {
         (self.is_running, self.not_before) = (false, not_before);
     }
 
-    /// When to call [`Self::start`] again.
-    pub const fn due(&self) -> Option<Duration> {
-        self.due
+    /// When to call [`Self::try_start`] again.
+    pub const fn next_deadline(&self) -> Option<Duration> {
+        self.deadline
     }
 }

@@ -1,8 +1,8 @@
 //! VIPs on this node: addresses in the kernel, and announcements to the neighbours.
 
-pub mod contest;
+pub mod claims;
+pub mod conflict_probe;
 pub mod kernel;
 pub mod neighbor;
-pub mod probe;
-pub mod refresh;
+pub mod reannounce;
 pub mod routers;

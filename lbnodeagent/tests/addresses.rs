@@ -1,5 +1,4 @@
-//! Addresses against the real kernel: whose they are, in which order they stand, how long they last, and what the node
-//! sends from.
+//! Addresses in the real kernel: their marks, order and lifetimes, and the node's source address.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 
@@ -9,51 +8,56 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use common::{Tap, add, in_namespace, ip, ip_addresses, veth_pair};
+use common::{FrameCapture, add_vip, create_veth_pair, in_namespace, ip, ip_addresses};
 use decisions::placement::config::NodeConfig;
-use decisions::placement::plan::offered;
+use decisions::placement::plan::subnets_by_interface;
 use lbnodeagent::vips::kernel::{
-    Address, Change, Kernel, Lifetime, Mark, Snapshot, VipAddress, difference, refresh_in,
+    AddressChange, AddressLifetime, AddressMark, KernelAddress, KernelClient, KernelSnapshot, VipAddress,
+    diff_addresses, next_refresh_in,
 };
 use serde_json::json;
 
-const OWN_V4: &str = "10.31.0.1";
-const OWN_V6: &str = "2001:db8::1";
+const NODE_V4: &str = "10.31.0.1";
+const NODE_V6: &str = "2001:db8::1";
 
 fn addr(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-async fn index(kernel: &Kernel, name: &str) -> u32 {
-    kernel.snapshot().await.unwrap().link_named(name).unwrap().index
+async fn link_index(kernel: &KernelClient, name: &str) -> u32 {
+    kernel.snapshot().await.unwrap().link_by_name(name).unwrap().index
 }
 
-/// Brings the kernel to what is desired, in one go: nothing is left to change.
-async fn reconcile(kernel: &Kernel, desired: &BTreeSet<VipAddress>, claim: impl Fn(&Address) -> bool) -> Vec<Change> {
+/// Applies the difference to the desired addresses, and checks that none remains.
+async fn reconcile(
+    kernel: &KernelClient,
+    desired: &BTreeSet<VipAddress>,
+    should_adopt: impl Fn(&KernelAddress) -> bool,
+) -> Vec<AddressChange> {
     let mut snapshot = kernel.snapshot().await.unwrap();
-    snapshot.claim(claim);
-    let changes = difference(desired, &snapshot);
+    snapshot.adopt(should_adopt);
+    let changes = diff_addresses(desired, &snapshot);
     for applied in kernel.apply(&changes).await {
         applied.result.unwrap();
     }
-    assert_eq!(difference(desired, &kernel.snapshot().await.unwrap()), []);
+    assert_eq!(diff_addresses(desired, &kernel.snapshot().await.unwrap()), []);
     changes
 }
 
-fn nobody(_: &Address) -> bool {
+fn adopt_none(_: &KernelAddress) -> bool {
     false
 }
 
 /// Addresses of eth0 in the kernel's order, without link-local ones.
-fn on_eth0() -> Vec<String> {
-    let shown = ip_addresses("eth0").into_iter();
-    shown
+fn eth0_addresses() -> Vec<String> {
+    let infos = ip_addresses("eth0").into_iter();
+    infos
         .filter(|info| info["scope"] == "global")
         .map(|info| info["local"].as_str().unwrap().to_owned())
         .collect()
 }
 
-fn vips(link: u32) -> BTreeSet<VipAddress> {
+fn local_vips(link: u32) -> BTreeSet<VipAddress> {
     [
         ("10.31.0.64", 16),
         ("10.31.0.65", 16),
@@ -65,22 +69,22 @@ fn vips(link: u32) -> BTreeSet<VipAddress> {
 }
 
 #[test]
-fn where_the_kernel_keeps_no_protocol_the_metric_marks_what_is_ours() {
+fn metric_marks_addresses_on_old_kernels() {
     in_namespace(async || {
-        veth_pair();
+        create_veth_pair();
         let routes = ip("-6 route show dev eth0");
-        let kernel = Kernel::connect_marking(Mark::Metric).unwrap();
-        let eth0 = index(&kernel, "eth0").await;
+        let kernel = KernelClient::connect_with_mark(AddressMark::Metric).unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap().index;
-        let mut desired = vips(eth0);
+        let mut desired = local_vips(eth0);
         desired.insert(VipAddress::routed(dummy, addr("10.190.0.5"), 24));
         desired.insert(VipAddress::routed(dummy, addr("fd00:9::5"), 64));
-        assert_eq!(reconcile(&kernel, &desired, nobody).await.len(), 6);
+        assert_eq!(reconcile(&kernel, &desired, adopt_none).await.len(), 6);
 
         let snapshot = kernel.snapshot().await.unwrap();
-        let ours: Vec<&Address> = snapshot.ours().collect();
-        assert_eq!(ours.len(), 6);
-        assert!(ours.iter().all(|address| address.protocol.is_none()));
+        let managed: Vec<&KernelAddress> = snapshot.managed_addresses().collect();
+        assert_eq!(managed.len(), 6);
+        assert!(managed.iter().all(|address| address.protocol.is_none()));
         assert!(
             ip("route show dev kube-lb0").contains("10.190.0.0/24"),
             "routed VIPs have their route"
@@ -91,85 +95,92 @@ fn where_the_kernel_keeps_no_protocol_the_metric_marks_what_is_ours() {
             "those on the node's own interface add none"
         );
 
-        // Another process, with the other mark, knows them too; what is foreign stays.
-        let kernel = Kernel::connect_marking(Mark::Protocol).unwrap();
-        assert_eq!(reconcile(&kernel, &BTreeSet::new(), nobody).await.len(), 6);
-        assert_eq!(on_eth0(), [OWN_V4, OWN_V6]);
+        // A process with the other mark recognises them too. Foreign addresses stay.
+        let kernel = KernelClient::connect_with_mark(AddressMark::Protocol).unwrap();
+        assert_eq!(reconcile(&kernel, &BTreeSet::new(), adopt_none).await.len(), 6);
+        assert_eq!(eth0_addresses(), [NODE_V4, NODE_V6]);
     });
 }
 
 #[test]
-fn what_another_load_balancer_left_is_marked_or_removed_without_a_gap() {
+fn leftovers_are_adopted_or_removed() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+
         // As PureLB has them: permanent, without flags, with the interface's mask.
         for text in ["10.31.0.64/16", "10.31.0.99/16", "2001:db8::64/64", "2001:db8::99/64"] {
             ip(&format!("address add {text} dev eth0 nodad"));
         }
-        let desired: BTreeSet<VipAddress> = vips(eth0)
+        let desired: BTreeSet<VipAddress> = local_vips(eth0)
             .into_iter()
             .filter(|vip| ["10.31.0.64", "2001:db8::64"].contains(&&*vip.ip.to_string()))
             .collect();
-        let is_left = |address: &Address| {
+        let is_leftover = |address: &KernelAddress| {
             !["10.31.0.1", "2001:db8::1"].contains(&&*address.ip.to_string())
                 && address.link == eth0
                 && !address.ip.to_string().starts_with("fe80")
         };
-        let changes = reconcile(&kernel, &desired, is_left).await;
+
+        let changes = reconcile(&kernel, &desired, is_leftover).await;
         let refreshed = changes
             .iter()
-            .any(|change| matches!(change, Change::Refresh(vip) if vip.ip.is_ipv4()));
+            .any(|change| matches!(change, AddressChange::Refresh(vip) if vip.ip.is_ipv4()));
         assert!(refreshed, "marked in place: {changes:?}");
+
         let snapshot = kernel.snapshot().await.unwrap();
-        let ours: BTreeSet<IpAddr> = snapshot.ours().map(|address| address.ip).collect();
-        assert_eq!(ours, [addr("10.31.0.64"), addr("2001:db8::64")].into());
-        let mut left = on_eth0();
-        left.sort();
-        assert_eq!(left, [OWN_V4, "10.31.0.64", OWN_V6, "2001:db8::64"]);
+        let managed: BTreeSet<IpAddr> = snapshot.managed_addresses().map(|address| address.ip).collect();
+        assert_eq!(managed, [addr("10.31.0.64"), addr("2001:db8::64")].into());
+        let mut remaining = eth0_addresses();
+        remaining.sort();
+        assert_eq!(remaining, [NODE_V4, "10.31.0.64", NODE_V6, "2001:db8::64"]);
     });
 }
 
 #[test]
-fn the_nodes_own_address_is_first_again_after_it_was_taken_off_and_put_on() {
+fn readded_node_address_becomes_primary() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
-        let desired = vips(eth0);
-        reconcile(&kernel, &desired, nobody).await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+        let desired = local_vips(eth0);
+        reconcile(&kernel, &desired, adopt_none).await;
+
         std::fs::write("/proc/sys/net/ipv4/conf/eth0/promote_secondaries", "1").unwrap();
         ip("address del 10.31.0.1/16 dev eth0");
         ip("address add 10.31.0.1/16 dev eth0");
-        assert_eq!(on_eth0()[0], "10.31.0.64", "a VIP is primary now");
+        assert_eq!(eth0_addresses()[0], "10.31.0.64", "a VIP is primary now");
         assert_eq!(
-            sources(&kernel).await[0],
+            source_addresses(&kernel).await[0],
             addr("10.31.0.64"),
             "and the node sends from it"
         );
 
-        let changes = reconcile(&kernel, &desired, nobody).await;
+        let changes = reconcile(&kernel, &desired, adopt_none).await;
         assert_eq!(changes.len(), 3, "{changes:?}");
-        assert_eq!(on_eth0()[0], OWN_V4);
-        assert_eq!(sources(&kernel).await, [addr(OWN_V4), addr(OWN_V6)]);
+        assert_eq!(eth0_addresses()[0], NODE_V4);
+        assert_eq!(source_addresses(&kernel).await, [addr(NODE_V4), addr(NODE_V6)]);
     });
 }
 
 #[test]
-fn a_port_of_a_bridge_holds_no_vips_and_the_bridge_does() {
+fn bridge_gets_vips_instead_of_its_port() {
     in_namespace(async || {
-        veth_pair();
+        create_veth_pair();
         ip("link add br0 type bridge");
         ip("link set br0 up");
         ip("link set eth0 master br0");
         ip("address add 10.31.0.7/16 dev br0");
-        let kernel = Kernel::connect().unwrap();
+
+        let kernel = KernelClient::connect().unwrap();
         let snapshot = kernel.snapshot().await.unwrap();
-        let is_port = |name| snapshot.is_port(snapshot.link_named(name).unwrap());
+        let is_port = |name| snapshot.is_enslaved(snapshot.link_by_name(name).unwrap());
         assert_eq!(["eth0", "br0", "far0"].map(is_port), [true, false, false]);
-        let config = NodeConfig::read(&serde_json::from_value(json!({"localInterface": "eth0|br0"})).unwrap()).unwrap();
-        let subnets: Vec<String> = offered(&snapshot, &config)
+
+        let config =
+            NodeConfig::from_spec(&serde_json::from_value(json!({"localInterface": "eth0|br0"})).unwrap()).unwrap();
+        let subnets: Vec<String> = subnets_by_interface(&snapshot, &config)
             .into_values()
             .flatten()
             .map(|subnet| subnet.to_string())
@@ -183,58 +194,65 @@ fn a_port_of_a_bridge_holds_no_vips_and_the_bridge_does() {
 }
 
 #[test]
-fn a_second_address_of_the_node_disturbs_nothing() {
+fn extra_node_address_causes_no_change() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
-        reconcile(&kernel, &vips(eth0), nobody).await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+        reconcile(&kernel, &local_vips(eth0), adopt_none).await;
         ip("address add 10.31.0.2/16 dev eth0");
         ip("address add 10.31.0.3/24 dev eth0");
-        assert_eq!(reconcile(&kernel, &vips(eth0), nobody).await, []);
+        assert_eq!(reconcile(&kernel, &local_vips(eth0), adopt_none).await, []);
     });
 }
 
 #[test]
-fn a_vip_that_is_primary_goes_without_taking_the_nodes_own_address_along() {
+fn removing_primary_vip_keeps_node_address() {
     in_namespace(async || {
-        veth_pair();
+        create_veth_pair();
         // The kernel's default, and the dangerous one.
         std::fs::write("/proc/sys/net/ipv4/conf/eth0/promote_secondaries", "0").unwrap();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+
         ip("address del 10.31.0.1/16 dev eth0");
         let vip = VipAddress::local(eth0, addr("10.31.0.64"), 16);
-        add(&kernel, &vip).await.unwrap();
+        add_vip(&kernel, &vip).await.unwrap();
         ip("address add 10.31.0.1/16 dev eth0");
-        reconcile(&kernel, &BTreeSet::new(), nobody).await;
-        assert_eq!(on_eth0(), [OWN_V4, OWN_V6]);
+
+        reconcile(&kernel, &BTreeSet::new(), adopt_none).await;
+        assert_eq!(eth0_addresses(), [NODE_V4, NODE_V6]);
     });
 }
 
 #[test]
-fn a_lifetime_is_refreshed_when_half_of_it_is_over_and_changed_in_place() {
+fn lifetime_is_refreshed_in_place_at_half() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
-        let lasting = |seconds: u32| -> BTreeSet<VipAddress> {
-            vips(eth0)
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+        let with_lifetime = |seconds: u32| -> BTreeSet<VipAddress> {
+            local_vips(eth0)
                 .into_iter()
                 .map(|vip| VipAddress {
-                    valid: Lifetime::Seconds(seconds),
-                    preferred: Lifetime::Seconds(seconds),
+                    valid: AddressLifetime::Seconds(seconds),
+                    preferred: AddressLifetime::Seconds(seconds),
                     ..vip
                 })
                 .collect()
         };
-        reconcile(&kernel, &vips(eth0), nobody).await;
-        let snapshot = kernel.snapshot().await.unwrap();
-        assert_eq!(refresh_in(&vips(eth0), &snapshot), None, "they stay until removed");
 
-        let changes = reconcile(&kernel, &lasting(300), nobody).await;
+        reconcile(&kernel, &local_vips(eth0), adopt_none).await;
+        let snapshot = kernel.snapshot().await.unwrap();
+        assert_eq!(
+            next_refresh_in(&local_vips(eth0), &snapshot),
+            None,
+            "they stay until removed"
+        );
+
+        let changes = reconcile(&kernel, &with_lifetime(300), adopt_none).await;
         assert!(
-            changes.iter().all(|change| matches!(change, Change::Refresh(_))),
+            changes.iter().all(|change| matches!(change, AddressChange::Refresh(_))),
             "{changes:?}"
         );
         for info in ip_addresses("eth0") {
@@ -242,43 +260,46 @@ fn a_lifetime_is_refreshed_when_half_of_it_is_over_and_changed_in_place() {
                 info["local"].as_str().unwrap(),
                 info["valid_life_time"].as_u64().unwrap(),
             );
-            let is_vip = vips(eth0).iter().any(|vip| vip.ip == addr(local));
+            let is_vip = local_vips(eth0).iter().any(|vip| vip.ip == addr(local));
             assert_eq!(is_vip, valid <= 300, "{info}");
             if is_vip {
                 assert_eq!(info["preferred_life_time"] == 0, local.contains(':'), "{info}");
             }
         }
+
         let snapshot = kernel.snapshot().await.unwrap();
-        let wait = refresh_in(&lasting(300), &snapshot).unwrap();
+        let wait = next_refresh_in(&with_lifetime(300), &snapshot).unwrap();
         assert!(
             (Duration::from_secs(100)..=Duration::from_secs(152)).contains(&wait),
             "{wait:?}"
         );
-        // More than half is over for whoever wants 700 s.
-        assert_eq!(difference(&lasting(700), &snapshot).len(), 4);
-        assert_eq!(difference(&lasting(500), &snapshot).len(), 0);
-        reconcile(&kernel, &lasting(700), nobody).await;
-        reconcile(&kernel, &vips(eth0), nobody).await;
+
+        // For a desired lifetime of 700 s, more than half is over.
+        assert_eq!(diff_addresses(&with_lifetime(700), &snapshot).len(), 4);
+        assert_eq!(diff_addresses(&with_lifetime(500), &snapshot).len(), 0);
+        reconcile(&kernel, &with_lifetime(700), adopt_none).await;
+        reconcile(&kernel, &local_vips(eth0), adopt_none).await;
         assert!(
             kernel
                 .snapshot()
                 .await
                 .unwrap()
-                .ours()
+                .managed_addresses()
                 .all(|address| address.expires_in.is_none())
         );
     });
 }
 
 #[test]
-fn a_vip_is_never_the_source_of_the_nodes_own_traffic() {
+fn vip_is_never_a_source_address() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap().index;
-        let mut desired = vips(eth0);
-        // Closer to what is sent to than the node's own addresses are (RFC 6724 rule 8).
+
+        let mut desired = local_vips(eth0);
+        // Closer to the destination than the node's own addresses (RFC 6724 rule 8).
         for text in ["2001:db8::2:1", "2001:db8:ffff::2"] {
             desired.insert(VipAddress::routed(dummy, addr(text), 128));
         }
@@ -286,33 +307,34 @@ fn a_vip_is_never_the_source_of_the_nodes_own_traffic() {
         for text in ["10.31.0.3", "198.51.100.1"] {
             desired.insert(VipAddress::routed(dummy, addr(text), 32));
         }
-        reconcile(&kernel, &desired, nobody).await;
-        assert_eq!(sources(&kernel).await, [addr(OWN_V4), addr(OWN_V6)]);
+
+        reconcile(&kernel, &desired, adopt_none).await;
+        assert_eq!(source_addresses(&kernel).await, [addr(NODE_V4), addr(NODE_V6)]);
 
         // A node whose own address is on no interface to the outside, as with BGP to the host.
         ip("address del 2001:db8::1/64 dev eth0");
         ip("address add 2001:db8::1/128 dev lo");
         ip("-6 route add 2001:db8::/64 dev eth0");
-        assert_eq!(sources(&kernel).await[1], addr(OWN_V6));
+        assert_eq!(source_addresses(&kernel).await[1], addr(NODE_V6));
     });
 }
 
 /// The addresses from which packets to a neighbour leave eth0, IPv4 and IPv6, as seen at the other end of the wire.
-async fn sources(kernel: &Kernel) -> [IpAddr; 2] {
-    let snapshot: Snapshot = kernel.snapshot().await.unwrap();
-    let far0 = snapshot.link_named("far0").unwrap();
+async fn source_addresses(kernel: &KernelClient) -> [IpAddr; 2] {
+    let snapshot: KernelSnapshot = kernel.snapshot().await.unwrap();
+    let far0 = snapshot.link_by_name("far0").unwrap();
     let mac = far0.mac.unwrap().map(|byte| format!("{byte:02x}")).join(":");
-    let tap = Tap::open();
-    for neighbour in ["10.31.0.2", "2001:db8::2"] {
-        ip(&format!(
-            "neigh replace {neighbour} lladdr {mac} dev eth0 nud permanent"
-        ));
-        let any = if neighbour.contains(':') { "[::]:0" } else { "0.0.0.0:0" };
+
+    let tap = FrameCapture::open();
+    for neighbor in ["10.31.0.2", "2001:db8::2"] {
+        ip(&format!("neigh replace {neighbor} lladdr {mac} dev eth0 nud permanent"));
+        let any = if neighbor.contains(':') { "[::]:0" } else { "0.0.0.0:0" };
         UdpSocket::bind(any)
             .unwrap()
-            .send_to(b"hello", (addr(neighbour), 9))
+            .send_to(b"hello", (addr(neighbor), 9))
             .unwrap();
     }
+
     let frames = tap.frames(far0.index, |frame| {
         (frame[12..14] == [8, 0] && frame[23] == 17) || (frame[12..14] == [0x86, 0xdd] && frame[20] == 17)
     });

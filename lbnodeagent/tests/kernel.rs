@@ -9,25 +9,26 @@ use std::net::IpAddr;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::{add, in_namespace, ip, ip_addresses, veth_pair};
+use common::{add_vip, create_veth_pair, in_namespace, ip, ip_addresses};
 use crds::Family;
 use lbnodeagent::vips::kernel::{
-    ADDRESS_PROTOCOL, Added, Change, DummyKind, Kernel, Lifetime, Snapshot, VipAddress, difference,
+    ADDRESS_PROTOCOL, AddOutcome, AddressChange, AddressLifetime, DummyKind, KernelClient, KernelSnapshot, VipAddress,
+    diff_addresses,
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-const SOON: Duration = Duration::from_secs(2);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Removes an address with each mask that the kernel lists.
-async fn remove(kernel: &Kernel, link: u32, ip: IpAddr) {
+async fn remove_address(kernel: &KernelClient, link: u32, ip: IpAddr) {
     let listed = kernel.snapshot().await.unwrap();
     let masks = listed
         .addresses_on(link)
         .filter(|address| address.ip == ip)
         .map(|address| address.prefix_len);
     let changes: Vec<_> = masks
-        .map(|prefix_len| Change::Remove { link, ip, prefix_len })
+        .map(|prefix_len| AddressChange::Remove { link, ip, prefix_len })
         .collect();
     for applied in kernel.apply(&changes).await {
         applied.result.unwrap();
@@ -38,19 +39,19 @@ fn addr(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-async fn index(kernel: &Kernel, name: &str) -> u32 {
-    kernel.snapshot().await.unwrap().link_named(name).unwrap().index
+async fn link_index(kernel: &KernelClient, name: &str) -> u32 {
+    kernel.snapshot().await.unwrap().link_by_name(name).unwrap().index
 }
 
-fn shown(link: &str, local: &str) -> Vec<Value> {
+fn address_infos(link: &str, local: &str) -> Vec<Value> {
     ip_addresses(link)
         .into_iter()
         .filter(|info| info["local"] == local)
         .collect()
 }
 
-/// The one place in a snapshot that holds an address.
-fn held(snapshot: &Snapshot, text: &str) -> lbnodeagent::vips::kernel::Address {
+/// The entry of an address, which must exist exactly once.
+fn find_address(snapshot: &KernelSnapshot, text: &str) -> lbnodeagent::vips::kernel::KernelAddress {
     let mut found = snapshot.addresses.iter().filter(|address| address.ip == addr(text));
     let address = *found.next().unwrap();
     assert!(found.next().is_none(), "{text} is there twice");
@@ -58,17 +59,17 @@ fn held(snapshot: &Snapshot, text: &str) -> lbnodeagent::vips::kernel::Address {
 }
 
 #[test]
-fn a_local_ipv4_vip_has_the_mask_and_broadcast_of_its_subnet_and_is_secondary() {
+fn local_ipv4_vip_is_secondary_in_its_subnet() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
-        let added = add(&kernel, &VipAddress::local(eth0, addr("10.31.188.64"), 16))
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+        let added = add_vip(&kernel, &VipAddress::local(eth0, addr("10.31.188.64"), 16))
             .await
             .unwrap();
-        assert_eq!(added, Added::New);
+        assert_eq!(added, AddOutcome::New);
 
-        let info = shown("eth0", "10.31.188.64").remove(0);
+        let info = address_infos("eth0", "10.31.188.64").remove(0);
         assert_eq!(info["prefixlen"], 16);
         assert_eq!(info["broadcast"], "10.31.255.255");
         assert_eq!(info["scope"], "global");
@@ -76,25 +77,25 @@ fn a_local_ipv4_vip_has_the_mask_and_broadcast_of_its_subnet_and_is_secondary() 
         assert_eq!(info["label"], "eth0");
         assert_eq!(info["valid_life_time"], u32::MAX);
 
-        let address = held(&kernel.snapshot().await.unwrap(), "10.31.188.64");
+        let address = find_address(&kernel.snapshot().await.unwrap(), "10.31.188.64");
         assert_eq!(address.protocol, Some(ADDRESS_PROTOCOL));
-        assert!(address.is_ours && address.is_secondary);
+        assert!(address.is_managed && address.is_secondary);
     });
 }
 
 #[test]
-fn a_routed_vip_of_one_address_has_no_broadcast() {
+fn routed_host_vip_has_no_broadcast() {
     in_namespace(async || {
-        let kernel = Kernel::connect().unwrap();
+        let kernel = KernelClient::connect().unwrap();
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap();
-        add(&kernel, &VipAddress::routed(dummy.index, addr("10.189.0.0"), 32))
+        add_vip(&kernel, &VipAddress::routed(dummy.index, addr("10.189.0.0"), 32))
             .await
             .unwrap();
-        add(&kernel, &VipAddress::routed(dummy.index, addr("10.190.0.5"), 24))
+        add_vip(&kernel, &VipAddress::routed(dummy.index, addr("10.190.0.5"), 24))
             .await
             .unwrap();
 
-        let info = shown("kube-lb0", "10.189.0.0").remove(0);
+        let info = address_infos("kube-lb0", "10.189.0.0").remove(0);
         assert_eq!((&info["prefixlen"], &info["scope"]), (&json!(32), &json!("global")));
         assert_eq!(info.get("broadcast"), None);
         assert!(
@@ -105,16 +106,16 @@ fn a_routed_vip_of_one_address_has_no_broadcast() {
 }
 
 #[test]
-fn a_local_ipv6_vip_is_deprecated_permanent_and_skips_duplicate_address_detection() {
+fn local_ipv6_vip_is_deprecated_and_skips_dad() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
-        add(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 64))
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+        add_vip(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 64))
             .await
             .unwrap();
 
-        let info = shown("eth0", "2001:db8::64").remove(0);
+        let info = address_infos("eth0", "2001:db8::64").remove(0);
         assert_eq!(info["deprecated"], true);
         assert_eq!(info["nodad"], true);
         assert_eq!(info.get("tentative"), None);
@@ -124,33 +125,36 @@ fn a_local_ipv6_vip_is_deprecated_permanent_and_skips_duplicate_address_detectio
             ip("route get 2001:db8::99").contains("src 2001:db8::1 "),
             "the node's own address stays the source"
         );
-        assert!(held(&kernel.snapshot().await.unwrap(), "2001:db8::64").is_ours);
+        assert!(find_address(&kernel.snapshot().await.unwrap(), "2001:db8::64").is_managed);
     });
 }
 
 #[test]
-fn an_address_that_is_there_already_is_no_error_and_a_foreign_one_stays_foreign() {
+fn existing_address_is_present_or_foreign() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+
         for (ip_text, prefix) in [("10.31.0.64", 16), ("2001:db8::64", 64)] {
             let vip = VipAddress::local(eth0, addr(ip_text), prefix);
-            assert_eq!(add(&kernel, &vip).await.unwrap(), Added::New);
-            assert_eq!(add(&kernel, &vip).await.unwrap(), Added::Present);
+            assert_eq!(add_vip(&kernel, &vip).await.unwrap(), AddOutcome::New);
+            assert_eq!(add_vip(&kernel, &vip).await.unwrap(), AddOutcome::Present);
         }
+
         for (ip_text, prefix) in [("10.31.0.1", 16), ("2001:db8::1", 64)] {
             let vip = VipAddress::local(eth0, addr(ip_text), prefix);
-            assert_eq!(add(&kernel, &vip).await.unwrap(), Added::Foreign, "{ip_text}");
+            assert_eq!(add_vip(&kernel, &vip).await.unwrap(), AddOutcome::Foreign, "{ip_text}");
             let snapshot = kernel.snapshot().await.unwrap();
-            let address = held(&snapshot, ip_text);
+            let address = find_address(&snapshot, ip_text);
             assert!(
-                !address.is_ours && !address.is_deprecated,
+                !address.is_managed && !address.is_deprecated,
                 "{ip_text} is left as it was"
             );
         }
+
         let snapshot = kernel.snapshot().await.unwrap();
-        let removed: Vec<IpAddr> = difference(&BTreeSet::new(), &snapshot)
+        let removed: Vec<IpAddr> = diff_addresses(&BTreeSet::new(), &snapshot)
             .iter()
             .map(|change| change.key().1)
             .collect();
@@ -163,11 +167,12 @@ fn an_address_that_is_there_already_is_no_error_and_a_foreign_one_stays_foreign(
 }
 
 #[test]
-fn an_address_with_another_prefix_or_other_flags_becomes_as_wanted() {
+fn wrong_prefix_or_flags_are_replaced() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+
         let rows = [
             (
                 VipAddress::local(eth0, addr("10.31.0.64"), 32),
@@ -189,11 +194,12 @@ fn an_address_with_another_prefix_or_other_flags_becomes_as_wanted() {
                 },
             ),
         ];
+
         for (old, new) in rows {
-            add(&kernel, &old).await.unwrap();
+            add_vip(&kernel, &old).await.unwrap();
             let snapshot = kernel.snapshot().await.unwrap();
             let desired: BTreeSet<VipAddress> = snapshot
-                .ours()
+                .managed_addresses()
                 .filter(|address| address.ip != new.ip)
                 .map(|address| VipAddress {
                     is_deprecated: address.is_deprecated,
@@ -202,80 +208,102 @@ fn an_address_with_another_prefix_or_other_flags_becomes_as_wanted() {
                 })
                 .chain([new])
                 .collect();
-            let changes = difference(&desired, &snapshot);
+
+            let changes = diff_addresses(&desired, &snapshot);
             assert_eq!(
                 changes,
-                [Change::Replace {
+                [AddressChange::Replace {
                     old_prefix_len: old.prefix_len,
                     new
                 }]
             );
+
             for applied in kernel.apply(&changes).await {
                 applied.result.unwrap();
             }
             let after = kernel.snapshot().await.unwrap();
-            assert_eq!(difference(&desired, &after), [], "{new:?}");
-            held(&after, &new.ip.to_string());
+            assert_eq!(diff_addresses(&desired, &after), [], "{new:?}");
+            find_address(&after, &new.ip.to_string());
         }
     });
 }
 
 #[test]
-fn adding_with_another_prefix_replaces_an_ipv6_address_of_ours() {
+fn adding_replaces_managed_ipv6_prefix() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
-        add(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 128))
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+
+        add_vip(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 128))
             .await
             .unwrap();
-        let added = add(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 64))
+        let added = add_vip(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 64))
             .await
             .unwrap();
-        assert_eq!(added, Added::Replaced);
-        assert_eq!(held(&kernel.snapshot().await.unwrap(), "2001:db8::64").prefix_len, 64);
+        assert_eq!(added, AddOutcome::Replaced);
+        assert_eq!(
+            find_address(&kernel.snapshot().await.unwrap(), "2001:db8::64").prefix_len,
+            64
+        );
     });
 }
 
 #[test]
-fn a_finite_lifetime_runs_and_is_refreshed_by_adding_again() {
+fn adding_again_refreshes_lifetime() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+
         for (text, prefix) in [("10.31.0.64", 16), ("2001:db8::64", 64)] {
-            let lasting = |seconds| VipAddress {
-                valid: Lifetime::Seconds(seconds),
+            let with_lifetime = |seconds| VipAddress {
+                valid: AddressLifetime::Seconds(seconds),
                 ..VipAddress::local(eth0, addr(text), prefix)
             };
-            add(&kernel, &lasting(100)).await.unwrap();
-            assert!(shown("eth0", text).remove(0)["valid_life_time"].as_u64().unwrap() <= 100);
-            assert_eq!(add(&kernel, &lasting(300)).await.unwrap(), Added::Present);
-            assert!(shown("eth0", text).remove(0)["valid_life_time"].as_u64().unwrap() > 290);
+            add_vip(&kernel, &with_lifetime(100)).await.unwrap();
+            assert!(
+                address_infos("eth0", text).remove(0)["valid_life_time"]
+                    .as_u64()
+                    .unwrap()
+                    <= 100
+            );
+            assert_eq!(
+                add_vip(&kernel, &with_lifetime(300)).await.unwrap(),
+                AddOutcome::Present
+            );
+            assert!(
+                address_infos("eth0", text).remove(0)["valid_life_time"]
+                    .as_u64()
+                    .unwrap()
+                    > 290
+            );
         }
     });
 }
 
 #[test]
-fn removal_takes_the_address_off_whatever_its_mask_and_is_no_error_when_it_is_gone() {
+fn removal_is_idempotent_for_any_mask() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
         ip("address add 10.31.0.64/16 dev eth0");
         ip("address add 10.31.0.64/32 dev eth0");
         ip("address add 2001:db8::64/64 dev eth0");
+
         for text in ["10.31.0.64", "2001:db8::64"] {
-            remove(&kernel, eth0, addr(text)).await;
-            assert_eq!(shown("eth0", text), Vec::<Value>::new());
-            remove(&kernel, eth0, addr(text)).await;
+            remove_address(&kernel, eth0, addr(text)).await;
+            assert_eq!(address_infos("eth0", text), Vec::<Value>::new());
+            remove_address(&kernel, eth0, addr(text)).await;
         }
-        let missing = Change::Remove {
+
+        let missing = AddressChange::Remove {
             link: eth0,
             ip: addr("10.31.0.99"),
             prefix_len: 16,
         };
-        let no_link = Change::Remove {
+        let no_link = AddressChange::Remove {
             link: 4711,
             ip: addr("2001:db8::99"),
             prefix_len: 64,
@@ -283,20 +311,25 @@ fn removal_takes_the_address_off_whatever_its_mask_and_is_no_error_when_it_is_go
         for applied in kernel.apply(&[missing, no_link]).await {
             applied.result.unwrap();
         }
-        assert_eq!(shown("eth0", "10.31.0.1").len(), 1, "the node's own address stays");
+        assert_eq!(
+            address_infos("eth0", "10.31.0.1").len(),
+            1,
+            "the node's own address stays"
+        );
     });
 }
 
 #[test]
-fn a_failed_change_says_what_and_why_and_does_not_hold_up_the_others() {
+fn failed_change_does_not_block_others() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
         let changes = [
-            Change::Add(VipAddress::local(4711, addr("10.31.0.64"), 16)),
-            Change::Add(VipAddress::local(eth0, addr("10.31.0.65"), 16)),
+            AddressChange::Add(VipAddress::local(4711, addr("10.31.0.64"), 16)),
+            AddressChange::Add(VipAddress::local(eth0, addr("10.31.0.65"), 16)),
         ];
+
         let applied = kernel.apply(&changes).await;
         let error = applied[0].result.as_ref().unwrap_err();
         assert_eq!(
@@ -304,31 +337,35 @@ fn a_failed_change_says_what_and_why_and_does_not_hold_up_the_others() {
             "the kernel refuses to add 10.31.0.64/16 on link 4711: No such device (os error 19)"
         );
         assert_eq!(error.errno(), Some(nix::errno::Errno::ENODEV));
-        assert!(matches!(applied[1].result, Ok(Some(Added::New))));
+        assert!(matches!(applied[1].result, Ok(Some(AddOutcome::New))));
     });
 }
 
 #[test]
-fn of_many_changes_each_has_its_own_answer() {
+fn batched_changes_get_individual_results() {
     in_namespace(async || {
-        let kernel = Kernel::connect().unwrap();
+        let kernel = KernelClient::connect().unwrap();
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap().index;
         let is_refused = |host: u16| host % 7 == 3;
         let changes = (0..300_u16).map(|host| {
             let [high, low] = host.to_be_bytes();
             let link = if is_refused(host) { 4711 } else { dummy };
-            Change::Add(VipAddress::routed(link, IpAddr::from([10, 190, high, low]), 32))
+            AddressChange::Add(VipAddress::routed(link, IpAddr::from([10, 190, high, low]), 32))
         });
-        let changes: Vec<Change> = changes.collect();
+        let changes: Vec<AddressChange> = changes.collect();
+
         let applied = kernel.apply(&changes).await;
         assert_eq!(applied.len(), changes.len());
         for ((host, change), applied) in (0..).zip(&changes).zip(&applied) {
             assert_eq!(applied.change, *change);
             match &applied.result {
-                Ok(added) => assert_eq!((*added, is_refused(host)), (Some(Added::New), false), "{change:?}"),
+                Ok(added) => assert_eq!((*added, is_refused(host)), (Some(AddOutcome::New), false), "{change:?}"),
                 Err(error) => {
-                    let what = format!("add {}/32 on link 4711", change.key().1);
-                    assert!(is_refused(host) && error.to_string().contains(&what), "{what}: {error}");
+                    let expected = format!("add {}/32 on link 4711", change.key().1);
+                    assert!(
+                        is_refused(host) && error.to_string().contains(&expected),
+                        "{expected}: {error}"
+                    );
                 }
             }
         }
@@ -336,19 +373,19 @@ fn of_many_changes_each_has_its_own_answer() {
 }
 
 #[test]
-fn the_dummy_link_is_made_up_and_without_arp_and_goes_without_a_trace() {
+fn dummy_link_is_created_and_removed() {
     in_namespace(async || {
-        let kernel = Kernel::connect().unwrap();
+        let kernel = KernelClient::connect().unwrap();
         let before = kernel.snapshot().await.unwrap().links.len();
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap();
         assert!(dummy.is_new);
         println!("kube-lb0 is made as {:?}", dummy.kind);
-        let again = kernel.ensure_dummy("kube-lb0").await.unwrap();
-        assert_eq!((again.index, again.is_new), (dummy.index, false));
-        assert_eq!(again.kind, dummy.kind);
+        let second = kernel.ensure_dummy("kube-lb0").await.unwrap();
+        assert_eq!((second.index, second.is_new), (dummy.index, false));
+        assert_eq!(second.kind, dummy.kind);
 
         let snapshot = kernel.snapshot().await.unwrap();
-        let link = snapshot.link_named("kube-lb0").unwrap();
+        let link = snapshot.link_by_name("kube-lb0").unwrap();
         assert!(link.is_usable() && link.is_noarp, "{link:?}");
 
         kernel.remove_dummy("kube-lb0").await.unwrap();
@@ -358,87 +395,94 @@ fn the_dummy_link_is_made_up_and_without_arp_and_goes_without_a_trace() {
 }
 
 #[test]
-fn a_dummy_link_that_was_renamed_is_made_anew() {
+fn renamed_dummy_link_is_recreated() {
     in_namespace(async || {
-        let kernel = Kernel::connect().unwrap();
+        let kernel = KernelClient::connect().unwrap();
         kernel.ensure_dummy("kube-lb0").await.unwrap();
         ip("link set kube-lb0 down");
         ip("link set kube-lb0 name other0");
+
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap();
         assert!(dummy.is_new);
         let snapshot = kernel.snapshot().await.unwrap();
-        assert!(snapshot.link_named("kube-lb0").unwrap().is_usable());
+        assert!(snapshot.link_by_name("kube-lb0").unwrap().is_usable());
     });
 }
 
 #[test]
-fn a_link_that_exists_is_used_whatever_its_kind() {
+fn existing_link_of_any_kind_is_reused() {
     in_namespace(async || {
         ip("link add kube-lb0 type bridge");
-        let kernel = Kernel::connect().unwrap();
+        let kernel = KernelClient::connect().unwrap();
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap();
         assert_eq!(dummy.kind, DummyKind::Other("bridge".to_owned()));
         assert!(!dummy.is_new);
-        assert!(kernel.snapshot().await.unwrap().link_named("kube-lb0").unwrap().is_up);
+        assert!(kernel.snapshot().await.unwrap().link_by_name("kube-lb0").unwrap().is_up);
     });
 }
 
 #[test]
-fn an_address_that_goes_stays_the_nodes_own_where_kube_proxy_uses_ipvs() {
+fn removed_vip_moves_to_ipvs_interface() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
         let vips = [("10.31.0.64", 16, 32), ("2001:db8::64", 64, 128)];
-        let add = || async {
+        let add_all = || async {
             for (vip, prefix, _) in vips {
-                add(&kernel, &VipAddress::local(eth0, addr(vip), prefix)).await.unwrap();
+                add_vip(&kernel, &VipAddress::local(eth0, addr(vip), prefix))
+                    .await
+                    .unwrap();
             }
         };
-        let remove = vips.map(|(vip, prefix_len, _)| Change::Remove {
+        let removals = vips.map(|(vip, prefix_len, _)| AddressChange::Remove {
             link: eth0,
             ip: addr(vip),
             prefix_len,
         });
-        let left = || vips.map(|(vip, ..)| (shown("eth0", vip).len(), shown("kube-ipvs0", vip).len()));
-        add().await;
+        let remaining =
+            || vips.map(|(vip, ..)| (address_infos("eth0", vip).len(), address_infos("kube-ipvs0", vip).len()));
+
+        add_all().await;
         ip("link add kube-ipvs0 type veth peer name kube-ipvs0-peer");
-        // Also where kube-proxy was there first.
+        // The second round finds the addresses on kube-proxy's interface already.
         for _ in 0..2 {
-            for applied in kernel.apply(&remove).await {
+            for applied in kernel.apply(&removals).await {
                 applied.result.unwrap();
             }
-            assert_eq!(left(), [(0, 1); 2]);
-            add().await;
+            assert_eq!(remaining(), [(0, 1); 2]);
+            add_all().await;
         }
-        // They are kube-proxy's there, which takes them off when no Service has them.
+
+        // There they belong to kube-proxy, which removes them when no Service has them.
         let snapshot = kernel.snapshot().await.unwrap();
-        let ipvs = snapshot.link_named("kube-ipvs0").unwrap().index;
-        assert!(snapshot.addresses_on(ipvs).all(|address| !address.is_ours));
+        let ipvs = snapshot.link_by_name("kube-ipvs0").unwrap().index;
+        assert!(snapshot.addresses_on(ipvs).all(|address| !address.is_managed));
         for (vip, _, host) in vips {
-            assert_eq!(shown("kube-ipvs0", vip)[0]["prefixlen"], host);
+            assert_eq!(address_infos("kube-ipvs0", vip)[0]["prefixlen"], host);
         }
     });
 }
 
 #[test]
-fn removing_the_first_vip_of_a_subnet_keeps_the_others() {
+fn removing_primary_vip_keeps_secondaries() {
     in_namespace(async || {
-        let kernel = Kernel::connect().unwrap();
+        let kernel = KernelClient::connect().unwrap();
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap();
         for host in 1..=3 {
             let vip = VipAddress::routed(dummy.index, IpAddr::from([10, 190, 0, host]), 24);
-            add(&kernel, &vip).await.unwrap();
+            add_vip(&kernel, &vip).await.unwrap();
         }
-        remove(&kernel, dummy.index, addr("10.190.0.1")).await;
-        let left: Vec<IpAddr> = kernel
+
+        remove_address(&kernel, dummy.index, addr("10.190.0.1")).await;
+        let remaining: Vec<IpAddr> = kernel
             .snapshot()
             .await
             .unwrap()
-            .ours()
+            .managed_addresses()
             .map(|address| address.ip)
             .collect();
-        assert_eq!(left, [addr("10.190.0.2"), addr("10.190.0.3")]);
+        assert_eq!(remaining, [addr("10.190.0.2"), addr("10.190.0.3")]);
         assert!(
             ip("route show dev kube-lb0").contains("10.190.0.0/24"),
             "the prefix route stays"
@@ -447,25 +491,29 @@ fn removing_the_first_vip_of_a_subnet_keeps_the_others() {
 }
 
 #[test]
-fn the_default_interface_has_the_lowest_metric_of_the_main_table() {
+fn default_interface_has_lowest_metric() {
     in_namespace(async || {
-        veth_pair();
+        create_veth_pair();
         ip("address add 192.0.2.1/24 dev far0");
-        let kernel = Kernel::connect().unwrap();
-        let default = async |family| {
+        let kernel = KernelClient::connect().unwrap();
+        let default_interface = async |family| {
             let snapshot = kernel.snapshot().await.unwrap();
             snapshot.default_interface(family).map(|link| link.name.clone())
         };
-        assert_eq!(default(Family::V4).await, None);
+
+        assert_eq!(default_interface(Family::V4).await, None);
         ip("route add default via 10.31.0.2 metric 200");
         ip("route add default via 10.31.0.3 table 100");
         ip("route add unreachable default metric 5");
-        assert_eq!(default(Family::V4).await.as_deref(), Some("eth0"));
+        assert_eq!(default_interface(Family::V4).await.as_deref(), Some("eth0"));
+
         ip("route add default via 192.0.2.2 metric 100");
-        assert_eq!(default(Family::V4).await.as_deref(), Some("far0"));
-        assert_eq!(default(Family::V6).await, None);
+        assert_eq!(default_interface(Family::V4).await.as_deref(), Some("far0"));
+
+        assert_eq!(default_interface(Family::V6).await, None);
         ip("-6 route add default via 2001:db8::2 dev eth0");
-        assert_eq!(default(Family::V6).await.as_deref(), Some("eth0"));
+        assert_eq!(default_interface(Family::V6).await.as_deref(), Some("eth0"));
+
         ip("route add default metric 50 nexthop via 10.31.0.2 nexthop via 192.0.2.2");
         let snapshot = kernel.snapshot().await.unwrap();
         let hops = snapshot
@@ -478,16 +526,17 @@ fn the_default_interface_has_the_lowest_metric_of_the_main_table() {
 }
 
 #[test]
-fn a_snapshot_shows_links_as_they_are() {
+fn snapshot_reflects_link_state() {
     in_namespace(async || {
-        veth_pair();
+        create_veth_pair();
         ip("link set eth0 address 02:00:00:00:00:07 arp off");
-        let kernel = Kernel::connect().unwrap();
+        let kernel = KernelClient::connect().unwrap();
+
         let snapshot = kernel.snapshot().await.unwrap();
-        let eth0 = snapshot.link_named("eth0").unwrap();
+        let eth0 = snapshot.link_by_name("eth0").unwrap();
         assert_eq!((eth0.kind.as_str(), eth0.mac), ("veth", Some([2, 0, 0, 0, 0, 7])));
         assert!(eth0.is_usable() && eth0.is_noarp && !eth0.is_loopback);
-        assert!(snapshot.link_named("lo").unwrap().is_loopback);
+        assert!(snapshot.link_by_name("lo").unwrap().is_loopback);
         assert_eq!(
             snapshot.usable_subnets(eth0.index),
             ["10.31.0.0/16", "2001:db8::/64"]
@@ -495,17 +544,19 @@ fn a_snapshot_shows_links_as_they_are() {
                 .map(|text| text.parse().unwrap())
                 .collect()
         );
+
         ip("link set far0 down");
         let snapshot = kernel.snapshot().await.unwrap();
-        assert!(!snapshot.link_named("eth0").unwrap().is_usable(), "no carrier");
+        assert!(!snapshot.link_by_name("eth0").unwrap().is_usable(), "no carrier");
     });
 }
 
 #[test]
-fn changes_of_links_addresses_and_default_routes_wake_the_agent_and_other_routes_do_not() {
+fn only_relevant_kernel_changes_wake_agent() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+
         for command in [
             "address add 10.31.0.64/16 dev eth0",
             "address del 10.31.0.64/16 dev eth0",
@@ -515,15 +566,16 @@ fn changes_of_links_addresses_and_default_routes_wake_the_agent_and_other_routes
             "link set far0 down",
             "link set far0 up",
         ] {
-            quiet(&kernel).await;
+            wait_until_quiet(&kernel).await;
             ip(command);
-            timeout(SOON, kernel.changed())
+            timeout(WAIT_TIMEOUT, kernel.changed())
                 .await
                 .unwrap_or_else(|_| panic!("not woken by ip {command}"));
         }
+
         // Other changes may come late, such as the link-local address of the link that came up: a few tries.
         for _ in 0..5 {
-            quiet(&kernel).await;
+            wait_until_quiet(&kernel).await;
             ip("route add 203.0.113.0/24 via 10.31.0.2");
             ip("-6 route add 2001:db8:1::/48 via 2001:db8::2");
             if timeout(Duration::from_millis(300), kernel.changed()).await.is_err() {
@@ -537,53 +589,57 @@ fn changes_of_links_addresses_and_default_routes_wake_the_agent_and_other_routes
 }
 
 #[test]
-fn what_this_agent_does_wakes_nobody_and_what_others_do_to_its_addresses_does() {
+fn only_foreign_address_changes_wake_agent() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        let eth0 = index(&kernel, "eth0").await;
-        quiet(&kernel).await;
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        let eth0 = link_index(&kernel, "eth0").await;
+        wait_until_quiet(&kernel).await;
+
         let v4 = VipAddress::local(eth0, addr("10.31.0.64"), 16);
         let v6 = VipAddress::local(eth0, addr("2001:db8::64"), 64);
-        let alone = VipAddress::routed(eth0, addr("10.99.0.1"), 32);
+        let host_route = VipAddress::routed(eth0, addr("10.99.0.1"), 32);
         let finite = VipAddress {
-            valid: Lifetime::Seconds(600),
+            valid: AddressLifetime::Seconds(600),
             ..VipAddress::local(eth0, addr("10.31.0.65"), 16)
         };
         let wider = VipAddress { prefix_len: 24, ..v4 };
-        let remove = |vip: VipAddress| Change::Remove {
+        let remove = |vip: VipAddress| AddressChange::Remove {
             link: vip.link,
             ip: vip.ip,
             prefix_len: vip.prefix_len,
         };
+
         for changes in [
             vec![
-                Change::Add(v4),
-                Change::Add(v6),
-                Change::Add(alone),
-                Change::Add(finite),
+                AddressChange::Add(v4),
+                AddressChange::Add(v6),
+                AddressChange::Add(host_route),
+                AddressChange::Add(finite),
             ],
-            vec![Change::Refresh(finite)],
-            vec![Change::Replace {
+            vec![AddressChange::Refresh(finite)],
+            vec![AddressChange::Replace {
                 old_prefix_len: 16,
                 new: wider,
             }],
-            vec![remove(wider), remove(alone), remove(finite)],
+            vec![remove(wider), remove(host_route), remove(finite)],
             vec![remove(wider)],
-            vec![Change::Add(v4), Change::Add(v4)],
+            vec![AddressChange::Add(v4), AddressChange::Add(v4)],
         ] {
-            for step in kernel.apply(&changes).await {
-                step.result.unwrap();
+            for outcome in kernel.apply(&changes).await {
+                outcome.result.unwrap();
             }
             let woken = timeout(Duration::from_millis(300), kernel.changed()).await;
             assert!(woken.is_err(), "woken by {changes:?}");
         }
-        let known: Vec<IpAddr> = kernel
-            .held([v4.ip, v6.ip, alone.ip])
+
+        let cached: Vec<IpAddr> = kernel
+            .cached_addresses([v4.ip, v6.ip, host_route.ip])
             .into_iter()
             .map(|address| address.ip)
             .collect();
-        assert_eq!(known, [v4.ip, v6.ip]);
+        assert_eq!(cached, [v4.ip, v6.ip]);
+
         for command in [
             "address del 10.31.0.64/16 dev eth0",
             "address add 10.31.0.64/16 dev eth0",
@@ -592,18 +648,18 @@ fn what_this_agent_does_wakes_nobody_and_what_others_do_to_its_addresses_does() 
             "address del 2001:db8::64/64 dev eth0",
         ] {
             ip(command);
-            timeout(SOON, kernel.changed())
+            timeout(WAIT_TIMEOUT, kernel.changed())
                 .await
                 .unwrap_or_else(|_| panic!("not woken by ip {command}"));
             kernel.snapshot().await.unwrap();
         }
-        assert!(kernel.held([v4.ip, v6.ip]).is_empty());
+        assert!(kernel.cached_addresses([v4.ip, v6.ip]).is_empty());
     });
 }
 
-/// Waits until nothing is going to change by itself: a link that comes up says so several times, and its link-local
+/// Waits until no more changes are pending: a link that comes up sends several notifications, and its link-local
 /// addresses pass duplicate address detection a second or two later.
-async fn quiet(kernel: &Kernel) {
+async fn wait_until_quiet(kernel: &KernelClient) {
     loop {
         while timeout(Duration::from_millis(100), kernel.changed()).await.is_ok() {}
         let snapshot = kernel.snapshot().await.unwrap();
@@ -614,12 +670,13 @@ async fn quiet(kernel: &Kernel) {
 }
 
 #[test]
-fn notifications_that_the_kernel_had_to_drop_count_as_a_change() {
+fn dropped_notifications_count_as_change() {
     in_namespace(async || {
-        veth_pair();
-        let kernel = Kernel::connect().unwrap();
-        quiet(&kernel).await;
-        // More than the socket's buffer holds, while nobody reads: this runtime has one thread, and it is here.
+        create_veth_pair();
+        let kernel = KernelClient::connect().unwrap();
+        wait_until_quiet(&kernel).await;
+
+        // More than the socket's buffer holds. Nothing reads meanwhile, since this blocks the runtime's only thread.
         let mut child = Command::new("ip")
             .args(["-batch", "-"])
             .stdin(Stdio::piped())
@@ -630,25 +687,30 @@ fn notifications_that_the_kernel_had_to_drop_count_as_a_change() {
             use std::io::Write;
             let mut stdin = child.stdin.take().unwrap();
             for round in 0..20_000 {
-                let what = if round % 2 == 0 { "add" } else { "del" };
-                writeln!(stdin, "address {what} 10.31.7.7/16 dev eth0").unwrap();
+                let verb = if round % 2 == 0 { "add" } else { "del" };
+                writeln!(stdin, "address {verb} 10.31.7.7/16 dev eth0").unwrap();
             }
         }
         assert!(child.wait().unwrap().success());
-        timeout(SOON, kernel.changed()).await.unwrap();
-        quiet(&kernel).await;
+
+        timeout(WAIT_TIMEOUT, kernel.changed()).await.unwrap();
+        wait_until_quiet(&kernel).await;
+
         ip("address add 10.31.0.64/16 dev eth0");
-        timeout(SOON, kernel.changed())
+        timeout(WAIT_TIMEOUT, kernel.changed())
             .await
             .expect("the subscription lives on");
-        assert_eq!(held(&kernel.snapshot().await.unwrap(), "10.31.0.64").prefix_len, 16);
+        assert_eq!(
+            find_address(&kernel.snapshot().await.unwrap(), "10.31.0.64").prefix_len,
+            16
+        );
     });
 }
 
 #[test]
-fn two_thousand_addresses_are_added_and_removed_at_once() {
+fn two_thousand_addresses_change_in_one_batch() {
     in_namespace(async || {
-        let kernel = Kernel::connect().unwrap();
+        let kernel = KernelClient::connect().unwrap();
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap();
         let desired: BTreeSet<VipAddress> = (0..1_000_u16)
             .flat_map(|host| {
@@ -659,19 +721,21 @@ fn two_thousand_addresses_are_added_and_removed_at_once() {
                 ]
             })
             .collect();
+
         for (name, desired) in [("added", &desired), ("removed", &BTreeSet::new())] {
             let start = Instant::now();
             let before = kernel.snapshot().await.unwrap();
-            let changes = difference(desired, &before);
+            let changes = diff_addresses(desired, &before);
             assert_eq!(changes.len(), 2_000);
             for applied in kernel.apply(&changes).await {
                 applied.result.unwrap();
             }
+
             let elapsed = start.elapsed();
             println!("2,000 addresses {name} in {elapsed:?}");
             // A fifth of a second on an idle machine.
             assert!(elapsed < Duration::from_secs(10), "{name} took {elapsed:?}");
-            assert_eq!(difference(desired, &kernel.snapshot().await.unwrap()), []);
+            assert_eq!(diff_addresses(desired, &kernel.snapshot().await.unwrap()), []);
         }
     });
 }

@@ -13,8 +13,10 @@ use std::time::{Duration, Instant};
 
 use common::{in_namespace, ip};
 use lbnodeagent::liveness::allowlist::PeerAllowlist;
-use lbnodeagent::liveness::members::admission::{HEAD_LEN, MAX_FRAME, MAX_OPEN_OF_ONE};
-use lbnodeagent::liveness::members::{Config, Keys, Living, Members, MembersError, Meta, Obstacle, PORT, Refusal};
+use lbnodeagent::liveness::members::admission::{FRAME_HEADER_LEN, MAX_FRAME_LEN, MAX_STREAMS_PER_ADDRESS};
+use lbnodeagent::liveness::members::{
+    GOSSIP_PORT, GossipConfig, GossipError, GossipKeys, JoinFailure, JoinRefusal, LiveMembers, Membership, NodeMeta,
+};
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
@@ -23,86 +25,88 @@ use tokio::time::timeout;
 
 const KEY: &[u8] = b"8sb7ikA5qHwQQqxc";
 const OTHER_KEY: &[u8] = b"another key of thirty-two bytes!";
-const SOON: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Receiver = watch::Receiver<Living>;
+type MembersReceiver = watch::Receiver<LiveMembers>;
 
 /// The address of node n: 127.0.0.n.
-fn address(n: u8) -> SocketAddr {
-    SocketAddr::new(IpAddr::from([127, 0, 0, n]), PORT)
+fn node_address(n: u8) -> SocketAddr {
+    SocketAddr::new(IpAddr::from([127, 0, 0, n]), GOSSIP_PORT)
 }
 
-fn name(n: u8) -> String {
+fn node_name(n: u8) -> String {
     format!("node{n}")
 }
 
-fn config(n: u8, keys: Keys) -> Config {
-    Config {
-        bind: vec![address(n)],
-        meta: Meta {
+fn node_config(n: u8, keys: GossipKeys) -> GossipConfig {
+    GossipConfig {
+        bind: vec![node_address(n)],
+        meta: NodeMeta {
             generation: n.into(),
-            ..Meta::default()
+            ..NodeMeta::default()
         },
-        ..Config::new(name(n), address(n).ip(), keys)
+        ..GossipConfig::new(node_name(n), node_address(n).ip(), keys)
     }
 }
 
-async fn start(n: u8) -> (Members, Receiver) {
-    Members::start(config(n, Keys::new(KEY, []).unwrap())).await.unwrap()
+async fn start_member(n: u8) -> (Membership, MembersReceiver) {
+    Membership::start(node_config(n, GossipKeys::new(KEY, []).unwrap()))
+        .await
+        .unwrap()
 }
 
-/// Starts nodes 2, 3 and 4, joins them and waits until each sees the others.
-async fn three() -> [(Members, Receiver); 3] {
-    let mut nodes = [start(2).await, start(3).await, start(4).await];
+/// Starts nodes 2, 3 and 4, joins them and waits until each has all as members.
+async fn start_three_members() -> [(Membership, MembersReceiver); 3] {
+    let mut nodes = [start_member(2).await, start_member(3).await, start_member(4).await];
     for (members, _) in &nodes[1..] {
-        members.join(&[address(2)]).await.remove(0).unwrap();
+        members.join(&[node_address(2)]).await.remove(0).unwrap();
     }
     for (_, receiver) in &mut nodes {
-        until_living(receiver, &[2, 3, 4]).await;
+        wait_for_members(receiver, &[2, 3, 4]).await;
     }
     nodes
 }
 
-async fn until(receiver: &mut Receiver, what: &str, is_so: impl FnMut(&Living) -> bool) {
-    let is_so = timeout(SOON, receiver.wait_for(is_so)).await.is_ok();
-    assert!(is_so, "not {what} in {SOON:?}: {:?}", receiver.borrow());
+async fn wait_until(receiver: &mut MembersReceiver, description: &str, condition: impl FnMut(&LiveMembers) -> bool) {
+    let is_met = timeout(WAIT_TIMEOUT, receiver.wait_for(condition)).await.is_ok();
+    assert!(is_met, "not {description} in {WAIT_TIMEOUT:?}: {:?}", receiver.borrow());
 }
 
-async fn until_living(receiver: &mut Receiver, nodes: &[u8]) {
-    let names: BTreeSet<String> = nodes.iter().copied().map(name).collect();
-    until(receiver, &format!("{names:?}"), |living| {
-        living.keys().cloned().collect::<BTreeSet<_>>() == names
+async fn wait_for_members(receiver: &mut MembersReceiver, nodes: &[u8]) {
+    let names: BTreeSet<String> = nodes.iter().copied().map(node_name).collect();
+    wait_until(receiver, &format!("{names:?}"), |members| {
+        members.keys().cloned().collect::<BTreeSet<_>>() == names
     })
     .await;
 }
 
 #[test]
-fn three_members_see_each_other_and_what_each_says_about_itself() {
+fn members_exchange_metadata() {
     in_namespace(async || {
-        let mut nodes = three().await;
+        let mut nodes = start_three_members().await;
         for (members, receiver) in &nodes {
             for (n, member) in [2, 3, 4].into_iter().zip(receiver.borrow().values()) {
                 assert_eq!(
                     (&member.name, member.addr, member.meta.generation),
-                    (&name(n), address(n), n.into())
+                    (&node_name(n), node_address(n), n.into())
                 );
             }
             assert_eq!(members.snapshot(), *receiver.borrow());
         }
 
-        let news = Meta {
+        let meta = NodeMeta {
             is_leaving: true,
             is_drained: false,
             is_starting: false,
-            is_answering: true,
-            has_rules: true,
+            has_forwarding_table: true,
+            has_proxy_rules: true,
             is_proxy_healthy: true,
             reads_selectors: true,
             reads_recorded_selectors: true,
-            directs: true,
+            reaches_pods: true,
             answers_probes: true,
-            lacks_evidence: true,
-            given_back: 3,
+            has_forwarding_failed: true,
+            handback_count: 3,
             generation: 7,
             subnets: ["10.31.0.0/16", "2001:db8::/64"]
                 .iter()
@@ -111,73 +115,76 @@ fn three_members_see_each_other_and_what_each_says_about_itself() {
             macs: BTreeMap::from([("10.31.0.0".parse().unwrap(), [2, 0, 0, 0, 0, 11])]),
             moved_to: None,
         };
+
         let start = Instant::now();
-        assert_eq!(nodes[0].0.set_meta(&news).await.unwrap(), 0);
+        assert_eq!(nodes[0].0.set_meta(&meta).await.unwrap(), 0);
         for (_, receiver) in &mut nodes {
-            until(receiver, "told", |living| living["node2"].meta == news).await;
+            wait_until(receiver, "told", |members| members["node2"].meta == meta).await;
         }
         println!("metadata seen by all after {:?}", start.elapsed());
 
-        let too_much = Meta {
+        let oversized = NodeMeta {
             subnets: (0..200)
                 .map(|net| format!("10.0.{net}.0/24").parse().unwrap())
                 .collect(),
-            ..Meta::default()
+            ..NodeMeta::default()
         };
         assert_eq!(
-            nodes[0].0.set_meta(&too_much).await.unwrap(),
+            nodes[0].0.set_meta(&oversized).await.unwrap(),
             100,
             "what does not fit is counted"
         );
         for (_, receiver) in &mut nodes {
-            until(receiver, "told", |living| living["node2"].meta.subnets.len() == 100).await;
+            wait_until(receiver, "told", |members| members["node2"].meta.subnets.len() == 100).await;
         }
     });
 }
 
 #[test]
-fn a_member_that_leaves_is_gone_at_once_and_may_come_back() {
+fn member_leaves_at_once_and_can_rejoin() {
     in_namespace(async || {
-        let [(first, _), (_second, mut second), (_third, mut third)] = three().await;
+        let [(first, _), (_second, mut second), (_third, mut third)] = start_three_members().await;
+
         let start_of_leave = Instant::now();
         first.leave().await;
         println!("leave took {:?}", start_of_leave.elapsed());
         assert!(start_of_leave.elapsed() < Duration::from_millis(600));
-        until_living(&mut second, &[3, 4]).await;
-        until_living(&mut third, &[3, 4]).await;
+        wait_for_members(&mut second, &[3, 4]).await;
+        wait_for_members(&mut third, &[3, 4]).await;
         println!("all others saw it {:?} after it began", start_of_leave.elapsed());
         assert!(start_of_leave.elapsed() < Duration::from_secs(1));
+
         assert!(matches!(
             first
-                .set_meta(&Meta {
+                .set_meta(&NodeMeta {
                     generation: 9,
-                    ..Meta::default()
+                    ..NodeMeta::default()
                 })
                 .await,
-            Err(MembersError::Left)
+            Err(GossipError::Left)
         ));
         assert!(matches!(
-            first.join(&[address(3)]).await.remove(0),
-            Err(MembersError::Left)
+            first.join(&[node_address(3)]).await.remove(0),
+            Err(GossipError::Left)
         ));
         drop(first);
 
-        let (again, mut receiver) = start(2).await;
-        again.join(&[address(3)]).await.remove(0).unwrap();
+        let (restarted, mut receiver) = start_member(2).await;
+        restarted.join(&[node_address(3)]).await.remove(0).unwrap();
         for receiver in [&mut receiver, &mut second, &mut third] {
-            until_living(receiver, &[2, 3, 4]).await;
+            wait_for_members(receiver, &[2, 3, 4]).await;
         }
     });
 }
 
 /// A member on a thread of its own that can be frozen: its sockets stay open and nothing answers, as on a node that is
 /// cut off.
-struct Apart {
+struct FreezableMember {
     freeze: Option<Sender<Duration>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Apart {
+impl FreezableMember {
     /// Starts node n there and joins it to node 2. The thread is in the namespace of the caller.
     fn start(n: u8) -> Self {
         let (freeze, frozen) = channel::<Duration>();
@@ -187,11 +194,11 @@ impl Apart {
                 .build()
                 .unwrap();
             runtime.block_on(async {
-                let (members, _receiver) = start_again(n).await;
-                members.join(&[address(2)]).await.remove(0).unwrap();
+                let (members, _receiver) = restart_member(n).await;
+                members.join(&[node_address(2)]).await.remove(0).unwrap();
                 loop {
                     match frozen.try_recv() {
-                        // Nobody drives the runtime meanwhile, unless the test ends.
+                        // The runtime is blocked meanwhile, unless the test ends.
                         Ok(pause) => _ = frozen.recv_timeout(pause),
                         Err(TryRecvError::Empty) => tokio::time::sleep(Duration::from_millis(1)).await,
                         Err(TryRecvError::Disconnected) => break,
@@ -213,7 +220,7 @@ impl Apart {
     }
 }
 
-impl Drop for Apart {
+impl Drop for FreezableMember {
     fn drop(&mut self) {
         drop(self.freeze.take());
         let _ = self.thread.take().unwrap().join();
@@ -221,43 +228,48 @@ impl Drop for Apart {
 }
 
 #[test]
-fn a_member_that_falls_silent_is_gone_in_a_few_seconds() {
+fn frozen_member_is_removed_in_seconds() {
     in_namespace(async || {
-        let (_first, mut first) = start(2).await;
-        let (second, mut second_living) = start(3).await;
-        second.join(&[address(2)]).await.remove(0).unwrap();
-        let apart = Apart::start(4);
-        until_living(&mut first, &[2, 3, 4]).await;
-        until_living(&mut second_living, &[2, 3, 4]).await;
+        let (_first, mut first) = start_member(2).await;
+        let (second, mut second_rx) = start_member(3).await;
+        second.join(&[node_address(2)]).await.remove(0).unwrap();
+        let freezable = FreezableMember::start(4);
+        wait_for_members(&mut first, &[2, 3, 4]).await;
+        wait_for_members(&mut second_rx, &[2, 3, 4]).await;
+
         let start = Instant::now();
-        apart.freeze(Duration::MAX);
-        until_living(&mut first, &[2, 3]).await;
-        let one = start.elapsed();
-        until_living(&mut second_living, &[2, 3]).await;
-        println!("silence noticed after {one:?}, by both after {:?}", start.elapsed());
+        freezable.freeze(Duration::MAX);
+        wait_for_members(&mut first, &[2, 3]).await;
+        let first_detection = start.elapsed();
+        wait_for_members(&mut second_rx, &[2, 3]).await;
+        println!(
+            "silence noticed after {first_detection:?}, by both after {:?}",
+            start.elapsed()
+        );
     });
 }
 
 #[test]
-fn a_member_that_pauses_for_a_quarter_of_a_second_stays() {
+fn member_survives_250ms_pause() {
     in_namespace(async || {
-        let (_first, mut first) = start(2).await;
-        let (second, _) = start(3).await;
-        second.join(&[address(2)]).await.remove(0).unwrap();
-        let apart = Apart::start(4);
-        until_living(&mut first, &[2, 3, 4]).await;
+        let (_first, mut first) = start_member(2).await;
+        let (second, _) = start_member(3).await;
+        second.join(&[node_address(2)]).await.remove(0).unwrap();
+        let freezable = FreezableMember::start(4);
+        wait_for_members(&mut first, &[2, 3, 4]).await;
+
         for _ in 0..3 {
-            apart.freeze(Duration::from_millis(250));
-            let gone = timeout(Duration::from_secs(1), first.wait_for(|living| living.len() < 3)).await;
+            freezable.freeze(Duration::from_millis(250));
+            let gone = timeout(Duration::from_secs(1), first.wait_for(|members| members.len() < 3)).await;
             assert!(gone.is_err(), "gone: {:?}", gone.unwrap().unwrap());
         }
     });
 }
 
-/// Where the figures in the settings' comment come from.
+/// Prints the figures in the comment of `memberlist_options`.
 #[test]
 #[ignore = "takes two minutes and all cores; run it alone"]
-fn figures_of_silence_noticed_and_of_false_alarms_idle_and_under_load() {
+fn measure_detection_time_and_false_alarms() {
     in_namespace(async || {
         for busy in [0, 4] {
             let stop = Arc::new(AtomicBool::new(false));
@@ -266,37 +278,41 @@ fn figures_of_silence_noticed_and_of_false_alarms_idle_and_under_load() {
                 std::thread::spawn(move || while !stop.load(Ordering::Relaxed) {})
             };
             let spinning: Vec<_> = (0..busy).map(spin).collect();
+
             for others in [2, 4] {
-                let all: Vec<u8> = (2..=2 + others).collect();
-                let mut noticed = Vec::new();
+                let nodes: Vec<u8> = (2..=2 + others).collect();
+                let mut detection_times = Vec::new();
                 let mut false_alarms = 0;
                 for _ in 0..10 {
-                    let (first, mut living) = start_again(2).await;
-                    let mut apart: Vec<Apart> = (3..=2 + others).map(Apart::start).collect();
-                    until_living(&mut living, &all).await;
+                    let (first, mut members_rx) = restart_member(2).await;
+                    let mut freezable: Vec<FreezableMember> = (3..=2 + others).map(FreezableMember::start).collect();
+                    wait_for_members(&mut members_rx, &nodes).await;
                     let alarm = timeout(
                         Duration::from_secs(2),
-                        living.wait_for(|living| living.len() < all.len()),
+                        members_rx.wait_for(|members| members.len() < nodes.len()),
                     )
                     .await;
                     false_alarms += u32::from(alarm.is_ok());
                     drop(alarm);
-                    until_living(&mut living, &all).await;
+                    wait_for_members(&mut members_rx, &nodes).await;
+
                     let start = Instant::now();
-                    apart.last().unwrap().freeze(Duration::MAX);
-                    until(&mut living, "gone", |living| living.len() < all.len()).await;
-                    noticed.push(start.elapsed());
-                    apart.clear();
+                    freezable.last().unwrap().freeze(Duration::MAX);
+                    wait_until(&mut members_rx, "gone", |members| members.len() < nodes.len()).await;
+                    detection_times.push(start.elapsed());
+                    freezable.clear();
                     first.leave().await;
                 }
-                noticed.sort();
+
+                detection_times.sort();
                 println!(
                     "{} nodes, {busy} busy loops: noticed in {:?} to {:?}, false alarms {false_alarms} in 20 s",
-                    all.len(),
-                    noticed[0],
-                    noticed[9],
+                    nodes.len(),
+                    detection_times[0],
+                    detection_times[9],
                 );
             }
+
             stop.store(true, Ordering::Relaxed);
             for thread in spinning {
                 thread.join().unwrap();
@@ -306,76 +322,80 @@ fn figures_of_silence_noticed_and_of_false_alarms_idle_and_under_load() {
 }
 
 #[test]
-fn a_member_with_another_key_does_not_join_and_disturbs_nobody() {
+fn member_with_wrong_key_cannot_join() {
     in_namespace(async || {
-        let (_first, mut first) = start(2).await;
-        let (stranger, stranger_living) = Members::start(config(3, Keys::new(OTHER_KEY, []).unwrap()))
+        let (_first, mut first) = start_member(2).await;
+        let (outsider, outsider_rx) = Membership::start(node_config(3, GossipKeys::new(OTHER_KEY, []).unwrap()))
             .await
             .unwrap();
-        let error = stranger.join(&[address(2)]).await.remove(0).unwrap_err();
+
+        let error = outsider.join(&[node_address(2)]).await.remove(0).unwrap_err();
         println!("{error}");
         assert!(matches!(
             error,
-            MembersError::Join {
-                obstacle: Obstacle::Unreadable,
+            GossipError::Join {
+                failure: JoinFailure::KeyMismatch,
                 ..
             }
         ));
-        assert_eq!(stranger_living.borrow().len(), 1);
+        assert_eq!(outsider_rx.borrow().len(), 1);
         assert_eq!(first.borrow_and_update().len(), 1);
+
         // This peer is distinguished from an absent one, and from peers that listen but do not answer: overloaded, or about to stop.
-        let _starved = TcpListener::bind(address(6)).await.unwrap();
-        let stopping = TcpListener::bind(address(7)).await.unwrap();
+        let _starved = TcpListener::bind(node_address(6)).await.unwrap();
+        let stopping = TcpListener::bind(node_address(7)).await.unwrap();
         tokio::spawn(async move {
             loop {
                 let _ = stopping.accept().await.unwrap().0.read(&mut [0]).await;
             }
         });
-        let silence = Some(Refusal::Silence);
+
+        let silence = Some(JoinRefusal::NoResponse);
         for (peer, refusal) in [
             (5, None),
-            (2, Some(Refusal::Key)),
+            (2, Some(JoinRefusal::WrongKey)),
             (5, None),
             (6, silence),
             (5, None),
             (7, silence),
         ] {
-            let (_sender, peers) = watch::channel(BTreeMap::from([(name(peer), vec![address(peer).ip()])]));
+            let (_sender, peers) = watch::channel(BTreeMap::from([(node_name(peer), vec![node_address(peer).ip()])]));
             let _ = timeout(Duration::from_secs(4), async {
                 tokio::select! {
-                    () = stranger.keep_joined(peers) => {}
+                    () = outsider.keep_joined(peers) => {}
                     () = async {
-                        while stranger.refusal() != refusal {
+                        while outsider.join_refusal() != refusal {
                             tokio::time::sleep(Duration::from_millis(10)).await;
                         }
                     } => {}
                 }
             })
             .await;
-            assert_eq!(stranger.refusal(), refusal, "by node{peer}");
+            assert_eq!(outsider.join_refusal(), refusal, "by node{peer}");
         }
-        let (friend, _) = start(4).await;
-        friend.join(&[address(2)]).await.remove(0).unwrap();
-        until_living(&mut first, &[2, 4]).await;
+
+        let (peer, _) = start_member(4).await;
+        peer.join(&[node_address(2)]).await.remove(0).unwrap();
+        wait_for_members(&mut first, &[2, 4]).await;
     });
 }
 
 #[test]
-fn a_secondary_key_is_understood_while_keys_are_changed() {
+fn secondary_key_allows_key_rotation() {
     in_namespace(async || {
-        let keys = |primary, secondary: &'static [u8]| Keys::new(primary, [secondary]).unwrap();
-        let (_first, mut first) = Members::start(config(2, keys(KEY, OTHER_KEY))).await.unwrap();
-        let (second, mut second_living) = Members::start(config(3, keys(OTHER_KEY, KEY))).await.unwrap();
-        second.join(&[address(2)]).await.remove(0).unwrap();
-        until_living(&mut first, &[2, 3]).await;
-        until_living(&mut second_living, &[2, 3]).await;
+        let keys = |primary, secondary: &'static [u8]| GossipKeys::new(primary, [secondary]).unwrap();
+        let (_first, mut first) = Membership::start(node_config(2, keys(KEY, OTHER_KEY))).await.unwrap();
+        let (second, mut second_rx) = Membership::start(node_config(3, keys(OTHER_KEY, KEY))).await.unwrap();
+        second.join(&[node_address(2)]).await.remove(0).unwrap();
+        wait_for_members(&mut first, &[2, 3]).await;
+        wait_for_members(&mut second_rx, &[2, 3]).await;
     });
 }
 
 #[test]
-fn foreign_packets_and_streams_are_survived() {
+fn gossip_survives_malformed_traffic() {
     in_namespace(async || {
-        let (_first, mut first) = start(2).await;
+        let (_first, mut first) = start_member(2).await;
         let attacker = UdpSocket::bind("127.0.0.9:0").await.unwrap();
         let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
         let mut random = move || {
@@ -384,7 +404,8 @@ fn foreign_packets_and_streams_are_survived() {
             seed ^= seed << 17;
             seed.to_le_bytes()
         };
-        // Every tag the protocol could know, followed by noise and by lengths that lie.
+
+        // Every possible tag, followed by noise and by wrong lengths.
         for round in 0..20_000_u32 {
             let length = (random()[0] as usize % 12) * 8;
             let mut packet: Vec<u8> = (0..length / 8).flat_map(|_| random()).collect();
@@ -392,65 +413,71 @@ fn foreign_packets_and_streams_are_survived() {
             if round % 3 == 0 {
                 packet.splice(1..1, [1, 255, 255, 255, 255]);
             }
-            attacker.send_to(&packet, address(2)).await.unwrap();
+            attacker.send_to(&packet, node_address(2)).await.unwrap();
             if round % 64 == 0 {
                 tokio::task::yield_now().await;
             }
         }
+
         for round in 0..=255_u8 {
-            let mut stream = TcpStream::connect(address(2)).await.unwrap();
+            let mut stream = TcpStream::connect(node_address(2)).await.unwrap();
             let noise = [[round, 1, 0, 0, 0, 16, 0, 0].as_slice(), &random(), &random()].concat();
             let _ = stream.write_all(&noise).await;
         }
-        let (friend, _) = start(3).await;
-        friend.join(&[address(2)]).await.remove(0).unwrap();
-        until_living(&mut first, &[2, 3]).await;
-        // Joining is over TCP; news and probes are over UDP.
-        friend
-            .set_meta(&Meta {
-                generation: 99,
-                ..Meta::default()
-            })
-            .await
-            .unwrap();
-        until(&mut first, "told", |living| living["node3"].meta.generation == 99).await;
-        let alone = timeout(Duration::from_secs(1), first.wait_for(|living| living.len() < 2)).await;
+
+        let (peer, _) = start_member(3).await;
+        peer.join(&[node_address(2)]).await.remove(0).unwrap();
+        wait_for_members(&mut first, &[2, 3]).await;
+
+        // Joining uses TCP. Metadata and probes use UDP.
+        peer.set_meta(&NodeMeta {
+            generation: 99,
+            ..NodeMeta::default()
+        })
+        .await
+        .unwrap();
+        wait_until(&mut first, "told", |members| members["node3"].meta.generation == 99).await;
+        let alone = timeout(Duration::from_secs(1), first.wait_for(|members| members.len() < 2)).await;
         assert!(alone.is_err(), "probes are answered");
     });
 }
 
 #[test]
-fn peers_are_joined_as_they_become_known_and_again_after_they_were_away() {
+fn new_and_returning_peers_are_joined() {
     in_namespace(async || {
-        let (first, mut first_living) = start(2).await;
+        let (first, mut first_rx) = start_member(2).await;
         let first = Arc::new(first);
         let (sender, peers) = watch::channel(BTreeMap::new());
-        let keeper = Arc::clone(&first);
-        let keeping = tokio::spawn(async move { keeper.keep_joined(peers).await });
+        let joiner = Arc::clone(&first);
+        let join_task = tokio::spawn(async move { joiner.keep_joined(peers).await });
 
-        let all: BTreeMap<String, Vec<IpAddr>> = (2..=4)
+        let peer_addresses: BTreeMap<String, Vec<IpAddr>> = (2..=4)
             .map(|n| {
                 (
-                    name(n),
-                    vec!["2001:db8::1".parse().unwrap(), address(99).ip(), address(n).ip()],
+                    node_name(n),
+                    vec![
+                        "2001:db8::1".parse().unwrap(),
+                        node_address(99).ip(),
+                        node_address(n).ip(),
+                    ],
                 )
             })
             .collect();
-        sender.send(all).unwrap();
+        sender.send(peer_addresses).unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await; // Nobody is there yet: the first try fails.
-        let (second, _) = start(3).await;
-        until_living(&mut first_living, &[2, 3]).await;
-        let (_third, _) = start(4).await;
-        until_living(&mut first_living, &[2, 3, 4]).await;
+        let (second, _) = start_member(3).await;
+        wait_for_members(&mut first_rx, &[2, 3]).await;
+        let (_third, _) = start_member(4).await;
+        wait_for_members(&mut first_rx, &[2, 3, 4]).await;
 
         second.leave().await;
         drop(second);
-        until_living(&mut first_living, &[2, 4]).await;
-        let (_second, _) = start(3).await;
-        until_living(&mut first_living, &[2, 3, 4]).await;
+        wait_for_members(&mut first_rx, &[2, 4]).await;
+        let (_second, _) = start_member(3).await;
+        wait_for_members(&mut first_rx, &[2, 3, 4]).await;
 
         first.leave().await;
-        timeout(Duration::from_secs(6), keeping)
+        timeout(Duration::from_secs(6), join_task)
             .await
             .expect("ends after leaving")
             .unwrap();
@@ -458,36 +485,38 @@ fn peers_are_joined_as_they_become_known_and_again_after_they_were_away() {
 }
 
 #[test]
-fn an_agent_that_is_killed_and_started_again_says_the_new_things() {
+fn restarted_member_publishes_new_metadata() {
     in_namespace(async || {
-        let [(_first, mut first), (_second, mut second), (third, _)] = three().await;
+        let [(_first, mut first), (_second, mut second), (third, _)] = start_three_members().await;
         third
-            .set_meta(&Meta {
+            .set_meta(&NodeMeta {
                 generation: 40,
-                ..Meta::default()
+                ..NodeMeta::default()
             })
             .await
             .unwrap();
-        until(&mut first, "told", |living| living["node4"].meta.generation == 40).await;
+        wait_until(&mut first, "told", |members| members["node4"].meta.generation == 40).await;
+
         drop(third); // No goodbye.
-        let (again, _) = start_again(4).await;
-        again.join(&[address(2)]).await.remove(0).unwrap();
-        until(&mut first, "told", |living| {
-            living.get("node4").is_some_and(|m| m.meta.generation == 4)
+        let (restarted, _) = restart_member(4).await;
+        restarted.join(&[node_address(2)]).await.remove(0).unwrap();
+
+        wait_until(&mut first, "told", |members| {
+            members.get("node4").is_some_and(|member| member.meta.generation == 4)
         })
         .await;
-        until(&mut second, "told", |living| {
-            living.get("node4").is_some_and(|m| m.meta.generation == 4)
+        wait_until(&mut second, "told", |members| {
+            members.get("node4").is_some_and(|member| member.meta.generation == 4)
         })
         .await;
     });
 }
 
 /// Starts a node whose sockets may not be closed yet.
-async fn start_again(n: u8) -> (Members, Receiver) {
-    let deadline = Instant::now() + SOON;
+async fn restart_member(n: u8) -> (Membership, MembersReceiver) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        match Members::start(config(n, Keys::new(KEY, []).unwrap())).await {
+        match Membership::start(node_config(n, GossipKeys::new(KEY, []).unwrap())).await {
             Ok(started) => return started,
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
@@ -496,13 +525,13 @@ async fn start_again(n: u8) -> (Members, Receiver) {
 }
 
 #[test]
-fn an_address_nobody_could_reach_is_refused() {
+fn unspecified_address_is_rejected() {
     in_namespace(async || {
-        let config = Config {
-            address: SocketAddr::new(IpAddr::from([0, 0, 0, 0]), PORT),
-            ..config(2, Keys::new(KEY, []).unwrap())
+        let config = GossipConfig {
+            address: SocketAddr::new(IpAddr::from([0, 0, 0, 0]), GOSSIP_PORT),
+            ..node_config(2, GossipKeys::new(KEY, []).unwrap())
         };
-        let error = Members::start(config).await.map(|_| ()).unwrap_err();
+        let error = Membership::start(config).await.map(|_| ()).unwrap_err();
         assert_eq!(
             error.to_string(),
             "gossip needs this node's own address, not 0.0.0.0:7934"
@@ -511,10 +540,10 @@ fn an_address_nobody_could_reach_is_refused() {
 }
 
 #[test]
-fn a_taken_port_is_an_error_that_says_so() {
+fn port_in_use_is_reported() {
     in_namespace(async || {
-        let _first = start(2).await;
-        let error = Members::start(config(2, Keys::new(KEY, []).unwrap()))
+        let _first = start_member(2).await;
+        let error = Membership::start(node_config(2, GossipKeys::new(KEY, []).unwrap()))
             .await
             .map(|_| ())
             .unwrap_err();
@@ -526,8 +555,8 @@ fn a_taken_port_is_an_error_that_says_so() {
     });
 }
 
-/// The size of this process in memory, and of what it has mapped, in KiB.
-fn sizes() -> (u64, u64) {
+/// The resident and the virtual size of this process, in KiB.
+fn memory_usage() -> (u64, u64) {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let size = |name: &str| -> u64 {
         let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
@@ -541,197 +570,219 @@ fn sizes() -> (u64, u64) {
 }
 
 /// A stream's first bytes as memberlist writes them.
-fn head(length: u32) -> [u8; HEAD_LEN] {
+fn frame_header(length: u32) -> [u8; FRAME_HEADER_LEN] {
     let [a, b, c, d] = length.to_be_bytes();
     [15, 1, a, b, c, d]
 }
 
 #[test]
-fn a_length_of_4_gib_makes_no_buffer_whoever_states_it() {
+fn frame_length_of_4_gib_allocates_nothing() {
     in_namespace(async || {
-        let (victim, mut living) = start(2).await;
-        let before = sizes();
-        // From outside, and as the answer of somebody who is called.
-        let mut bomb = TcpStream::connect(address(2)).await.unwrap();
-        bomb.write_all(&head(u32::MAX - 63)).await.unwrap();
-        let lying = TcpListener::bind(address(3)).await.unwrap();
+        let (victim, mut members_rx) = start_member(2).await;
+        let before = memory_usage();
+
+        // In an incoming stream, and in the answer to a join.
+        let mut oversized = TcpStream::connect(node_address(2)).await.unwrap();
+        oversized.write_all(&frame_header(u32::MAX - 63)).await.unwrap();
+        let bad_listener = TcpListener::bind(node_address(3)).await.unwrap();
         tokio::spawn(async move {
-            let (mut stream, _) = lying.accept().await.unwrap();
-            stream.write_all(&head(u32::MAX - 63)).await.unwrap();
+            let (mut stream, _) = bad_listener.accept().await.unwrap();
+            stream.write_all(&frame_header(u32::MAX - 63)).await.unwrap();
             let zeros = vec![0; 1 << 20];
             while stream.write_all(&zeros).await.is_ok() {}
         });
+
         let zeros = vec![0; 1 << 20];
-        let pouring = async { while bomb.write_all(&zeros).await.is_ok() {} };
-        let liar = [address(3)];
-        let joining = victim.join(&liar);
+        let flooding = async { while oversized.write_all(&zeros).await.is_ok() {} };
+        let bad_peer = [node_address(3)];
+        let joining = victim.join(&bad_peer);
         let (joined, ()) = tokio::join!(joining, async {
-            timeout(SOON, pouring).await.expect("is not hung up on");
+            timeout(WAIT_TIMEOUT, flooding).await.expect("is not hung up on");
         });
         assert!(joined[0].is_err());
-        let after = sizes();
+
+        let after = memory_usage();
         println!("{before:?} KiB before, {after:?} after");
         assert!(after.1 < before.1 + (1 << 20), "a buffer was made");
-        let (friend, _) = start(4).await;
-        friend.join(&[address(2)]).await.remove(0).unwrap();
-        until_living(&mut living, &[2, 4]).await;
+
+        let (peer, _) = start_member(4).await;
+        peer.join(&[node_address(2)]).await.remove(0).unwrap();
+        wait_for_members(&mut members_rx, &[2, 4]).await;
     });
 }
 
 #[test]
-fn one_address_has_so_many_streams_and_strangers_none_while_members_join() {
+fn stream_limits_do_not_block_members() {
     in_namespace(async || {
-        let known = PeerAllowlist::default();
+        let allowlist = PeerAllowlist::default();
         let refused = Counter::default();
-        let config = Config {
-            known: known.clone(),
-            refused: refused.clone(),
-            ..config(2, Keys::new(KEY, []).unwrap())
+        let config = GossipConfig {
+            allowlist: allowlist.clone(),
+            refused_streams: refused.clone(),
+            ..node_config(2, GossipKeys::new(KEY, []).unwrap())
         };
-        let (_victim, mut living) = Members::start(config).await.unwrap();
-        known.set([address(1).ip(), address(2).ip(), address(3).ip()].into());
-        let mut held = Vec::new();
-        for n in 0..4 * MAX_OPEN_OF_ONE {
-            // Of the source address 127.0.0.1. As long as may be, without its end.
-            let mut stream = TcpStream::connect(address(2)).await.unwrap();
-            let length = u32::try_from(MAX_FRAME).unwrap();
-            let is_open = stream.write_all(&head(length)).await.is_ok()
+        let (_victim, mut members_rx) = Membership::start(config).await.unwrap();
+        allowlist.set([node_address(1).ip(), node_address(2).ip(), node_address(3).ip()].into());
+
+        let mut open_streams = Vec::new();
+        for n in 0..4 * MAX_STREAMS_PER_ADDRESS {
+            // From 127.0.0.1: the header of the longest frame, without its body.
+            let mut stream = TcpStream::connect(node_address(2)).await.unwrap();
+            let length = u32::try_from(MAX_FRAME_LEN).unwrap();
+            let is_open = stream.write_all(&frame_header(length)).await.is_ok()
                 && timeout(Duration::from_millis(50), stream.read(&mut [0])).await.is_err();
-            assert_eq!(is_open, n < MAX_OPEN_OF_ONE, "stream {n}");
-            held.push(stream);
+            assert_eq!(is_open, n < MAX_STREAMS_PER_ADDRESS, "stream {n}");
+            open_streams.push(stream);
         }
-        let (friend, _) = start(3).await;
-        friend.join(&[address(2)]).await.remove(0).unwrap();
-        until_living(&mut living, &[2, 3]).await;
-        let (stranger, _) = start(4).await;
-        let error = stranger.join(&[address(2)]).await.remove(0).unwrap_err();
+
+        let (peer, _) = start_member(3).await;
+        peer.join(&[node_address(2)]).await.remove(0).unwrap();
+        wait_for_members(&mut members_rx, &[2, 3]).await;
+
+        let (outsider, _) = start_member(4).await;
+        let error = outsider.join(&[node_address(2)]).await.remove(0).unwrap_err();
         assert!(
             matches!(
                 error,
-                MembersError::Join {
-                    obstacle: Obstacle::Unanswered,
+                GossipError::Join {
+                    failure: JoinFailure::NoResponse,
                     ..
                 }
             ),
             "{error}"
         );
-        assert_eq!(refused.get(), 3 * MAX_OPEN_OF_ONE as u64 + 1);
-        known.set([address(2).ip(), address(3).ip(), address(4).ip()].into());
-        stranger.join(&[address(2)]).await.remove(0).unwrap();
-        until_living(&mut living, &[2, 3, 4]).await;
+        assert_eq!(refused.get(), 3 * MAX_STREAMS_PER_ADDRESS as u64 + 1);
+
+        allowlist.set([node_address(2).ip(), node_address(3).ip(), node_address(4).ip()].into());
+        outsider.join(&[node_address(2)]).await.remove(0).unwrap();
+        wait_for_members(&mut members_rx, &[2, 3, 4]).await;
     });
 }
 
-/// As Pods do whose traffic has their node's address.
+/// Pods can exhaust the limit if their traffic has their node's address.
 #[test]
-fn an_agent_joins_though_others_hold_all_places_of_its_address() {
+fn member_joins_despite_exhausted_stream_limit() {
     in_namespace(async || {
-        let (_victim, mut living) = start(2).await;
-        let mut held = Vec::new();
-        for _ in 0..2 * MAX_OPEN_OF_ONE {
+        let (_victim, mut members_rx) = start_member(2).await;
+        let mut open_streams = Vec::new();
+        for _ in 0..2 * MAX_STREAMS_PER_ADDRESS {
             let socket = TcpSocket::new_v4().unwrap();
-            socket.bind(SocketAddr::new(address(3).ip(), 0)).unwrap();
-            held.push(socket.connect(address(2)).await.unwrap());
+            socket.bind(SocketAddr::new(node_address(3).ip(), 0)).unwrap();
+            open_streams.push(socket.connect(node_address(2)).await.unwrap());
         }
-        let mut last = held.pop().unwrap();
-        let read = timeout(SOON, last.read(&mut [0])).await;
+
+        let mut last = open_streams.pop().unwrap();
+        let read = timeout(WAIT_TIMEOUT, last.read(&mut [0])).await;
         assert!(matches!(read, Ok(Ok(0) | Err(_))), "all places are taken: {read:?}");
-        let (friend, _) = start(3).await;
-        friend.join(&[address(2)]).await.remove(0).unwrap();
-        until_living(&mut living, &[2, 3]).await;
+
+        let (peer, _) = start_member(3).await;
+        peer.join(&[node_address(2)]).await.remove(0).unwrap();
+        wait_for_members(&mut members_rx, &[2, 3]).await;
     });
 }
 
-fn offering(subnets: &[&str]) -> Meta {
-    Meta {
+fn meta_with_subnets(subnets: &[&str]) -> NodeMeta {
+    NodeMeta {
         generation: 1,
         subnets: subnets.iter().map(|text| text.parse().unwrap()).collect(),
-        ..Meta::default()
+        ..NodeMeta::default()
     }
 }
 
 #[test]
-fn a_member_whose_address_changes_stays_one_and_is_reached_at_the_new_one() {
+fn member_survives_address_change() {
     in_namespace(async || {
         // Routes in which each address is the source of what is sent to it.
         for n in [2, 3, 4] {
             ip(&format!("address add 192.0.2.{n}/32 dev lo"));
         }
+
         let start = async |n: u8| {
-            let at = IpAddr::from([192, 0, 2, n]);
-            let config = Config {
-                // A real node has one socket for all addresses, so packets leave whatever address is gone.
+            let ip_addr = IpAddr::from([192, 0, 2, n]);
+            let config = GossipConfig {
+                // A real node has one socket for all addresses, so it can send whichever address is gone.
                 bind: vec![
-                    SocketAddr::new(IpAddr::from([192, 0, 2, n + 10]), PORT),
-                    SocketAddr::new(at, PORT),
+                    SocketAddr::new(IpAddr::from([192, 0, 2, n + 10]), GOSSIP_PORT),
+                    SocketAddr::new(ip_addr, GOSSIP_PORT),
                 ],
-                ..Config::new(name(n), at, Keys::new(KEY, []).unwrap())
+                ..GossipConfig::new(node_name(n), ip_addr, GossipKeys::new(KEY, []).unwrap())
             };
-            Members::start(config).await.unwrap()
+            Membership::start(config).await.unwrap()
         };
+
         for n in [12, 13] {
             ip(&format!("address add 192.0.2.{n}/32 dev lo"));
         }
-        let (first, mut first_living) = start(2).await;
-        let (second, mut second_living) = start(3).await;
+        let (first, mut first_rx) = start(2).await;
+        let (second, mut second_rx) = start(3).await;
         second
-            .join(&[SocketAddr::new(IpAddr::from([192, 0, 2, 2]), PORT)])
+            .join(&[SocketAddr::new(IpAddr::from([192, 0, 2, 2]), GOSSIP_PORT)])
             .await
             .remove(0)
             .unwrap();
-        until_living(&mut first_living, &[2, 3]).await;
-        first.set_meta(&offering(&["192.0.2.2/24"])).await.unwrap();
+        wait_for_members(&mut first_rx, &[2, 3]).await;
+
+        first.set_meta(&meta_with_subnets(&["192.0.2.2/24"])).await.unwrap();
         ip("address del 192.0.2.2/32 dev lo");
         first
-            .set_meta(&offering(&["192.0.2.12/24", "198.51.100.1/24"]))
+            .set_meta(&meta_with_subnets(&["192.0.2.12/24", "198.51.100.1/24"]))
             .await
             .unwrap();
         let moved: SocketAddr = "192.0.2.12:7934".parse().unwrap();
-        until(&mut second_living, "told where it is", |living| {
-            living.get("node2").is_some_and(|member| member.addr == moved)
+        wait_until(&mut second_rx, "told where it is", |members| {
+            members.get("node2").is_some_and(|member| member.addr == moved)
         })
         .await;
-        // Longer than it takes to notice a member that does not answer.
-        for living in [&mut first_living, &mut second_living] {
-            let gone = timeout(Duration::from_secs(4), living.wait_for(|living| living.len() < 2)).await;
+
+        // Longer than it takes to detect a member that does not answer.
+        for members_rx in [&mut first_rx, &mut second_rx] {
+            let gone = timeout(Duration::from_secs(4), members_rx.wait_for(|members| members.len() < 2)).await;
             assert!(gone.is_err(), "gone: {:?}", gone.unwrap().unwrap());
         }
+
         ip("address add 192.0.2.2/32 dev lo");
-        first.set_meta(&offering(&["192.0.2.2/24"])).await.unwrap();
-        until(&mut second_living, "told that it is back", |living| {
-            living["node2"].addr.ip() == IpAddr::from([192, 0, 2, 2])
+        first.set_meta(&meta_with_subnets(&["192.0.2.2/24"])).await.unwrap();
+        wait_until(&mut second_rx, "told that it is back", |members| {
+            members["node2"].addr.ip() == IpAddr::from([192, 0, 2, 2])
         })
         .await;
     });
 }
 
 #[test]
-fn agents_that_started_with_addresses_of_different_families_are_members_of_each_other() {
+fn ipv4_and_ipv6_members_join_each_other() {
     in_namespace(async || {
-        let ports = |n: u8| {
+        let bind_addresses = |n: u8| {
             vec![
-                address(n),
-                SocketAddr::new(format!("2001:db8::{n}").parse().unwrap(), PORT),
+                node_address(n),
+                SocketAddr::new(format!("2001:db8::{n}").parse().unwrap(), GOSSIP_PORT),
             ]
         };
         for n in [2, 3] {
             ip(&format!("address add 2001:db8::{n}/128 dev lo nodad"));
         }
-        let start = async |n: u8, at: usize| {
-            let config = Config {
-                bind: ports(n),
-                ..Config::new(name(n), ports(n)[at].ip(), Keys::new(KEY, []).unwrap())
+
+        let start = async |n: u8, index: usize| {
+            let config = GossipConfig {
+                bind: bind_addresses(n),
+                ..GossipConfig::new(
+                    node_name(n),
+                    bind_addresses(n)[index].ip(),
+                    GossipKeys::new(KEY, []).unwrap(),
+                )
             };
-            Members::start(config).await.unwrap()
+            Membership::start(config).await.unwrap()
         };
-        let (_first, mut first_living) = start(2, 0).await;
-        let (second, mut second_living) = start(3, 1).await;
-        let all = [2, 3].map(|n| (name(n), ports(n).iter().map(SocketAddr::ip).collect()));
-        let (_sender, peers) = watch::channel(BTreeMap::from(all));
+
+        let (_first, mut first_rx) = start(2, 0).await;
+        let (second, mut second_rx) = start(3, 1).await;
+        let peer_addresses = [2, 3].map(|n| (node_name(n), bind_addresses(n).iter().map(SocketAddr::ip).collect()));
+        let (_sender, peers) = watch::channel(BTreeMap::from(peer_addresses));
         tokio::spawn(async move { second.keep_joined(peers).await });
-        until_living(&mut first_living, &[2, 3]).await;
-        until_living(&mut second_living, &[2, 3]).await;
-        let gone = timeout(Duration::from_secs(4), first_living.wait_for(|living| living.len() < 2)).await;
+
+        wait_for_members(&mut first_rx, &[2, 3]).await;
+        wait_for_members(&mut second_rx, &[2, 3]).await;
+        let gone = timeout(Duration::from_secs(4), first_rx.wait_for(|members| members.len() < 2)).await;
         assert!(gone.is_err(), "probes are answered");
     });
 }

@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use common::in_namespace;
 use lbnodeagent::dataplane::port_filter::nft::{apply, read_fingerprint};
-use lbnodeagent::dataplane::port_filter::{ADDRESS_TIMEOUT, FilterChange, FilterElements};
+use lbnodeagent::dataplane::port_filter::{FilterChange, FilterElements, VIP_TIMEOUT};
 
-fn nft(command: &str) -> String {
+fn run_nft(command: &str) -> String {
     let output = Command::new("nft").arg(command).output().unwrap();
     assert!(output.status.success(), "nft {command}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
 /// VIPs with one open TCP port each.
-fn elements(vips: impl IntoIterator<Item = IpAddr>, port: u16) -> FilterElements {
+fn filter_elements(vips: impl IntoIterator<Item = IpAddr>, port: u16) -> FilterElements {
     let addresses: Vec<IpAddr> = vips.into_iter().collect();
     FilterElements {
         ports: addresses.iter().map(|vip| (*vip, (6, port))).collect(),
@@ -28,15 +28,18 @@ fn elements(vips: impl IntoIterator<Item = IpAddr>, port: u16) -> FilterElements
     }
 }
 
-fn dual_stack() -> FilterChange {
-    FilterChange::Replace(elements(["10.0.0.9", "fd00::9"].map(|ip| ip.parse().unwrap()), 80))
+fn dual_stack_table() -> FilterChange {
+    FilterChange::Replace(filter_elements(
+        ["10.0.0.9", "fd00::9"].map(|ip| ip.parse().unwrap()),
+        80,
+    ))
 }
 
 #[test]
-fn fingerprint_changes_when_another_program_changes_the_table() {
+fn foreign_change_alters_table_fingerprint() {
     in_namespace(async || {
-        apply(&dual_stack(), ADDRESS_TIMEOUT).unwrap();
-        let saved = nft("list ruleset");
+        apply(&dual_stack_table(), VIP_TIMEOUT).unwrap();
+        let saved = run_nft("list ruleset");
         assert!(saved.contains("10.0.0.9 . tcp . 80") && saved.contains("fd00::9 . tcp . 80"));
 
         for damage in [
@@ -46,16 +49,16 @@ fn fingerprint_changes_when_another_program_changes_the_table() {
             "add table ip purelb-ports { flags dormant; }",
             &format!("flush ruleset\n{saved}"),
         ] {
-            let written = apply(&dual_stack(), ADDRESS_TIMEOUT).unwrap();
-            nft("add table ip another");
+            let written = apply(&dual_stack_table(), VIP_TIMEOUT).unwrap();
+            run_nft("add table ip another");
             assert_eq!(read_fingerprint().unwrap(), written);
-            nft(damage);
+            run_nft(damage);
             assert_ne!(read_fingerprint().unwrap(), written, "{damage}");
         }
 
-        nft("add table ip another");
-        apply(&FilterChange::Replace(FilterElements::default()), ADDRESS_TIMEOUT).unwrap();
-        assert_eq!(nft("list tables"), "table ip another\n");
+        run_nft("add table ip another");
+        apply(&FilterChange::Replace(FilterElements::default()), VIP_TIMEOUT).unwrap();
+        assert_eq!(run_nft("list tables"), "table ip another\n");
     });
 }
 
@@ -64,30 +67,30 @@ fn ten_thousand_vips_are_written_and_updated_singly() {
     in_namespace(async || {
         let vip = |number| IpAddr::from(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 1, number));
         let written = apply(
-            &FilterChange::Replace(elements((0..10_000).map(vip), 80)),
-            ADDRESS_TIMEOUT,
+            &FilterChange::Replace(filter_elements((0..10_000).map(vip), 80)),
+            VIP_TIMEOUT,
         )
         .unwrap();
         let update = FilterChange::Update {
-            removed: elements([vip(7)], 80),
-            added: elements([vip(10_000)], 81),
+            removed: filter_elements([vip(7)], 80),
+            added: filter_elements([vip(10_000)], 81),
         };
-        apply(&update, ADDRESS_TIMEOUT).unwrap();
+        apply(&update, VIP_TIMEOUT).unwrap();
 
-        let ports = nft("list set ip6 purelb-ports ports");
+        let ports = run_nft("list set ip6 purelb-ports ports");
         assert_eq!(ports.matches(" . tcp . 80").count(), 9_999);
         assert!(ports.contains("fd00::1:2710 . tcp . 81") && !ports.contains("fd00::1:7 "));
         assert_eq!(read_fingerprint().unwrap(), written);
-        apply(&update, ADDRESS_TIMEOUT).expect_err("the removed elements are missing");
+        apply(&update, VIP_TIMEOUT).expect_err("the removed elements are missing");
     });
 }
 
 #[test]
-fn vips_expire_without_an_agent_and_ports_do_not() {
+fn vips_expire_without_agent_but_ports_stay() {
     in_namespace(async || {
-        apply(&dual_stack(), Duration::from_millis(200)).unwrap();
+        apply(&dual_stack_table(), Duration::from_millis(200)).unwrap();
         tokio::time::sleep(Duration::from_millis(500)).await;
-        assert!(!nft("list set ip purelb-ports addresses").contains("10.0.0.9"));
-        assert!(nft("list set ip purelb-ports ports").contains("10.0.0.9"));
+        assert!(!run_nft("list set ip purelb-ports addresses").contains("10.0.0.9"));
+        assert!(run_nft("list set ip purelb-ports ports").contains("10.0.0.9"));
     });
 }

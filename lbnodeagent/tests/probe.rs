@@ -1,4 +1,4 @@
-//! Asking a segment about addresses, with real hosts on it.
+//! Conflict probes on a segment with real hosts.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 
@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-use common::{Neighbour, Tap, in_namespace, veth_pair};
-use lbnodeagent::vips::kernel::{Kernel, Link};
-use lbnodeagent::vips::neighbor::frame::{Mac, arp_probe, dad_solicitation, shown};
-use lbnodeagent::vips::neighbor::{Announcer, Target};
-use lbnodeagent::vips::probe::{Question, ask};
+use common::{FrameCapture, NeighborHost, create_veth_pair, in_namespace};
+use lbnodeagent::vips::conflict_probe::{ConflictProbe, find_foreign_hosts};
+use lbnodeagent::vips::kernel::{KernelClient, Link};
+use lbnodeagent::vips::neighbor::frame::{Mac, arp_probe, dad_solicitation, format_mac};
+use lbnodeagent::vips::neighbor::{AnnounceTarget, NeighborAnnouncer};
 
 const VIPS: [&str; 2] = ["10.31.188.64", "2001:db8::64"];
 
@@ -20,17 +20,17 @@ fn addr(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-async fn eth0() -> Link {
-    let snapshot = Kernel::connect().unwrap().snapshot().await.unwrap();
-    snapshot.link_named("eth0").unwrap().clone()
+async fn eth0_link() -> Link {
+    let snapshot = KernelClient::connect().unwrap().snapshot().await.unwrap();
+    snapshot.link_by_name("eth0").unwrap().clone()
 }
 
-fn question(link: &Link, vips: &[IpAddr], nodes: &[&str]) -> Question {
-    Question {
-        targets: vips.iter().map(|ip| Target::new(link, *ip).unwrap()).collect(),
-        own: BTreeSet::from([link.mac.unwrap()]),
-        nodes: nodes.iter().map(|text| addr(text)).collect(),
-        ..Question::default()
+fn conflict_probe(link: &Link, vips: &[IpAddr], nodes: &[&str]) -> ConflictProbe {
+    ConflictProbe {
+        targets: vips.iter().map(|ip| AnnounceTarget::new(link, *ip).unwrap()).collect(),
+        local_macs: BTreeSet::from([link.mac.unwrap()]),
+        node_addresses: nodes.iter().map(|text| addr(text)).collect(),
+        ..ConflictProbe::default()
     }
 }
 
@@ -38,140 +38,170 @@ fn vips() -> [IpAddr; 2] {
     VIPS.map(addr)
 }
 
-fn mac_of(neighbour: &Neighbour) -> String {
-    let shown = neighbour.ip("-br link show far0");
-    shown.split_whitespace().nth(2).unwrap().to_owned()
+fn neighbor_mac(neighbor: &NeighborHost) -> String {
+    let output = neighbor.ip("-br link show far0");
+    output.split_whitespace().nth(2).unwrap().to_owned()
 }
 
 #[test]
-fn a_stranger_that_has_the_address_is_found_and_named() {
+fn foreign_host_is_found_with_its_mac() {
     in_namespace(async || {
-        veth_pair();
-        let stranger = Neighbour::new();
-        let link = eth0().await;
-        let announcer = Announcer::open().unwrap();
-        let free = ask(&announcer, &question(&link, &vips(), &[])).await.unwrap();
+        create_veth_pair();
+        let foreign = NeighborHost::new();
+        let link = eth0_link().await;
+        let announcer = NeighborAnnouncer::open().unwrap();
+        let free = find_foreign_hosts(&announcer, &conflict_probe(&link, &vips(), &[]))
+            .await
+            .unwrap();
         assert_eq!(free, BTreeMap::new());
 
-        stranger.ip("address add 10.31.188.64/16 dev far0");
-        stranger.ip("address add 2001:db8::64/64 dev far0 nodad");
-        // The stranger also remembers another owner; a probe must not change that entry.
-        stranger.ip("neigh add 10.31.0.77 lladdr 02:00:00:00:00:99 dev far0 nud stale");
-        let mut asked = vips().to_vec();
-        asked.push(addr("10.31.0.77"));
-        let taken = ask(&announcer, &question(&link, &asked, &["10.31.0.9"])).await.unwrap();
-        let mac = mac_of(&stranger);
-        let named: Vec<(String, String)> = taken.iter().map(|(ip, mac)| (ip.to_string(), shown(*mac))).collect();
+        foreign.ip("address add 10.31.188.64/16 dev far0");
+        foreign.ip("address add 2001:db8::64/64 dev far0 nodad");
+        // The foreign host has cached another owner. A probe must not change that entry.
+        foreign.ip("neigh add 10.31.0.77 lladdr 02:00:00:00:00:99 dev far0 nud stale");
+        let mut probed = vips().to_vec();
+        probed.push(addr("10.31.0.77"));
+        let taken = find_foreign_hosts(&announcer, &conflict_probe(&link, &probed, &["10.31.0.9"]))
+            .await
+            .unwrap();
+
+        let mac = neighbor_mac(&foreign);
+        let named: Vec<(String, String)> = taken
+            .iter()
+            .map(|(ip, mac)| (ip.to_string(), format_mac(*mac)))
+            .collect();
         assert_eq!(named, VIPS.map(|vip| (vip.to_owned(), mac.clone())));
-        assert!(stranger.ip("neigh show 10.31.0.77").contains("02:00:00:00:00:99"));
+        assert!(foreign.ip("neigh show 10.31.0.77").contains("02:00:00:00:00:99"));
     });
 }
 
 #[test]
-fn a_node_that_has_the_address_is_no_stranger() {
+fn node_with_the_vip_is_not_foreign() {
     in_namespace(async || {
-        veth_pair();
-        let node = Neighbour::new();
+        create_veth_pair();
+        let node = NeighborHost::new();
         node.ip("address add 10.31.188.64/16 dev far0");
         node.ip("address add 2001:db8::64/64 dev far0 nodad");
-        let link = eth0().await;
-        let announcer = Announcer::open().unwrap();
+        let link = eth0_link().await;
+        let announcer = NeighborAnnouncer::open().unwrap();
+
         let nodes = ["10.31.0.2", "2001:db8::2", "10.31.0.3"];
-        let taken = ask(&announcer, &question(&link, &vips(), &nodes)).await.unwrap();
+        let taken = find_foreign_hosts(&announcer, &conflict_probe(&link, &vips(), &nodes))
+            .await
+            .unwrap();
         assert_eq!(taken, BTreeMap::new());
-        // One family alone is enough to tell.
-        for (vip, own) in vips().into_iter().zip(["10.31.0.2", "2001:db8::2"]) {
-            let taken = ask(&announcer, &question(&link, &[vip], &[own])).await.unwrap();
+
+        // One family is enough to identify the node.
+        for (vip, node_ips) in vips().into_iter().zip(["10.31.0.2", "2001:db8::2"]) {
+            let taken = find_foreign_hosts(&announcer, &conflict_probe(&link, &[vip], &[node_ips]))
+                .await
+                .unwrap();
             assert_eq!(taken, BTreeMap::new(), "{vip}");
         }
     });
 }
 
 #[test]
-fn a_host_that_claims_an_address_and_answers_for_none_is_a_stranger_unless_it_is_a_node() {
+fn claiming_host_is_foreign_unless_a_node() {
     in_namespace(async || {
-        veth_pair();
-        let host = Neighbour::new();
-        let link = eth0().await;
-        let announcer = Announcer::open().unwrap();
-        let mac: Vec<u8> = mac_of(&host)
+        create_veth_pair();
+        let host = NeighborHost::new();
+        let link = eth0_link().await;
+        let announcer = NeighborAnnouncer::open().unwrap();
+        let mac: Vec<u8> = neighbor_mac(&host)
             .split(':')
             .map(|byte| u8::from_str_radix(byte, 16).unwrap())
             .collect();
         let mac: Mac = mac.try_into().unwrap();
         let claims = BTreeMap::from(vips().map(|vip| (vip, mac)));
+
         for (nodes, expected) in [
             (["10.31.0.9", "2001:db8::9"], &claims),
             (["10.31.0.2", "2001:db8::2"], &BTreeMap::new()),
         ] {
-            let question = Question {
+            let probe = ConflictProbe {
                 claims: claims.clone(),
-                ..question(&link, &vips(), &nodes)
+                ..conflict_probe(&link, &vips(), &nodes)
             };
-            assert_eq!(ask(&announcer, &question).await.unwrap(), *expected, "{nodes:?}");
+            assert_eq!(
+                find_foreign_hosts(&announcer, &probe).await.unwrap(),
+                *expected,
+                "{nodes:?}"
+            );
         }
     });
 }
 
 #[test]
-fn each_address_is_asked_about_three_times_with_the_frames_of_the_rfcs() {
+fn each_address_gets_three_rfc_probes() {
     in_namespace(async || {
-        veth_pair();
-        let link = eth0().await;
+        create_veth_pair();
+        let link = eth0_link().await;
         let mac = link.mac.unwrap();
-        let far0 = Kernel::connect().unwrap().snapshot().await.unwrap();
-        let far0 = far0.link_named("far0").unwrap().index;
-        let announcer = Announcer::open().unwrap();
-        let tap = Tap::open();
-        ask(&announcer, &question(&link, &vips(), &["10.31.0.2"]))
+        let far0 = KernelClient::connect().unwrap().snapshot().await.unwrap();
+        let far0 = far0.link_by_name("far0").unwrap().index;
+        let announcer = NeighborAnnouncer::open().unwrap();
+        let tap = FrameCapture::open();
+
+        find_foreign_hosts(&announcer, &conflict_probe(&link, &vips(), &["10.31.0.2"]))
             .await
             .unwrap();
+
         let v4 = arp_probe(mac, Ipv4Addr::new(10, 31, 188, 64), None).to_vec();
         let v6: Ipv6Addr = VIPS[1].parse().unwrap();
         let v6 = dad_solicitation(mac, v6, None).to_vec();
-        let seen = tap.frames(far0, |frame| *frame == v4 || *frame == v6);
-        assert_eq!(seen.iter().filter(|frame| **frame == v4).count(), 3);
-        assert_eq!(seen.iter().filter(|frame| **frame == v6).count(), 3);
+        let frames = tap.frames(far0, |frame| *frame == v4 || *frame == v6);
+        assert_eq!(frames.iter().filter(|frame| **frame == v4).count(), 3);
+        assert_eq!(frames.iter().filter(|frame| **frame == v6).count(), 3);
     });
 }
 
 #[test]
-fn a_thousand_addresses_are_asked_about_at_once() {
+fn thousand_addresses_are_probed_together() {
     in_namespace(async || {
-        veth_pair();
-        let stranger = Neighbour::new();
+        create_veth_pair();
+        let foreign = NeighborHost::new();
         for host in [1, 500, 999] {
-            stranger.ip(&format!("address add 10.32.{}.{}/32 dev far0", host / 256, host % 256));
+            foreign.ip(&format!("address add 10.32.{}.{}/32 dev far0", host / 256, host % 256));
         }
-        let link = eth0().await;
-        let announcer = Announcer::open().unwrap();
-        let all: Vec<IpAddr> = (0..1_000_u16)
+        let link = eth0_link().await;
+        let announcer = NeighborAnnouncer::open().unwrap();
+        let vips_to_probe: Vec<IpAddr> = (0..1_000_u16)
             .map(|host| {
                 let [high, low] = host.to_be_bytes();
                 IpAddr::from([10, 32, high, low])
             })
             .collect();
+
         let start = Instant::now();
-        let taken: BTreeMap<IpAddr, Mac> = ask(&announcer, &question(&link, &all, &["10.31.0.9"])).await.unwrap();
+        let taken: BTreeMap<IpAddr, Mac> =
+            find_foreign_hosts(&announcer, &conflict_probe(&link, &vips_to_probe, &["10.31.0.9"]))
+                .await
+                .unwrap();
         println!("1,000 addresses asked about in {:?}", start.elapsed());
         assert_eq!(
             taken.into_keys().collect::<Vec<_>>(),
-            [1, 500, 999].map(|host| all[host])
+            [1, 500, 999].map(|host| vips_to_probe[host])
         );
         assert!(start.elapsed() < Duration::from_secs(20));
     });
 }
 
 #[test]
-fn a_nodes_own_address_is_no_vip() {
+fn node_address_as_vip_is_a_conflict() {
     in_namespace(async || {
-        veth_pair();
-        let node = Neighbour::new();
-        let link = eth0().await;
-        let announcer = Announcer::open().unwrap();
-        let own = [addr("10.31.0.2"), addr("2001:db8::2")];
-        let taken = ask(&announcer, &question(&link, &own, &["10.31.0.2", "2001:db8::2"])).await;
-        let taken: Vec<String> = taken.unwrap().into_values().map(shown).collect();
-        assert_eq!(taken, [mac_of(&node), mac_of(&node)]);
+        create_veth_pair();
+        let node = NeighborHost::new();
+        let link = eth0_link().await;
+        let announcer = NeighborAnnouncer::open().unwrap();
+        let node_ips = [addr("10.31.0.2"), addr("2001:db8::2")];
+
+        let taken = find_foreign_hosts(
+            &announcer,
+            &conflict_probe(&link, &node_ips, &["10.31.0.2", "2001:db8::2"]),
+        )
+        .await;
+        let taken: Vec<String> = taken.unwrap().into_values().map(format_mac).collect();
+        assert_eq!(taken, [neighbor_mac(&node), neighbor_mac(&node)]);
     });
 }

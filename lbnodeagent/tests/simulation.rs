@@ -1,13 +1,16 @@
-//! Whole agents in virtual time: thousands of clusters, each with its own luck.
+//! Complete agents in virtual time, in clusters with random faults.
 //!
-//! Every run is decided by a seed: which nodes are cut off, lose a family, are killed, paused, stopped and restarted when, what is lost, late
-//! or out of order. Each node runs the real [`Agent`] and the real [`Standby`]; what is around them is a model. Its kernel holds addresses.
-//! Its gossip tells of a death, or of an agent that does not run, after half a second to a second, of a return after some more, of what a
-//! node says about itself within a fifth of one, and lies for a while when a partition heals, as the real one does. Its API has one Service,
-//! and writes into that who announces it.
+//! A seed determines each run: when nodes are disconnected, lose a family, are killed, paused, stopped and restarted,
+//! and which packets are lost, late or reordered. Each node runs the real agent and the real failure detector.
+//! Everything around them is a model:
 //!
-//! A failing seed is printed; `SIMULATION_SEED=<it>` runs it alone, with everything that happens (`--nocapture`).
-//! `SIMULATION_TIMES=20` runs twenty times as many as usual; in release that takes seconds.
+//! - The kernel holds addresses.
+//! - Gossip reports a dead or paused agent after 0.5 to 1 s, a return somewhat later, and metadata within 0.2 s. Like
+//!   the real one, it is wrong for a while after a partition heals.
+//! - The API has one Service, which records the owners.
+//!
+//! A failing seed is printed. `SIMULATION_SEED=<seed>` runs it alone and traces all events (with `--nocapture`).
+//! `SIMULATION_TIMES=20` runs twenty times as many seeds, which takes seconds in a release build.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 
@@ -19,40 +22,43 @@ use std::time::Duration;
 use crds::event::Reason;
 use crds::record::{Announced, Granted, Voice};
 use crds::{Announce, Family};
-use decisions::placement::api_cache::Seen;
+use decisions::placement::api_cache::WatchEvent;
 use decisions::placement::plan::Candidate;
 use futures::FutureExt;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::watcher::Event as Watched;
-use lbnodeagent::agent::{Agent, Effect, Facts, Host, Input, Job, JobResult, Now, SentOn, Settings};
-use lbnodeagent::dataplane::forwarding::nft::Counts;
-use lbnodeagent::dataplane::forwarding::{Check, TableUpdate};
-use lbnodeagent::dataplane::port_filter::{FilterChange, Fingerprint};
-use lbnodeagent::liveness::members::{Living, Member, Meta};
-use lbnodeagent::liveness::standby::packet::node_id;
-use lbnodeagent::liveness::standby::{self, Assignment, Message, PORT, Pace, Standby, Verdict as Direct, Verdicts};
-use lbnodeagent::liveness::watch_assignment::{self, WATCHERS};
-use lbnodeagent::report::metrics::Metrics;
-use lbnodeagent::vips::kernel::{
-    Added, Address, Applied, Change, DefaultRoute, DummyKind, DummyLink, KernelError, Lifetime, Link, Snapshot,
-    VipAddress,
+use lbnodeagent::agent::{
+    Agent, AgentInput, AgentSettings, Effect, ForwardingOutcome, Host, Job, JobResult, Now, PeerView,
 };
-use lbnodeagent::vips::refresh::Held;
+use lbnodeagent::dataplane::forwarding::nft::CounterValues;
+use lbnodeagent::dataplane::forwarding::{ForwardingCheck, TableUpdate};
+use lbnodeagent::dataplane::port_filter::{FilterChange, TableFingerprint};
+use lbnodeagent::liveness::detector::packet::node_id;
+use lbnodeagent::liveness::detector::{
+    self, DETECTOR_PORT, FailureDetector, OutgoingMessage, PeerState as Direct, PeerStates, ProbeAssignment, ProbeMode,
+};
+use lbnodeagent::liveness::members::{LiveMembers, Member, NodeMeta};
+use lbnodeagent::liveness::probe_assignment::{self, PROBERS_PER_TARGET};
+use lbnodeagent::report::metrics::AgentMetrics;
+use lbnodeagent::vips::kernel::{
+    AddOutcome, AddressChange, AddressLifetime, AppliedChange, DefaultRoute, DummyKind, DummyLink, KernelAddress,
+    KernelError, KernelSnapshot, Link, VipAddress,
+};
+use lbnodeagent::vips::reannounce::AnnouncedVips;
 use serde_json::json;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
-/// The link with the nodes' own addresses, and the dummy interface.
-const ETH: u32 = 2;
-const DUMMY: u32 = 3;
+const ETH_LINK: u32 = 2;
+const DUMMY_LINK: u32 = 3;
 
 /// `SplitMix64`: small, and the same everywhere.
-struct Lot(u64);
+struct Rng(u64);
 
-impl Lot {
-    fn draw(&mut self) -> u64 {
+impl Rng {
+    fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -61,462 +67,466 @@ impl Lot {
     }
 
     fn below(&mut self, bound: u64) -> u64 {
-        self.draw() % bound
+        self.next_u64() % bound
     }
 
-    fn between(&mut self, least: Duration, most: Duration) -> Duration {
-        let range = u64::try_from((most.saturating_sub(least)).as_micros()).unwrap();
-        least + Duration::from_micros(self.below(range + 1))
+    fn between(&mut self, min: Duration, max: Duration) -> Duration {
+        let range = u64::try_from((max.saturating_sub(min)).as_micros()).unwrap();
+        min + Duration::from_micros(self.below(range + 1))
     }
 
-    fn percent(&mut self, chance: u64) -> bool {
+    fn with_percent_chance(&mut self, chance: u64) -> bool {
         self.below(100) < chance
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Event {
-    /// The node's watcher has something to do.
-    Wake(usize),
-    /// A question arrives, and then its answer: that of a kernel has the address that was asked about.
-    Asked {
+enum SimEvent {
+    PollDetector(usize),
+    /// An answer of a kernel has the probed address.
+    ProbeArrives {
         by: usize,
         at: usize,
         family: Family,
-        what: Asked,
+        kind: ProbeKind,
     },
-    Answered {
+    AnswerArrives {
         to: usize,
         by: usize,
         family: Family,
-        what: Answer,
+        kind: AnswerKind,
     },
-    /// Somebody calls a node missing, for this long.
-    Called {
+    AlertArrives {
         to: usize,
         node: usize,
         silence: Duration,
     },
-    /// Gossip at a node changes its mind about another, or hears what that says about itself.
-    Gossip {
+    /// Gossip on node `at` adds or removes node `about`.
+    MembershipUpdate {
         at: usize,
         about: usize,
         epoch: u64,
     },
-    Heard {
+    MetaUpdate {
         at: usize,
         about: usize,
     },
-    /// An agent's turn, about everything or about what it has taken note of.
-    Turn(usize, bool),
-    /// The neighbours receive a node's announcement of a VIP.
-    Greet {
+    /// A step of an agent, and whether it is a full sync.
+    Step(usize, bool),
+    SendAnnouncement {
         by: usize,
         vip: IpAddr,
-        verifies: bool,
+        verify_ownership: bool,
     },
-    Greeted {
+    AnnouncementArrives {
         by: usize,
         vip: IpAddr,
     },
-    /// Time for it to do something though nothing happens, and the end of a pause while it leaves.
-    Due(usize),
-    GoOn(usize),
-    /// An agent's report is written to the API, and reaches the Service.
-    Write(usize),
-    See(usize),
-    /// The Service is deleted and made anew, with the same addresses, while no watch runs.
-    Remake,
-    /// The Service has one VIP more of each family.
-    Grow,
-    /// Trouble, and its end.
-    Cut(usize),
-    Heal(usize),
-    Lose(usize, Family),
-    Regain(usize, Family),
+    /// An agent's deadline, and the end of a pause during its shutdown.
+    DeadlineReached(usize),
+    ContinueShutdown(usize),
+    /// An agent's report reaches the Service.
+    ReportArrives(usize),
+    SyncService(usize),
+    /// The Service is deleted and recreated with the same addresses, while no watch runs.
+    RecreateService,
+    AddVips,
+    /// Faults, and their ends.
+    Disconnect(usize),
+    Reconnect(usize),
+    LoseFamily(usize, Family),
+    RegainFamily(usize, Family),
     Kill(usize),
     Stop(usize),
     Restart(usize),
     Pause(usize, Duration),
     Resume(usize),
     Crash(usize),
-    /// The node's kube-proxy has written its rules.
-    Serve(usize),
-    /// The allocator has recorded the Service's addresses.
-    Record,
-    /// A firewall lets neither the standby watch nor ARP in to a node any more.
-    Close(usize),
-    /// A node's label changes, or the nodes that the Service prefers, and a watch shows that to each agent.
-    Label(usize),
-    Prefer,
-    /// The Service's Pods are on other nodes, and a watch shows that to an agent.
+    ProxyReady(usize),
+    AllocatorAdopts,
+    /// A firewall blocks the failure detector and ARP for a node.
+    BlockDetector(usize),
+    /// A node's label changes.
+    Relabel(usize),
+    ChangeAffinity,
+    /// The Service's Pods move to other nodes.
     MovePods,
-    SeePods(usize),
-    Relabelled {
+    SyncPods(usize),
+    SyncNode {
         at: usize,
         about: usize,
     },
 }
 
-/// Target of a query: the agent, or the kernel for one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Asked {
-    /// With the question, and whether it was replaced.
-    Agent(standby::Question, bool),
+enum ProbeKind {
+    /// The probe, and whether the sender has taken over VIPs.
+    Agent(detector::IncomingProbe, bool),
     Kernel(IpAddr),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Answer {
+enum AnswerKind {
     Agent { session: u64, sequence: u64 },
     Kernel(IpAddr),
 }
 
-/// An agent that runs.
-struct Running {
-    /// None during a turn.
+struct AgentProcess {
+    /// `None` during a step.
     agent: Option<Agent>,
     started: Duration,
-    /// When it is due.
-    due: Option<Duration>,
+    deadline: Option<Duration>,
     is_leaving: bool,
-    /// How many turns in a row ended with something due, all at the same time, and when that was.
-    hurries: u32,
-    turned: Duration,
-    /// The steps that are left of an agent that leaves.
-    last_steps: VecDeque<Step>,
-    /// Whether its Pod is ready.
+    /// Steps in a row, at the same time, that ended with work due.
+    busy_loops: u32,
+    last_step_at: Duration,
+    /// The remaining steps of an agent that shuts down.
+    shutdown_steps: VecDeque<ShutdownStep>,
     is_ready: bool,
-    /// The VIPs that it announces to the neighbours, and says that it does.
-    held: Held,
-    said: BTreeSet<IpAddr>,
+    /// The VIPs that it announces to the neighbours, and those in its LBNode.
+    announced: AnnouncedVips,
+    reported: BTreeSet<IpAddr>,
 }
 
 #[allow(clippy::struct_excessive_bools)] // What may be wrong with it, each by itself.
-struct Node {
+struct SimNode {
     name: String,
     /// IPv4, by which gossip goes, and IPv6.
     addresses: [IpAddr; 2],
-    is_cut: bool,
+    is_disconnected: bool,
     /// Families of which it has lost its addresses.
-    lost: BTreeSet<Family>,
+    lost_families: BTreeSet<Family>,
     /// When it last got each back.
-    regained: BTreeMap<Family, Duration>,
-    /// Of its IPv4 only gossip is heard, of its IPv6 only its kernel.
-    is_closed: bool,
+    regained_at: BTreeMap<Family, Duration>,
+    /// By IPv4 only its gossip is reachable, by IPv6 only its kernel.
+    is_firewalled: bool,
     /// Its kernel runs.
     is_up: bool,
     /// kube-proxy's rules are in its kernel.
-    has_rules: bool,
-    running: Option<Running>,
+    has_proxy_rules: bool,
+    process: Option<AgentProcess>,
     /// Its agent does not run until then.
     paused_until: Duration,
-    standby: Standby,
-    wake_at: Option<Duration>,
-    /// How many polls of it in a row ended with something due.
-    hurries: u32,
+    detector: FailureDetector,
+    poll_at: Option<Duration>,
+    /// Polls in a row that ended with work due.
+    busy_loops: u32,
     /// Its label `place`, by which the ServiceGroup selects it.
-    place: &'static str,
-    /// Its agent is of a release that does not read selectors of ServiceGroups, and has addresses follow the Pods of Services with policy Local.
-    is_old: bool,
+    tier: &'static str,
+    /// Its agent ignores selectors of ServiceGroups, and has addresses follow the Pods of Services with policy Local.
+    is_old_release: bool,
     /// Its kernel cannot forward packets.
-    lacks_dup: bool,
+    cannot_forward: bool,
     /// Grows with every start of the agent.
     generation: u64,
-    /// Metadata of its agent.
-    meta: Meta,
+    meta: NodeMeta,
     /// Living members according to this node's gossip, with their metadata.
-    living: BTreeMap<usize, Meta>,
+    live_members: BTreeMap<usize, NodeMeta>,
     /// Addresses in the kernel, apart from the node's own.
-    vips: BTreeMap<(u32, IpAddr), Address>,
+    vips: BTreeMap<(u32, IpAddr), KernelAddress>,
     has_dummy: bool,
 }
 
-struct Options {
+struct SimOptions {
     nodes: usize,
     vips: u8,
     loss_percent: u64,
-    trouble: Trouble,
-    time: Duration,
+    scenario: Scenario,
+    duration: Duration,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Trouble {
-    /// Nothing but a bad network and busy processors.
-    Load,
-    /// Cuts, kills, crashes and returns, within [`TROUBLED`].
-    Failures,
-    /// One agent after the other is stopped and started again, as when they are upgraded.
-    Upgrade,
-    /// Another Service comes in place of the one there was.
-    Replaced,
-    /// One VIP of each family comes after the other, [`MANY`] of them every 5 ms from [`TROUBLED`] on and then one by itself.
-    Growth,
-    /// A node answers nobody any more, and lives.
-    Closed,
-    /// A node boots anew, and its kube-proxy starts long after its agent.
+enum Scenario {
+    /// Only a bad network and busy CPUs.
+    BusyNodes,
+    /// Disconnections, kills, crashes and recoveries, within [`FAULT_WINDOW`].
+    RandomFailures,
+    /// One agent after the other is stopped and started again.
+    RollingUpgrade,
+    /// The Service is replaced by a new one.
+    RecreatedService,
+    /// [`BURST_VIPS`] VIPs per family are added 5 ms apart, and later a single one.
+    GrowingService,
+    /// A live node stops answering probes.
+    FirewalledNode,
+    /// A node reboots, and its kube-proxy starts long after its agent.
     LateProxy,
     /// There is no kube-proxy anywhere.
     NoProxy,
-    /// An agent is replaced by one of a release whose allocator does not run yet: [`UNRECORDED`] later it does.
-    Unrecorded,
-    /// The Service has policy Local, and its ServiceGroup selects and prefers nodes, as in the next ones. One agent after the other is replaced by
-    /// one that knows of that.
-    Selecting,
-    /// The other way: each is replaced by one that does not know of it.
-    Unselecting,
+    /// An agent is upgraded [`ALLOCATOR_DOWNTIME`] before the allocator.
+    LateAllocator,
+    /// The Service has policy Local, and its ServiceGroup selects and prefers nodes, as in the next scenarios. One
+    /// agent after the other is replaced by one that reads selectors.
+    SelectorUpgrade,
+    /// Each agent is replaced by one that ignores selectors.
+    SelectorRollback,
     /// Nodes get other labels, and the Service prefers other nodes.
-    Labels,
+    ChangingLabels,
     /// Preferred nodes crash and come back.
-    Preferred,
+    PreferredNodeCrashes,
     /// The Pods of a Service with policy Local move. With odd seeds one kernel cannot forward packets.
-    Pods,
+    MovingPods,
 }
 
-impl Trouble {
+impl Scenario {
     /// Whether the ServiceGroup selects and prefers nodes.
     fn has_selectors(self) -> bool {
-        [Self::Selecting, Self::Unselecting, Self::Labels, Self::Preferred].contains(&self)
+        [
+            Self::SelectorUpgrade,
+            Self::SelectorRollback,
+            Self::ChangingLabels,
+            Self::PreferredNodeCrashes,
+        ]
+        .contains(&self)
     }
 
     /// Whether the Service has `externalTrafficPolicy: Local`.
     fn is_traffic_local(self) -> bool {
-        [Self::Selecting, Self::Unselecting, Self::Pods].contains(&self)
+        [Self::SelectorUpgrade, Self::SelectorRollback, Self::MovingPods].contains(&self)
     }
 }
 
-/// The places of nodes: all but the last are selected, the first before the second.
-const PLACES: [&str; 3] = ["first", "second", "excluded"];
+/// Values of the label `place`. All but the last are selected, and the first is preferred.
+const TIERS: [&str; 3] = ["first", "second", "excluded"];
 
-/// How long the allocator of a new release is away.
-const UNRECORDED: Duration = Duration::from_secs(90);
+const ALLOCATOR_DOWNTIME: Duration = Duration::from_secs(90);
 
-/// When trouble begins, and by when: agents have started, and the VIPs have owners.
-const TROUBLED: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(6));
+/// When faults begin. By its start, agents run and the VIPs have owners.
+const FAULT_WINDOW: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(6));
 
-/// How many VIPs come one right after the other.
-const MANY: u8 = 40;
+const BURST_VIPS: u8 = 40;
 
-/// How long a node that has just started, or whose subnet is back, waits for the others at most.
-const STEADY: Duration = Duration::from_secs(4);
+/// Longest wait for peers of a node that has just started, or whose subnet is back.
+const MAX_SETTLE_TIME: Duration = Duration::from_secs(4);
 
-struct World {
+struct Simulation {
     seed: u64,
-    lot: Lot,
-    options: Options,
+    rng: Rng,
+    options: SimOptions,
     now: Duration,
-    queue: BinaryHeap<Reverse<(Duration, u64, Event)>>,
-    count: u64,
-    nodes: Vec<Node>,
+    queue: BinaryHeap<Reverse<(Duration, u64, SimEvent)>>,
+    event_count: u64,
+    nodes: Vec<SimNode>,
     /// Addresses that each node reports as announced, and since when.
     reports: BTreeMap<usize, BTreeMap<IpAddr, Duration>>,
-    /// The node whose agent needs a record of the Service's addresses that there is not yet.
-    unrecorded: Option<usize>,
-    /// How often the Service was made anew.
-    remade: u64,
+    /// The node whose agent waits for the allocator to adopt the Service's addresses.
+    awaiting_adoption: Option<usize>,
+    service_generation: u64,
     /// Events about announcements: the Service's uid, the node, the message.
-    told: Vec<(String, usize, String)>,
+    announce_events: Vec<(String, usize, String)>,
     /// Announcing node of each address, according to the Service.
     announcers: BTreeMap<IpAddr, String>,
-    /// The place of the nodes that the Service prefers.
+    /// The tier that the Service prefers.
     affinity: Option<&'static str>,
-    /// The nodes with its Pods.
+    /// The nodes with the Service's Pods.
     pods: BTreeSet<usize>,
     epoch: u64,
-    is_loud: bool,
+    is_verbose: bool,
     /// To which node each VIP's neighbours send.
-    neighbours: BTreeMap<IpAddr, usize>,
-    /// Owners that were replaced although they were there.
-    wrong: u32,
-    /// How long a VIP was without an owner that a client could reach.
+    neighbor_cache: BTreeMap<IpAddr, usize>,
+    /// Takeovers from owners that were alive and reachable.
+    wrong_takeovers: u32,
+    /// Since when no client could reach an owner of a VIP.
     unowned_since: BTreeMap<IpAddr, Duration>,
     longest_outage: Duration,
-    /// How long a VIP was announced by two nodes that reach each other.
-    doubled_since: BTreeMap<IpAddr, Duration>,
-    longest_double: Duration,
+    /// Since when two nodes have announced a VIP.
+    overlap_since: BTreeMap<IpAddr, Duration>,
+    longest_overlap: Duration,
     /// Effects of agents that came too early or too late.
-    misordered: u32,
-    /// Whether the first node that changed addresses in the time of trouble has listed its kernel before.
-    looked_first: Option<bool>,
-    /// When kernels were told to change addresses, and how many.
-    changed: Vec<(Duration, usize)>,
+    misordered_effects: u32,
+    /// Whether the first change of addresses in [`FAULT_WINDOW`] came after a snapshot of the kernel.
+    snapshot_came_first: Option<bool>,
+    /// When addresses were changed, and how many.
+    address_changes: Vec<(Duration, usize)>,
 }
 
-impl World {
-    fn new(seed: u64, options: Options) -> Self {
-        let nodes = (0..options.nodes).map(Node::new).collect();
+impl Simulation {
+    fn new(seed: u64, options: SimOptions) -> Self {
+        let nodes = (0..options.nodes).map(SimNode::new).collect();
         let count = options.nodes;
-        let mut world = Self {
+        let mut sim = Self {
             seed,
-            lot: Lot(seed),
+            rng: Rng(seed),
             options,
             now: Duration::ZERO,
             queue: BinaryHeap::new(),
-            count: 0,
+            event_count: 0,
             nodes,
             reports: BTreeMap::new(),
-            unrecorded: None,
-            remade: 0,
-            told: Vec::new(),
+            awaiting_adoption: None,
+            service_generation: 0,
+            announce_events: Vec::new(),
             announcers: BTreeMap::new(),
             affinity: None,
             pods: BTreeSet::from([1.min(count - 1)]),
-            neighbours: BTreeMap::new(),
+            neighbor_cache: BTreeMap::new(),
             epoch: 0,
-            is_loud: std::env::var_os("SIMULATION_SEED").is_some(),
-            wrong: 0,
+            is_verbose: std::env::var_os("SIMULATION_SEED").is_some(),
+            wrong_takeovers: 0,
             unowned_since: BTreeMap::new(),
             longest_outage: Duration::ZERO,
-            doubled_since: BTreeMap::new(),
-            longest_double: Duration::ZERO,
-            misordered: 0,
-            looked_first: None,
-            changed: Vec::new(),
+            overlap_since: BTreeMap::new(),
+            longest_overlap: Duration::ZERO,
+            misordered_effects: 0,
+            snapshot_came_first: None,
+            address_changes: Vec::new(),
         };
+
         for index in 0..count {
-            world.nodes[index].has_rules = world.options.trouble != Trouble::NoProxy;
-            world.nodes[index].is_old = world.options.trouble == Trouble::Selecting;
-            world.nodes[index].lacks_dup = world.options.trouble == Trouble::Pods && seed % 2 == 1 && index == 0;
-            world.start(index);
+            sim.nodes[index].has_proxy_rules = sim.options.scenario != Scenario::NoProxy;
+            sim.nodes[index].is_old_release = sim.options.scenario == Scenario::SelectorUpgrade;
+            sim.nodes[index].cannot_forward =
+                sim.options.scenario == Scenario::MovingPods && seed % 2 == 1 && index == 0;
+            sim.start_agent(index);
         }
-        world
+
+        sim
     }
 
     fn vips(&self) -> Vec<IpAddr> {
         vips(self.options.vips)
     }
 
-    fn after(&mut self, wait: Duration, event: Event) {
-        self.count += 1;
-        self.queue.push(Reverse((self.now + wait, self.count, event)));
+    fn schedule(&mut self, wait: Duration, event: SimEvent) {
+        self.event_count += 1;
+        self.queue.push(Reverse((self.now + wait, self.event_count, event)));
     }
 
-    fn say(&self, what: impl FnOnce() -> String) {
-        if self.is_loud {
-            println!("{:9.3} {}", self.now.as_secs_f64(), what());
+    fn trace(&self, message: impl FnOnce() -> String) {
+        if self.is_verbose {
+            println!("{:9.3} {}", self.now.as_secs_f64(), message());
         }
     }
 
-    fn are_connected(&self, one: usize, other: usize, family: Family) -> bool {
-        let is_there = |index: usize| self.nodes[index].is_reached_by(family);
-        is_there(one) && is_there(other)
+    fn are_connected(&self, first: usize, second: usize, family: Family) -> bool {
+        let is_available = |index: usize| self.nodes[index].is_reachable_by(family);
+        is_available(first) && is_available(second)
     }
 
-    /// A packet on its way: lost, late, or just sent.
-    fn send(&mut self, from: usize, to: usize, family: Family, event: Event) {
-        if !self.are_connected(from, to, family) || self.lot.percent(self.options.loss_percent) {
+    /// Sends a packet, which may be lost or delayed.
+    fn send(&mut self, from: usize, to: usize, family: Family, event: SimEvent) {
+        if !self.are_connected(from, to, family) || self.rng.with_percent_chance(self.options.loss_percent) {
             return;
         }
-        let mut delay = self.lot.between(MS / 10, 2 * MS);
-        if self.options.loss_percent > 0 && self.lot.percent(2) {
-            delay += self.lot.between(MS, 60 * MS);
+
+        let mut delay = self.rng.between(MS / 10, 2 * MS);
+        if self.options.loss_percent > 0 && self.rng.with_percent_chance(2) {
+            delay += self.rng.between(MS, 60 * MS);
         }
-        self.after(delay, event);
+        self.schedule(delay, event);
     }
 
     fn run(&mut self) {
-        self.plan_trouble();
+        self.schedule_faults();
+
         while let Some(Reverse((at, _, event))) = self.queue.pop() {
-            if at > self.options.time {
+            if at > self.options.duration {
                 break;
             }
             self.now = at;
-            self.handle(event);
+            self.handle_event(event);
         }
-        self.now = self.options.time;
+
+        self.now = self.options.duration;
     }
 
-    fn plan_trouble(&mut self) {
+    fn schedule_faults(&mut self) {
         let count = u64::try_from(self.options.nodes).unwrap();
-        let (begin, end) = TROUBLED;
-        match self.options.trouble {
-            Trouble::Load => {
+        let (begin, end) = FAULT_WINDOW;
+        match self.options.scenario {
+            Scenario::BusyNodes => {
                 for _ in 0..count * 10 {
-                    let node = usize::try_from(self.lot.below(count)).unwrap();
-                    let at = self.lot.between(begin, end);
-                    let time = self.lot.between(MS, 400 * MS);
-                    self.after(at, Event::Pause(node, time));
+                    let node = usize::try_from(self.rng.below(count)).unwrap();
+                    let at = self.rng.between(begin, end);
+                    let time = self.rng.between(MS, 400 * MS);
+                    self.schedule(at, SimEvent::Pause(node, time));
                 }
             }
-            Trouble::Failures => {
-                for _ in 0..=self.lot.below(4) {
-                    let node = usize::try_from(self.lot.below(count)).unwrap();
-                    let at = self.lot.between(begin, end);
-                    let time = self.lot.between(20 * MS, 3000 * MS);
-                    let (begin, finish) = match self.lot.below(7) {
-                        6 => (Event::Stop(node), Event::Restart(node)),
-                        4 => (Event::Lose(node, Family::V4), Event::Regain(node, Family::V4)),
-                        5 => (Event::Lose(node, Family::V6), Event::Regain(node, Family::V6)),
-                        0 => (Event::Cut(node), Event::Heal(node)),
-                        1 => (Event::Kill(node), Event::Restart(node)),
-                        2 => (Event::Crash(node), Event::Restart(node)),
-                        _ => (Event::Pause(node, time), Event::Resume(node)),
+            Scenario::RandomFailures => {
+                for _ in 0..=self.rng.below(4) {
+                    let node = usize::try_from(self.rng.below(count)).unwrap();
+                    let at = self.rng.between(begin, end);
+                    let time = self.rng.between(20 * MS, 3000 * MS);
+                    let (begin, finish) = match self.rng.below(7) {
+                        6 => (SimEvent::Stop(node), SimEvent::Restart(node)),
+                        4 => (
+                            SimEvent::LoseFamily(node, Family::V4),
+                            SimEvent::RegainFamily(node, Family::V4),
+                        ),
+                        5 => (
+                            SimEvent::LoseFamily(node, Family::V6),
+                            SimEvent::RegainFamily(node, Family::V6),
+                        ),
+                        0 => (SimEvent::Disconnect(node), SimEvent::Reconnect(node)),
+                        1 => (SimEvent::Kill(node), SimEvent::Restart(node)),
+                        2 => (SimEvent::Crash(node), SimEvent::Restart(node)),
+                        _ => (SimEvent::Pause(node, time), SimEvent::Resume(node)),
                     };
-                    self.after(at, begin);
-                    self.after(at + time, finish);
+                    self.schedule(at, begin);
+                    self.schedule(at + time, finish);
                 }
             }
-            Trouble::Replaced => {
-                let at = self.lot.between(begin, end);
-                self.after(at, Event::Remake);
+            Scenario::RecreatedService => {
+                let at = self.rng.between(begin, end);
+                self.schedule(at, SimEvent::RecreateService);
             }
-            Trouble::Growth => {
-                for i in 0..MANY {
-                    self.after(begin + 5 * MS * i.into(), Event::Grow);
+            Scenario::GrowingService => {
+                for i in 0..BURST_VIPS {
+                    self.schedule(begin + 5 * MS * i.into(), SimEvent::AddVips);
                 }
-                self.after(end, Event::Grow);
+                self.schedule(end, SimEvent::AddVips);
             }
-            Trouble::Closed => {
-                let node = usize::try_from(self.lot.below(count)).unwrap();
-                let at = self.lot.between(begin, end);
-                self.after(at, Event::Close(node));
+            Scenario::FirewalledNode => {
+                let node = usize::try_from(self.rng.below(count)).unwrap();
+                let at = self.rng.between(begin, end);
+                self.schedule(at, SimEvent::BlockDetector(node));
             }
-            Trouble::LateProxy => {
-                let node = usize::try_from(self.lot.below(count)).unwrap();
-                let at = self.lot.between(begin, end);
-                let back = at + self.lot.between(SECOND, 5 * SECOND);
-                self.after(at, Event::Crash(node));
-                self.after(back, Event::Restart(node));
-                let wait = self.lot.between(4 * SECOND, 10 * SECOND);
-                self.after(back + wait, Event::Serve(node));
+            Scenario::LateProxy => {
+                let node = usize::try_from(self.rng.below(count)).unwrap();
+                let at = self.rng.between(begin, end);
+                let back = at + self.rng.between(SECOND, 5 * SECOND);
+                self.schedule(at, SimEvent::Crash(node));
+                self.schedule(back, SimEvent::Restart(node));
+                let wait = self.rng.between(4 * SECOND, 10 * SECOND);
+                self.schedule(back + wait, SimEvent::ProxyReady(node));
             }
-            Trouble::NoProxy => {}
-            Trouble::Unrecorded => {
-                self.after(begin, Event::Stop(0));
-                self.after(begin + 2 * SECOND, Event::Restart(0));
-                self.after(begin + UNRECORDED, Event::Record);
+            Scenario::NoProxy => {}
+            Scenario::LateAllocator => {
+                self.schedule(begin, SimEvent::Stop(0));
+                self.schedule(begin + 2 * SECOND, SimEvent::Restart(0));
+                self.schedule(begin + ALLOCATOR_DOWNTIME, SimEvent::AllocatorAdopts);
             }
-            Trouble::Labels => {
+            Scenario::ChangingLabels => {
                 for _ in 0..8 {
-                    let node = usize::try_from(self.lot.below(count)).unwrap();
-                    let event = if self.lot.percent(60) {
-                        Event::Label(node)
+                    let node = usize::try_from(self.rng.below(count)).unwrap();
+                    let event = if self.rng.with_percent_chance(60) {
+                        SimEvent::Relabel(node)
                     } else {
-                        Event::Prefer
+                        SimEvent::ChangeAffinity
                     };
-                    let at = self.lot.between(begin, end);
-                    self.after(at, event);
+                    let at = self.rng.between(begin, end);
+                    self.schedule(at, event);
                 }
             }
-            Trouble::Pods => {
+            Scenario::MovingPods => {
                 for _ in 0..6 {
-                    let at = self.lot.between(begin, end);
-                    self.after(at, Event::MovePods);
+                    let at = self.rng.between(begin, end);
+                    self.schedule(at, SimEvent::MovePods);
                 }
             }
-            Trouble::Preferred => {
-                for node in (0..self.options.nodes).step_by(PLACES.len()) {
-                    let at = self.lot.between(begin, end);
-                    self.after(at, Event::Crash(node));
-                    self.after(at + 4 * SECOND, Event::Restart(node));
+            Scenario::PreferredNodeCrashes => {
+                for node in (0..self.options.nodes).step_by(TIERS.len()) {
+                    let at = self.rng.between(begin, end);
+                    self.schedule(at, SimEvent::Crash(node));
+                    self.schedule(at + 4 * SECOND, SimEvent::Restart(node));
                 }
             }
-            Trouble::Upgrade | Trouble::Selecting | Trouble::Unselecting => {
+            Scenario::RollingUpgrade | Scenario::SelectorUpgrade | Scenario::SelectorRollback => {
                 let mut at = begin;
                 for node in 0..self.options.nodes {
-                    self.after(at, Event::Stop(node));
-                    let time = self.lot.between(1000 * MS, 3000 * MS);
-                    self.after(at + time, Event::Restart(node));
+                    self.schedule(at, SimEvent::Stop(node));
+                    let time = self.rng.between(1000 * MS, 3000 * MS);
+                    self.schedule(at + time, SimEvent::Restart(node));
                     // A DaemonSet goes on when the Pod is ready.
                     at += time + 4 * SECOND;
                 }
@@ -524,802 +534,864 @@ impl World {
         }
     }
 
-    fn handle(&mut self, event: Event) {
-        let is_watching = matches!(
+    fn handle_event(&mut self, event: SimEvent) {
+        let is_detector_event = matches!(
             event,
-            Event::Wake(_) | Event::Asked { .. } | Event::Answered { .. } | Event::Called { .. } | Event::Greet { .. }
+            SimEvent::PollDetector(_)
+                | SimEvent::ProbeArrives { .. }
+                | SimEvent::AnswerArrives { .. }
+                | SimEvent::AlertArrives { .. }
+                | SimEvent::SendAnnouncement { .. }
         );
-        if !is_watching && !matches!(event, Event::Turn(..) | Event::Due(_)) {
-            self.say(|| format!("{event:?}"));
+        if !is_detector_event && !matches!(event, SimEvent::Step(..) | SimEvent::DeadlineReached(_)) {
+            self.trace(|| format!("{event:?}"));
         }
+
         match event {
-            Event::Wake(node) => {
-                if self.nodes[node].wake_at == Some(self.now) {
-                    self.nodes[node].wake_at = None;
-                    self.poll(node);
+            SimEvent::PollDetector(node) => {
+                if self.nodes[node].poll_at == Some(self.now) {
+                    self.nodes[node].poll_at = None;
+                    self.poll_detector(node);
                 }
             }
-            Event::Asked { by, at, family, what } => self.asked(by, at, family, what),
-            Event::Answered { to, by, family, what } => {
-                if !self.is_listening(to, family, event) {
+            SimEvent::ProbeArrives { by, at, family, kind } => self.receive_probe(by, at, family, kind),
+            SimEvent::AnswerArrives { to, by, family, kind } => {
+                if !self.can_receive(to, family, event) {
                     return;
                 }
                 let (now, mac) = (self.now, mac(by));
-                let this = &mut self.nodes[to];
-                match what {
-                    Answer::Kernel(ip) => this.standby.kernel_answered(now, ETH, ip, mac),
-                    Answer::Agent { session, sequence } if session == this.generation => {
-                        this.standby.agent_answered(now, sequence);
+                let sim_node = &mut self.nodes[to];
+                match kind {
+                    AnswerKind::Kernel(ip) => sim_node.detector.handle_kernel_answer(now, ETH_LINK, ip, mac),
+                    AnswerKind::Agent { session, sequence } if session == sim_node.generation => {
+                        sim_node.detector.handle_agent_answer(now, sequence);
                     }
-                    // Of the process before this one.
-                    Answer::Agent { .. } => {}
+                    // An answer for the previous process.
+                    AnswerKind::Agent { .. } => {}
                 }
-                self.poll(to);
+                self.poll_detector(to);
             }
-            Event::Called { to, node, silence } => {
-                // By IPv4, as gossip goes.
-                if !self.is_listening(to, Family::V4, event) {
+            SimEvent::AlertArrives { to, node, silence } => {
+                // By IPv4, like gossip.
+                if !self.can_receive(to, Family::V4, event) {
                     return;
                 }
                 let name = node_id(&self.nodes[node].name);
-                self.nodes[to].standby.called(self.now, &name, silence);
-                self.poll(to);
+                self.nodes[to].detector.handle_alert(self.now, &name, silence);
+                self.poll_detector(to);
             }
-            Event::Gossip { at, about, epoch } => self.gossip(at, about, epoch),
-            Event::Heard { at, about } => {
-                let news = self.nodes[about].meta.clone();
+            SimEvent::MembershipUpdate { at, about, epoch } => self.update_membership(at, about, epoch),
+            SimEvent::MetaUpdate { at, about } => {
+                let meta = self.nodes[about].meta.clone();
                 if self.can_gossip(at, about)
-                    && let Some(known) = self.nodes[at].living.get_mut(&about)
-                    && *known != news
+                    && let Some(current) = self.nodes[at].live_members.get_mut(&about)
+                    && *current != meta
                 {
-                    *known = news;
-                    self.after(Duration::ZERO, Event::Turn(at, true));
+                    *current = meta;
+                    self.schedule(Duration::ZERO, SimEvent::Step(at, true));
                 }
             }
-            Event::Turn(node, is_about_all) => self.turn(node, is_about_all, event),
-            Event::Due(node) => {
+            SimEvent::Step(node, is_full_sync) => self.run_step(node, is_full_sync, event),
+            SimEvent::DeadlineReached(node) => {
                 if self.nodes[node]
-                    .running
+                    .process
                     .as_ref()
-                    .is_some_and(|it| it.due == Some(self.now))
+                    .is_some_and(|entry| entry.deadline == Some(self.now))
                 {
-                    self.turn(node, false, event);
+                    self.run_step(node, false, event);
                 }
             }
-            Event::Greet { by, vip, verifies } => self.greet(by, vip, verifies),
-            Event::Greeted { by, vip } => _ = self.neighbours.insert(vip, by),
-            Event::GoOn(node) => self.go_on(node),
-            Event::Write(node) => self.write(node),
-            Event::See(node) => self.see(node),
-            Event::Remake => {
-                self.remade += 1;
+            SimEvent::SendAnnouncement {
+                by,
+                vip,
+                verify_ownership,
+            } => self.send_announcement(by, vip, verify_ownership),
+            SimEvent::AnnouncementArrives { by, vip } => _ = self.neighbor_cache.insert(vip, by),
+            SimEvent::ContinueShutdown(node) => self.continue_shutdown(node),
+            SimEvent::ReportArrives(node) => self.apply_report(node),
+            SimEvent::SyncService(node) => self.sync_service(node),
+            SimEvent::RecreateService => {
+                self.service_generation += 1;
                 for node in 0..self.nodes.len() {
-                    let wait = self.lot.between(MS, SECOND);
-                    self.after(wait, Event::See(node));
+                    let wait = self.rng.between(MS, SECOND);
+                    self.schedule(wait, SimEvent::SyncService(node));
                 }
             }
-            Event::Grow => {
+            SimEvent::AddVips => {
                 self.options.vips += 1;
                 for node in 0..self.nodes.len() {
-                    self.see(node);
+                    self.sync_service(node);
                 }
             }
-            Event::Label(_) | Event::Relabelled { .. } | Event::Prefer | Event::MovePods | Event::SeePods(_) => {
-                self.object_changes(event);
+            SimEvent::Relabel(_)
+            | SimEvent::SyncNode { .. }
+            | SimEvent::ChangeAffinity
+            | SimEvent::MovePods
+            | SimEvent::SyncPods(_) => {
+                self.change_objects(event);
             }
-            trouble => self.trouble(trouble),
+            fault => self.apply_fault(fault),
         }
-        if !is_watching {
-            self.judge_owners();
+
+        if !is_detector_event {
+            self.track_outages();
         }
     }
 
-    fn asked(&mut self, by: usize, at: usize, family: Family, what: Asked) {
-        let asked = &self.nodes[at];
-        if !asked.is_reached_by(family) {
+    fn receive_probe(&mut self, by: usize, at: usize, family: Family, kind: ProbeKind) {
+        let target = &self.nodes[at];
+        if !target.is_reachable_by(family) {
             return;
         }
-        match what {
-            Asked::Kernel(ip) => {
-                let is_closed = asked.is_closed && ip.is_ipv4();
-                if !is_closed && (asked.own().any(|own| own.addr() == ip) || asked.holds(ip)) {
-                    self.answer(at, by, family, Answer::Kernel(ip));
+
+        match kind {
+            ProbeKind::Kernel(ip) => {
+                let is_firewalled = target.is_firewalled && ip.is_ipv4();
+                if !is_firewalled && (target.node_addresses().any(|own| own.addr() == ip) || target.holds(ip)) {
+                    self.send_answer(at, by, family, AnswerKind::Kernel(ip));
                 }
             }
-            Asked::Agent(question, has_taken_over) => {
-                let event = Event::Asked { by, at, family, what };
-                if asked.is_closed || !self.is_listening(at, family, event) {
+            ProbeKind::Agent(probe, has_taken_over) => {
+                let event = SimEvent::ProbeArrives { by, at, family, kind };
+                if target.is_firewalled || !self.can_receive(at, family, event) {
                     return;
                 }
                 if has_taken_over {
-                    // Its neighbours were told otherwise meanwhile.
-                    self.input(at, Input::TakenOver);
+                    // Another node has announced its VIPs meanwhile.
+                    self.deliver_input(at, AgentInput::TakenOver);
                 }
-                self.nodes[at].standby.asked(self.now, question);
-                self.poll(at);
+                self.nodes[at].detector.asked(self.now, probe);
+                self.poll_detector(at);
             }
         }
     }
 
-    fn answer(&mut self, by: usize, to: usize, family: Family, what: Answer) {
-        let answered = Event::Answered { to, by, family, what };
+    fn send_answer(&mut self, by: usize, to: usize, family: Family, kind: AnswerKind) {
+        let answered = SimEvent::AnswerArrives { to, by, family, kind };
         self.send(by, to, family, answered);
     }
 
-    /// Whether a node takes in now what was sent to it; where its agent does not run for a while it waits in the socket.
-    fn is_listening(&mut self, node: usize, family: Family, event: Event) -> bool {
-        let this = &self.nodes[node];
-        if this.running.is_none() || !this.is_reached_by(family) {
+    /// Whether a node receives a packet now. While its agent is paused, the packet waits in the socket.
+    fn can_receive(&mut self, node: usize, family: Family, event: SimEvent) -> bool {
+        let sim_node = &self.nodes[node];
+        if sim_node.process.is_none() || !sim_node.is_reachable_by(family) {
             return false;
         }
-        let wait = this.paused_until.saturating_sub(self.now);
+
+        let wait = sim_node.paused_until.saturating_sub(self.now);
         if !wait.is_zero() {
-            self.after(wait, event);
+            self.schedule(wait, event);
         }
         wait.is_zero()
     }
 
-    /// Something breaks, or is whole again.
-    fn trouble(&mut self, event: Event) {
+    fn apply_fault(&mut self, event: SimEvent) {
         match event {
-            Event::Cut(node) => {
-                self.nodes[node].is_cut = true;
-                self.gossip_changes(node);
+            SimEvent::Disconnect(node) => {
+                self.nodes[node].is_disconnected = true;
+                self.spread_membership(node);
             }
-            Event::Heal(node) => {
-                self.nodes[node].is_cut = false;
-                self.gossip_changes(node);
-                self.after(100 * MS, Event::Write(node));
-                self.after(100 * MS, Event::See(node));
+            SimEvent::Reconnect(node) => {
+                self.nodes[node].is_disconnected = false;
+                self.spread_membership(node);
+                self.schedule(100 * MS, SimEvent::ReportArrives(node));
+                self.schedule(100 * MS, SimEvent::SyncService(node));
                 // The node reports all unreachable peers as dead, and the others accept that for a while.
                 for about in 0..self.nodes.len() {
                     for at in 0..self.nodes.len() {
-                        if at != about && at != node && about != node && !self.nodes[node].living.contains_key(&about) {
-                            self.nodes[at].living.remove(&about);
-                            let wait = self.lot.between(50 * MS, 400 * MS);
+                        if at != about
+                            && at != node
+                            && about != node
+                            && !self.nodes[node].live_members.contains_key(&about)
+                        {
+                            self.nodes[at].live_members.remove(&about);
+                            let wait = self.rng.between(50 * MS, 400 * MS);
                             let epoch = self.epoch;
-                            self.after(wait, Event::Gossip { at, about, epoch });
-                            self.after(MS, Event::Turn(at, true));
+                            self.schedule(wait, SimEvent::MembershipUpdate { at, about, epoch });
+                            self.schedule(MS, SimEvent::Step(at, true));
                         }
                     }
                 }
             }
-            // Its own addresses, and with them the VIPs, as `ip address flush` takes them off.
-            Event::Lose(node, family) => {
-                let this = &mut self.nodes[node];
-                this.lost.insert(family);
-                this.vips.retain(|(_, vip), _| Family::of(*vip) != family);
+            // The VIPs go too, as with `ip address flush`.
+            SimEvent::LoseFamily(node, family) => {
+                let sim_node = &mut self.nodes[node];
+                sim_node.lost_families.insert(family);
+                sim_node.vips.retain(|(_, vip), _| Family::of(*vip) != family);
                 if family == Family::V4 {
-                    self.gossip_changes(node);
+                    self.spread_membership(node);
                 }
-                self.after(MS, Event::Turn(node, true));
+                self.schedule(MS, SimEvent::Step(node, true));
             }
-            Event::Regain(node, family) => {
+            SimEvent::RegainFamily(node, family) => {
                 let now = self.now;
-                self.nodes[node].lost.remove(&family);
-                self.nodes[node].regained.insert(family, now);
+                self.nodes[node].lost_families.remove(&family);
+                self.nodes[node].regained_at.insert(family, now);
                 if family == Family::V4 {
-                    self.gossip_changes(node);
-                    self.after(100 * MS, Event::Write(node));
-                    self.after(100 * MS, Event::See(node));
+                    self.spread_membership(node);
+                    self.schedule(100 * MS, SimEvent::ReportArrives(node));
+                    self.schedule(100 * MS, SimEvent::SyncService(node));
                 }
-                self.after(MS, Event::Turn(node, true));
+                self.schedule(MS, SimEvent::Step(node, true));
             }
-            Event::Kill(node) => {
-                self.nodes[node].running = None;
-                self.gossip_changes(node);
+            SimEvent::Kill(node) => {
+                self.nodes[node].process = None;
+                self.spread_membership(node);
             }
-            Event::Stop(node) => {
-                let (now, has_others) = (self.now, self.nodes[node].living.len() > 1);
+            SimEvent::Stop(node) => {
+                let (now, has_peers) = (self.now, self.nodes[node].live_members.len() > 1);
                 let wait = self.nodes[node].paused_until.saturating_sub(now);
                 if !wait.is_zero() {
-                    return self.after(wait, event);
+                    return self.schedule(wait, event);
                 }
-                if let Some(running) = self.nodes[node].running.as_mut().filter(|it| !it.is_leaving) {
-                    running.is_leaving = true;
-                    self.with_host(node, async |agent, host| agent.leave(host, has_others).await);
-                    self.go_on(node);
-                }
-            }
-            Event::Serve(node) => self.nodes[node].has_rules = true,
-            Event::Record => {
-                if let Some(node) = self.unrecorded.take() {
-                    self.after(MS, Event::See(node));
+                if let Some(process) = self.nodes[node].process.as_mut().filter(|entry| !entry.is_leaving) {
+                    process.is_leaving = true;
+                    self.with_host(node, async |agent, host| agent.shut_down(host, has_peers).await);
+                    self.continue_shutdown(node);
                 }
             }
-            Event::Crash(node) => {
-                let is_late = self.options.trouble == Trouble::LateProxy;
-                let this = &mut self.nodes[node];
-                this.has_rules &= !is_late;
-                this.is_up = false;
-                this.running = None;
-                this.vips.clear();
-                this.has_dummy = false;
-                self.gossip_changes(node);
+            SimEvent::ProxyReady(node) => self.nodes[node].has_proxy_rules = true,
+            SimEvent::AllocatorAdopts => {
+                if let Some(node) = self.awaiting_adoption.take() {
+                    self.schedule(MS, SimEvent::SyncService(node));
+                }
             }
-            Event::Restart(node) => match &self.nodes[node].running {
-                Some(running) if running.is_leaving => self.after(100 * MS, event),
+            SimEvent::Crash(node) => {
+                let is_late = self.options.scenario == Scenario::LateProxy;
+                let sim_node = &mut self.nodes[node];
+                sim_node.has_proxy_rules &= !is_late;
+                sim_node.is_up = false;
+                sim_node.process = None;
+                sim_node.vips.clear();
+                sim_node.has_dummy = false;
+                self.spread_membership(node);
+            }
+            SimEvent::Restart(node) => match &self.nodes[node].process {
+                Some(process) if process.is_leaving => self.schedule(100 * MS, event),
                 Some(_) => {}
                 None => {
-                    let trouble = self.options.trouble;
-                    self.nodes[node].is_old = trouble == Trouble::Unselecting;
-                    self.start(node);
+                    let scenario = self.options.scenario;
+                    self.nodes[node].is_old_release = scenario == Scenario::SelectorRollback;
+                    self.start_agent(node);
                 }
             },
-            Event::Pause(node, time) => {
+            SimEvent::Pause(node, time) => {
                 let until = self.now + time;
-                let this = &mut self.nodes[node];
-                this.paused_until = this.paused_until.max(until);
+                let sim_node = &mut self.nodes[node];
+                sim_node.paused_until = sim_node.paused_until.max(until);
                 // Its part of the gossip is paused too.
-                self.gossip_changes(node);
-                self.after(time, Event::Resume(node));
+                self.spread_membership(node);
+                self.schedule(time, SimEvent::Resume(node));
             }
-            Event::Resume(node) => self.gossip_changes(node),
-            Event::Close(node) => self.nodes[node].is_closed = true,
+            SimEvent::Resume(node) => self.spread_membership(node),
+            SimEvent::BlockDetector(node) => self.nodes[node].is_firewalled = true,
             _ => {}
         }
     }
 
-    /// A Node, the Service or its Pods change, and agents see that.
-    fn object_changes(&mut self, event: Event) {
+    /// Changes a Node, the Service or its Pods, and delivers the watch events.
+    fn change_objects(&mut self, event: SimEvent) {
         match event {
-            Event::Label(node) => self.label(node),
-            Event::Relabelled { at, about } => self.relabelled(at, about),
-            Event::MovePods => {
+            SimEvent::Relabel(node) => self.relabel(node),
+            SimEvent::SyncNode { at, about } => self.sync_node(at, about),
+            SimEvent::MovePods => {
                 let count = u64::try_from(self.nodes.len()).unwrap();
-                let nodes = (0..2).map(|_| usize::try_from(self.lot.below(count)).unwrap());
+                let nodes = (0..2).map(|_| usize::try_from(self.rng.below(count)).unwrap());
                 self.pods = nodes.collect();
                 for node in 0..self.nodes.len() {
-                    let wait = self.lot.between(MS, 500 * MS);
-                    self.after(wait, Event::SeePods(node));
+                    let wait = self.rng.between(MS, 500 * MS);
+                    self.schedule(wait, SimEvent::SyncPods(node));
                 }
             }
-            Event::SeePods(node) => {
-                let slice = Seen::Slice(Watched::Apply(object(&self.slice())));
-                self.show(node, slice);
+            SimEvent::SyncPods(node) => {
+                let slice = WatchEvent::Slice(Watched::Apply(from_json(&self.endpoint_slice())));
+                self.deliver_watch_event(node, slice);
             }
-            Event::Prefer => {
-                self.affinity = Some(self.place());
+            SimEvent::ChangeAffinity => {
+                self.affinity = Some(self.random_tier());
                 for node in 0..self.nodes.len() {
-                    let wait = self.lot.between(MS, 500 * MS);
-                    self.after(wait, Event::See(node));
+                    let wait = self.rng.between(MS, 500 * MS);
+                    self.schedule(wait, SimEvent::SyncService(node));
                 }
             }
             _ => {}
         }
     }
 
-    fn place(&mut self) -> &'static str {
-        PLACES[usize::try_from(self.lot.below(3)).unwrap()]
+    fn random_tier(&mut self) -> &'static str {
+        TIERS[usize::try_from(self.rng.below(3)).unwrap()]
     }
 
-    /// A node gets another label, which each agent sees within half a second. The first node is always selected.
-    fn label(&mut self, node: usize) {
-        let place = self.place();
-        if node == 0 && place == "excluded" {
+    /// Each agent receives the new label within half a second. The first node is always selected.
+    fn relabel(&mut self, node: usize) {
+        let tier = self.random_tier();
+        if node == 0 && tier == "excluded" {
             return;
         }
-        self.nodes[node].place = place;
+        self.nodes[node].tier = tier;
         for at in 0..self.nodes.len() {
-            let wait = self.lot.between(MS, 500 * MS);
-            self.after(wait, Event::Relabelled { at, about: node });
+            let wait = self.rng.between(MS, 500 * MS);
+            self.schedule(wait, SimEvent::SyncNode { at, about: node });
         }
     }
 
-    fn relabelled(&mut self, at: usize, about: usize) {
-        let node = Seen::Node(Watched::Apply(object(&self.nodes[about].object())));
-        self.show(at, node);
+    fn sync_node(&mut self, at: usize, about: usize) {
+        let node = WatchEvent::Node(Watched::Apply(from_json(&self.nodes[about].to_json())));
+        self.deliver_watch_event(at, node);
     }
 
-    /// A watch shows an agent an object.
-    fn show(&mut self, node: usize, seen: Seen) {
-        self.input(node, Input::Seen(seen));
+    fn deliver_watch_event(&mut self, node: usize, event: WatchEvent) {
+        self.deliver_input(node, AgentInput::Watch(event));
     }
 
-    fn input(&mut self, node: usize, input: Input) {
+    fn deliver_input(&mut self, node: usize, deliver_input: AgentInput) {
         let now = self.now;
-        if let Some(running) = &mut self.nodes[node].running {
-            running.take(now, input);
-            self.after(Duration::ZERO, Event::Turn(node, false));
+        if let Some(process) = &mut self.nodes[node].process {
+            process.handle_input(now, deliver_input);
+            self.schedule(Duration::ZERO, SimEvent::Step(node, false));
         }
     }
 
-    fn can_gossip(&self, one: usize, other: usize) -> bool {
-        let runs = |node: usize| self.nodes[node].running.is_some() && !self.is_paused(node);
-        one == other || (self.are_connected(one, other, Family::V4) && runs(one) && runs(other))
+    fn can_gossip(&self, first: usize, second: usize) -> bool {
+        let runs = |node: usize| self.nodes[node].process.is_some() && !self.is_paused(node);
+        first == second || (self.are_connected(first, second, Family::V4) && runs(first) && runs(second))
     }
 
     fn is_paused(&self, node: usize) -> bool {
         self.nodes[node].paused_until > self.now
     }
 
-    /// Something happened to a node: everybody else hears of it in time, and it of everybody else.
-    fn gossip_changes(&mut self, node: usize) {
-        self.gossip_within(node, 1500 * MS);
+    /// After a node's state has changed, it and all others learn of each other, with a delay.
+    fn spread_membership(&mut self, node: usize) {
+        self.spread_membership_within(node, 1500 * MS);
     }
 
-    /// The same, of what is no bad news within that time: an agent that starts joins all others it can, and need not be found.
-    fn gossip_within(&mut self, node: usize, time: Duration) {
+    /// Reachable nodes learn of each other within `time`. A starting agent joins its peers itself, so that is short.
+    fn spread_membership_within(&mut self, node: usize, time: Duration) {
         self.epoch += 1;
         let epoch = self.epoch;
+
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
-            let is_good_news = self.can_gossip(node, other);
+            let is_reachable = self.can_gossip(node, other);
             for (at, about) in [(other, node), (node, other)] {
-                let wait = if is_good_news {
-                    self.lot.between(20 * MS, time)
+                let wait = if is_reachable {
+                    self.rng.between(20 * MS, time)
                 } else {
-                    self.lot.between(500 * MS, 950 * MS)
+                    self.rng.between(500 * MS, 950 * MS)
                 };
-                self.after(wait, Event::Gossip { at, about, epoch });
+                self.schedule(wait, SimEvent::MembershipUpdate { at, about, epoch });
             }
         }
     }
 
-    fn gossip(&mut self, at: usize, about: usize, epoch: u64) {
-        if self.nodes[at].running.is_none() {
+    fn update_membership(&mut self, at: usize, about: usize, epoch: u64) {
+        if self.nodes[at].process.is_none() {
             return;
         }
+
         if self.is_paused(at) {
-            // A paused node misses others only when it runs again.
+            // A paused node detects failures only when it runs again.
             let wait = self.nodes[at].paused_until.saturating_sub(self.now);
-            let wait = wait + self.lot.between(500 * MS, 950 * MS);
-            self.after(wait, Event::Gossip { at, about, epoch });
+            let wait = wait + self.rng.between(500 * MS, 950 * MS);
+            self.schedule(wait, SimEvent::MembershipUpdate { at, about, epoch });
             return;
         }
+
         let is_alive = self.can_gossip(at, about);
         let meta = self.nodes[about].meta.clone();
-        let living = &mut self.nodes[at].living;
-        let is_news = if is_alive {
-            living.insert(about, meta.clone()) != Some(meta)
+        let live_members = &mut self.nodes[at].live_members;
+        let is_changed = if is_alive {
+            live_members.insert(about, meta.clone()) != Some(meta)
         } else {
-            living.remove(&about).is_some()
+            live_members.remove(&about).is_some()
         };
-        if is_news {
-            self.after(Duration::ZERO, Event::Turn(at, true));
+
+        if is_changed {
+            self.schedule(Duration::ZERO, SimEvent::Step(at, true));
         }
     }
 
-    fn poll(&mut self, node: usize) {
+    fn poll_detector(&mut self, node: usize) {
         let now = self.now;
-        if self.nodes[node].running.is_none() {
+        if self.nodes[node].process.is_none() {
             return;
         }
+
         let wait = self.nodes[node].paused_until.saturating_sub(now);
         if !wait.is_zero() {
-            // Behind what waits in the socket.
-            self.wake(node, now + wait + MS / 100);
+            // After the packets that wait in the socket.
+            self.schedule_poll(node, now + wait + MS / 100);
             return;
         }
-        let before = self.nodes[node].standby.changes();
-        let messages = self.nodes[node].standby.poll(now);
+
+        let before = self.nodes[node].detector.revision();
+        let messages = self.nodes[node].detector.poll(now);
         for message in messages {
-            let (at, ip, what) = match message {
-                Message::Answer { to, session, sequence } => {
+            let (at, ip, kind) = match message {
+                OutgoingMessage::Answer { to, session, sequence } => {
                     let mut nodes = self.nodes.iter();
-                    let asked = nodes.position(|other| other.addresses.contains(&to.ip()));
-                    self.answer(
+                    let prober = nodes.position(|other| other.addresses.contains(&to.ip()));
+                    self.send_answer(
                         node,
-                        asked.unwrap(),
+                        prober.unwrap(),
                         Family::of(to.ip()),
-                        Answer::Agent { session, sequence },
+                        AnswerKind::Agent { session, sequence },
                     );
                     continue;
                 }
-                Message::Call {
+                OutgoingMessage::Alert {
                     node: missing, silence, ..
                 } => {
                     let missing = self.nodes.iter().position(|other| other.name == missing).unwrap();
                     for to in (0..self.nodes.len()).filter(|to| *to != node) {
-                        let called = Event::Called {
+                        let alert = SimEvent::AlertArrives {
                             to,
                             node: missing,
                             silence,
                         };
-                        self.send(node, to, Family::V4, called);
+                        self.send(node, to, Family::V4, alert);
                     }
                     continue;
                 }
-                Message::Probe {
+                OutgoingMessage::Probe {
                     address,
                     sequence,
-                    every,
+                    answer_interval,
                     has_taken_over,
                     ..
                 } => {
                     let mut nodes = self.nodes.iter();
                     let at = nodes.position(|other| other.addresses.contains(&address));
-                    let this = &self.nodes[node];
-                    let question = standby::Question {
-                        by: (this.addresses[usize::from(address.is_ipv6())], PORT).into(),
-                        session: this.generation,
+                    let sim_node = &self.nodes[node];
+                    let probe = detector::IncomingProbe {
+                        source: (sim_node.addresses[usize::from(address.is_ipv6())], DETECTOR_PORT).into(),
+                        session: sim_node.generation,
                         sequence,
-                        every,
+                        answer_interval,
                     };
-                    (at.unwrap(), address, Asked::Agent(question, has_taken_over))
+                    (at.unwrap(), address, ProbeKind::Agent(probe, has_taken_over))
                 }
-                Message::Kernel { inquiry, .. } => {
-                    let at = (0..self.nodes.len()).find(|index| mac(*index) == inquiry.mac);
-                    (at.unwrap(), inquiry.ip, Asked::Kernel(inquiry.ip))
+                OutgoingMessage::KernelProbe { neighbor_probe, .. } => {
+                    let at = (0..self.nodes.len()).find(|index| mac(*index) == neighbor_probe.mac);
+                    (at.unwrap(), neighbor_probe.ip, ProbeKind::Kernel(neighbor_probe.ip))
                 }
             };
+
             let family = Family::of(ip);
-            let asked = Event::Asked {
+            let event = SimEvent::ProbeArrives {
                 by: node,
                 at,
                 family,
-                what,
+                kind,
             };
-            self.send(node, at, family, asked);
+            self.send(node, at, family, event);
         }
-        if self.nodes[node].standby.changes() != before {
-            self.say(|| format!("node{node} hears {:?}", self.nodes[node].standby.verdicts()));
-            self.after(Duration::ZERO, Event::Turn(node, true));
+
+        if self.nodes[node].detector.revision() != before {
+            self.trace(|| format!("node{node} hears {:?}", self.nodes[node].detector.peer_states()));
+            self.schedule(Duration::ZERO, SimEvent::Step(node, true));
         }
-        if let Some(at) = self.nodes[node].standby.wake_at() {
-            let this = &mut self.nodes[node];
-            this.hurries = if at <= now { this.hurries + 1 } else { 0 };
-            assert!(this.hurries < 3, "seed {}: what was due is done", self.seed);
-            self.wake(node, at.max(now));
+
+        if let Some(at) = self.nodes[node].detector.next_deadline() {
+            let sim_node = &mut self.nodes[node];
+            sim_node.busy_loops = if at <= now { sim_node.busy_loops + 1 } else { 0 };
+            assert!(sim_node.busy_loops < 3, "seed {}: what was due is done", self.seed);
+            self.schedule_poll(node, at.max(now));
         }
     }
 
-    fn wake(&mut self, node: usize, at: Duration) {
-        self.nodes[node].wake_at = Some(at);
-        self.after(at.saturating_sub(self.now), Event::Wake(node));
+    fn schedule_poll(&mut self, node: usize, at: Duration) {
+        self.nodes[node].poll_at = Some(at);
+        self.schedule(at.saturating_sub(self.now), SimEvent::PollDetector(node));
     }
 
     // ---- the agent ------------------------------------------------------------------------------
 
-    /// Starts a node's agent, and its kernel if that does not run. It joins before it decides anything.
-    fn start(&mut self, node: usize) {
-        let this = &mut self.nodes[node];
-        this.is_up = true;
-        this.generation += 1;
-        this.standby = Standby::default();
-        this.meta = Meta::default();
-        this.wake_at = None;
-        let settings = Settings {
-            node: this.name.clone(),
-            host: this.addresses[0],
+    /// Starts a node's agent, and its kernel if that is down. The agent joins the gossip before its first step.
+    fn start_agent(&mut self, node: usize) {
+        let sim_node = &mut self.nodes[node];
+        sim_node.is_up = true;
+        sim_node.generation += 1;
+        sim_node.detector = FailureDetector::default();
+        sim_node.meta = NodeMeta::default();
+        sim_node.poll_at = None;
+
+        let settings = AgentSettings {
+            node: sim_node.name.clone(),
+            host: sim_node.addresses[0],
             api_server: None,
             namespace: "purelb".into(),
-            routers_follow_in: Duration::ZERO,
+            route_withdrawal_delay: Duration::ZERO,
             routing_daemon: None,
-            bypasses: true,
-            forwards: true,
+            bypass_dead_nodes: true,
+            forward_connections: true,
             reset_after: None,
             proxy_port: None,
         };
-        this.running = Some(Running {
-            agent: Some(Agent::new(settings, Metrics::default(), this.generation)),
+
+        sim_node.process = Some(AgentProcess {
+            agent: Some(Agent::new(settings, AgentMetrics::default(), sim_node.generation)),
             started: self.now,
-            due: None,
+            deadline: None,
             is_leaving: false,
-            hurries: 0,
-            turned: Duration::ZERO,
-            last_steps: VecDeque::new(),
+            busy_loops: 0,
+            last_step_at: Duration::ZERO,
+            shutdown_steps: VecDeque::new(),
             is_ready: false,
-            held: Held::new(),
-            said: BTreeSet::new(),
+            announced: AnnouncedVips::new(),
+            reported: BTreeSet::new(),
         });
-        if self.options.trouble == Trouble::Unrecorded && self.now > Duration::ZERO {
-            self.unrecorded = Some(node);
+        if self.options.scenario == Scenario::LateAllocator && self.now > Duration::ZERO {
+            self.awaiting_adoption = Some(node);
         }
+
         let others = (0..self.nodes.len()).filter(|other| self.can_gossip(node, *other));
-        let living = others.map(|other| (other, self.nodes[other].meta.clone())).collect();
-        self.nodes[node].living = living;
-        self.gossip_within(node, 300 * MS);
-        let objects = [Seen::Node(Watched::Init)]
+        let live_members = others.map(|other| (other, self.nodes[other].meta.clone())).collect();
+        self.nodes[node].live_members = live_members;
+        self.spread_membership_within(node, 300 * MS);
+
+        let objects = [WatchEvent::Node(Watched::Init)]
             .into_iter()
             .chain(
-                (0..self.nodes.len()).map(|index| Seen::Node(Watched::InitApply(object(&self.nodes[index].object())))),
+                (0..self.nodes.len())
+                    .map(|index| WatchEvent::Node(Watched::InitApply(from_json(&self.nodes[index].to_json())))),
             )
             .chain([
-                Seen::Node(Watched::InitDone),
-                Seen::Slice(Watched::Init),
-                Seen::Slice(Watched::InitApply(object(&self.slice()))),
-                Seen::Slice(Watched::InitDone),
+                WatchEvent::Node(Watched::InitDone),
+                WatchEvent::Slice(Watched::Init),
+                WatchEvent::Slice(Watched::InitApply(from_json(&self.endpoint_slice()))),
+                WatchEvent::Slice(Watched::InitDone),
             ])
             .chain([
-                Seen::Group(Watched::Init),
-                Seen::Group(Watched::InitApply(object(&self.group_for(node)))),
-                Seen::Group(Watched::InitDone),
+                WatchEvent::Group(Watched::Init),
+                WatchEvent::Group(Watched::InitApply(from_json(&self.group_for(node)))),
+                WatchEvent::Group(Watched::InitDone),
             ])
             .chain([
-                Seen::Agent(Watched::Init),
-                Seen::Agent(Watched::InitApply(object(&configuration()))),
-                Seen::Agent(Watched::InitDone),
+                WatchEvent::Agent(Watched::Init),
+                WatchEvent::Agent(Watched::InitApply(from_json(&node_agent_config()))),
+                WatchEvent::Agent(Watched::InitDone),
             ])
             .chain([
-                Seen::Service(Watched::Init),
-                Seen::Service(Watched::InitApply(object(&self.service_for(node)))),
-                Seen::Service(Watched::InitDone),
+                WatchEvent::Service(Watched::Init),
+                WatchEvent::Service(Watched::InitApply(from_json(&self.service_for(node)))),
+                WatchEvent::Service(Watched::InitDone),
             ])
             .collect::<Vec<_>>();
-        let rules = JobResult::ProxyRules(Some(self.nodes[node].has_rules));
-        let running = self.nodes[node].running.as_mut().unwrap();
-        running.take(self.now, Input::Done(rules));
-        for seen in objects {
-            running.take(self.now, Input::Seen(seen));
+
+        let rules = JobResult::ProxyRules(Some(self.nodes[node].has_proxy_rules));
+        let process = self.nodes[node].process.as_mut().unwrap();
+        process.handle_input(self.now, AgentInput::JobDone(rules));
+        for event in objects {
+            process.handle_input(self.now, AgentInput::Watch(event));
         }
-        self.after(20 * MS, Event::Turn(node, true));
+
+        self.schedule(20 * MS, SimEvent::Step(node, true));
     }
 
-    fn turn(&mut self, node: usize, is_about_all: bool, event: Event) {
+    fn run_step(&mut self, node: usize, is_full_sync: bool, event: SimEvent) {
         let now = self.now;
-        let this = &self.nodes[node];
-        if this.running.as_ref().is_none_or(|it| it.is_leaving) {
+        let sim_node = &self.nodes[node];
+        if sim_node.process.as_ref().is_none_or(|entry| entry.is_leaving) {
             return;
         }
-        let wait = this.paused_until.saturating_sub(now);
+
+        let wait = sim_node.paused_until.saturating_sub(now);
         if !wait.is_zero() {
-            let again = Event::Turn(node, is_about_all || matches!(event, Event::Turn(_, true)));
-            return self.after(wait, again);
+            let retry = SimEvent::Step(node, is_full_sync || matches!(event, SimEvent::Step(_, true)));
+            return self.schedule(wait, retry);
         }
-        self.with_host(node, async |agent, host| agent.turn(host, is_about_all).await.unwrap());
-        self.sleep(node);
-        self.poll(node);
+
+        self.with_host(node, async |agent, host| agent.step(host, is_full_sync).await.unwrap());
+        self.schedule_next_step(node);
+        self.poll_detector(node);
     }
 
-    fn facts(&self, node: usize, started: Duration) -> Facts {
-        let this = &self.nodes[node];
-        let signs = this.standby.last_signs();
-        Facts {
-            living: this
-                .living
+    fn peer_view(&self, node: usize, started: Duration) -> PeerView {
+        let sim_node = &self.nodes[node];
+        let last_seen = sim_node.detector.last_seen();
+        PeerView {
+            live_members: sim_node
+                .live_members
                 .iter()
                 .map(|(index, meta)| {
-                    let directs = meta.directs && !this.is_old;
+                    let reaches_pods = meta.reaches_pods && !sim_node.is_old_release;
                     self.member(
                         *index,
-                        &Meta {
-                            directs,
+                        &NodeMeta {
+                            reaches_pods,
                             ..meta.clone()
                         },
                     )
                 })
                 .collect(),
-            heard: this.standby.verdicts(),
-            last_signs: signs.map(|(who, at)| (who, at.saturating_sub(started))).collect(),
-            ..Facts::default()
+            peer_states: sim_node.detector.peer_states(),
+            last_seen: last_seen
+                .map(|(target, at)| (target, at.saturating_sub(started)))
+                .collect(),
+            ..PeerView::default()
         }
     }
 
     /// Runs a node's agent. Its host answers at once, and its jobs end afterwards.
-    fn with_host(&mut self, node: usize, run: impl AsyncFnOnce(&mut Agent, &mut Model<'_>)) {
-        let running = self.nodes[node].running.as_mut().unwrap();
-        let (mut agent, started) = (running.agent.take().unwrap(), running.started);
-        let mut host = Model {
-            world: self,
+    fn with_host(&mut self, node: usize, run: impl AsyncFnOnce(&mut Agent, &mut SimHost<'_>)) {
+        let process = self.nodes[node].process.as_mut().unwrap();
+        let (mut agent, started) = (process.agent.take().unwrap(), process.started);
+        let mut host = SimHost {
+            sim: self,
             node,
             started,
-            place: 0,
-            has_looked: false,
+            phase: 0,
+            has_snapshot: false,
             results: Vec::new(),
         };
         run(&mut agent, &mut host).now_or_never().unwrap();
+
         let results = host.results;
-        self.nodes[node].running.as_mut().unwrap().agent = Some(agent);
+        self.nodes[node].process.as_mut().unwrap().agent = Some(agent);
         for result in results {
-            self.input(node, Input::Done(result));
+            self.deliver_input(node, AgentInput::JobDone(result));
         }
     }
 
-    /// Takes the steps of an agent that leaves, up to its next pause.
-    fn go_on(&mut self, node: usize) {
-        while let Some(running) = self.nodes[node].running.as_mut().filter(|it| it.is_leaving) {
-            match running.last_steps.pop_front() {
-                Some(Step::Act(Effect::Pause(pause))) => return self.after(pause, Event::GoOn(node)),
-                Some(Step::Act(effect)) => _ = self.act(node, effect),
-                Some(Step::Apply(change)) => _ = self.apply(node, change),
+    /// Executes the steps of a stopping agent, up to its next pause.
+    fn continue_shutdown(&mut self, node: usize) {
+        while let Some(process) = self.nodes[node].process.as_mut().filter(|entry| entry.is_leaving) {
+            match process.shutdown_steps.pop_front() {
+                Some(ShutdownStep::Execute(Effect::Sleep(pause))) => {
+                    return self.schedule(pause, SimEvent::ContinueShutdown(node));
+                }
+                Some(ShutdownStep::Execute(effect)) => _ = self.execute_effect(node, effect),
+                Some(ShutdownStep::Apply(change)) => _ = self.apply_change(node, change),
                 None => {
                     assert!(
-                        running.said.is_empty(),
+                        process.reported.is_empty(),
                         "seed {}: the last status is written",
                         self.seed
                     );
-                    self.nodes[node].running = None;
-                    self.gossip_leaves(node);
+                    self.nodes[node].process = None;
+                    self.spread_leave(node);
                 }
             }
         }
     }
 
-    /// Schedules the next turn of an agent.
-    fn sleep(&mut self, node: usize) {
-        let (now, running) = (self.now, self.nodes[node].running.as_mut().unwrap());
-        let due = running.agent.as_ref().unwrap().wake_at().map(|at| running.started + at);
-        // The next turn does the work that a turn leaves.
-        let before = if running.turned == now { running.hurries } else { 0 };
-        running.hurries = due.filter(|due| *due <= now).map_or(0, |_| before + 1);
-        running.turned = now;
-        assert!(running.hurries < 3, "seed {}: what was due is done", self.seed);
-        let due = due.map(|due| due.max(now));
-        if running.due != due {
-            running.due = due;
-            if let Some(due) = due {
-                self.after(due.saturating_sub(now), Event::Due(node));
+    fn schedule_next_step(&mut self, node: usize) {
+        let (now, process) = (self.now, self.nodes[node].process.as_mut().unwrap());
+        let deadline = process
+            .agent
+            .as_ref()
+            .unwrap()
+            .next_deadline()
+            .map(|at| process.started + at);
+        // A step may leave work for the next one.
+        let before = if process.last_step_at == now {
+            process.busy_loops
+        } else {
+            0
+        };
+        process.busy_loops = deadline.filter(|deadline| *deadline <= now).map_or(0, |_| before + 1);
+        process.last_step_at = now;
+        assert!(process.busy_loops < 3, "seed {}: what was due is done", self.seed);
+
+        let deadline = deadline.map(|deadline| deadline.max(now));
+        if process.deadline != deadline {
+            process.deadline = deadline;
+            if let Some(deadline) = deadline {
+                self.schedule(deadline.saturating_sub(now), SimEvent::DeadlineReached(node));
             }
         }
     }
 
-    fn act(&mut self, node: usize, effect: Effect) -> Option<JobResult> {
+    fn execute_effect(&mut self, node: usize, effect: Effect) -> Option<JobResult> {
         match effect {
             Effect::RemoveDummy(_) => self.nodes[node].has_dummy = false,
-            Effect::SetHeldVips(news) => {
-                let held = &mut self.nodes[node].running.as_mut().unwrap().held;
-                news.apply(held);
+            Effect::UpdateAnnouncedVips(delta) => {
+                let announced = &mut self.nodes[node].process.as_mut().unwrap().announced;
+                delta.apply(announced);
             }
             Effect::Announce {
                 target,
                 repetition,
-                verifies,
+                verify_ownership,
             } => {
                 let mut wait = Duration::ZERO;
-                for more in repetition.waits() {
-                    wait += more;
+                for delay in repetition.delays() {
+                    wait += delay;
                     let (by, vip) = (node, target.ip);
-                    self.after(wait, Event::Greet { by, vip, verifies });
+                    self.schedule(
+                        wait,
+                        SimEvent::SendAnnouncement {
+                            by,
+                            vip,
+                            verify_ownership,
+                        },
+                    );
                 }
             }
-            Effect::AnnounceAgain(targets) => {
+            Effect::Reannounce(targets) => {
                 for target in targets {
-                    self.greet(node, target.ip, true);
+                    self.send_announcement(node, target.ip, true);
                 }
             }
-            Effect::Ready(ready) => self.nodes[node].running.as_mut().unwrap().is_ready = ready.is_ok(),
+            Effect::SetReady(ready) => self.nodes[node].process.as_mut().unwrap().is_ready = ready.is_ok(),
             Effect::EmitEvent(about, notice) if notice.reason == Reason::AnnouncingLocal => {
-                self.told.push((about.uid.unwrap_or_default(), node, notice.message));
+                self.announce_events
+                    .push((about.uid.unwrap_or_default(), node, notice.message));
             }
             Effect::UpdateMeta(mut meta) => {
-                meta.reads_selectors &= !self.nodes[node].is_old;
-                meta.directs &= !self.nodes[node].is_old;
-                self.say(|| format!("node{node} says {meta:?}"));
+                meta.reads_selectors &= !self.nodes[node].is_old_release;
+                meta.reaches_pods &= !self.nodes[node].is_old_release;
+                self.trace(|| format!("node{node} says {meta:?}"));
                 self.nodes[node].meta = meta.clone();
-                self.nodes[node].living.insert(node, meta);
-                self.after(Duration::ZERO, Event::Turn(node, true));
+                self.nodes[node].live_members.insert(node, meta);
+                self.schedule(Duration::ZERO, SimEvent::Step(node, true));
                 for at in (0..self.nodes.len()).filter(|at| *at != node) {
-                    let wait = self.lot.between(MS, 200 * MS);
-                    self.after(wait, Event::Heard { at, about: node });
+                    let wait = self.rng.between(MS, 200 * MS);
+                    self.schedule(wait, SimEvent::MetaUpdate { at, about: node });
                 }
             }
-            Effect::Watch(watching) => self.nodes[node].standby.watch(self.now, &watching),
-            Effect::Forget(watched) => self.nodes[node].standby.forget(self.now, &watched),
-            Effect::Start(job) => return Some(self.work(node, job)),
+            Effect::SetProbeTargets(assignment) => self.nodes[node].detector.set_targets(self.now, &assignment),
+            Effect::ResetPeerState(target) => self.nodes[node].detector.reset_target(self.now, &target),
+            Effect::StartJob(job) => return Some(self.run_job(node, job)),
             _ => {}
         }
         None
     }
 
-    fn work(&mut self, node: usize, job: Job) -> JobResult {
+    fn run_job(&mut self, node: usize, job: Job) -> JobResult {
         match job {
             Job::WriteLbNode(_, status) => {
-                let local = status.announcing.iter().filter(|all| all.interface == "eth0");
-                let addresses = local.flat_map(|all| &all.addresses);
-                let said = addresses.map(|held| held.ip.parse().unwrap()).collect();
-                self.nodes[node].running.as_mut().unwrap().said = said;
-                let wait = self.lot.between(10 * MS, 150 * MS);
-                self.after(wait, Event::Write(node));
+                let local = status.announcing.iter().filter(|entry| entry.interface == "eth0");
+                let addresses = local.flat_map(|entry| &entry.addresses);
+                let reported = addresses.map(|entry| entry.ip.parse().unwrap()).collect();
+                self.nodes[node].process.as_mut().unwrap().reported = reported;
+                let wait = self.rng.between(10 * MS, 150 * MS);
+                self.schedule(wait, SimEvent::ReportArrives(node));
                 JobResult::LbNode(Ok(()))
             }
             Job::ProbeSuspect(name, suspect) => {
                 let other = self.nodes.iter().position(|other| other.name == name).unwrap();
                 JobResult::Suspect(name, suspect, self.are_connected(node, other, Family::V4))
             }
-            Job::Bypass(_) => JobResult::Bypass(Ok(())),
-            Job::CheckForwarding(probes) => JobResult::Forwarding(Check {
-                tables: [Family::V4, Family::V6]
-                    .map(|family| (family, Counts::default()))
+            Job::UpdateBypass(_) => JobResult::Bypass(Ok(())),
+            Job::CheckForwarding(probes) => JobResult::Forwarding(ForwardingCheck {
+                counters: [Family::V4, Family::V6]
+                    .map(|family| (family, CounterValues::default()))
                     .into(),
                 probes: probes.into_iter().map(|probe| (probe, Ok(()))).collect(),
             }),
-            Job::ProbeApiServer => JobResult::ApiServer(self.nodes[node].is_reached_by(Family::V4)),
-            Job::ReadProxyRules => JobResult::ProxyRules(Some(self.nodes[node].has_rules)),
+            Job::ProbeApiServer => JobResult::ApiServer(self.nodes[node].is_reachable_by(Family::V4)),
+            Job::ReadProxyRules => JobResult::ProxyRules(Some(self.nodes[node].has_proxy_rules)),
             Job::CheckPortFilter(_) | Job::ProbeProxy(_) | Job::ReadRoutes(..) => panic!("{job:?} is not configured"),
         }
     }
 
-    fn greet(&mut self, by: usize, vip: IpAddr, verifies: bool) {
-        let this = &self.nodes[by];
-        let Some(running) = &this.running else { return };
-        if !this.is_reached_by(Family::of(vip)) || self.is_paused(by) || (verifies && !running.held.contains_key(&vip))
+    fn send_announcement(&mut self, by: usize, vip: IpAddr, verify_ownership: bool) {
+        let sim_node = &self.nodes[by];
+        let Some(process) = &sim_node.process else { return };
+        if !sim_node.is_reachable_by(Family::of(vip))
+            || self.is_paused(by)
+            || (verify_ownership && !process.announced.contains_key(&vip))
         {
             return;
         }
-        let wait = self.lot.between(MS / 10, 2 * MS);
-        self.after(wait, Event::Greeted { by, vip });
+        let wait = self.rng.between(MS / 10, 2 * MS);
+        self.schedule(wait, SimEvent::AnnouncementArrives { by, vip });
     }
 
-    fn apply(&mut self, node: usize, change: Change) -> Applied {
-        self.say(|| format!("node{node}: {change:?}"));
-        let this = &mut self.nodes[node];
+    fn apply_change(&mut self, node: usize, change: AddressChange) -> AppliedChange {
+        self.trace(|| format!("node{node}: {change:?}"));
+        let sim_node = &mut self.nodes[node];
         let result = match change {
-            Change::Add(vip) => {
-                let is_new = this.vips.insert(change.key(), made(&vip)).is_none();
-                Some(if is_new { Added::New } else { Added::Present })
+            AddressChange::Add(vip) => {
+                let is_new = sim_node.vips.insert(change.key(), to_kernel_address(&vip)).is_none();
+                Some(if is_new { AddOutcome::New } else { AddOutcome::Present })
             }
-            Change::Refresh(vip) | Change::Replace { new: vip, .. } => {
-                this.vips.insert(change.key(), made(&vip));
+            AddressChange::Refresh(vip) | AddressChange::Replace { new: vip, .. } => {
+                sim_node.vips.insert(change.key(), to_kernel_address(&vip));
                 None
             }
-            Change::Remove { .. } => {
-                this.vips.remove(&change.key());
+            AddressChange::Remove { .. } => {
+                sim_node.vips.remove(&change.key());
                 None
             }
         };
-        if result == Some(Added::New) {
-            self.is_taken(node, change.key().1);
+
+        if result == Some(AddOutcome::New) {
+            self.check_takeover(node, change.key().1);
         }
-        Applied {
+        AppliedChange {
             change,
             result: Ok(result),
         }
     }
 
-    /// An agent has said goodbye.
-    fn gossip_leaves(&mut self, node: usize) {
+    fn spread_leave(&mut self, node: usize) {
         self.epoch += 1;
         let epoch = self.epoch;
         for at in (0..self.nodes.len()).filter(|at| *at != node) {
-            let wait = self.lot.between(MS, 200 * MS);
+            let wait = self.rng.between(MS, 200 * MS);
             let about = node;
-            self.after(wait, Event::Gossip { at, about, epoch });
+            self.schedule(wait, SimEvent::MembershipUpdate { at, about, epoch });
         }
     }
 
     // ---- the API --------------------------------------------------------------------------------
 
-    /// The allocator has read what an agent says, and writes into the Service who announces what: of several the one that began last.
-    fn write(&mut self, node: usize) {
+    /// The allocator reads an agent's report, and records the owners in the Service. Of several, the latest one wins.
+    fn apply_report(&mut self, node: usize) {
         let now = self.now;
-        let this = &self.nodes[node];
-        let is_reached = this.is_reached_by(Family::V4);
-        let Some(running) = this.running.as_ref().filter(|_| is_reached) else {
+        let sim_node = &self.nodes[node];
+        let is_reached = sim_node.is_reachable_by(Family::V4);
+        let Some(process) = sim_node.process.as_ref().filter(|_| is_reached) else {
             return;
         };
+
         let report = self.reports.entry(node).or_default();
-        report.retain(|vip, _| running.said.contains(vip));
-        for vip in &running.said {
+        report.retain(|vip, _| process.reported.contains(vip));
+        for vip in &process.reported {
             report.entry(*vip).or_insert(now);
         }
+
         let before = self.announcers.clone();
         for vip in self.vips() {
-            let says = self
+            let reporters = self
                 .reports
                 .iter()
                 .filter_map(|(node, report)| Some((report.get(&vip)?, *node)));
-            if let Some((_, last)) = says.max() {
+            if let Some((_, last)) = reporters.max() {
                 self.announcers.insert(vip, self.nodes[last].name.clone());
             }
         }
+
         if self.announcers != before {
             for other in 0..self.nodes.len() {
-                self.after(30 * MS, Event::See(other));
+                self.schedule(30 * MS, SimEvent::SyncService(other));
             }
         }
     }
 
-    /// The watch shows an agent the Service as it is now.
-    fn see(&mut self, node: usize) {
+    /// Delivers the current Service to an agent.
+    fn sync_service(&mut self, node: usize) {
         let service = self.service_for(node);
-        let (now, this) = (self.now, &mut self.nodes[node]);
-        let is_reached = this.is_reached_by(Family::V4);
-        if let Some(running) = this.running.as_mut().filter(|_| is_reached) {
-            let seen = Input::Seen(Seen::Service(Watched::Apply(object(&service))));
-            running.take(now, seen);
-            self.after(Duration::ZERO, Event::Turn(node, false));
+        let (now, sim_node) = (self.now, &mut self.nodes[node]);
+        let is_reached = sim_node.is_reachable_by(Family::V4);
+        if let Some(process) = sim_node.process.as_mut().filter(|_| is_reached) {
+            let event = AgentInput::Watch(WatchEvent::Service(Watched::Apply(from_json(&service))));
+            process.handle_input(now, event);
+            self.schedule(Duration::ZERO, SimEvent::Step(node, false));
         }
     }
 
-    /// Which Service it is that there is now.
-    fn uid(&self) -> String {
-        format!("web{}", self.remade)
+    fn service_uid(&self) -> String {
+        format!("web{}", self.service_generation)
     }
 
-    /// The Service as a node sees it: as an earlier release has written it, where that node's agent waits for a record.
+    /// An agent that waits for adoption gets the Service as an earlier release has written it.
     fn service_for(&self, node: usize) -> serde_json::Value {
         let mut service = self.service();
-        if self.unrecorded == Some(node) {
+        if self.awaiting_adoption == Some(node) {
             service["metadata"]["annotations"] = json!({"purelb.io/allocated-by": "PureLB"});
             service["status"]["conditions"] = json!([]);
         }
@@ -1328,8 +1400,8 @@ impl World {
 
     /// The ServiceGroup as a node reads it.
     fn group_for(&self, node: usize) -> serde_json::Value {
-        let mut group = group();
-        if self.options.trouble.has_selectors() && !self.nodes[node].is_old {
+        let mut group = service_group();
+        if self.options.scenario.has_selectors() && !self.nodes[node].is_old_release {
             let excluded = json!({"key": "place", "operator": "NotIn", "values": ["excluded"]});
             let first = json!({"matchLabels": {"place": "first"}});
             group["spec"]["nodeSelector"] = json!({"matchExpressions": [excluded]});
@@ -1338,15 +1410,14 @@ impl World {
         group
     }
 
-    /// Where the Service's Pods are.
-    fn slice(&self) -> serde_json::Value {
+    fn endpoint_slice(&self) -> serde_json::Value {
         let endpoints = self.pods.iter().map(|node| {
             let address = format!("10.244.{node}.1");
             json!({"addresses": [address], "nodeName": self.nodes[*node].name, "conditions": {"ready": true}})
         });
         json!({
             "metadata": {
-                "namespace": "default", "name": "web", "resourceVersion": (self.count + 1).to_string(),
+                "namespace": "default", "name": "web", "resourceVersion": (self.event_count + 1).to_string(),
                 "labels": {"kubernetes.io/service-name": "web"},
             },
             "addressType": "IPv4",
@@ -1355,18 +1426,20 @@ impl World {
         })
     }
 
-    /// The nodes with these names in the order of their claim to a VIP, when all agents are of one release.
-    fn order<'a>(&self, names: impl IntoIterator<Item = &'a str>, vip: IpAddr) -> Vec<&'a str> {
-        let mut order = decisions::placement::election::order(names, vip);
-        let is_selecting = self.options.trouble.has_selectors() && self.nodes.iter().all(|node| !node.is_old);
+    /// Ranks these nodes for a VIP, assuming that all agents are of one release.
+    fn ranking<'a>(&self, names: impl IntoIterator<Item = &'a str>, vip: IpAddr) -> Vec<&'a str> {
+        let mut order = decisions::placement::election::rank_nodes(names, vip);
+
+        let is_selecting = self.options.scenario.has_selectors() && self.nodes.iter().all(|node| !node.is_old_release);
         if is_selecting {
-            let place = |name: &str| self.nodes.iter().find(|node| node.name == name).unwrap().place;
-            order.retain(|name| place(name) != "excluded");
-            order.sort_by_key(|name| (self.affinity != Some(place(name)), place(name) != "first"));
+            let tier_of = |name: &str| self.nodes.iter().find(|node| node.name == name).unwrap().tier;
+            order.retain(|name| tier_of(name) != "excluded");
+            order.sort_by_key(|name| (self.affinity != Some(tier_of(name)), tier_of(name) != "first"));
         }
-        let follows_pods = self.nodes.iter().any(|node| node.is_old || node.lacks_dup);
+
+        let follows_pods = self.nodes.iter().any(|node| node.is_old_release || node.cannot_forward);
         let has_pods = |name: &&str| self.pods.iter().any(|node| self.nodes[*node].name == *name);
-        if self.options.trouble.is_traffic_local() && follows_pods && order.iter().any(has_pods) {
+        if self.options.scenario.is_traffic_local() && follows_pods && order.iter().any(has_pods) {
             order.retain(has_pods);
         }
         order
@@ -1374,13 +1447,14 @@ impl World {
 
     fn service(&self) -> serde_json::Value {
         let ips = self.vips();
-        let is_local = self.options.trouble.is_traffic_local();
+        let is_local = self.options.scenario.is_traffic_local();
         let policy = if is_local { "Local" } else { "Cluster" };
-        let mut service: Service = object(&json!({
-            "metadata": {"namespace": "default", "name": "web", "uid": self.uid(), "resourceVersion": (self.count + 1).to_string()},
+        let mut service: Service = from_json(&json!({
+            "metadata": {"namespace": "default", "name": "web", "uid": self.service_uid(), "resourceVersion": (self.event_count + 1).to_string()},
             "spec": {"type": "LoadBalancer", "ports": [{"port": 80, "protocol": "TCP"}], "externalTrafficPolicy": policy},
             "status": {"loadBalancer": {"ingress": ips.iter().map(|ip| json!({"ip": ip})).collect::<Vec<_>>()}},
         }));
+
         let granted = Granted {
             announce: Announce::Local,
             addresses: ips.iter().map(|ip| (*ip, Some("default".into()))).collect(),
@@ -1393,36 +1467,41 @@ impl World {
         let now = Timestamp::UNIX_EPOCH;
         let conditions = vec![granted.condition(&service, now), announced.condition(&service, now)];
         service.status.as_mut().unwrap().conditions = Some(conditions);
-        let affinity = self.affinity.map(|place| format!("place={place}"));
+
+        let affinity = self.affinity.map(|tier| format!("place={tier}"));
         let affinity = affinity.map(|affinity| ("purelb.io/node-affinity".to_owned(), affinity));
         service.metadata.annotations = Some(affinity.into_iter().collect());
         serde_json::to_value(service).unwrap()
     }
 
-    // ---- what is looked at ----------------------------------------------------------------------
+    // ---- checks ---------------------------------------------------------------------------------
 
-    /// An owner must not lose a VIP to one behind it in the election while it is there and both are connected.
-    fn is_taken(&mut self, taker: usize, vip: IpAddr) {
-        self.say(|| format!("node{taker} takes {vip}"));
-        let is_wronged = |owner: usize| {
+    /// A live, connected owner must not lose a VIP to a node of lower rank.
+    fn check_takeover(&mut self, taker: usize, vip: IpAddr) {
+        self.trace(|| format!("node{taker} takes {vip}"));
+        let is_rightful_owner = |owner: usize| {
             let (taker, owner) = (&self.nodes[taker], &self.nodes[owner]);
-            let is_held = owner.running.as_ref().is_some_and(|it| it.held.contains_key(&vip));
-            let is_there = owner.holds(vip) && !owner.is_cut && !taker.is_cut && is_held;
-            let order = decisions::placement::election::order([taker.name.as_str(), owner.name.as_str()], vip);
-            is_there && order[0] == owner.name
+            let is_held = owner
+                .process
+                .as_ref()
+                .is_some_and(|entry| entry.announced.contains_key(&vip));
+            let is_available = owner.holds(vip) && !owner.is_disconnected && !taker.is_disconnected && is_held;
+            let order = decisions::placement::election::rank_nodes([taker.name.as_str(), owner.name.as_str()], vip);
+            is_available && order[0] == owner.name
         };
+
         let mut others = (0..self.nodes.len()).filter(|other| *other != taker);
-        // While all of them start at once some take what another is about to give up again.
-        if self.now < TROUBLED.0 {
+        // While all nodes start at once, some take VIPs that they release again.
+        if self.now < FAULT_WINDOW.0 {
             return;
         }
-        if let Some(owner) = others.find(|other| is_wronged(*other)) {
-            self.wrong += 1;
-            self.say(|| format!("node{taker} takes {vip} from node{owner}, which is there"));
+        if let Some(owner) = others.find(|other| is_rightful_owner(*other)) {
+            self.wrong_takeovers += 1;
+            self.trace(|| format!("node{taker} takes {vip} from node{owner}, which is there"));
         }
     }
 
-    fn member(&self, index: usize, meta: &Meta) -> (String, Member) {
+    fn member(&self, index: usize, meta: &NodeMeta) -> (String, Member) {
         let node = &self.nodes[index];
         let member = Member {
             name: node.name.clone(),
@@ -1432,42 +1511,48 @@ impl World {
         (node.name.clone(), member)
     }
 
-    /// Follows for how long the neighbours send to no node that has a VIP and is reached, once all have started.
-    fn judge_owners(&mut self) {
-        if self.now < TROUBLED.0 {
+    /// Measures how long neighbours send to no reachable owner, and how long two nodes announce a VIP.
+    fn track_outages(&mut self) {
+        if self.now < FAULT_WINDOW.0 {
             return;
         }
-        let is_without_proxy = self.options.trouble == Trouble::NoProxy;
+        let is_without_proxy = self.options.scenario == Scenario::NoProxy;
         for vip in self.vips() {
             let family = Family::of(vip);
-            let is_served = self.neighbours.get(&vip).is_some_and(|node| {
+            let is_served = self.neighbor_cache.get(&vip).is_some_and(|node| {
                 let node = &self.nodes[*node];
-                node.is_reached_by(family) && node.holds(vip) && (node.has_rules || is_without_proxy)
+                node.is_reachable_by(family) && node.holds(vip) && (node.has_proxy_rules || is_without_proxy)
             });
-            // An agent that does not run, for want of CPU time or frozen, takes nothing over, nor does one that has just started, or whose
-            // subnet has just come back: somebody else may hold the VIPs, and it waits to hear of it.
+
+            // A paused agent takes nothing over. Nor does one that has just started, or whose subnet has just come
+            // back: another node may have the VIPs, and it waits for gossip.
             let can_take = |node: usize| {
-                let it = &self.nodes[node];
-                let has_begun = |running: &Running| {
-                    let is_introduced = it.meta.generation > 0 && !it.meta.is_starting;
-                    !running.is_leaving && (is_introduced || running.started + STEADY <= self.now)
+                let entry = &self.nodes[node];
+                let is_participating = |process: &AgentProcess| {
+                    let is_introduced = entry.meta.generation > 0 && !entry.meta.is_starting;
+                    !process.is_leaving && (is_introduced || process.started + MAX_SETTLE_TIME <= self.now)
                 };
-                let is_there = it.running.as_ref().is_some_and(has_begun);
-                let is_steady = it.regained.get(&family).is_none_or(|at| *at + STEADY <= self.now);
-                let has_record = self.unrecorded != Some(node);
-                is_there && is_steady && has_record && it.is_reached_by(family) && !self.is_paused(node)
+                let is_available = entry.process.as_ref().is_some_and(is_participating);
+                let is_steady = entry
+                    .regained_at
+                    .get(&family)
+                    .is_none_or(|at| *at + MAX_SETTLE_TIME <= self.now);
+                let has_record = self.awaiting_adoption != Some(node);
+                is_available && is_steady && has_record && entry.is_reachable_by(family) && !self.is_paused(node)
             };
             let is_possible = (0..self.nodes.len()).any(can_take);
-            let announces = |node: &&Node| {
-                let running = node.running.as_ref();
-                node.holds(vip) && running.is_some_and(|it| it.held.contains_key(&vip))
+
+            let announces = |node: &&SimNode| {
+                let process = node.process.as_ref();
+                node.holds(vip) && process.is_some_and(|entry| entry.announced.contains_key(&vip))
             };
             if self.nodes.iter().filter(announces).count() > 1 {
-                let since = *self.doubled_since.entry(vip).or_insert(self.now);
-                self.longest_double = self.longest_double.max(self.now.saturating_sub(since));
+                let since = *self.overlap_since.entry(vip).or_insert(self.now);
+                self.longest_overlap = self.longest_overlap.max(self.now.saturating_sub(since));
             } else {
-                self.doubled_since.remove(&vip);
+                self.overlap_since.remove(&vip);
             }
+
             if is_served || !is_possible {
                 self.unowned_since.remove(&vip);
             } else {
@@ -1477,8 +1562,8 @@ impl World {
         }
     }
 
-    /// Once messages flow again: every VIP with one owner, the one the election names, who announces it, and no address left behind.
-    fn check_the_end(&self) {
+    /// After the faults, each VIP is on exactly the elected node, which announces it.
+    fn assert_converged(&self) {
         for vip in self.vips() {
             let holders: Vec<&str> = self
                 .nodes
@@ -1486,8 +1571,9 @@ impl World {
                 .filter(|node| node.holds(vip))
                 .map(|node| node.name.as_str())
                 .collect();
-            let agents = self.nodes.iter().filter(|node| node.running.is_some());
-            let order = self.order(agents.clone().map(|node| node.name.as_str()), vip);
+
+            let agents = self.nodes.iter().filter(|node| node.process.is_some());
+            let order = self.ranking(agents.clone().map(|node| node.name.as_str()), vip);
             let owner = order.first().copied();
             assert_eq!(
                 holders,
@@ -1495,14 +1581,21 @@ impl World {
                 "seed {}: {vip}",
                 self.seed
             );
-            let announcers = agents.filter(|node| node.running.as_ref().is_some_and(|it| it.held.contains_key(&vip)));
+
+            let announcers = agents.filter(|node| {
+                node.process
+                    .as_ref()
+                    .is_some_and(|entry| entry.announced.contains_key(&vip))
+            });
             assert!(
                 announcers.map(|node| node.name.as_str()).eq(owner),
                 "seed {}: {vip} is announced by its owner",
                 self.seed
             );
             assert_eq!(
-                self.neighbours.get(&vip).map(|node| self.nodes[*node].name.as_str()),
+                self.neighbor_cache
+                    .get(&vip)
+                    .map(|node| self.nodes[*node].name.as_str()),
                 owner,
                 "seed {}: {vip}'s neighbours send there",
                 self.seed
@@ -1514,152 +1607,165 @@ impl World {
                 self.seed
             );
         }
-        self.check_what_agents_say();
-        assert_eq!(self.misordered, 0, "seed {}", self.seed);
+
+        self.assert_reported_state();
+        assert_eq!(self.misordered_effects, 0, "seed {}", self.seed);
     }
 
     /// Checks that every agent reports the owner of each VIP, and the owner its standby.
-    fn check_what_agents_say(&self) {
-        let running = self
+    fn assert_reported_state(&self) {
+        let process = self
             .nodes
             .iter()
-            .filter_map(|node| Some((&node.name, node.running.as_ref()?)));
-        let names: Vec<&str> = running.clone().map(|(name, _)| name.as_str()).collect();
-        for (name, running) in running {
-            let state = running.agent.as_ref().unwrap().state(moment(self.now, running.started));
+            .filter_map(|node| Some((&node.name, node.process.as_ref()?)));
+        let names: Vec<&str> = process.clone().map(|(name, _)| name.as_str()).collect();
+        for (name, process) in process {
+            let state = process
+                .agent
+                .as_ref()
+                .unwrap()
+                .state(agent_time(self.now, process.started));
             assert_eq!(state.members.len(), names.len(), "seed {}: {name}", self.seed);
-            let said = state.vips.iter().map(|vip| {
-                let is_here = vip.interface.is_some() && vip.since.is_some();
+            let reported = state.vips.iter().map(|vip| {
+                let is_local = vip.interface.is_some() && vip.since.is_some();
                 (
                     vip.ip.parse::<IpAddr>().unwrap(),
                     vip.owner.as_deref(),
                     vip.standby.as_deref(),
-                    is_here,
+                    is_local,
                 )
             });
+
             let expected = self.vips().into_iter().map(|vip| {
-                let owner = self.order(names.iter().copied(), vip).first().copied();
+                let owner = self.ranking(names.iter().copied(), vip).first().copied();
                 let others = names.iter().copied().filter(|name| Some(*name) != owner);
-                let standby = self.order(others, vip).first().copied();
-                let is_here = owner == Some(name.as_str());
-                (vip, owner, standby.filter(|_| is_here), is_here)
+                let standby = self.ranking(others, vip).first().copied();
+                let is_local = owner == Some(name.as_str());
+                (vip, owner, standby.filter(|_| is_local), is_local)
             });
-            let (said, expected): (BTreeSet<_>, BTreeSet<_>) = (said.collect(), expected.collect());
-            assert_eq!(said, expected, "seed {}: {name}", self.seed);
+
+            let (reported, expected): (BTreeSet<_>, BTreeSet<_>) = (reported.collect(), expected.collect());
+            assert_eq!(reported, expected, "seed {}: {name}", self.seed);
         }
     }
 }
 
-/// So many of each family.
+/// `count` VIPs of each family.
 fn vips(count: u8) -> Vec<IpAddr> {
     let v4 = (0..count).map(|last| IpAddr::from([10, 31, 255, last]));
     let v6 = (0..count).map(|last| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 9, last.into()]));
     v4.chain(v6).collect()
 }
 
-/// The Ethernet address of a node.
 fn mac(node: usize) -> [u8; 6] {
     [2, 0, 0, 0, 0, u8::try_from(node).unwrap()]
 }
 
-impl Running {
-    fn take(&mut self, now: Duration, input: Input) {
-        self.agent.as_mut().unwrap().take(moment(now, self.started), input);
+impl AgentProcess {
+    fn handle_input(&mut self, now: Duration, input: AgentInput) {
+        self.agent
+            .as_mut()
+            .unwrap()
+            .handle_input(agent_time(now, self.started), input);
     }
 }
 
-/// A step of an agent that leaves. Its pauses take virtual time, so the steps are recorded first.
-enum Step {
-    Act(Effect),
-    Apply(Change),
+/// Pauses during a shutdown take virtual time, so its steps are recorded first and executed later.
+enum ShutdownStep {
+    Execute(Effect),
+    Apply(AddressChange),
 }
 
-/// A node as the host of its agent, for one turn.
-struct Model<'a> {
-    world: &'a mut World,
+/// A simulated node as the host of its agent, for one step.
+struct SimHost<'a> {
+    sim: &'a mut Simulation,
     node: usize,
     started: Duration,
-    /// The place of the last step.
-    place: u32,
-    has_looked: bool,
+    phase: u32,
+    has_snapshot: bool,
     results: Vec<JobResult>,
 }
 
-impl Model<'_> {
-    /// Checks the order of steps: rules for open connections, addresses, neighbours and users, members, and at last Pods of dead nodes.
-    fn reach(&mut self, place: u32) {
-        self.world.misordered += u32::from(place < self.place);
-        self.place = place;
+impl SimHost<'_> {
+    /// Checks the order of effects: rules for open connections, addresses, neighbours and events, members, and last the
+    /// jobs.
+    fn enter_phase(&mut self, phase: u32) {
+        self.sim.misordered_effects += u32::from(phase < self.phase);
+        self.phase = phase;
     }
 
-    fn last_steps(&mut self) -> Option<&mut VecDeque<Step>> {
-        let running = self.world.nodes[self.node].running.as_mut()?;
-        running.is_leaving.then_some(&mut running.last_steps)
+    fn shutdown_steps(&mut self) -> Option<&mut VecDeque<ShutdownStep>> {
+        let process = self.sim.nodes[self.node].process.as_mut()?;
+        process.is_leaving.then_some(&mut process.shutdown_steps)
     }
 }
 
-impl Host for Model<'_> {
+impl Host for SimHost<'_> {
     fn now(&self) -> Now {
-        moment(self.world.now, self.started)
+        agent_time(self.sim.now, self.started)
     }
 
-    fn facts(&mut self) -> Facts {
-        self.world.facts(self.node, self.started)
+    fn peer_view(&mut self) -> PeerView {
+        self.sim.peer_view(self.node, self.started)
     }
 
-    async fn look(&mut self) -> Result<Snapshot, KernelError> {
-        // Only a failover comes before the first look, and it does not inform the members.
-        self.reach(if self.has_looked { 0 } else { 3 });
-        (self.place, self.has_looked) = (0, true);
-        Ok(self.world.nodes[self.node].kernel(self.node))
+    async fn snapshot(&mut self) -> Result<KernelSnapshot, KernelError> {
+        // Only a failover precedes the first snapshot, and it does not notify the members.
+        self.enter_phase(if self.has_snapshot { 0 } else { 3 });
+        (self.phase, self.has_snapshot) = (0, true);
+        Ok(self.sim.nodes[self.node].snapshot(self.node))
     }
 
-    fn held(&mut self, vips: &BTreeSet<IpAddr>) -> Vec<Address> {
-        self.reach(0);
-        let held = self.world.nodes[self.node].vips.values();
-        held.filter(|address| vips.contains(&address.ip)).copied().collect()
+    fn cached_addresses(&mut self, vips: &BTreeSet<IpAddr>) -> Vec<KernelAddress> {
+        self.enter_phase(0);
+        let addresses = self.sim.nodes[self.node].vips.values();
+        addresses
+            .filter(|address| vips.contains(&address.ip))
+            .copied()
+            .collect()
     }
 
     async fn ensure_dummy(&mut self, _: &str) -> Result<DummyLink, KernelError> {
-        self.reach(0);
-        let is_new = !std::mem::replace(&mut self.world.nodes[self.node].has_dummy, true);
+        self.enter_phase(0);
+        let is_new = !std::mem::replace(&mut self.sim.nodes[self.node].has_dummy, true);
         Ok(DummyLink {
-            index: DUMMY,
+            index: DUMMY_LINK,
             kind: DummyKind::Dummy,
             is_new,
         })
     }
 
-    async fn forward(&mut self, update: TableUpdate) -> SentOn {
-        if update.added.values().any(|vip| vip.former.is_some()) {
-            self.reach(1);
+    async fn update_forwarding(&mut self, update: TableUpdate) -> ForwardingOutcome {
+        if update.added.values().any(|vip| vip.previous_owner.is_some()) {
+            self.enter_phase(1);
         }
-        if self.world.nodes[self.node].lacks_dup {
-            return SentOn::Refused(std::io::ErrorKind::Unsupported.into());
+        if self.sim.nodes[self.node].cannot_forward {
+            return ForwardingOutcome::Refused(std::io::ErrorKind::Unsupported.into());
         }
-        SentOn::Done
+        ForwardingOutcome::Applied
     }
 
-    async fn filter_ports(&mut self, _: FilterChange) -> std::io::Result<Fingerprint> {
-        Ok(Fingerprint::default())
+    async fn update_port_filter(&mut self, _: FilterChange) -> std::io::Result<TableFingerprint> {
+        Ok(TableFingerprint::default())
     }
 
-    async fn apply(&mut self, changes: Vec<Change>) -> Vec<Applied> {
-        if let Some(steps) = self.last_steps() {
-            steps.extend(changes.into_iter().map(Step::Apply));
+    async fn change_addresses(&mut self, changes: Vec<AddressChange>) -> Vec<AppliedChange> {
+        if let Some(steps) = self.shutdown_steps() {
+            steps.extend(changes.into_iter().map(ShutdownStep::Apply));
             return Vec::new();
         }
-        self.reach(2);
-        let world = &mut *self.world;
+
+        self.enter_phase(2);
+        let sim = &mut *self.sim;
         if !changes.is_empty() {
-            world.changed.push((world.now, changes.len()));
-            if world.now >= TROUBLED.0 {
-                world.looked_first.get_or_insert(self.has_looked);
+            sim.address_changes.push((sim.now, changes.len()));
+            if sim.now >= FAULT_WINDOW.0 {
+                sim.snapshot_came_first.get_or_insert(self.has_snapshot);
             }
         }
         changes
             .into_iter()
-            .map(|change| world.apply(self.node, change))
+            .map(|change| sim.apply_change(self.node, change))
             .collect()
     }
 
@@ -1667,34 +1773,35 @@ impl Host for Model<'_> {
         true
     }
 
-    async fn act(&mut self, effect: Effect) {
-        if let Some(steps) = self.last_steps() {
-            return steps.push_back(Step::Act(effect));
+    async fn execute(&mut self, effect: Effect) {
+        if let Some(steps) = self.shutdown_steps() {
+            return steps.push_back(ShutdownStep::Execute(effect));
         }
+
         match &effect {
-            Effect::SetHeldVips(_) | Effect::Announce { .. } | Effect::EmitEvent(..) => self.reach(3),
-            // An agent that begins is introduced before it takes anything.
-            Effect::UpdateMeta(meta) if !meta.is_starting => self.reach(4),
-            Effect::Start(_) => self.reach(5),
+            Effect::UpdateAnnouncedVips(_) | Effect::Announce { .. } | Effect::EmitEvent(..) => self.enter_phase(3),
+            // A starting agent announces itself before it takes any VIP.
+            Effect::UpdateMeta(meta) if !meta.is_starting => self.enter_phase(4),
+            Effect::StartJob(_) => self.enter_phase(5),
             _ => {}
         }
-        self.results.extend(self.world.act(self.node, effect));
+        self.results.extend(self.sim.execute_effect(self.node, effect));
     }
 }
 
-/// A moment, for an agent that has started then.
-fn moment(now: Duration, started: Duration) -> Now {
+/// The time as an agent that was `started` then sees it.
+fn agent_time(now: Duration, started: Duration) -> Now {
     Now {
-        at: now.saturating_sub(started),
-        clock: Timestamp::UNIX_EPOCH + now,
+        uptime: now.saturating_sub(started),
+        wall_clock: Timestamp::UNIX_EPOCH + now,
     }
 }
 
-fn object<K: serde::de::DeserializeOwned>(value: &serde_json::Value) -> K {
+fn from_json<K: serde::de::DeserializeOwned>(value: &serde_json::Value) -> K {
     serde_json::from_value(value.clone()).unwrap()
 }
 
-fn group() -> serde_json::Value {
+fn service_group() -> serde_json::Value {
     json!({
         "metadata": {"namespace": "purelb", "name": "default", "resourceVersion": "1"},
         "spec": {"local": {
@@ -1704,28 +1811,28 @@ fn group() -> serde_json::Value {
     })
 }
 
-fn configuration() -> serde_json::Value {
+fn node_agent_config() -> serde_json::Value {
     json!({
         "metadata": {"namespace": "purelb", "name": "default", "resourceVersion": "1"},
         "spec": {"local": {"detectConflicts": false}},
     })
 }
 
-/// The address as the kernel lists it once it was told to hold it.
-fn made(vip: &VipAddress) -> Address {
-    Address {
-        is_ours: true,
+/// The address as the kernel lists it after it was added.
+fn to_kernel_address(vip: &VipAddress) -> KernelAddress {
+    KernelAddress {
+        is_managed: true,
         expires_in: match vip.valid {
-            Lifetime::Forever => None,
-            Lifetime::Seconds(seconds) => Some(seconds),
+            AddressLifetime::Forever => None,
+            AddressLifetime::Seconds(seconds) => Some(seconds),
         },
         is_deprecated: vip.is_deprecated && vip.ip.is_ipv6(),
         has_no_prefix_route: vip.no_prefix_route,
-        ..Address::new(vip.link, vip.ip, vip.prefix_len)
+        ..KernelAddress::new(vip.link, vip.ip, vip.prefix_len)
     }
 }
 
-impl Node {
+impl SimNode {
     fn new(index: usize) -> Self {
         let [high, low] = u16::try_from(index + 1).unwrap().to_be_bytes();
         Self {
@@ -1734,59 +1841,59 @@ impl Node {
                 IpAddr::from([10, 31, high, low]),
                 IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 1, u16::from_be_bytes([high, low])]),
             ],
-            is_cut: false,
-            is_closed: false,
-            lost: BTreeSet::new(),
-            regained: BTreeMap::new(),
+            is_disconnected: false,
+            is_firewalled: false,
+            lost_families: BTreeSet::new(),
+            regained_at: BTreeMap::new(),
             is_up: true,
-            has_rules: true,
-            running: None,
+            has_proxy_rules: true,
+            process: None,
             paused_until: Duration::ZERO,
-            standby: Standby::default(),
-            wake_at: None,
-            hurries: 0,
-            place: PLACES[index % PLACES.len()],
-            is_old: false,
-            lacks_dup: false,
+            detector: FailureDetector::default(),
+            poll_at: None,
+            busy_loops: 0,
+            tier: TIERS[index % TIERS.len()],
+            is_old_release: false,
+            cannot_forward: false,
             generation: 0,
-            meta: Meta::default(),
-            living: BTreeMap::new(),
+            meta: NodeMeta::default(),
+            live_members: BTreeMap::new(),
             vips: BTreeMap::new(),
             has_dummy: false,
         }
     }
 
-    fn is_reached_by(&self, family: Family) -> bool {
-        self.is_up && !self.is_cut && !self.lost.contains(&family)
+    fn is_reachable_by(&self, family: Family) -> bool {
+        self.is_up && !self.is_disconnected && !self.lost_families.contains(&family)
     }
 
     fn holds(&self, vip: IpAddr) -> bool {
-        self.is_up && self.vips.contains_key(&(ETH, vip))
+        self.is_up && self.vips.contains_key(&(ETH_LINK, vip))
     }
 
-    fn own(&self) -> impl Iterator<Item = IpNet> {
+    fn node_addresses(&self) -> impl Iterator<Item = IpNet> {
         let own = self.addresses.iter();
-        let own = own.filter(|ip| !self.lost.contains(&Family::of(**ip)));
+        let own = own.filter(|ip| !self.lost_families.contains(&Family::of(**ip)));
         own.map(|ip| IpNet::new(*ip, if ip.is_ipv4() { 16 } else { 64 }).unwrap())
     }
 
-    fn object(&self) -> serde_json::Value {
+    fn to_json(&self) -> serde_json::Value {
         let addresses = self
             .addresses
             .iter()
             .map(|ip| json!({"type": "InternalIP", "address": ip}));
         json!({
-            "metadata": {"name": self.name, "uid": self.name, "resourceVersion": "1", "labels": {"place": self.place}},
+            "metadata": {"name": self.name, "uid": self.name, "resourceVersion": "1", "labels": {"place": self.tier}},
             "status": {"addresses": addresses.collect::<Vec<_>>()},
         })
     }
 
-    fn kernel(&self, index: usize) -> Snapshot {
-        let mut snapshot = kernel(index, &self.own().collect());
+    fn snapshot(&self, index: usize) -> KernelSnapshot {
+        let mut snapshot = base_snapshot(index, &self.node_addresses().collect());
         snapshot.addresses.extend(self.vips.values());
         if self.has_dummy {
             snapshot.links.push(Link {
-                index: DUMMY,
+                index: DUMMY_LINK,
                 name: "kube-lb0".into(),
                 kind: "dummy".into(),
                 is_up: true,
@@ -1799,10 +1906,10 @@ impl Node {
     }
 }
 
-fn kernel(node: usize, own: &BTreeSet<IpNet>) -> Snapshot {
-    Snapshot {
+fn base_snapshot(node: usize, own: &BTreeSet<IpNet>) -> KernelSnapshot {
+    KernelSnapshot {
         links: vec![Link {
-            index: ETH,
+            index: ETH_LINK,
             name: "eth0".into(),
             is_up: true,
             has_carrier: true,
@@ -1811,21 +1918,21 @@ fn kernel(node: usize, own: &BTreeSet<IpNet>) -> Snapshot {
         }],
         addresses: own
             .iter()
-            .map(|net| Address::new(ETH, net.addr(), net.prefix_len()))
+            .map(|net| KernelAddress::new(ETH_LINK, net.addr(), net.prefix_len()))
             .collect(),
         default_routes: own
             .iter()
             .map(|net| DefaultRoute {
                 family: Family::of(net.addr()),
-                link: ETH,
+                link: ETH_LINK,
                 metric: 0,
             })
             .collect(),
-        ..Snapshot::default()
+        ..KernelSnapshot::default()
     }
 }
 
-/// The seeds to run: so many times `count` as `SIMULATION_TIMES` says, or one, where it is named.
+/// `count` times `SIMULATION_TIMES` seeds, or only `SIMULATION_SEED`.
 fn seeds(count: u64) -> Vec<u64> {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     match number("SIMULATION_SEED") {
@@ -1834,15 +1941,20 @@ fn seeds(count: u64) -> Vec<u64> {
     }
 }
 
-/// Runs seeds on all processors and returns what `look` makes of each world.
-fn simulate<T: Send>(count: u64, options: impl Fn(u64) -> Options + Sync, look: impl Fn(&World) -> T + Sync) -> Vec<T> {
+/// Runs seeds on all CPUs, and returns the result of `check` for each.
+fn simulate<T: Send>(
+    count: u64,
+    options: impl Fn(u64) -> SimOptions + Sync,
+    check: impl Fn(&Simulation) -> T + Sync,
+) -> Vec<T> {
     let seeds = seeds(count);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let run = |seed: &u64| {
-        let mut world = World::new(*seed, options(*seed));
-        world.run();
-        look(&world)
+        let mut sim = Simulation::new(*seed, options(*seed));
+        sim.run();
+        check(&sim)
     };
+
     std::thread::scope(|scope| {
         let chunks: Vec<_> = seeds
             .chunks(seeds.len().div_ceil(threads))
@@ -1856,9 +1968,9 @@ fn simulate<T: Send>(count: u64, options: impl Fn(u64) -> Options + Sync, look: 
 }
 
 #[test]
-fn whatever_fails_every_vip_has_one_owner_in_the_end_and_is_not_long_without_one() {
-    let options = |seed: u64| Options {
-        // Of more than four not everybody watches everybody.
+fn random_failures_converge_with_short_outages() {
+    let options = |seed: u64| SimOptions {
+        // In larger clusters not every node probes every other one.
         nodes: if seed % 16 == 15 {
             8
         } else {
@@ -1866,21 +1978,23 @@ fn whatever_fails_every_vip_has_one_owner_in_the_end_and_is_not_long_without_one
         },
         vips: 3,
         loss_percent: [0, 0, 1, 5][usize::try_from(seed / 4 % 4).unwrap()],
-        trouble: Trouble::Failures,
-        time: Duration::from_secs(16),
+        scenario: Scenario::RandomFailures,
+        duration: Duration::from_secs(16),
     };
-    let outages = simulate(120, options, |world| {
-        world.check_the_end();
-        // A single failed node is replaced in a tenth of a second. If several fail or freeze together, the outage takes up to a second: the
-        // next node in the election waits until gossip has given up those before it.
+
+    let outages = simulate(120, options, |sim| {
+        sim.assert_converged();
+        // A single failed node is replaced in a tenth of a second. If several fail or freeze together, the outage takes
+        // up to a second: the next candidate waits until gossip has removed those before it.
         assert!(
-            world.longest_outage < 2 * SECOND,
+            sim.longest_outage < 2 * SECOND,
             "seed {}: nobody for {:?}",
-            world.seed,
-            world.longest_outage
+            sim.seed,
+            sim.longest_outage
         );
-        (world.longest_outage, world.seed)
+        (sim.longest_outage, sim.seed)
     });
+
     let mut outages: Vec<(Duration, u64)> = outages.into_iter().filter(|(outage, _)| !outage.is_zero()).collect();
     outages.sort();
     println!(
@@ -1893,290 +2007,320 @@ fn whatever_fails_every_vip_has_one_owner_in_the_end_and_is_not_long_without_one
 }
 
 #[test]
-fn vips_of_a_dead_node_are_taken_over_before_the_kernel_is_listed() {
-    let options = |_| Options {
+fn failover_precedes_kernel_snapshot() {
+    let options = |_| SimOptions {
         nodes: 3,
         vips: 8,
         loss_percent: 0,
-        trouble: Trouble::LateProxy,
-        time: TROUBLED.1 + SECOND,
+        scenario: Scenario::LateProxy,
+        duration: FAULT_WINDOW.1 + SECOND,
     };
-    simulate(10, options, |world| {
-        assert_eq!(world.looked_first, Some(false), "seed {}", world.seed);
+
+    simulate(10, options, |sim| {
+        assert_eq!(sim.snapshot_came_first, Some(false), "seed {}", sim.seed);
     });
 }
 
 #[test]
-fn no_living_owner_is_replaced_under_loss_delay_and_pauses() {
-    let options = |seed: u64| Options {
+fn live_owner_survives_loss_delay_and_pauses() {
+    let options = |seed: u64| SimOptions {
         nodes: if seed % 8 == 7 { 8 } else { 3 },
         vips: 3,
         loss_percent: [0, 1, 5, 10][usize::try_from(seed % 4).unwrap()],
-        trouble: Trouble::Load,
-        time: Duration::from_secs(15),
+        scenario: Scenario::BusyNodes,
+        duration: Duration::from_secs(15),
     };
-    let wrong = simulate(40, options, |world| {
-        world.check_the_end();
-        world.wrong
+
+    let wrong_takeovers = simulate(40, options, |sim| {
+        sim.assert_converged();
+        sim.wrong_takeovers
     });
-    println!("{} clusters, {} wrong", wrong.len(), wrong.iter().sum::<u32>());
-    assert_eq!(wrong.iter().sum::<u32>(), 0);
+    println!(
+        "{} clusters, {} wrong",
+        wrong_takeovers.len(),
+        wrong_takeovers.iter().sum::<u32>()
+    );
+    assert_eq!(wrong_takeovers.iter().sum::<u32>(), 0);
 }
 
 #[test]
-fn agents_that_are_upgraded_one_after_the_other_leave_no_vip_without_an_owner() {
-    let options = |seed: u64| Options {
+fn rolling_upgrade_causes_no_outage() {
+    let options = |seed: u64| SimOptions {
         nodes: 2 + usize::try_from(seed % 4).unwrap(),
         vips: 3,
         loss_percent: [0, 1][usize::try_from(seed / 4 % 2).unwrap()],
-        trouble: Trouble::Upgrade,
-        time: Duration::from_secs(45),
+        scenario: Scenario::RollingUpgrade,
+        duration: Duration::from_secs(45),
     };
-    simulate(40, options, |world| {
-        world.check_the_end();
+
+    simulate(40, options, |sim| {
+        sim.assert_converged();
         assert_eq!(
-            world.longest_outage,
+            sim.longest_outage,
             Duration::ZERO,
             "seed {}: a VIP was without an owner",
-            world.seed
+            sim.seed
         );
     });
 }
 
-/// The others think it dead and take over, until gossip knows better. Then nobody but them knows that neighbours were told otherwise.
+/// The other nodes consider it dead and take over, until gossip overrules them. Only they know that the neighbours were
+/// redirected.
 #[test]
-fn neighbours_send_to_an_owner_again_that_was_thought_dead_and_could_not_be_told() {
-    let options = |seed: u64| Options {
+fn firewalled_owner_regains_its_neighbors() {
+    let options = |seed: u64| SimOptions {
         nodes: 2 + usize::try_from(seed % 4).unwrap(),
         vips: 3,
         loss_percent: 0,
-        trouble: Trouble::Closed,
-        time: Duration::from_secs(25),
+        scenario: Scenario::FirewalledNode,
+        duration: Duration::from_secs(25),
     };
-    simulate(20, options, World::check_the_end);
+    simulate(20, options, Simulation::assert_converged);
 }
 
 #[test]
-fn a_node_that_boots_gets_its_vips_back_when_kube_proxy_can_pass_connections_on() {
-    let options = |seed: u64| Options {
+fn rebooted_node_waits_for_kube_proxy() {
+    let options = |seed: u64| SimOptions {
         nodes: 2 + usize::try_from(seed % 4).unwrap(),
         vips: 3,
         loss_percent: 0,
-        trouble: Trouble::LateProxy,
-        time: Duration::from_secs(30),
+        scenario: Scenario::LateProxy,
+        duration: Duration::from_secs(30),
     };
-    simulate(12, options, |world| {
-        world.check_the_end();
+
+    simulate(12, options, |sim| {
+        sim.assert_converged();
         // Only the node's failure causes an outage; kube-proxy takes four seconds and more.
         assert!(
-            world.longest_outage < 2 * SECOND,
+            sim.longest_outage < 2 * SECOND,
             "seed {}: nobody for {:?}",
-            world.seed,
-            world.longest_outage
+            sim.seed,
+            sim.longest_outage
         );
     });
 }
 
 #[test]
-fn without_kube_proxy_on_any_node_all_stand_for_election() {
-    let options = |seed: u64| Options {
+fn cluster_without_kube_proxy_elects_owners() {
+    let options = |seed: u64| SimOptions {
         nodes: 1 + usize::try_from(seed % 4).unwrap(),
         vips: 3,
         loss_percent: 0,
-        trouble: Trouble::NoProxy,
-        time: Duration::from_secs(10),
+        scenario: Scenario::NoProxy,
+        duration: Duration::from_secs(10),
     };
-    simulate(8, options, World::check_the_end);
+    simulate(8, options, Simulation::assert_converged);
 }
 
 /// The DaemonSet replaces no other agent while one is not ready, so the others go on announcing.
 #[test]
-fn an_agent_without_the_allocator_of_its_release_is_not_ready_and_leaves_the_vips_to_the_others() {
-    for (time, is_ready) in [(UNRECORDED, false), (UNRECORDED + 20 * SECOND, true)] {
-        let options = |seed: u64| Options {
+fn agent_is_unready_until_allocator_adopts() {
+    for (time, is_ready) in [(ALLOCATOR_DOWNTIME, false), (ALLOCATOR_DOWNTIME + 20 * SECOND, true)] {
+        let options = |seed: u64| SimOptions {
             nodes: 2 + usize::try_from(seed % 3).unwrap(),
             vips: 3,
             loss_percent: 0,
-            trouble: Trouble::Unrecorded,
-            time,
+            scenario: Scenario::LateAllocator,
+            duration: time,
         };
-        simulate(3, options, |world| {
-            let agents = world.nodes.iter().map(|node| node.running.as_ref().unwrap().is_ready);
-            let expected = (0..world.nodes.len()).map(|node| node > 0 || is_ready);
-            assert!(agents.eq(expected), "seed {}: {is_ready}", world.seed);
-            assert_eq!(world.longest_outage, Duration::ZERO, "seed {}", world.seed);
+
+        simulate(3, options, |sim| {
+            let agents = sim.nodes.iter().map(|node| node.process.as_ref().unwrap().is_ready);
+            let expected = (0..sim.nodes.len()).map(|node| node > 0 || is_ready);
+            assert!(agents.eq(expected), "seed {}: {is_ready}", sim.seed);
+            assert_eq!(sim.longest_outage, Duration::ZERO, "seed {}", sim.seed);
             if is_ready {
-                world.check_the_end();
+                sim.assert_converged();
             }
         });
     }
 }
 
-/// A VIP that moves is on two nodes until the one that has won it is known, and [`LINGER`] after that.
-const OVERLAP: Duration = Duration::from_millis(1_500);
+/// A VIP that moves is on two nodes until the winner is known, and lingers after that.
+const MAX_OVERLAP: Duration = Duration::from_millis(1_500);
 
 #[test]
-fn an_address_stays_when_its_pods_move_if_all_nodes_forward_packets_and_follows_them_otherwise() {
-    let options = |seed: u64| Options {
+fn vip_follows_pods_only_without_forwarding() {
+    let options = |seed: u64| SimOptions {
         nodes: 3 + usize::try_from(seed / 2 % 4).unwrap(),
         vips: 4,
         loss_percent: 0,
-        trouble: Trouble::Pods,
-        time: 20 * SECOND,
+        scenario: Scenario::MovingPods,
+        duration: 20 * SECOND,
     };
-    let moved = simulate(40, options, |world| {
-        world.check_the_end();
-        let (outage, double) = (world.longest_outage, world.longest_double);
-        assert!(outage < SECOND, "seed {}: {outage:?}", world.seed);
-        assert!(double < OVERLAP, "seed {}: {double:?}", world.seed);
-        let changes = world.changed.iter().filter(|(at, _)| *at >= TROUBLED.0);
-        (world.seed % 2 == 1, changes.count())
+
+    let moved = simulate(40, options, |sim| {
+        sim.assert_converged();
+        let (outage, overlap) = (sim.longest_outage, sim.longest_overlap);
+        assert!(outage < SECOND, "seed {}: {outage:?}", sim.seed);
+        assert!(overlap < MAX_OVERLAP, "seed {}: {overlap:?}", sim.seed);
+        let changes = sim.address_changes.iter().filter(|(at, _)| *at >= FAULT_WINDOW.0);
+        (sim.seed % 2 == 1, changes.count())
     });
-    for (lacks_dup, changes) in &moved {
-        assert!(*lacks_dup || *changes == 0, "{moved:?}");
+
+    for (cannot_forward, changes) in &moved {
+        assert!(*cannot_forward || *changes == 0, "{moved:?}");
     }
-    let follows = moved.iter().any(|(lacks_dup, changes)| *lacks_dup && *changes > 0);
+    let follows = moved
+        .iter()
+        .any(|(cannot_forward, changes)| *cannot_forward && *changes > 0);
     assert!(follows || moved.len() == 1, "{moved:?}");
 }
 
 /// Only new agents read which nodes a group selects, and leave an address where it is when its Pods move.
 #[test]
-fn old_and_new_agents_agree_on_one_owner_during_an_upgrade_and_a_rollback() {
-    for trouble in [Trouble::Selecting, Trouble::Unselecting] {
+fn mixed_releases_agree_on_one_owner() {
+    for scenario in [Scenario::SelectorUpgrade, Scenario::SelectorRollback] {
         let options = |seed: u64| {
             let nodes = 3 + usize::try_from(seed % 4).unwrap();
-            Options {
+            SimOptions {
                 nodes,
                 vips: 4,
                 loss_percent: 0,
-                trouble,
-                time: TROUBLED.0 + 7 * SECOND * u32::try_from(nodes).unwrap() + 15 * SECOND,
+                scenario,
+                duration: FAULT_WINDOW.0 + 7 * SECOND * u32::try_from(nodes).unwrap() + 15 * SECOND,
             }
         };
-        simulate(12, options, |world| {
-            world.check_the_end();
-            assert_eq!(world.longest_outage, Duration::ZERO, "seed {}", world.seed);
+
+        simulate(12, options, |sim| {
+            sim.assert_converged();
+            assert_eq!(sim.longest_outage, Duration::ZERO, "seed {}", sim.seed);
             assert!(
-                world.longest_double < OVERLAP,
+                sim.longest_overlap < MAX_OVERLAP,
                 "seed {}: {:?}",
-                world.seed,
-                world.longest_double
+                sim.seed,
+                sim.longest_overlap
             );
         });
     }
 }
 
-/// A node that sees one of two changes later than the others takes a VIP for a moment, and the neighbours send there. Its right owner
-/// announces it again before that node lets go of it.
+/// A node that receives one of two changes later than the others takes a VIP for a moment, and the neighbours send
+/// there. The right owner announces it again before that node releases it.
 #[test]
-fn vips_and_their_neighbours_follow_the_labels_of_nodes() {
-    let options = |seed: u64| Options {
+fn vips_follow_node_labels() {
+    let options = |seed: u64| SimOptions {
         nodes: 4 + usize::try_from(seed % 4).unwrap(),
         vips: 4,
         loss_percent: 0,
-        trouble: Trouble::Labels,
-        time: 20 * SECOND,
+        scenario: Scenario::ChangingLabels,
+        duration: 20 * SECOND,
     };
-    simulate(60, options, |world| {
-        world.check_the_end();
-        let (outage, double) = (world.longest_outage, world.longest_double);
-        // Several changes at nearly the same time may reach the last owner after the first one has let go.
-        assert!(outage < SECOND, "seed {}: {outage:?}", world.seed);
-        assert!(double < OVERLAP, "seed {}: {double:?}", world.seed);
+
+    simulate(60, options, |sim| {
+        sim.assert_converged();
+        let (outage, overlap) = (sim.longest_outage, sim.longest_overlap);
+        // Several changes at nearly the same time may reach the last owner after the first one has released the VIP.
+        assert!(outage < SECOND, "seed {}: {outage:?}", sim.seed);
+        assert!(overlap < MAX_OVERLAP, "seed {}: {overlap:?}", sim.seed);
     });
 }
 
 #[test]
-fn a_preferred_node_that_returns_gets_its_vips_back_by_a_planned_move() {
-    let options = |seed: u64| Options {
+fn preferred_node_regains_vips_gracefully() {
+    let options = |seed: u64| SimOptions {
         nodes: 3 + usize::try_from(seed % 5).unwrap(),
         vips: 4,
         loss_percent: 0,
-        trouble: Trouble::Preferred,
-        time: 30 * SECOND,
+        scenario: Scenario::PreferredNodeCrashes,
+        duration: 30 * SECOND,
     };
-    simulate(20, options, |world| {
-        world.check_the_end();
+
+    simulate(20, options, |sim| {
+        sim.assert_converged();
         assert!(
-            world.longest_outage < SECOND,
+            sim.longest_outage < SECOND,
             "seed {}: {:?}",
-            world.seed,
-            world.longest_outage
+            sim.seed,
+            sim.longest_outage
         );
         assert!(
-            world.longest_double < OVERLAP,
+            sim.longest_overlap < MAX_OVERLAP,
             "seed {}: {:?}",
-            world.seed,
-            world.longest_double
+            sim.seed,
+            sim.longest_overlap
         );
     });
 }
 
 #[test]
-fn a_service_that_was_made_anew_while_no_watch_ran_is_told_once_who_announces_each_of_its_addresses() {
-    let options = |seed: u64| Options {
+fn recreated_service_gets_one_event_per_vip() {
+    let options = |seed: u64| SimOptions {
         nodes: 2 + usize::try_from(seed % 4).unwrap(),
         vips: 3,
         loss_percent: 0,
-        trouble: Trouble::Replaced,
-        time: Duration::from_secs(15),
+        scenario: Scenario::RecreatedService,
+        duration: Duration::from_secs(15),
     };
-    simulate(20, options, |world| {
-        world.check_the_end();
-        let told = world.told.iter().filter(|(uid, ..)| *uid == world.uid());
-        let mut told: Vec<_> = told.map(|(_, node, words)| (*node, words.clone())).collect();
-        told.sort();
-        let owner = |vip: &IpAddr| world.nodes.iter().position(|node| node.holds(*vip)).unwrap();
-        let told_of = |vip: &IpAddr| {
-            let is_of = |(node, words): &&(usize, String)| *node == owner(vip) && words.contains(&format!("{vip} "));
-            told.iter().filter(is_of).count()
+
+    simulate(20, options, |sim| {
+        sim.assert_converged();
+        let announce_events = sim
+            .announce_events
+            .iter()
+            .filter(|(service_uid, ..)| *service_uid == sim.service_uid());
+        let mut announce_events: Vec<_> = announce_events
+            .map(|(_, node, message)| (*node, message.clone()))
+            .collect();
+        announce_events.sort();
+
+        let owner = |vip: &IpAddr| sim.nodes.iter().position(|node| node.holds(*vip)).unwrap();
+        let count_events = |vip: &IpAddr| {
+            let is_about_vip =
+                |(node, message): &&(usize, String)| *node == owner(vip) && message.contains(&format!("{vip} "));
+            announce_events.iter().filter(is_about_vip).count()
         };
         assert!(
-            world.vips().iter().all(|vip| told_of(vip) == 1),
-            "seed {}: {told:?}",
-            world.seed
+            sim.vips().iter().all(|vip| count_events(vip) == 1),
+            "seed {}: {announce_events:?}",
+            sim.seed
         );
-        assert_eq!(told.len(), world.vips().len(), "seed {}: {told:?}", world.seed);
+        assert_eq!(
+            announce_events.len(),
+            sim.vips().len(),
+            "seed {}: {announce_events:?}",
+            sim.seed
+        );
     });
 }
 
 #[test]
-fn addresses_that_come_one_right_after_the_other_are_added_together_and_one_alone_at_once() {
-    let options = |_| Options {
+fn burst_of_new_vips_is_batched() {
+    let options = |_| SimOptions {
         nodes: 1,
         vips: 1,
         loss_percent: 0,
-        trouble: Trouble::Growth,
-        time: Duration::from_secs(8),
+        scenario: Scenario::GrowingService,
+        duration: Duration::from_secs(8),
     };
-    simulate(1, options, |world| {
-        let (begin, end) = TROUBLED;
-        let changed: Vec<_> = world.changed.iter().filter(|(at, _)| *at >= begin).collect();
+
+    simulate(1, options, |sim| {
+        let (begin, end) = FAULT_WINDOW;
+        let changed: Vec<_> = sim.address_changes.iter().filter(|(at, _)| *at >= begin).collect();
         let (Some(first), Some(last)) = (changed.first(), changed.last()) else {
             panic!("nothing changed")
         };
         assert_eq!((*first, *last), (&(begin, 2), &(end, 2)), "{changed:?}");
         let (times, added) = (changed.len(), changed.iter().map(|(_, count)| count).sum::<usize>());
-        assert_eq!(added, 2 * (usize::from(MANY) + 1), "{changed:?}");
+        assert_eq!(added, 2 * (usize::from(BURST_VIPS) + 1), "{changed:?}");
         assert!(times <= 4, "a look each 100 ms is enough: {changed:?}");
     });
 }
 
-/// A segment on which one node dies, and of the others those who watch it and some that take over from it: what all the others do is
-/// none of their business.
-struct Segment {
+/// A segment on which one node dies. Only its probers and some successors are simulated, since the other nodes do not
+/// affect them.
+struct LargeSegment {
     candidates: BTreeMap<String, Candidate>,
-    living: Living,
+    live_members: LiveMembers,
 }
 
-/// The node that dies.
-const DEAD: &str = "node0";
-/// How many of those on call are looked at.
-const SOME: usize = 12;
+const DEAD_NODE: &str = "node0";
+/// The number of simulated nodes that probe only after an alert.
+const MAX_SUCCESSORS: usize = 12;
 
-impl Segment {
+impl LargeSegment {
     fn new(size: usize) -> Self {
-        let (mut candidates, mut living) = (BTreeMap::new(), Living::new());
+        let (mut candidates, mut live_members) = (BTreeMap::new(), LiveMembers::new());
         for index in 0..size {
             let [high, low] = u16::try_from(index + 1).unwrap().to_be_bytes();
             let (name, ip) = (format!("node{index}"), IpAddr::from([10, 31, high, low]));
@@ -2188,225 +2332,242 @@ impl Segment {
             let member = Member {
                 name: name.clone(),
                 addr: (ip, 7934).into(),
-                meta: Meta::default(),
+                meta: NodeMeta::default(),
             };
             candidates.insert(name.clone(), candidate);
-            living.insert(name, member);
+            live_members.insert(name, member);
         }
-        Self { candidates, living }
+        Self {
+            candidates,
+            live_members,
+        }
     }
 
-    /// Nodes that a node watches, given these verdicts.
-    fn assign(&self, this: &str, heard: &Verdicts) -> Assignment {
-        let own = &self.candidates[this];
+    /// The targets of a node, given these states.
+    fn assign(&self, local_node: &str, peer_states: &PeerStates) -> ProbeAssignment {
+        let own = &self.candidates[local_node];
         let subnets: Vec<_> = own.addresses.iter().map(|net| (2, *net)).collect();
-        let kernel = kernel(0, &own.addresses);
-        watch_assignment::assign(&watch_assignment::Nodes {
-            this,
+        let kernel = base_snapshot(0, &own.addresses);
+        probe_assignment::assign_ring_targets(&probe_assignment::AssignmentInput {
+            local_node,
             subnets: &subnets,
             families: &BTreeSet::from([Family::V4]),
             candidates: &self.candidates,
-            living: &self.living,
-            heard,
+            live_members: &self.live_members,
+            peer_states,
             kernel: &kernel,
         })
     }
 
-    /// All in the order in which they watch each other, [`DEAD`] first.
+    /// All nodes in the order of the ring, [`DEAD_NODE`] first.
     fn ring(&self) -> Vec<&str> {
         let mut ring: Vec<&str> = self.candidates.keys().map(String::as_str).collect();
         ring.sort_by_key(|name| node_id(name));
-        let dead = ring.iter().position(|name| *name == DEAD).unwrap();
+        let dead = ring.iter().position(|name| *name == DEAD_NODE).unwrap();
         ring.rotate_left(dead);
         ring
     }
 
-    /// Watchers after some healthy seconds, and the number of queries and answers that each sent in the last one.
-    fn nodes(&self) -> (Vec<Watcher>, usize) {
-        // Of very many only those near it in the ring, since each of the others would have to look at all of them.
-        let names: Vec<&str> = self.ring().into_iter().skip(1).rev().take(NEAR).collect();
-        let unheard = Verdicts::new();
-        let assigned: Vec<Assignment> = names.iter().map(|name| self.assign(name, &unheard)).collect();
-        let is_watcher = |all: &Assignment| {
-            all.iter()
-                .any(|(watched, it)| watched.node == DEAD && it.pace == Pace::Steady)
+    /// Probers after [`WARMUP_TIME`], and the probes and answers per node in its last second.
+    fn warmed_up_probers(&self) -> (Vec<Prober>, usize) {
+        // Only nodes near it in the ring, since each assignment visits all nodes.
+        let names: Vec<&str> = self.ring().into_iter().skip(1).rev().take(MAX_SAMPLED_NODES).collect();
+        let no_states = PeerStates::new();
+        let assigned: Vec<ProbeAssignment> = names.iter().map(|name| self.assign(name, &no_states)).collect();
+
+        let is_prober = |assignment: &ProbeAssignment| {
+            assignment
+                .iter()
+                .any(|(target, entry)| target.node == DEAD_NODE && entry.mode == ProbeMode::Continuous)
         };
-        let (watchers, others): (Vec<_>, Vec<_>) = assigned.into_iter().partition(is_watcher);
-        assert_eq!(watchers.len(), WATCHERS.min(names.len()));
+        let (probers, others): (Vec<_>, Vec<_>) = assigned.into_iter().partition(is_prober);
+        assert_eq!(probers.len(), PROBERS_PER_TARGET.min(names.len()));
+
         // These take over from it.
-        let successors = others.into_iter().take(SOME).map(|all| {
-            let of_dead = all.keys().filter(|watched| watched.node == DEAD);
-            let dead = of_dead.map(|watched| (watched.clone(), None)).collect();
-            watch_assignment::extend(&all, &dead)
+        let successors = others.into_iter().take(MAX_SUCCESSORS).map(|assignment| {
+            let dead_targets = assignment.keys().filter(|target| target.node == DEAD_NODE);
+            let dead = dead_targets.map(|target| (target.clone(), None)).collect();
+            probe_assignment::add_owner_targets(&assignment, &dead)
         });
-        let looked_at = watchers.into_iter().chain(successors);
-        let (watchers, sent): (Vec<Watcher>, Vec<usize>) = looked_at.map(|all| while_well(&all)).unzip();
-        let each = sent.iter().sum::<usize>() / watchers.len();
-        (watchers, each)
+
+        let sampled = probers.into_iter().chain(successors);
+        let (probers, sent): (Vec<Prober>, Vec<usize>) = sampled.map(|assignment| warm_up(&assignment)).unzip();
+        let packets_per_node = sent.iter().sum::<usize>() / probers.len();
+        (probers, packets_per_node)
     }
 }
 
-/// How many nodes are asked whom they watch.
-const NEAR: usize = 100;
-/// How long all is well.
-const WELL: Duration = Duration::from_secs(6);
+/// The number of nodes whose assignment is computed.
+const MAX_SAMPLED_NODES: usize = 100;
+/// Time without failures at the start.
+const WARMUP_TIME: Duration = Duration::from_secs(6);
 
-/// A node that watches others, and what it has asked their agents.
+/// A failure detector, and the agents that it probes.
 #[derive(Clone, Default)]
-struct Watcher {
-    standby: Standby,
-    asked: BTreeMap<String, Standby>,
+struct Prober {
+    detector: FailureDetector,
+    peers: BTreeMap<String, FailureDetector>,
 }
 
-impl Watcher {
-    /// Sends the due packets. Living nodes answer the queries.
-    fn poll(&mut self, now: Duration, is_alive: impl Fn(&str) -> bool) -> (Vec<Message>, Vec<u64>) {
-        let sent = self.standby.poll(now);
+impl Prober {
+    /// Sends the due packets. Live nodes answer the probes.
+    fn poll(&mut self, now: Duration, is_alive: impl Fn(&str) -> bool) -> (Vec<OutgoingMessage>, Vec<u64>) {
+        let sent = self.detector.poll(now);
         for message in &sent {
-            if let Message::Probe {
+            if let OutgoingMessage::Probe {
                 node,
                 address,
                 sequence,
-                every,
+                answer_interval,
                 ..
             } = message
             {
-                let asked = standby::Question {
-                    by: (*address, PORT).into(),
+                let probe = detector::IncomingProbe {
+                    source: (*address, DETECTOR_PORT).into(),
                     session: 0,
                     sequence: *sequence,
-                    every: *every,
+                    answer_interval: *answer_interval,
                 };
-                self.asked.entry(node.clone()).or_default().asked(now, asked);
+                self.peers.entry(node.clone()).or_default().asked(now, probe);
             }
         }
-        self.asked.retain(|name, _| is_alive(name));
-        let answers = self.asked.values_mut().flat_map(|agent| agent.poll(now));
+
+        self.peers.retain(|name, _| is_alive(name));
+        let answers = self.peers.values_mut().flat_map(|agent| agent.poll(now));
         let answers = answers.filter_map(|message| match message {
-            Message::Answer { sequence, .. } => Some(sequence),
+            OutgoingMessage::Answer { sequence, .. } => Some(sequence),
             _ => None,
         });
         let answers = answers.collect();
-        self.asked.retain(|_, agent| agent.wake_at().is_some());
+        self.peers.retain(|_, agent| agent.next_deadline().is_some());
         (sent, answers)
     }
 
-    fn wake_at(&self) -> Option<Duration> {
-        let agents = self.asked.values().filter_map(Standby::wake_at);
-        agents.chain(self.standby.wake_at()).min()
+    fn next_deadline(&self) -> Option<Duration> {
+        let agents = self.peers.values().filter_map(FailureDetector::next_deadline);
+        agents.chain(self.detector.next_deadline()).min()
     }
 }
 
-/// A watcher after some seconds in which all are well, and how many questions and answers there were in the last one.
-fn while_well(all: &Assignment) -> (Watcher, usize) {
-    let (mut watcher, mut now, mut packets) = (Watcher::default(), Duration::ZERO, 0);
-    watcher.standby.watch(now, all);
-    while now < WELL {
-        let (sent, answers) = watcher.poll(now, |_| true);
-        if now + SECOND >= WELL {
+/// Returns a prober after [`WARMUP_TIME`], and the number of probes and answers in its last second.
+fn warm_up(assignment: &ProbeAssignment) -> (Prober, usize) {
+    let (mut prober, mut now, mut packets) = (Prober::default(), Duration::ZERO, 0);
+    prober.detector.set_targets(now, assignment);
+
+    while now < WARMUP_TIME {
+        let (sent, answers) = prober.poll(now, |_| true);
+        if now + SECOND >= WARMUP_TIME {
             packets += sent.len() + answers.len();
         }
         for sequence in answers {
-            watcher.standby.agent_answered(now + MS / 10, sequence);
+            prober.detector.handle_agent_answer(now + MS / 10, sequence);
         }
-        now = watcher.wake_at().unwrap().max(now + MS / 5);
+        now = prober.next_deadline().unwrap().max(now + MS / 5);
     }
-    (watcher, packets)
+    (prober, packets)
 }
 
-/// When each of the nodes knows of all that die at once that they are dead, after their death. Whoever has heard something else watches
-/// from then on whom `assign` says, if it does. Of the calls so many in a hundred are lost.
-fn missed(
-    mut nodes: Vec<Watcher>,
+/// The time until each node has detected all `dead` ones, which die at once. After a change of its states, a node
+/// probes what `assign` returns, if anything. `loss_percent` applies to alerts.
+fn detection_times(
+    mut nodes: Vec<Prober>,
     dead: &[&str],
-    assign: impl Fn(usize, &Verdicts) -> Option<Assignment>,
+    assign: impl Fn(usize, &PeerStates) -> Option<ProbeAssignment>,
     loss_percent: u64,
-    lot: &mut Lot,
+    rng: &mut Rng,
 ) -> Vec<Duration> {
-    let death = WELL + lot.between(MS, 50 * MS);
+    let death = WARMUP_TIME + rng.between(MS, 50 * MS);
     let mut queue = BinaryHeap::new();
-    // The node, and what comes to it: an answer, a call.
+    // Each entry has a node, and the answer or the alert that arrives there.
     let mut count = 0_u64;
     let mut push =
-        |queue: &mut BinaryHeap<_>, at: Duration, to: usize, what: (Option<u64>, Option<([u8; 16], Duration)>)| {
+        |queue: &mut BinaryHeap<_>, at: Duration, to: usize, packet: (Option<u64>, Option<([u8; 16], Duration)>)| {
             count += 1;
-            queue.push(Reverse((at, count, to, what)));
+            queue.push(Reverse((at, count, to, packet)));
         };
+
     for node in 0..nodes.len() {
-        push(&mut queue, WELL, node, (None, None));
+        push(&mut queue, WARMUP_TIME, node, (None, None));
     }
-    let mut known: Vec<Option<Duration>> = vec![None; nodes.len()];
-    while known.contains(&None) {
-        let Reverse((now, _, node, (answer, call))) = queue.pop().expect("everybody knows in the end");
-        assert!(now < death + Duration::from_secs(10), "{known:?}");
-        let watcher = &mut nodes[node];
-        let standby = &mut watcher.standby;
+
+    let mut detected_after: Vec<Option<Duration>> = vec![None; nodes.len()];
+    while detected_after.contains(&None) {
+        let Reverse((now, _, node, (answer, alert))) = queue.pop().expect("everybody knows in the end");
+        assert!(now < death + Duration::from_secs(10), "{detected_after:?}");
+
+        let prober = &mut nodes[node];
+        let detector = &mut prober.detector;
         if let Some(sequence) = answer {
-            standby.agent_answered(now, sequence);
+            detector.handle_agent_answer(now, sequence);
         }
-        if let Some((missing, silence)) = call {
-            standby.called(now, &missing, silence);
+        if let Some((missing, silence)) = alert {
+            detector.handle_alert(now, &missing, silence);
         }
-        let before = standby.changes();
+
+        let before = detector.revision();
         let is_alive = |name: &str| now < death || !dead.contains(&name);
-        let (mut sent, mut answers) = watcher.poll(now, is_alive);
-        if known[node].is_none() && watcher.standby.changes() != before {
-            let heard = watcher.standby.verdicts();
-            let silent = heard.iter().filter(|(_, verdict)| **verdict == Direct::Silent);
-            if silent.filter(|(it, _)| dead.contains(&it.node.as_str())).count() == dead.len() {
-                known[node] = Some(now.saturating_sub(death));
+        let (mut sent, mut answers) = prober.poll(now, is_alive);
+        if detected_after[node].is_none() && prober.detector.revision() != before {
+            let peer_states = prober.detector.peer_states();
+            let silent = peer_states.iter().filter(|(_, verdict)| **verdict == Direct::Silent);
+            if silent.filter(|(entry, _)| dead.contains(&entry.node.as_str())).count() == dead.len() {
+                detected_after[node] = Some(now.saturating_sub(death));
             }
-            if let Some(all) = assign(node, &heard) {
-                watcher.standby.watch(now, &all);
-                let more = watcher.poll(now, is_alive);
-                sent.extend(more.0);
-                answers.extend(more.1);
+            if let Some(assignment) = assign(node, &peer_states) {
+                prober.detector.set_targets(now, &assignment);
+                let follow_up = prober.poll(now, is_alive);
+                sent.extend(follow_up.0);
+                answers.extend(follow_up.1);
             }
         }
-        let wake = watcher.wake_at().map(|at| at.max(now + MS / 100));
+
+        let wake = prober.next_deadline().map(|at| at.max(now + MS / 100));
         for sequence in answers {
-            let at = now + lot.between(MS / 5, 4 * MS);
+            let at = now + rng.between(MS / 5, 4 * MS);
             push(&mut queue, at, node, (Some(sequence), None));
         }
         for message in sent {
-            if let Message::Call {
+            if let OutgoingMessage::Alert {
                 node: missing, silence, ..
             } = message
                 && dead.contains(&missing.as_str())
             {
-                for to in (0..known.len()).filter(|to| *to != node) {
-                    if !lot.percent(loss_percent) {
-                        let at = now + lot.between(MS / 10, 2 * MS);
+                for to in (0..detected_after.len()).filter(|to| *to != node) {
+                    if !rng.with_percent_chance(loss_percent) {
+                        let at = now + rng.between(MS / 10, 2 * MS);
                         push(&mut queue, at, to, (None, Some((node_id(&missing), silence))));
                     }
                 }
             }
         }
+
         if let Some(at) = wake {
             push(&mut queue, at, node, (None, None));
         }
     }
-    known.into_iter().flatten().collect()
+    detected_after.into_iter().flatten().collect()
 }
 
-/// Every node is watched by as many others, and misses as soon whoever dies, however many nodes there are. `SIMULATION_TIMES=20` has
-/// it die a thousand times.
+/// Neither the packets per node nor the time to detect a death grow with the cluster. `SIMULATION_TIMES=20` has the
+/// node die a thousand times.
 #[test]
-fn packets_per_node_and_the_time_until_a_dead_one_is_missed_are_the_same_at_any_size() {
-    for (size, most) in [(2_usize, 55), (3, 105), (30, 105), (300, 105), (1000, 105)] {
-        let (nodes, sent) = Segment::new(size).nodes();
-        let mut all: Vec<Duration> = seeds(50)
+fn detection_cost_is_independent_of_size() {
+    for (size, max) in [(2_usize, 55), (3, 105), (30, 105), (300, 105), (1000, 105)] {
+        let (nodes, sent) = LargeSegment::new(size).warmed_up_probers();
+        let mut times: Vec<Duration> = seeds(50)
             .into_iter()
-            .flat_map(|seed| missed(nodes.clone(), &[DEAD], |_, _| None, 1, &mut Lot(seed)))
+            .flat_map(|seed| detection_times(nodes.clone(), &[DEAD_NODE], |_, _| None, 1, &mut Rng(seed)))
             .collect();
-        all.sort_unstable();
-        let (median, worst) = (all[all.len() / 2], all[all.len() - 1]);
-        // Its questions and their answers, and the others' questions and its answers.
+
+        times.sort_unstable();
+        let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
+        // Its probes and their answers, and as many in the other direction.
         let packets = 2 * sent;
+
         println!(
             "{size:5} nodes: {packets} packets/s in and out of each; one that dies is missed after {median:?} at the median, {worst:?} at worst"
         );
-        assert!(packets <= most, "{size} nodes: {packets} packets/s");
+        assert!(packets <= max, "{size} nodes: {packets} packets/s");
         assert!(
             median < 150 * MS && worst < 400 * MS,
             "{size} nodes: {median:?}, {worst:?}"
@@ -2414,27 +2575,33 @@ fn packets_per_node_and_the_time_until_a_dead_one_is_missed_are_the_same_at_any_
     }
 }
 
-/// As when a rack loses its power: those who watched a node are dead as well, and whoever passes them over watches it then.
+/// As when a rack loses power: the probers of a node die with it, and their predecessors take over.
 #[test]
-fn nodes_that_die_at_once_with_all_who_watch_them_are_missed_one_after_the_other() {
-    let segment = Segment::new(12);
+fn rack_failure_is_detected_in_waves() {
+    let segment = LargeSegment::new(12);
     for row in 1..=6 {
         let ring = segment.ring();
         let (dead, alive) = ring.split_at(row);
-        let nodes: Vec<Watcher> = alive
+        let nodes: Vec<Prober> = alive
             .iter()
-            .map(|name| while_well(&segment.assign(name, &Verdicts::new())).0)
+            .map(|name| warm_up(&segment.assign(name, &PeerStates::new())).0)
             .collect();
+
         // As the agent does on every change.
-        let assign = |node: usize, heard: &Verdicts| Some(segment.assign(alive[node], heard));
-        let mut all: Vec<Duration> = seeds(10)
+        let assign = |node: usize, peer_states: &PeerStates| Some(segment.assign(alive[node], peer_states));
+        let mut times: Vec<Duration> = seeds(10)
             .into_iter()
-            .filter_map(|seed| missed(nodes.clone(), dead, assign, 0, &mut Lot(seed)).into_iter().max())
+            .filter_map(|seed| {
+                detection_times(nodes.clone(), dead, assign, 0, &mut Rng(seed))
+                    .into_iter()
+                    .max()
+            })
             .collect();
-        all.sort_unstable();
-        let (median, worst) = (all[all.len() / 2], all[all.len() - 1]);
+
+        times.sort_unstable();
+        let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
         println!("{row} of 12 nodes: missed after {median:?} at the median, {worst:?} at worst");
-        let watched_anew = u32::try_from((row - 1).div_ceil(WATCHERS)).unwrap();
-        assert!(worst < 160 * MS * (1 + watched_anew), "{row} nodes: {worst:?}");
+        let reassignments = u32::try_from((row - 1).div_ceil(PROBERS_PER_TARGET)).unwrap();
+        assert!(worst < 160 * MS * (1 + reassignments), "{row} nodes: {worst:?}");
     }
 }

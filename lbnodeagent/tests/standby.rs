@@ -1,4 +1,4 @@
-//! The standby watch on real sockets: who is answered, and how often.
+//! The failure detector on real sockets: which probes are answered, and when.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 
@@ -10,119 +10,138 @@ use std::time::{Duration, Instant};
 
 use common::in_namespace;
 use lbnodeagent::liveness::allowlist::PeerAllowlist;
-use lbnodeagent::liveness::members::Keys;
-use lbnodeagent::liveness::standby::packet::{Kind, PACKET_LEN, Packet, PacketKeys, node_id};
-use lbnodeagent::liveness::standby::{Assignment, Config, INTERVAL, PORT, Verdict, Watched, Watcher};
-use lbnodeagent::liveness::watch_assignment::extend;
+use lbnodeagent::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
+use lbnodeagent::liveness::detector::{
+    DETECTOR_PORT, DetectorConfig, DetectorHandle, HEARTBEAT_INTERVAL, PeerState, ProbeAssignment, ProbeTarget,
+};
+use lbnodeagent::liveness::members::GossipKeys;
+use lbnodeagent::liveness::probe_assignment::add_owner_targets;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 const KEY: &[u8] = b"8sb7ikA5qHwQQqxc";
-const SOON: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Many times what an answer over loopback takes.
-const LONG_ENOUGH: Duration = Duration::from_millis(500);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-fn address(n: u8) -> SocketAddr {
-    (IpAddr::from([127, 0, 0, n]), PORT).into()
+fn node_address(n: u8) -> SocketAddr {
+    (IpAddr::from([127, 0, 0, n]), DETECTOR_PORT).into()
 }
 
-fn watcher(n: u8, known: &PeerAllowlist) -> Watcher {
-    let config = Config {
-        known: known.clone(),
-        bind: vec![address(n)],
-        ..Config::new(format!("node{n}"), Keys::new(KEY, []).unwrap())
+fn start_detector(n: u8, allowlist: &PeerAllowlist) -> DetectorHandle {
+    let config = DetectorConfig {
+        allowlist: allowlist.clone(),
+        bind: vec![node_address(n)],
+        ..DetectorConfig::new(format!("node{n}"), GossipKeys::new(KEY, []).unwrap())
     };
-    Watcher::start(&config).unwrap()
+    DetectorHandle::start(&config).unwrap()
 }
 
-fn watched(n: u8) -> Watched {
-    Watched {
+fn probe_target(n: u8) -> ProbeTarget {
+    ProbeTarget {
         node: format!("node{n}"),
         link: 1,
-        address: address(n).ip(),
+        address: node_address(n).ip(),
     }
 }
 
-/// Sends a packet, and says whether it is answered.
+/// Sends a packet, and returns whether it is answered.
 async fn is_answered(socket: &UdpSocket, packet: &[u8], to: u8) -> bool {
-    socket.send_to(packet, address(to)).await.unwrap();
-    timeout(LONG_ENOUGH, socket.recv(&mut [0; 100])).await.is_ok()
+    socket.send_to(packet, node_address(to)).await.unwrap();
+    timeout(ANSWER_TIMEOUT, socket.recv(&mut [0; 100])).await.is_ok()
 }
 
 #[test]
-fn a_question_that_was_overheard_is_answered_once_and_only_to_a_node() {
+fn captured_probe_is_answered_once_to_nodes() {
     in_namespace(async || {
-        // Node 2 asks node 3, whose packets end up here.
-        let asker = watcher(2, &PeerAllowlist::default());
-        let overheard = UdpSocket::bind(address(3)).await.unwrap();
-        asker.watch(extend(&Assignment::new(), &[(watched(3), None)].into()));
+        // Capture the probes of node 2 to node 3.
+        let prober = start_detector(2, &PeerAllowlist::default());
+        let capture = UdpSocket::bind(node_address(3)).await.unwrap();
+        prober.set_targets(add_owner_targets(
+            &ProbeAssignment::new(),
+            &[(probe_target(3), None)].into(),
+        ));
         let mut packets = Vec::new();
         while packets.len() < 4 {
             let mut packet = [0; 100];
-            let length = timeout(SOON, overheard.recv(&mut packet)).await.unwrap().unwrap();
+            let length = timeout(WAIT_TIMEOUT, capture.recv(&mut packet)).await.unwrap().unwrap();
             assert_eq!(length, PACKET_LEN);
             packets.push(packet[..length].to_vec());
         }
-        drop(overheard);
-        let known = PeerAllowlist::default();
-        let _owner = watcher(3, &known);
-        asker.watch(Assignment::new());
-        let stranger = UdpSocket::bind("127.0.0.9:0").await.unwrap();
+        drop(capture);
+
+        let allowlist = PeerAllowlist::default();
+        let _owner = start_detector(3, &allowlist);
+        prober.set_targets(ProbeAssignment::new());
+        let foreign = UdpSocket::bind("127.0.0.9:0").await.unwrap();
+
         assert!(
-            is_answered(&stranger, &packets[1], 3).await,
+            is_answered(&foreign, &packets[1], 3).await,
             "before the Nodes are known"
         );
-        assert!(!is_answered(&stranger, &packets[1], 3).await, "the same again");
-        assert!(is_answered(&stranger, &packets[0], 3).await, "one that was overtaken");
-        assert!(!is_answered(&stranger, &packets[0], 3).await, "the same again");
-        known.set([address(2).ip()].into());
-        assert!(!is_answered(&stranger, &packets[2], 3).await, "to no Node");
+        assert!(!is_answered(&foreign, &packets[1], 3).await, "the same again");
+        assert!(is_answered(&foreign, &packets[0], 3).await, "one that was overtaken");
+        assert!(!is_answered(&foreign, &packets[0], 3).await, "the same again");
+
+        allowlist.set([node_address(2).ip()].into());
+        assert!(!is_answered(&foreign, &packets[2], 3).await, "to no Node");
         let node = UdpSocket::bind("127.0.0.2:0").await.unwrap();
         assert!(is_answered(&node, &packets[3], 3).await, "to a Node");
-        let refused = |bytes: &[u8]| [bytes, &[0]].concat();
-        assert!(!is_answered(&node, &refused(&packets[3]), 3).await, "no packet");
+        let too_long = |bytes: &[u8]| [bytes, &[0]].concat();
+        assert!(!is_answered(&node, &too_long(&packets[3]), 3).await, "no packet");
     });
 }
 
 #[test]
-fn a_node_is_watched_as_before_when_it_knows_who_asks() {
+fn allowlisted_prober_gets_answers() {
     in_namespace(async || {
-        let known = PeerAllowlist::default();
-        known.set([address(2).ip(), address(3).ip()].into());
-        let asker = watcher(2, &known);
-        let _owner = watcher(3, &known);
-        let mut verdicts = asker.verdicts();
-        asker.watch(extend(&Assignment::new(), &[(watched(3), None)].into()));
-        let is_heard = |known: &BTreeMap<Watched, Verdict>| known.get(&watched(3)) == Some(&Verdict::Agent);
-        timeout(SOON, verdicts.wait_for(is_heard)).await.unwrap().unwrap();
+        let allowlist = PeerAllowlist::default();
+        allowlist.set([node_address(2).ip(), node_address(3).ip()].into());
+        let prober = start_detector(2, &allowlist);
+        let _owner = start_detector(3, &allowlist);
+        let mut states_rx = prober.peer_states();
+
+        prober.set_targets(add_owner_targets(
+            &ProbeAssignment::new(),
+            &[(probe_target(3), None)].into(),
+        ));
+        let agent_answers =
+            |states: &BTreeMap<ProbeTarget, PeerState>| states.get(&probe_target(3)) == Some(&PeerState::Agent);
+        timeout(WAIT_TIMEOUT, states_rx.wait_for(agent_answers))
+            .await
+            .unwrap()
+            .unwrap();
     });
 }
 
 #[test]
-fn nodes_send_their_heartbeats_at_the_same_moments_whenever_they_began() {
+fn heartbeats_are_aligned_across_nodes() {
     in_namespace(async || {
-        let _first = watcher(2, &PeerAllowlist::default());
-        tokio::time::sleep(INTERVAL / 2).await;
-        let _second = watcher(3, &PeerAllowlist::default());
-        let asker = UdpSocket::bind("127.0.0.4:0").await.unwrap();
-        let keys = PacketKeys::new(&Keys::new(KEY, []).unwrap());
+        let _first = start_detector(2, &PeerAllowlist::default());
+        tokio::time::sleep(HEARTBEAT_INTERVAL / 2).await;
+        let _second = start_detector(3, &PeerAllowlist::default());
+
+        let prober = UdpSocket::bind("127.0.0.4:0").await.unwrap();
+        let keys = PacketKeys::new(&GossipKeys::new(KEY, []).unwrap());
         for n in [2, 3] {
-            let question = Packet {
-                kind: Kind::Probe(INTERVAL),
+            let probe = DetectorPacket {
+                kind: PacketKind::Probe(HEARTBEAT_INTERVAL),
                 has_taken_over: false,
                 session: 1,
                 sequence: 1,
                 node: node_id(&format!("node{n}")),
             };
-            asker.send_to(&question.encode(&keys), address(n)).await.unwrap();
+            prober.send_to(&probe.encode(&keys), node_address(n)).await.unwrap();
         }
-        let mut heard = BTreeMap::<_, Vec<Instant>>::new();
-        while let Ok(received) = timeout(INTERVAL * 10, asker.recv_from(&mut [0; 100])).await {
-            heard.entry(received.unwrap().1).or_default().push(Instant::now());
+
+        let mut arrivals = BTreeMap::<_, Vec<Instant>>::new();
+        while let Ok(received) = timeout(HEARTBEAT_INTERVAL * 10, prober.recv_from(&mut [0; 100])).await {
+            arrivals.entry(received.unwrap().1).or_default().push(Instant::now());
         }
+
         let distance = |a: &Instant, b: &Instant| a.max(b).duration_since(*a.min(b));
-        let (first, second) = (&heard[&address(2)], &heard[&address(3)]);
+        let (first, second) = (&arrivals[&node_address(2)], &arrivals[&node_address(3)]);
         let nearest = first.iter().flat_map(|a| second.iter().map(move |b| distance(a, b)));
-        assert!(nearest.min().unwrap() < INTERVAL / 5);
+        assert!(nearest.min().unwrap() < HEARTBEAT_INTERVAL / 5);
     });
 }

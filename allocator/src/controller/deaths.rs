@@ -1,45 +1,47 @@
 //! Pods of dead nodes are marked not ready, where that is asked for: what the controller makes of [`crate::deaths`].
 
-use daemon::WriteError;
-use decisions::allocation::nodes::Report;
-use decisions::allocation::notices;
+use daemon::ApiError;
+use decisions::allocation::events;
+use decisions::allocation::node_reports::NodeReport;
 
-use super::{Alarm, Controller, Effect};
-use crate::deaths::Death;
+use super::{Controller, Effect, Timer};
+use crate::dead_nodes::DeadNode;
 
 impl Controller {
     /// Takes note of which nodes a node's agent believes dead, or that it has none any more.
-    pub(super) fn note_deaths(&mut self, node: &str, report: Option<&Report>) {
+    pub(super) fn note_deaths(&mut self, node: &str, report: Option<&NodeReport>) {
         match report {
-            Some(report) => self.deaths.hear(self.now.at, node, report.dead().iter().cloned()),
-            None => self.deaths.gone(node),
+            Some(report) => self
+                .deaths
+                .record_report(self.now.uptime, node, report.dead_nodes().iter().cloned()),
+            None => self.deaths.remove_agent(node),
         }
     }
 
     /// Marks the Pods of nodes that have died.
     pub(super) fn look_at_deaths(&mut self) {
-        if !self.settings.marks_pods || !self.nodes.is_known() {
+        if !self.config.marks_dead_pods || !self.nodes.is_synced() {
             return;
         }
-        let now = self.now.at;
-        let (deaths, again) = self.deaths.look(now, |node| self.agents.is_node(node));
+        let now = self.now.uptime;
+        let (deaths, again) = self.deaths.nodes_to_mark(now, |node| self.agents.is_node(node));
         for death in deaths {
             tracing::warn!(
                 node = death.node,
-                by = death.by,
-                of = death.of,
+                by = death.votes,
+                of = death.voters,
                 "a node is dead: its Pods are to be marked not ready"
             );
-            self.effects.push(Effect::MarkPods(death));
+            self.effects.push(Effect::MarkPodsNotReady(death));
         }
         if let Some(wait) = again {
-            self.alarms.set(Alarm::Deaths, now + wait);
+            self.timers.set(Timer::Deaths, now + wait);
         }
     }
 
-    pub(super) fn pods_marked(&mut self, death: &Death, result: &Result<usize, WriteError>) {
+    pub(super) fn pods_marked(&mut self, death: &DeadNode, result: &Result<usize, ApiError>) {
         let node = &death.node;
-        let is_news = self.deaths.done(self.now.at, node, result.as_ref().err());
+        let is_news = self.deaths.finish_marking(self.now.uptime, node, result.as_ref().err());
         match result {
             Ok(0) => {}
             Ok(pods) => {
@@ -47,7 +49,10 @@ impl Controller {
                     .pods_marked
                     .inc_by(u64::try_from(*pods).unwrap_or(u64::MAX));
                 tracing::warn!(node, pods, "the Pods of a dead node were marked not ready");
-                self.tell_of_node(node, notices::pods_marked(node, death.by, death.of, *pods));
+                self.tell_of_node(
+                    node,
+                    events::pods_marked_not_ready(node, death.votes, death.voters, *pods),
+                );
             }
             Err(error) => {
                 self.metrics.client.update_errors.inc();

@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::event::{LONGEST, cut};
-use crds::mirror::Change;
 use crds::record::Granted;
 use crds::servicegroup::{LocalPools, RemotePools};
+use crds::store::StoreChange;
 use crds::{Family, ServiceGroup, ServiceGroupSpec, ServiceGroupStatus, ServiceKey};
-use daemon::{Turn, WriteError};
-use decisions::allocation::groups::{GroupKey, Verdict, conflicting_routes, judge};
-use decisions::allocation::status::Remarks;
-use decisions::allocation::{notices, sentence, status};
+use daemon::{ApiError, WriteSlot};
+use decisions::allocation::group_status::GroupWarnings;
+use decisions::allocation::groups::{GroupKey, GroupValidity, conflicting_routes, validate_groups};
+use decisions::allocation::{events, group_status, text};
 use k8s_openapi::api::core::v1::Service;
 use kube::runtime::watcher;
 
-use super::slim::bare;
-use super::{Alarm, Controller, Effect};
+use super::packed::strip_metadata;
+use super::{Controller, Effect, Timer};
 
 /// How long changes of a group's usage are gathered before its status is written.
 pub(super) const STATUS_DELAY: Duration = Duration::from_millis(250);
@@ -57,33 +57,33 @@ fn reduce(group: &mut ServiceGroup) {
 }
 
 /// Which groups give out nothing, and why. Of several of a name that of the install namespace counts.
-fn rejected(verdicts: &BTreeMap<GroupKey, Verdict>) -> BTreeMap<String, String> {
+fn rejected(verdicts: &BTreeMap<GroupKey, GroupValidity>) -> BTreeMap<String, String> {
     let mut all: Vec<_> = verdicts.iter().collect();
-    all.sort_by_key(|(_, verdict)| !matches!(verdict, Verdict::OutOfScope { .. }));
+    all.sort_by_key(|(_, verdict)| !matches!(verdict, GroupValidity::OutOfScope { .. }));
     let all = all.into_iter();
-    all.filter_map(|((namespace, name), verdict)| Some((name.to_string(), verdict.fault(namespace)?)))
+    all.filter_map(|((namespace, name), verdict)| Some((name.to_string(), verdict.problem(namespace)?)))
         .collect()
 }
 
 impl Controller {
     pub(super) fn group_event(&mut self, event: watcher::Event<ServiceGroup>) {
-        let install = &self.settings.namespace;
+        let install = &self.config.namespace;
         let event = event.modify(|group| {
-            group.metadata = bare(&mut group.metadata);
+            group.metadata = strip_metadata(&mut group.metadata);
             if group.metadata.namespace.as_ref() != Some(install) {
                 reduce(group);
             }
         });
-        for change in self.groups.apply(event) {
+        for change in self.groups.apply_event(event) {
             match change {
                 // Its own status comes back as a change too: judging again is cheap and finds no news.
-                Change::Set(..) => self.groups_changed(),
-                Change::Gone(key, _) => {
+                StoreChange::Set(..) => self.groups_changed(),
+                StoreChange::Deleted(key, _) => {
                     self.statuses.remove(&key);
                     self.status_writes.forget(&key);
                     self.groups_changed();
                 }
-                Change::Ready => self.start(),
+                StoreChange::Synced => self.start(),
             }
         }
     }
@@ -115,8 +115,8 @@ impl Controller {
 
     /// Judges all groups and tells what is news.
     pub(super) fn judge_groups(&mut self) -> News {
-        let verdicts = judge(self.groups.objects(), &self.settings.namespace, |url| {
-            self.settings.netbox.fault_at(url)
+        let verdicts = validate_groups(self.groups.objects(), &self.config.namespace, |url| {
+            self.config.netbox.validate_for_url(url)
         });
         if verdicts == self.verdicts {
             return News::None;
@@ -127,19 +127,19 @@ impl Controller {
                 Some(known) => known != verdict,
                 // After a restart: a group whose status says it was parsed needs no telling.
                 None => {
-                    !matches!((verdict, &object.status), (Verdict::Valid(_), Some(status)) if status.ipam.is_some())
+                    !matches!((verdict, &object.status), (GroupValidity::Valid(_), Some(status)) if status.ipam.is_some())
                 }
             };
             if is_news {
-                let notice = verdict.notice(key);
+                let notice = verdict.to_event(key);
                 tracing::info!(group = %key.1, namespace = %key.0, verdict = %notice.message, "ServiceGroup read");
-                self.effects.tell(object.as_ref(), notice);
+                self.effects.emit_event(object.as_ref(), notice);
             }
         }
         let valid = verdicts
             .iter()
             .filter_map(|(key, verdict)| match verdict {
-                Verdict::Valid(group) => Some((key.1.to_string(), group.clone())),
+                GroupValidity::Valid(group) => Some((key.1.to_string(), group.clone())),
                 _ => None,
             })
             .collect();
@@ -150,10 +150,11 @@ impl Controller {
             self.note_providers(&valid);
             self.ledger.set_groups(valid);
         }
-        self.metrics.groups(self.verdicts.iter().filter_map(|(key, verdict)| {
-            let object = self.groups.get(key)?;
-            Some((key, verdict, object.spec.kind()))
-        }));
+        self.metrics
+            .reset_groups(self.verdicts.iter().filter_map(|(key, verdict)| {
+                let object = self.groups.get(key)?;
+                Some((key, verdict, object.spec.kind()))
+            }));
         self.measure();
         if is_in_scope { News::InScope } else { News::OutOfScope }
     }
@@ -161,13 +162,13 @@ impl Controller {
     /// Tells Prometheus how full the groups are.
     fn measure(&self) {
         for (key, verdict) in &self.verdicts {
-            self.metrics.usage(&key.1, verdict, &self.ledger);
+            self.metrics.set_group_usage(&key.1, verdict, &self.ledger);
         }
     }
 
     pub(super) fn usage_changed(&mut self) {
-        if !self.alarms.is_set(&Alarm::Statuses) {
-            self.alarms.set(Alarm::Statuses, self.now.at + STATUS_DELAY);
+        if !self.timers.is_set(&Timer::Statuses) {
+            self.timers.set(Timer::Statuses, self.now.uptime + STATUS_DELAY);
         }
     }
 
@@ -184,51 +185,70 @@ impl Controller {
                 .get(key)
                 .or_else(|| self.groups.get(key).and_then(|group| group.status.as_ref()));
             let hosts = self.hosts_of(&key.1);
-            let outside = self.outside.of(&key.1).filter(|_| matches!(verdict, Verdict::Valid(_)));
+            let outside = self
+                .outside
+                .warning(&key.1)
+                .filter(|_| matches!(verdict, GroupValidity::Valid(_)));
             let (near, unrouted) = match verdict {
                 // Before the nodes were heard it is as it was.
-                Verdict::Valid(_) if self.settings.has_agents && !self.nodes.is_known() => {
+                GroupValidity::Valid(_) if self.config.has_agents && !self.nodes.is_synced() => {
                     let said = |type_| known.and_then(|known| says(known, type_)).map(ToOwned::to_owned);
-                    (said(status::NEAR), said(status::UNROUTED))
+                    (
+                        said(group_status::REMOTE_IN_SUBNET),
+                        said(group_status::NO_ROUTING_DAEMON),
+                    )
                 }
-                Verdict::Valid(group) => {
+                GroupValidity::Valid(group) => {
                     let is_used = [Family::V4, Family::V6].map(|family| self.ledger.usage(&key.1, family).used > 0);
-                    let unrouted = self.nodes.unrouted(group).filter(|_| is_used.contains(&true));
-                    let is_said = known.is_some_and(|known| says(known, status::UNROUTED).is_some());
-                    let lasts = self.unrouted.missing(key, unrouted.is_some(), self.now.at);
+                    let unrouted = self
+                        .nodes
+                        .no_routing_daemon_warning(group)
+                        .filter(|_| is_used.contains(&true));
+                    let is_said = known.is_some_and(|known| says(known, group_status::NO_ROUTING_DAEMON).is_some());
+                    let lasts = self.unrouted.update(key, unrouted.is_some(), self.now.uptime);
                     if let Err(wait) = lasts
                         && !is_said
                     {
                         again = Some(again.map_or(wait, |other: Duration| other.min(wait)));
                     }
-                    (self.nodes.near(group), unrouted.filter(|_| is_said || lasts.is_ok()))
+                    (
+                        self.nodes.remote_in_subnet_warning(group),
+                        unrouted.filter(|_| is_said || lasts.is_ok()),
+                    )
                 }
                 _ => (None, None),
             };
             let no_node = match verdict {
-                Verdict::Valid(group) => self.agents.unselected(group),
+                GroupValidity::Valid(group) => self.agents.unselected(group),
                 _ => None,
             };
             let no_prefix = self.prefix_problem(key, detected.get(key));
-            let remarks = Remarks {
+            let remarks = GroupWarnings {
                 detected: detected.get(key),
                 no_prefix: no_prefix.as_deref(),
-                no_node: no_node.as_deref(),
-                routes: routes.get(key.1.as_str()).map(String::as_str),
-                hosts: hosts.as_deref(),
-                outside: outside.as_deref(),
-                near: near.as_deref(),
-                unrouted: unrouted.as_deref(),
+                no_node_selected: no_node.as_deref(),
+                route_conflict: routes.get(key.1.as_str()).map(String::as_str),
+                foreign_hosts: hosts.as_deref(),
+                out_of_range: outside.as_deref(),
+                remote_in_subnet: near.as_deref(),
+                no_routing_daemon: unrouted.as_deref(),
             };
-            let mut current = status::status(verdict, (&key.0, &key.1), &self.ledger, remarks, known, self.now.clock);
+            let mut current = group_status::build_status(
+                verdict,
+                (&key.0, &key.1),
+                &self.ledger,
+                remarks,
+                known,
+                self.now.wall_clock,
+            );
             current.problem = self.spec_fault(&self.groups, key).or(current.problem);
             if known == Some(&current) {
                 continue;
             }
-            let wait = match self.status_writes.turn(key, self.now.at) {
-                Turn::Now => None,
-                Turn::In(pause) => Some(pause),
-                Turn::Later => Some(STATUS_DELAY),
+            let wait = match self.status_writes.slot(key, self.now.uptime) {
+                WriteSlot::Ready => None,
+                WriteSlot::After(pause) => Some(pause),
+                WriteSlot::Busy => Some(STATUS_DELAY),
             };
             if let Some(wait) = wait {
                 again = Some(again.map_or(wait, |other: Duration| other.min(wait)));
@@ -237,36 +257,40 @@ impl Controller {
             // Write events about new conditions of its ranges.
             let before = |type_| known.and_then(|known| says(known, type_));
             let object = self.groups.get(key);
-            if let Some(said) = says(&current, status::LEFT_OUT)
-                && before(status::LEFT_OUT) != Some(said)
+            if let Some(said) = says(&current, group_status::ADDRESSES_LEFT_OUT)
+                && before(group_status::ADDRESSES_LEFT_OUT) != Some(said)
                 && let Some(object) = object
             {
-                self.effects.tell(object.as_ref(), notices::left_out(said.to_owned()));
+                self.effects
+                    .emit_event(object.as_ref(), events::addresses_excluded(said.to_owned()));
             }
             let told = [
-                (status::NEAR, near.map(notices::near)),
-                (status::UNROUTED, unrouted.map(notices::unrouted)),
-                (status::NO_NODE, no_node.map(notices::no_node)),
+                (group_status::REMOTE_IN_SUBNET, near.map(events::remote_in_subnet)),
+                (group_status::NO_ROUTING_DAEMON, unrouted.map(events::no_routing_daemon)),
+                (group_status::NO_NODE_SELECTED, no_node.map(events::no_node_selected)),
             ];
             for (type_, notice) in told {
                 if let (Some(notice), Some(object)) = (notice, object)
                     && before(type_) != Some(&notice.message)
                 {
-                    self.effects.tell(object.as_ref(), notice);
+                    self.effects.emit_event(object.as_ref(), notice);
                 }
             }
-            if self.outside.is_news(&key.1, before(status::OUTSIDE).is_some())
+            if self
+                .outside
+                .mark_reported(&key.1, before(group_status::ADDRESSES_OUTSIDE).is_some())
                 && let (Some(object), Some(said)) = (object, outside)
             {
-                self.effects.tell(object.as_ref(), notices::outside(said));
+                self.effects
+                    .emit_event(object.as_ref(), events::addresses_out_of_range(said));
             }
             self.statuses.insert(key.clone(), current.clone());
             self.status_writes.begin(key.clone());
             let status = Box::new(current);
-            self.effects.push(Effect::WriteGroup(key.clone(), status));
+            self.effects.push(Effect::WriteGroupStatus(key.clone(), status));
         }
         if let Some(wait) = again {
-            self.alarms.set(Alarm::Statuses, self.now.at + wait);
+            self.timers.set(Timer::Statuses, self.now.uptime + wait);
         }
     }
 
@@ -276,8 +300,8 @@ impl Controller {
         let all: BTreeSet<String> = all
             .map(|unheeded| format!("{} has {}", unheeded.mac, unheeded.ip))
             .collect();
-        let all: Vec<String> = all.into_iter().take(sentence::LISTED + 1).collect();
-        (!all.is_empty()).then(|| notices::hosts(&sentence::list(&all, ", ")))
+        let all: Vec<String> = all.into_iter().take(text::MAX_LISTED + 1).collect();
+        (!all.is_empty()).then(|| events::foreign_hosts_message(&text::join_limited(&all, ", ")))
     }
 
     /// Takes note of all Services that have addresses outside of their groups' ranges.
@@ -293,15 +317,18 @@ impl Controller {
 
     /// Takes note of the addresses of a Service outside of its group's ranges.
     pub(super) fn note_outside(&mut self, key: &ServiceKey, service: &Service) {
-        if self.outside.set(key, Granted::read(service).as_ref(), &self.ledger) {
+        if self
+            .outside
+            .update_service(key, Granted::read(service).as_ref(), &self.ledger)
+        {
             self.usage_changed();
         }
     }
 
-    pub(super) fn group_written(&mut self, key: &GroupKey, result: &Result<(), WriteError>) {
-        self.metrics.status_written(result);
+    pub(super) fn group_written(&mut self, key: &GroupKey, result: &Result<(), ApiError>) {
+        self.metrics.record_status_write(result);
         let failure = result.as_ref().err().filter(|error| error.code() != Some(404));
-        let is_news = self.status_writes.done(key, failure, self.now.at);
+        let is_news = self.status_writes.finish(key, failure, self.now.uptime);
         match result {
             Ok(()) => {}
             Err(error) if error.code() == Some(404) => {}
@@ -317,9 +344,9 @@ impl Controller {
 }
 
 /// Verdicts on groups of the install namespace. Others do not count.
-fn in_scope(verdicts: &BTreeMap<GroupKey, Verdict>) -> impl Iterator<Item = (&GroupKey, &Verdict)> {
+fn in_scope(verdicts: &BTreeMap<GroupKey, GroupValidity>) -> impl Iterator<Item = (&GroupKey, &GroupValidity)> {
     let verdicts = verdicts.iter();
-    verdicts.filter(|(_, verdict)| !matches!(verdict, Verdict::OutOfScope { .. }))
+    verdicts.filter(|(_, verdict)| !matches!(verdict, GroupValidity::OutOfScope { .. }))
 }
 
 #[cfg(test)]
@@ -341,7 +368,7 @@ mod tests {
             "status": {"allocatedIPv4": 0, "allocatedIPv6": 0, "problem": long, "addresses": [long]},
         });
         let mut group: ServiceGroup = serde_json::from_value(object).unwrap();
-        group.metadata = bare(&mut group.metadata);
+        group.metadata = strip_metadata(&mut group.metadata);
         reduce(&mut group);
         let length = serde_json::to_vec(&group).unwrap().len();
         assert!(length < 1_500, "{length}");

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use crds::ServiceKey;
 use crds::record::{self, Granted};
-use daemon::WriteError;
-use decisions::allocation::history::{Place, Saved};
-use decisions::allocation::nodes::Report;
+use daemon::ApiError;
+use decisions::allocation::history::{RingSlot, StoredSegment};
+use decisions::allocation::node_reports::NodeReport;
 use k8s_openapi::api::core::v1::Service;
 
-use super::{Alarm, Controller, Effect};
+use super::{Controller, Effect, Timer};
 
 /// How long news are gathered before they are written.
 const GATHERED: Duration = Duration::from_secs(5);
@@ -20,14 +20,14 @@ const PAUSE: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// History that was read before the Services.
-    read: Option<Vec<Saved>>,
+    read: Option<Vec<StoredSegment>>,
     is_writing: bool,
     /// A failure was logged.
     is_said: bool,
 }
 
 impl Controller {
-    pub(super) fn history_read(&mut self, result: Result<Vec<Saved>, WriteError>) {
+    pub(super) fn history_read(&mut self, result: Result<Vec<StoredSegment>, ApiError>) {
         match result {
             Ok(saved) => {
                 self.recording.read = Some(saved);
@@ -35,20 +35,20 @@ impl Controller {
             }
             Err(error) => {
                 self.say_history(&error);
-                let at = self.now.at + PAUSE;
-                self.alarms.hasten(Alarm::ReadHistory, at);
+                let at = self.now.uptime + PAUSE;
+                self.timers.set_if_earlier(Timer::ReadHistory, at);
             }
         }
     }
 
-    pub(super) fn history_written(&mut self, results: Vec<(Place, Result<Option<String>, WriteError>)>) {
+    pub(super) fn history_written(&mut self, results: Vec<(RingSlot, Result<Option<String>, ApiError>)>) {
         self.recording.is_writing = false;
         let mut failure = None;
         for (place, result) in results {
             match result {
-                Ok(version) => self.history.written(place, version),
+                Ok(version) => self.history.finish_write(place, version),
                 Err(error) => {
-                    self.history.written(place, None);
+                    self.history.finish_write(place, None);
                     failure = Some(error);
                 }
             }
@@ -61,8 +61,8 @@ impl Controller {
             }
             // Another allocator wrote it, or somebody deleted it: what is there counts, and what it unmet is noticed.
             Some(error) if matches!(error.code(), Some(404 | 409)) => {
-                let at = self.now.at + GATHERED;
-                self.alarms.hasten(Alarm::ReadHistory, at);
+                let at = self.now.uptime + GATHERED;
+                self.timers.set_if_earlier(Timer::ReadHistory, at);
             }
             Some(error) => {
                 self.say_history(&error);
@@ -71,7 +71,7 @@ impl Controller {
         }
     }
 
-    fn say_history(&mut self, error: &WriteError) {
+    fn say_history(&mut self, error: &ApiError) {
         if !std::mem::replace(&mut self.recording.is_said, true) {
             tracing::warn!(%error, "cannot read or write the address history, will try again");
         }
@@ -82,7 +82,7 @@ impl Controller {
         if self.is_started
             && let Some(saved) = self.recording.read.take()
         {
-            let is_news = self.history.know(saved, self.now.clock);
+            let is_news = self.history.load(saved, self.now.wall_clock);
             self.history_news(is_news);
         }
     }
@@ -95,13 +95,15 @@ impl Controller {
         });
         let since = service.and_then(|service| record::condition(service, record::GRANTED));
         let since = since.map(|condition| condition.last_transition_time.0);
-        let is_news = self.history.hold(key, &granted.addresses, since, self.now.clock);
+        let is_news = self
+            .history
+            .record_addresses(key, &granted.addresses, since, self.now.wall_clock);
         self.history_news(is_news);
     }
 
     /// Takes note of the moves that a node says.
-    pub(super) fn note_moves(&mut self, node: &str, report: &Report) {
-        let is_news = self.history.hear(node, report.moves(), self.now.clock);
+    pub(super) fn note_moves(&mut self, node: &str, report: &NodeReport) {
+        let is_news = self.history.record_moves(node, report.moves(), self.now.wall_clock);
         self.history_news(is_news);
     }
 
@@ -113,8 +115,8 @@ impl Controller {
 
     /// Has it written after a while, unless it is to be written anyway.
     fn write_history_in(&mut self, wait: Duration) {
-        if !self.alarms.is_set(&Alarm::WriteHistory) {
-            self.alarms.set(Alarm::WriteHistory, self.now.at + wait);
+        if !self.timers.is_set(&Timer::WriteHistory) {
+            self.timers.set(Timer::WriteHistory, self.now.uptime + wait);
         }
     }
 
@@ -122,7 +124,7 @@ impl Controller {
         if self.recording.is_writing {
             return self.history_news(true);
         }
-        let writes = self.history.unsaved();
+        let writes = self.history.take_unsaved();
         if !writes.is_empty() {
             self.recording.is_writing = true;
             self.effects.push(Effect::WriteHistory(writes));

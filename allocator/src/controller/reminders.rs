@@ -11,7 +11,7 @@ use crds::record;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 
-use super::{Alarm, Controller};
+use super::{Controller, Timer};
 
 /// How often it is told again. Events are kept for an hour, unless the API server was told otherwise (`--event-ttl`).
 const EVERY: Duration = Duration::from_mins(45);
@@ -44,25 +44,25 @@ impl Controller {
 
     /// Sees to it that what a Service was told is told again before its event expires, and not when it is over.
     pub(super) fn plan_reminder(&mut self, key: &ServiceKey, service: &Service) {
-        let alarm = Alarm::Reminder(key.clone());
+        let alarm = Timer::Reminder(key.clone());
         if self.lasting(key, service).is_empty() {
-            self.alarms.cancel(&alarm);
-        } else if !self.alarms.is_set(&alarm) {
+            self.timers.cancel(&alarm);
+        } else if !self.timers.is_set(&alarm) {
             let since = [record::ALLOCATED, record::ANNOUNCED].map(|type_| not_since(service, type_));
-            let next = until_next(since.into_iter().flatten().max(), self.now.clock);
-            self.alarms.set(alarm, self.now.at + next);
+            let next = until_next(since.into_iter().flatten().max(), self.now.wall_clock);
+            self.timers.set(alarm, self.now.uptime + next);
         }
     }
 
     /// Tells a Service that something of it is set back. Other controllers may change it again each second: it is told once for as long
     /// as the event is there.
     pub(super) fn tell_of_setting_back(&mut self, key: &ServiceKey, service: &Service, notice: Notice) {
-        let (now, reason) = (self.now.at, notice.reason);
+        let (now, reason) = (self.now.uptime, notice.reason);
         let last = self.states.get(key).set_back.get(&reason);
         if last.is_none_or(|last| now >= *last + EVERY) {
             self.states.change(key, |state| state.set_back.insert(reason, now));
             tracing::warn!(service = %key, %reason, message = %notice.message, "warning event for a Service");
-            self.effects.tell(service, notice);
+            self.effects.emit_event(service, notice);
         }
     }
 
@@ -70,7 +70,7 @@ impl Controller {
     pub(super) fn remind(&mut self, key: &ServiceKey) {
         let Some(service) = self.service(key) else { return };
         for notice in self.lasting(key, &service) {
-            self.effects.tell(&service, notice);
+            self.effects.emit_event(&service, notice);
         }
         self.plan_reminder(key, &service);
     }

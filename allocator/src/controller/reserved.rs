@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use decisions::allocation::agents::Labels;
+use decisions::allocation::agent_status::NodeLabels;
 use decisions::allocation::reserved;
 use ipnet::IpNet;
 use kube::ResourceExt;
@@ -14,10 +14,10 @@ use kube::runtime::watcher;
 use super::Controller;
 
 /// Watch events with the name of each object and the part that is needed.
-pub type Named<T> = watcher::Event<(String, T)>;
+pub type NamedEvent<T> = watcher::Event<(String, T)>;
 
 /// The same of a watch's event: each object by its name, read by `read`.
-pub fn named<K: ResourceExt, T>(event: watcher::Event<K>, read: fn(&K) -> T) -> Named<T> {
+pub fn to_named_event<K: ResourceExt, T>(event: watcher::Event<K>, read: fn(&K) -> T) -> NamedEvent<T> {
     let read = |object: K| (object.name_any(), read(&object));
     match event {
         watcher::Event::Init => watcher::Event::Init,
@@ -30,21 +30,21 @@ pub fn named<K: ResourceExt, T>(event: watcher::Event<K>, read: fn(&K) -> T) -> 
 
 /// Objects of a kind, by name, as far as its watch has told.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct NameTracker {
     names: BTreeSet<String>,
     /// Names from a listing that is in progress.
     listed: Option<BTreeSet<String>>,
     is_ready: bool,
 }
 
-impl Seen {
+impl NameTracker {
     /// Whether all were told of once.
     pub(super) const fn is_ready(&self) -> bool {
         self.is_ready
     }
 
     /// Applies an event. Returns the changed objects by name, `None` for deleted ones.
-    pub(super) fn apply<T>(&mut self, event: Named<T>) -> Vec<(String, Option<T>)> {
+    pub(super) fn apply<T>(&mut self, event: NamedEvent<T>) -> Vec<(String, Option<T>)> {
         match event {
             watcher::Event::Init => {
                 self.listed = Some(BTreeSet::new());
@@ -79,9 +79,9 @@ impl Seen {
 /// Watches from which reserved addresses come.
 #[derive(Debug, Default)]
 pub(super) struct Sources {
-    nodes: Seen,
-    api_server: Seen,
-    service_networks: Seen,
+    nodes: NameTracker,
+    api_server: NameTracker,
+    service_networks: NameTracker,
 }
 
 impl Sources {
@@ -91,7 +91,7 @@ impl Sources {
 }
 
 impl Controller {
-    pub(super) fn node_event(&mut self, event: Named<(reserved::Node, Labels)>) {
+    pub(super) fn node_event(&mut self, event: NamedEvent<(reserved::NodeAddresses, NodeLabels)>) {
         for (name, node) in self.others.nodes.apply(event) {
             let (node, labels) = node.unzip();
             self.note_labels(&name, labels);
@@ -100,7 +100,7 @@ impl Controller {
         self.reserve();
     }
 
-    pub(super) fn api_server_event(&mut self, event: Named<Vec<IpAddr>>) {
+    pub(super) fn api_server_event(&mut self, event: NamedEvent<Vec<IpAddr>>) {
         for (name, addresses) in self.others.api_server.apply(event) {
             self.ledger
                 .reserved_mut()
@@ -109,7 +109,7 @@ impl Controller {
         self.reserve();
     }
 
-    pub(super) fn service_network_event(&mut self, event: Named<Vec<IpNet>>) {
+    pub(super) fn service_network_event(&mut self, event: NamedEvent<Vec<IpNet>>) {
         for (name, networks) in self.others.service_networks.apply(event) {
             self.ledger
                 .reserved_mut()
@@ -127,7 +127,7 @@ impl Controller {
     fn reserve(&mut self) {
         if !self.is_started {
             self.start();
-        } else if self.ledger.reserve() {
+        } else if self.ledger.apply_reservations() {
             self.reserved_changed();
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crds::ServiceKey;
 use crds::event::{Notice, Reason};
-use decisions::allocation::request::Request;
+use decisions::allocation::request::AddressRequest;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::external::Errand;
@@ -55,7 +55,7 @@ pub(super) struct ServiceState {
     /// The groups with a provider that it waits for.
     pub(super) awaited: Vec<String>,
     /// Its request when a provider was asked last.
-    pub(super) asked_as: Option<Box<Request>>,
+    pub(super) asked_as: Option<Box<AddressRequest>>,
     /// Pending requests to providers. They outlive the Service until all addresses are given back.
     pub(super) providers: BTreeMap<String, Errand>,
 }

@@ -1,4 +1,4 @@
-//! Addresses that hosts outside the cluster have: what the controller makes of [`decisions::allocation::strangers`].
+//! Addresses that hosts outside the cluster have: what the controller makes of [`decisions::allocation::foreign_hosts`].
 //!
 //! A node that finds one says so and does not announce it. Within its budget the Service gets another address in one PATCH, and
 //! nobody else gets this one; a provider of addresses is asked for another, too (see [`crate::ipam`]). After a while the host is
@@ -11,12 +11,12 @@ use std::time::Duration;
 use crds::ServiceKey;
 use crds::conflict::{Conflict, Mac};
 use crds::event::Notice;
-use decisions::allocation::notices;
-use decisions::allocation::request::Request;
-use decisions::allocation::strangers::KEPT;
+use decisions::allocation::events;
+use decisions::allocation::foreign_hosts::QUARANTINE_PERIOD;
+use decisions::allocation::request::AddressRequest;
 use k8s_openapi::jiff::Timestamp;
 
-use super::{Alarm, Controller};
+use super::{Controller, Timer};
 
 /// How often a Service is looked at again that keeps an address since the budget is spent.
 const LOOK_AGAIN: Duration = Duration::from_mins(1);
@@ -33,38 +33,46 @@ pub(super) struct Unheeded {
 impl Controller {
     /// Takes note of hosts that nodes found to have addresses of a Service. Addresses that the Service insists on or shares stay:
     /// its author has to choose. Where a node finds one no more, it is forgotten.
-    pub(super) fn heed_strangers(&mut self, request: &Request, found: &BTreeMap<IpAddr, Conflict>, now: Timestamp) {
+    pub(super) fn heed_strangers(
+        &mut self,
+        request: &AddressRequest,
+        found: &BTreeMap<IpAddr, Conflict>,
+        now: Timestamp,
+    ) {
         let key = &request.service;
         let mut is_unheeded = false;
         for ip in self.ledger.addresses_of(key).to_vec() {
-            let is_pinned = request.pins(ip);
+            let is_pinned = request.is_pinned(ip);
             let Some(conflict) = found.get(&ip).filter(|_| !is_pinned) else {
-                if self.ledger.forget_stranger(ip) {
-                    self.alarms.cancel(&Alarm::Forget(ip));
+                if self.ledger.end_quarantine(ip) {
+                    self.timers.cancel(&Timer::Forget(ip));
                     self.usage_changed();
                 }
                 continue;
             };
             // An address whose group is gone stays: there is nobody to give another.
-            let group = self.ledger.origin(ip).filter(|name| self.ledger.group(name).is_some());
+            let group = self
+                .ledger
+                .source_group(ip)
+                .filter(|name| self.ledger.group(name).is_some());
             let Some(group) = group.map(ToOwned::to_owned) else {
                 continue;
             };
             let (mac, node) = (conflict.mac, conflict.node.as_str());
-            if self.ledger.holders_of(ip) > 1 || !self.ledger.reserved().has_node(node) {
+            if self.ledger.holder_count(ip) > 1 || !self.ledger.reserved().has_node(node) {
                 continue;
             }
-            let is_known = self.ledger.strangers().all().contains_key(&ip);
-            match self.ledger.heed_stranger(key, (ip, mac, node), now) {
+            let is_known = self.ledger.foreign_hosts().by_address().contains_key(&ip);
+            match self.ledger.quarantine(key, (ip, mac, node), now) {
                 Ok(()) => {
                     tracing::warn!(service = %key, %ip, %mac, node, "another host has an address of a Service");
                     if !is_known {
-                        self.alarms.set(Alarm::Forget(ip), self.now.at + KEPT);
+                        self.timers.set(Timer::Forget(ip), self.now.uptime + QUARANTINE_PERIOD);
                     }
                 }
                 Err(excess) => {
                     is_unheeded = true;
-                    let notice = notices::unheeded(ip, mac, node, excess);
+                    let notice = events::quarantine_limit_reached(ip, mac, node, excess);
                     self.leave_unheeded(key, Unheeded { group, ip, mac }, notice);
                 }
             }
@@ -82,7 +90,7 @@ impl Controller {
             .all(|known| (&known.group, known.mac) != (&unheeded.group, unheeded.mac));
         let mut groups = self.verdicts.keys().filter(|(_, name)| *name == *unheeded.group);
         if is_news && let Some(object) = groups.find_map(|key| self.groups.get(key)) {
-            self.effects.tell(object.as_ref(), notice);
+            self.effects.emit_event(object.as_ref(), notice);
         }
         let unheeded = Some(Box::new(unheeded));
         let before = self
@@ -90,15 +98,15 @@ impl Controller {
             .change(key, |state| std::mem::replace(&mut state.unheeded, unheeded));
         if before.is_none() {
             self.usage_changed();
-            let at = self.now.at + LOOK_AGAIN;
-            self.alarms.set(Alarm::Stranger(key.clone()), at);
+            let at = self.now.uptime + LOOK_AGAIN;
+            self.timers.set(Timer::Stranger(key.clone()), at);
         }
     }
 
     pub(super) fn forget_unheeded(&mut self, key: &ServiceKey) {
         if self.states.get(key).unheeded.is_some() {
             self.states.change(key, |state| state.unheeded = None);
-            self.alarms.cancel(&Alarm::Stranger(key.clone()));
+            self.timers.cancel(&Timer::Stranger(key.clone()));
             self.usage_changed();
         }
     }
@@ -116,7 +124,7 @@ impl Controller {
 
     /// Makes an address available again that a host had.
     pub(super) fn forget_stranger(&mut self, ip: IpAddr) {
-        if self.ledger.forget_stranger(ip) {
+        if self.ledger.end_quarantine(ip) {
             self.usage_changed();
             self.reconcile_waiting();
         }

@@ -3,28 +3,28 @@
 use crds::event::Reason;
 use crds::service::{annotation, ingress};
 use crds::{ServiceKey, annotations, record};
-use daemon::{Turn, WriteError};
-use decisions::allocation::notices;
+use daemon::{ApiError, WriteSlot};
+use decisions::allocation::events;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
 
-use super::{Alarm, Controller, Effect, Part, Written};
+use super::{Controller, Effect, PatchTarget, Timer, WriteOutcome};
 
 impl Controller {
-    pub(super) fn write(&mut self, key: &ServiceKey, part: Part, patch: Value) {
+    pub(super) fn write(&mut self, key: &ServiceKey, part: PatchTarget, patch: Value) {
         self.writes.begin(key.clone());
         self.effects.push(Effect::WriteService {
             service: key.clone(),
-            part,
+            target: part,
             patch,
         });
     }
 
-    pub(super) fn written(&mut self, key: &ServiceKey, result: Result<Written, WriteError>) {
+    pub(super) fn written(&mut self, key: &ServiceKey, result: Result<WriteOutcome, ApiError>) {
         let again = self.states.change(key, |state| std::mem::take(&mut state.again));
         // Gone meanwhile: the watch says so as well.
         let failure = result.as_ref().err().filter(|error| error.code() != Some(404));
-        let is_news = self.writes.done(key, failure, self.now.at);
+        let is_news = self.writes.finish(key, failure, self.now.uptime);
         if let Some(error) = failure {
             self.metrics.client.update_errors.inc();
             if is_news {
@@ -39,8 +39,8 @@ impl Controller {
         match result {
             Ok(written) => {
                 let (service, again, is_done) = match written {
-                    Written::Done(service) => (service, again, true),
-                    Written::Outrun(service) => (service, true, false),
+                    WriteOutcome::Applied(service) => (service, again, true),
+                    WriteOutcome::Conflict(service) => (service, true, false),
                 };
                 // Another of the same name has come meanwhile.
                 if known.metadata.uid != service.0.metadata.uid {
@@ -50,7 +50,7 @@ impl Controller {
                     self.assigned(key, &service.0);
                     self.states.forget_told(key, Reason::NotWritten);
                 }
-                let is_news = self.services.set(*service).is_some();
+                let is_news = self.services.record_write(*service).is_some();
                 if is_news || again {
                     self.service_changed(key);
                 } else {
@@ -60,25 +60,25 @@ impl Controller {
             Err(error) if error.code() == Some(404) => self.settle(key),
             Err(error) => {
                 if !error.is_outage() {
-                    self.tell_once(key, &known, notices::not_written(&error));
+                    self.tell_once(key, &known, events::update_failed(&error));
                 }
                 self.reconcile(key);
             }
         }
     }
 
-    pub(super) fn turn_of(&self, key: &ServiceKey) -> Turn {
-        self.writes.turn(key, self.now.at)
+    pub(super) fn turn_of(&self, key: &ServiceKey) -> WriteSlot {
+        self.writes.slot(key, self.now.uptime)
     }
 
     /// Waits for a Service's turn to be written: behind others, or after a pause.
-    pub(super) fn wait_for_turn(&mut self, key: &ServiceKey, turn: Turn) {
+    pub(super) fn wait_for_turn(&mut self, key: &ServiceKey, turn: WriteSlot) {
         match turn {
-            Turn::Now => {}
-            Turn::Later => self.states.enqueue(key),
-            Turn::In(pause) => {
-                let at = self.now.at + pause;
-                self.alarms.hasten(Alarm::Unpaused(key.clone()), at);
+            WriteSlot::Ready => {}
+            WriteSlot::Busy => self.states.enqueue(key),
+            WriteSlot::After(pause) => {
+                let at = self.now.uptime + pause;
+                self.timers.set_if_earlier(Timer::Unpaused(key.clone()), at);
             }
         }
     }
@@ -99,7 +99,7 @@ impl Controller {
         let pool = annotation(service, annotations::ALLOCATED_FROM).unwrap_or_default();
         tracing::info!(service = %key, ?addresses, pool, "addresses assigned");
         for notice in granted.notices {
-            self.effects.tell(service, notice);
+            self.effects.emit_event(service, notice);
         }
         // A later refusal is news again; a part that is still missing is not.
         self.states.forget_told(key, Reason::AllocationFailed);

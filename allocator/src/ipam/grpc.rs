@@ -1,9 +1,9 @@
 //! A provider behind a Unix socket, which speaks `purelb.ipam.v1`.
 //!
-//! The protocol has no word for "another one": a provider gives a Service what it has already, and most give the lowest
-//! free address. So while another is asked for than one that a host outside the cluster has, that one is reserved in a
-//! name of its own, and nothing stays in that name: what a crash leaves there is given back when the provider is first
-//! asked how full it is.
+//! The protocol cannot request a different address: a provider returns what the Service has already, and most choose
+//! the lowest free address. So to replace an address that a foreign host uses, the client reserves it for a placeholder
+//! Service while it requests another. It releases the placeholder afterwards, and at the first `Stats` call in case of
+//! a crash.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -22,30 +22,29 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Response, Status};
 
-use super::Calls;
-use super::{PATIENCE, Problem, Query, Return, Stats, Want, cut};
+use super::RpcMetrics;
+use super::{IpamError, IpamQuery, IpamStats, REQUEST_TIMEOUT, ReleaseTarget, RequestedAddresses, sanitize};
 
-/// How many addresses that others have a provider may give before it is enough.
-const SWAPS: usize = 8;
+/// How often a conflicting address is replaced before the pool counts as exhausted.
+const MAX_SWAP_ROUNDS: usize = 8;
 
-/// In whose name addresses of hosts outside the cluster are reserved for a moment. No Service has a dot in its name.
-fn stranger() -> ServiceKey {
+/// Holds addresses of foreign hosts for a moment. No real Service has a dot in its name.
+fn placeholder_service() -> ServiceKey {
     ServiceKey::new("host", "outside.cluster")
 }
 
-/// A connection that is made when it is needed, and again when it broke.
+/// Connects on demand, and again after the connection broke.
 #[derive(Debug)]
-pub struct Client {
+pub struct GrpcClient {
     socket: String,
     channel: IpamClient<Channel>,
-    calls: Calls,
-    /// The pools in which nothing is reserved in the name of [`stranger`]. Whoever holds the lock may do so.
-    clear: Mutex<BTreeSet<String>>,
+    metrics: RpcMetrics,
+    /// Pools in which [`placeholder_service`] holds nothing. Only the holder of the lock may use the placeholder.
+    clean_pools: Mutex<BTreeSet<String>>,
 }
 
-impl Client {
-    /// A client of whoever listens on `socket`.
-    pub fn new(socket: &str, calls: Calls) -> Self {
+impl GrpcClient {
+    pub fn new(socket: &str, metrics: RpcMetrics) -> Self {
         let path = PathBuf::from(socket);
         let connector = tower::service_fn(move |_: Uri| {
             let path = path.clone();
@@ -53,71 +52,84 @@ impl Client {
         });
         // The name goes into the request's :authority and nowhere else.
         let channel = Endpoint::from_static("http://localhost")
-            .connect_timeout(PATIENCE)
+            .connect_timeout(REQUEST_TIMEOUT)
             .connect_with_connector_lazy(connector);
+
         Self {
             socket: socket.to_owned(),
             channel: IpamClient::new(channel),
-            calls,
-            clear: Mutex::default(),
+            metrics,
+            clean_pools: Mutex::default(),
         }
     }
 
-    /// Asks for addresses; they come as the provider wrote them.
+    /// Requests addresses, and returns them unparsed.
     ///
     /// # Errors
-    /// What it answered instead.
-    pub async fn allocate(&self, query: &Query) -> Result<Vec<String>, Problem> {
-        let given = self.ask(query).await?;
-        let unwanted = unwanted(query, &given);
-        if unwanted.is_empty() {
-            return Ok(given);
+    /// When the call fails.
+    pub async fn allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
+        let addresses = self.send_allocate(query).await?;
+        let conflicting = conflicting_addresses(query, &addresses);
+        if conflicting.is_empty() {
+            return Ok(addresses);
         }
-        let mut clear = self.clear.lock().await;
-        clear.remove(&query.pool);
-        let swapped = self.swap(query, unwanted).await;
-        if self.release(&query.pool, &stranger(), &Return::All).await.is_ok() {
-            clear.insert(query.pool.clone());
+
+        let mut clean_pools = self.clean_pools.lock().await;
+        clean_pools.remove(&query.pool);
+        let swapped = self.swap_conflicting(query, conflicting).await;
+        if self
+            .release(&query.pool, &placeholder_service(), &ReleaseTarget::All)
+            .await
+            .is_ok()
+        {
+            clean_pools.insert(query.pool.clone());
         }
-        // No other is to be had: the Service may still show what it had.
+
+        // No other address is available: reserve the old one again, since the Service may still show it.
         match swapped {
-            Err(_) => self.ask(query).await,
-            given => given,
+            Err(_) => self.send_allocate(query).await,
+            addresses => addresses,
         }
     }
 
-    /// Gets others for addresses that hosts outside the cluster have.
-    async fn swap(&self, query: &Query, mut unwanted: Vec<IpAddr>) -> Result<Vec<String>, Problem> {
-        for _ in 0..SWAPS {
-            for ip in unwanted {
+    /// Replaces addresses that foreign hosts use.
+    async fn swap_conflicting(
+        &self,
+        query: &IpamQuery,
+        mut conflicting: Vec<IpAddr>,
+    ) -> Result<Vec<String>, IpamError> {
+        for _ in 0..MAX_SWAP_ROUNDS {
+            for ip in conflicting {
                 tracing::debug!(pool = query.pool, service = %query.service, %ip, "requesting another address");
-                let back = Return::One(ip.to_string());
-                self.release(&query.pool, &query.service, &back).await?;
-                let keep = Query {
-                    service: stranger(),
+                let scope = ReleaseTarget::One(ip.to_string());
+                self.release(&query.pool, &query.service, &scope).await?;
+                let placeholder_query = IpamQuery {
+                    service: placeholder_service(),
                     sharing_key: None,
-                    want: Want::Explicit(vec![ip]),
+                    requested: RequestedAddresses::Explicit(vec![ip]),
                     ..query.clone()
                 };
-                self.ask(&keep).await?;
+                self.send_allocate(&placeholder_query).await?;
             }
-            let given = self.ask(query).await?;
-            unwanted = self::unwanted(query, &given);
-            if unwanted.is_empty() {
-                return Ok(given);
+
+            let addresses = self.send_allocate(query).await?;
+            conflicting = self::conflicting_addresses(query, &addresses);
+            if conflicting.is_empty() {
+                return Ok(addresses);
             }
         }
-        Err(Problem::Exhausted(
+
+        Err(IpamError::Exhausted(
             "hosts outside the cluster use all that it offers".into(),
         ))
     }
 
-    async fn ask(&self, query: &Query) -> Result<Vec<String>, Problem> {
-        let want = match &query.want {
-            Want::Explicit(addresses) => Wanted::Explicit(Explicit {
+    async fn send_allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
+        let want = match &query.requested {
+            RequestedAddresses::Explicit(addresses) => Wanted::Explicit(Explicit {
                 ips: addresses.iter().map(ToString::to_string).collect(),
             }),
-            Want::Families(families) => Wanted::Families(Families {
+            RequestedAddresses::Families(families) => Wanted::Families(Families {
                 want_ipv4: families.contains(&Family::V4),
                 want_ipv6: families.contains(&Family::V6),
             }),
@@ -128,115 +140,134 @@ impl Client {
             sharing_key: query.sharing_key.clone().unwrap_or_default(),
             want: Some(want),
         };
+
         let mut client = self.channel.clone();
-        let answered = self
-            .call("/purelb.ipam.v1.IPAM/Allocate", client.allocate(request))
+        let result = self
+            .timed_call("/purelb.ipam.v1.IPAM/Allocate", client.allocate(request))
             .await;
-        let answer = answered.map_err(|status| self.problem(&status))?;
-        Ok(answer.ips.into_iter().map(|address| address.ip).collect())
+        let response = result.map_err(|status| self.classify_status(&status))?;
+        Ok(response.ips.into_iter().map(|address| address.ip).collect())
     }
 
-    /// Gives addresses back.
     ///
     /// # Errors
-    /// What it answered instead.
-    pub async fn release(&self, pool: &str, service: &ServiceKey, what: &Return) -> Result<(), Problem> {
+    /// When the call fails.
+    pub async fn release(&self, pool: &str, service: &ServiceKey, scope: &ReleaseTarget) -> Result<(), IpamError> {
         let request = ReleaseRequest {
             pool: pool.to_owned(),
             service: service.to_string(),
-            what: Some(match what {
-                Return::All => What::All(true),
-                Return::One(ip) => What::Ip(ip.clone()),
+            what: Some(match scope {
+                ReleaseTarget::All => What::All(true),
+                ReleaseTarget::One(ip) => What::Ip(ip.clone()),
             }),
         };
+
         let mut client = self.channel.clone();
-        match self.call("/purelb.ipam.v1.IPAM/Release", client.release(request)).await {
+        match self
+            .timed_call("/purelb.ipam.v1.IPAM/Release", client.release(request))
+            .await
+        {
             Ok(_) => Ok(()),
             // The provider does not know the address, so it is not reserved.
             Err(status) if status.code() == Code::NotFound => Ok(()),
-            Err(status) => Err(self.problem(&status)),
+            Err(status) => Err(self.classify_status(&status)),
         }
     }
 
-    /// Asks how full a pool is.
     ///
     /// # Errors
-    /// What it answered instead.
-    pub async fn stats(&self, pool: &str) -> Result<Stats, Problem> {
-        self.tidy_up(pool).await;
+    /// When the call fails.
+    pub async fn fetch_stats(&self, pool: &str) -> Result<IpamStats, IpamError> {
+        self.release_placeholder(pool).await;
+
         let request = StatsRequest { pool: pool.to_owned() };
         let mut client = self.channel.clone();
-        let answered = self.call("/purelb.ipam.v1.IPAM/Stats", client.stats(request)).await;
-        let stats = answered.map_err(|status| self.problem(&status))?;
-        Ok(Stats {
+        let result = self
+            .timed_call("/purelb.ipam.v1.IPAM/Stats", client.stats(request))
+            .await;
+        let stats = result.map_err(|status| self.classify_status(&status))?;
+
+        Ok(IpamStats {
             in_use: [stats.in_use_v4, stats.in_use_v6],
             size: stats.has_known_capacity.then_some([stats.size_v4, stats.size_v6]),
-            ranges: stats.display_addresses.iter().take(64).map(|text| cut(text)).collect(),
+            ranges: stats
+                .display_addresses
+                .iter()
+                .take(64)
+                .map(|text| sanitize(text))
+                .collect(),
         })
     }
 
-    /// Gives back what an allocator before this one may have left in the name of [`stranger`].
-    async fn tidy_up(&self, pool: &str) {
-        let mut clear = self.clear.lock().await;
-        if !clear.contains(pool) && self.release(pool, &stranger(), &Return::All).await.is_ok() {
-            clear.insert(pool.to_owned());
+    /// Releases what a previous allocator may have left with [`placeholder_service`].
+    async fn release_placeholder(&self, pool: &str) {
+        let mut clean_pools = self.clean_pools.lock().await;
+        if !clean_pools.contains(pool)
+            && self
+                .release(pool, &placeholder_service(), &ReleaseTarget::All)
+                .await
+                .is_ok()
+        {
+            clean_pools.insert(pool.to_owned());
         }
     }
 
-    /// Waits for an answer for as long as is reasonable, and counts it.
-    async fn call<T>(
+    /// Runs a call with a timeout, and records its metrics.
+    async fn timed_call<T>(
         &self,
         method: &'static str,
         work: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
-        let begun = Instant::now();
-        let answered = tokio::time::timeout(PATIENCE, work).await;
-        let answered = answered.unwrap_or_else(|_| Err(Status::deadline_exceeded("")));
-        let code = match &answered {
+        let started_at = Instant::now();
+        let result = tokio::time::timeout(REQUEST_TIMEOUT, work).await;
+        let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("")));
+
+        let code = match &result {
             Ok(_) => "OK".to_owned(),
             Err(status) => format!("{:?}", status.code()),
         };
-        self.calls.done(&self.socket, method, code, begun.elapsed());
-        answered.map(Response::into_inner)
+        self.metrics
+            .record_call(&self.socket, method, code, started_at.elapsed());
+        result.map(Response::into_inner)
     }
 
-    fn problem(&self, status: &Status) -> Problem {
+    fn classify_status(&self, status: &Status) -> IpamError {
         let text = if status.message().is_empty() {
             status.code().description().to_owned()
         } else {
-            cut(status.message())
+            sanitize(status.message())
         };
+
         match status.code() {
-            Code::ResourceExhausted => Problem::Exhausted(text),
-            Code::DeadlineExceeded => Problem::Slow,
-            Code::Unavailable => Problem::Unreachable {
-                at: self.socket.clone(),
-                cause: root(status).unwrap_or(text),
+            Code::ResourceExhausted => IpamError::Exhausted(text),
+            Code::DeadlineExceeded => IpamError::Timeout,
+            Code::Unavailable => IpamError::Unreachable {
+                endpoint: self.socket.clone(),
+                cause: root_cause(status).unwrap_or(text),
                 field: "spec.external.socket",
             },
-            // Of our own making, when it does not speak the protocol.
+            // A status with a source comes from tonic itself: the peer does not speak the protocol.
             Code::Internal | Code::Unimplemented | Code::Unknown if status.source().is_some() => {
-                Problem::Unreadable(root(status).unwrap_or(text))
+                IpamError::MalformedResponse(root_cause(status).unwrap_or(text))
             }
-            _ => Problem::Refused(text),
+            _ => IpamError::Refused(text),
         }
     }
 }
 
-/// An address in the answer that a host outside the cluster has, unless the Service pins it.
-fn unwanted(query: &Query, given: &[String]) -> Vec<IpAddr> {
-    if matches!(query.want, Want::Explicit(_)) {
+/// The addresses of a response that foreign hosts use, unless the Service pins them.
+fn conflicting_addresses(query: &IpamQuery, addresses: &[String]) -> Vec<IpAddr> {
+    if matches!(query.requested, RequestedAddresses::Explicit(_)) {
         return Vec::new();
     }
-    let given = given.iter().filter_map(|text| text.parse().ok());
-    given.filter(|ip| query.avoid.contains(ip)).collect()
+    let addresses = addresses.iter().filter_map(|text| text.parse().ok());
+    addresses.filter(|ip| query.avoid.contains(ip)).collect()
 }
 
-/// Root cause of an error.
-fn root(status: &Status) -> Option<String> {
+fn root_cause(status: &Status) -> Option<String> {
     let mut error = status.source()?;
     while let Some(source) = error.source() {
         error = source;
     }
-    Some(cut(&error.to_string()))
+    Some(sanitize(&error.to_string()))
 }

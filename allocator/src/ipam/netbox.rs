@@ -1,13 +1,12 @@
 //! Netbox: the addresses of a tenant with status `reserved` are free to take, those in use are `active`.
 //!
-//! An address that is taken carries a mark in its description, `[namespace/name]` behind whatever it says: by
-//! it a Service finds its address again when an answer was lost, and several Services share one. With the last
-//! mark the status goes back to `reserved`.
+//! An allocated address has a mark, `[namespace/name]`, at the end of its description. The mark lets a Service find its
+//! address after a lost response, and lets several Services share one. When the last mark is removed, the status
+//! returns to `reserved`.
 //!
-//! An address is read again before it is changed. From version 4.6 on Netbox gives an `ETag` with it and changes it only if it is
-//! still the same, so that nobody takes an address that somebody else has taken meanwhile. Older versions do not, and for them
-//! whoever takes addresses of one tenant must be alone: one cluster per tenant. Within a cluster one allocator decides, and asks one
-//! by one.
+//! An address is read again before it is changed. From version 4.6 on, Netbox sends an `ETag` and rejects the change if
+//! the address was modified meanwhile. Older versions do not, so they need one tenant for each cluster. Within a
+//! cluster, one allocator sends one request at a time.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -32,20 +31,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use url::Url;
 
-use super::{Problem, Query, Return, Want, cut};
+use super::{IpamError, IpamQuery, ReleaseTarget, RequestedAddresses, sanitize};
 
 /// Status of an address that is free to take.
-const RESERVED: &str = "reserved";
-/// Status of one that is in use.
-const ACTIVE: &str = "active";
-/// The longest description Netbox keeps.
-const DESCRIPTION: usize = 200;
-/// The longest answer that is read, in bytes.
-const LONGEST: usize = 4 << 20;
+const STATUS_RESERVED: &str = "reserved";
+const STATUS_ACTIVE: &str = "active";
+/// Netbox's limit.
+const MAX_DESCRIPTION_CHARS: usize = 200;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// Token and certificates for Netbox. They are never logged.
 #[derive(Clone, Default)]
-pub struct Access {
+pub struct NetboxCredentials {
     token: String,
     /// The only Netbox that gets the token; any where it is empty.
     url: String,
@@ -53,115 +50,114 @@ pub struct Access {
     fault: Option<GroupError>,
 }
 
-impl Access {
-    /// With a token and, in PEM, the certificates of authorities beside those that this machine trusts; either may be
-    /// empty.
+impl NetboxCredentials {
+    /// `authorities` are CA certificates in PEM, in addition to those of this machine. Either argument may be empty.
     pub fn new(token: &str, authorities: &str) -> Self {
         let token = token.trim().to_owned();
-        let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(authorities.as_bytes()).collect();
-        let good = read.ok().filter(|read| {
+        let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(authorities.as_bytes()).collect();
+        let valid = parsed.ok().filter(|parsed| {
             let is_certificate = |der: &CertificateDer<'static>| RootCertStore::empty().add(der.clone()).is_ok();
-            read.is_empty() == authorities.trim().is_empty() && read.iter().all(is_certificate)
+            parsed.is_empty() == authorities.trim().is_empty() && parsed.iter().all(is_certificate)
         });
+
         Self {
-            fault: match &good {
+            fault: match &valid {
                 _ if token.is_empty() => Some(GroupError::NoNetboxToken),
                 None => Some(GroupError::NetboxAuthority),
                 Some(_) => None,
             },
             token,
             url: String::new(),
-            authorities: good.unwrap_or_default(),
+            authorities: valid.unwrap_or_default(),
         }
     }
 
-    /// The same, but the token is sent only to the Netbox at `url`, unless that is empty.
+    /// Sends the token only to the Netbox at `url`, unless that is empty.
     #[must_use]
-    pub fn only_for(self, url: &str) -> Self {
+    pub fn restrict_to_url(self, url: &str) -> Self {
         let url = url.trim().to_owned();
         Self { url, ..self }
     }
 
-    /// Why the Netbox at a URL cannot be asked, where it cannot.
-    pub(crate) fn fault_at(&self, url: &str) -> Option<GroupError> {
-        let normal = |url: &str| Url::parse(&format!("{}/", url.trim_end_matches('/'))).ok();
-        let is_other = !self.url.is_empty() && (normal(url).is_none() || normal(url) != normal(&self.url));
+    /// Why these credentials cannot be used for a URL, if they cannot.
+    pub(crate) fn validate_for_url(&self, url: &str) -> Option<GroupError> {
+        let normalize = |url: &str| Url::parse(&format!("{}/", url.trim_end_matches('/'))).ok();
+        let is_other = !self.url.is_empty() && (normalize(url).is_none() || normalize(url) != normalize(&self.url));
         let fault = is_other.then(|| GroupError::OtherNetbox(url.to_owned()));
         self.fault.clone().or(fault)
     }
 }
 
-impl fmt::Debug for Access {
+impl fmt::Debug for NetboxCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Access")
     }
 }
 
-/// A tenant of a Netbox.
+/// A client for one tenant.
 #[derive(Debug)]
-pub struct Client {
+pub struct NetboxClient {
     url: String,
     tenant: String,
     token: String,
-    /// Absent where there is no TLS.
+    /// `None` if TLS could not be configured.
     http: Option<hyper_util::client::legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>>,
 }
 
-/// An IP address as Netbox has it; the rest of it plays no part here.
+/// The needed fields of an IP address in Netbox.
 #[derive(Debug, Deserialize)]
-pub struct Entry {
+pub struct AddressEntry {
     id: u64,
     /// With a prefix length.
     address: String,
-    status: Option<Choice>,
-    /// Text of people, and marks of Services.
+    status: Option<ChoiceField>,
+    /// Free text, followed by the marks of Services.
     #[serde(default)]
     pub description: String,
 }
 
 #[derive(Debug, Deserialize)]
-struct Choice {
+struct ChoiceField {
     value: String,
 }
 
 /// A page of a list of addresses.
 #[derive(Debug, Deserialize)]
-pub struct Page {
+pub struct AddressPage {
     count: usize,
-    /// The addresses on it.
-    pub results: Vec<Entry>,
+    pub results: Vec<AddressEntry>,
 }
 
 #[derive(Serialize)]
-struct Change<'a> {
+struct AddressPatch<'a> {
     status: &'a str,
     description: &'a str,
 }
 
-impl Entry {
+impl AddressEntry {
     /// The address without its prefix length.
     pub fn ip(&self) -> Option<IpAddr> {
         let (ip, _) = self.address.split_once('/').unwrap_or((&self.address, ""));
         ip.parse().ok()
     }
 
-    fn is(&self, status: &str) -> bool {
+    fn has_status(&self, status: &str) -> bool {
         self.status.as_ref().is_some_and(|choice| choice.value == status)
     }
 }
 
-impl Client {
+impl NetboxClient {
     /// A client for a tenant of the Netbox at `url`, which ends with a slash.
-    pub fn new(url: &str, tenant: &str, access: &Access) -> Self {
+    pub fn new(url: &str, tenant: &str, credentials: &NetboxCredentials) -> Self {
         Self {
             url: url.to_owned(),
             tenant: tenant.to_owned(),
-            token: if access.fault_at(url).is_none() {
-                access.token.clone()
+            token: if credentials.validate_for_url(url).is_none() {
+                credentials.token.clone()
             } else {
                 String::new()
             },
-            http: tls(&access.authorities).map(|tls| {
+            http: tls_config(&credentials.authorities).map(|tls| {
                 let connector = HttpsConnectorBuilder::new().with_tls_config(tls);
                 hyper_util::client::legacy::Client::builder(TokioExecutor::new())
                     .build(connector.https_or_http().enable_http1().build())
@@ -169,38 +165,46 @@ impl Client {
         }
     }
 
-    /// Takes addresses for a Service: those that carry its mark already, or else the first that are free.
+    /// Allocates addresses for a Service: those that have its mark already, or else the first free ones.
     ///
     /// # Errors
-    /// What Netbox answered instead. What was taken before that carries the mark.
-    pub async fn allocate(&self, query: &Query) -> Result<Vec<String>, Problem> {
-        let mark = mark(&query.service);
-        let is_wanted = |entry: &Entry| {
-            let is_explicit = matches!(query.want, Want::Explicit(_));
+    /// When a request fails. Addresses that were allocated before keep their mark.
+    pub async fn allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
+        let mark = service_mark(&query.service);
+        let is_wanted = |entry: &AddressEntry| {
+            let is_explicit = matches!(query.requested, RequestedAddresses::Explicit(_));
             is_explicit || entry.ip().is_none_or(|ip| !query.avoid.contains(&ip))
         };
-        let own = self.marked(&mark).await?;
+
+        let marked = self.find_marked(&mark).await?;
         let mut taken = Vec::new();
         let mut exhausted = None;
-        for wanted in wanted(&query.want) {
-            let found = own.iter().find(|entry| wanted.is(entry) && is_wanted(entry));
+        for wanted in wanted_addresses(&query.requested) {
+            let found = marked
+                .iter()
+                .find(|entry| wanted.matches_entry(entry) && is_wanted(entry));
             let ip = match found {
                 Some(entry) => entry.ip(),
-                None => match self.join(query, &wanted, &mark).await? {
+                None => match self.join_shared(query, &wanted, &mark).await? {
                     Some(ip) => Some(ip),
-                    None if query.is_held => self.claim(&wanted, &mark).await?,
-                    None => self.take(|entry| wanted.is(entry) && is_wanted(entry), &mark).await?,
+                    None if query.is_held => self.adopt_unmarked(&wanted, &mark).await?,
+                    None => {
+                        self.allocate_free(|entry| wanted.matches_entry(entry) && is_wanted(entry), &mark)
+                            .await?
+                    }
                 },
             };
+
             match ip {
                 Some(ip) => taken.push(ip.to_string()),
                 None => exhausted = Some(wanted),
             }
         }
+
         match exhausted {
             Some(wanted) if taken.is_empty() => {
                 let tenant = &self.tenant;
-                Err(Problem::Exhausted(format!(
+                Err(IpamError::Exhausted(format!(
                     "no {wanted} with status reserved for tenant {tenant}"
                 )))
             }
@@ -208,159 +212,185 @@ impl Client {
         }
     }
 
-    /// Takes a Service's mark off, from one address or from all.
+    /// Removes a Service's mark from one address or from all.
     ///
     /// # Errors
-    /// What Netbox answered instead.
-    pub async fn release(&self, service: &ServiceKey, what: &Return) -> Result<(), Problem> {
-        let mark = mark(service);
-        for entry in self.marked(&mark).await? {
-            let is_meant = match what {
-                Return::All => true,
-                Return::One(text) => entry.ip().is_some_and(|ip| text.parse() == Ok(ip)),
+    /// When a request fails.
+    pub async fn release(&self, service: &ServiceKey, scope: &ReleaseTarget) -> Result<(), IpamError> {
+        let mark = service_mark(service);
+        for entry in self.find_marked(&mark).await? {
+            let is_selected = match scope {
+                ReleaseTarget::All => true,
+                ReleaseTarget::One(text) => entry.ip().is_some_and(|ip| text.parse() == Ok(ip)),
             };
-            if is_meant {
-                let description = without(&entry.description, &mark);
-                let status = if has_mark(&description) { ACTIVE } else { RESERVED };
-                self.change(&entry, status, &description).await?;
+            if is_selected {
+                let description = remove_mark(&entry.description, &mark);
+                let status = if has_service_mark(&description) {
+                    STATUS_ACTIVE
+                } else {
+                    STATUS_RESERVED
+                };
+                self.update_entry(&entry, status, &description).await?;
             }
         }
         Ok(())
     }
 
-    /// The addresses that carry a mark.
-    async fn marked(&self, mark: &str) -> Result<Vec<Entry>, Problem> {
-        let is_marked = |entry: &Entry| entry.is(ACTIVE) && entry.description.contains(mark);
-        self.find(ACTIVE, Some(("description__ic", mark)), is_marked, usize::MAX)
+    async fn find_marked(&self, mark: &str) -> Result<Vec<AddressEntry>, IpamError> {
+        let is_marked = |entry: &AddressEntry| entry.has_status(STATUS_ACTIVE) && entry.description.contains(mark);
+        self.find_entries(STATUS_ACTIVE, Some(("description__ic", mark)), is_marked, usize::MAX)
             .await
     }
 
-    /// Takes the first free address. The same address may be there once for each VRF: one that a Service has in another VRF is not free.
-    async fn take(&self, is_wanted: impl Fn(&Entry) -> bool, mark: &str) -> Result<Option<IpAddr>, Problem> {
+    /// Allocates the first free address. An address may exist once for each VRF. It is not free if a Service has it in
+    /// another VRF.
+    async fn allocate_free(
+        &self,
+        is_wanted: impl Fn(&AddressEntry) -> bool,
+        mark: &str,
+    ) -> Result<Option<IpAddr>, IpamError> {
         let mut in_use = Vec::new();
         loop {
-            let is_free = |entry: &Entry| {
+            let is_free = |entry: &AddressEntry| {
                 let is_in_use = entry.ip().is_some_and(|ip| in_use.contains(&ip));
-                entry.is(RESERVED) && !is_in_use && is_wanted(entry)
+                entry.has_status(STATUS_RESERVED) && !is_in_use && is_wanted(entry)
             };
-            let found = self.find(RESERVED, None, is_free, 1).await?;
+            let found = self.find_entries(STATUS_RESERVED, None, is_free, 1).await?;
             let Some((entry, ip)) = found.first().and_then(|entry| Some((entry, entry.ip()?))) else {
                 return Ok(None);
             };
-            let is_taken = |other: &Entry| other.ip() == Some(ip) && has_mark(&other.description);
+
+            let is_taken = |other: &AddressEntry| other.ip() == Some(ip) && has_service_mark(&other.description);
             let address = ip.to_string();
             if self
-                .find(ACTIVE, Some(("address", &address)), is_taken, 1)
+                .find_entries(STATUS_ACTIVE, Some(("address", &address)), is_taken, 1)
                 .await?
                 .is_empty()
             {
-                self.change(entry, ACTIVE, &with(&entry.description, mark)?).await?;
+                self.update_entry(entry, STATUS_ACTIVE, &add_mark(&entry.description, mark)?)
+                    .await?;
                 return Ok(Some(ip));
             }
+
             in_use.push(ip);
         }
     }
 
-    /// Puts a mark on an address that is in use without one: PureLB wrote none.
-    async fn claim(&self, wanted: &Wanted, mark: &str) -> Result<Option<IpAddr>, Problem> {
-        let is_it = |entry: &Entry| wanted.is(entry) && !has_mark(&entry.description);
-        for status in [ACTIVE, RESERVED] {
-            let found = self.find(status, None, is_it, 1).await?;
+    /// Marks an address that is in use without a mark. PureLB wrote no marks.
+    async fn adopt_unmarked(&self, wanted: &WantedAddress, mark: &str) -> Result<Option<IpAddr>, IpamError> {
+        let predicate = |entry: &AddressEntry| wanted.matches_entry(entry) && !has_service_mark(&entry.description);
+        for status in [STATUS_ACTIVE, STATUS_RESERVED] {
+            let found = self.find_entries(status, None, predicate, 1).await?;
             if let Some(entry) = found.first() {
-                self.change(entry, ACTIVE, &with(&entry.description, mark)?).await?;
+                self.update_entry(entry, STATUS_ACTIVE, &add_mark(&entry.description, mark)?)
+                    .await?;
                 return Ok(entry.ip());
             }
         }
         Ok(None)
     }
 
-    /// Takes an address that Services of the same sharing key have.
-    async fn join(&self, query: &Query, wanted: &Wanted, mark: &str) -> Result<Option<IpAddr>, Problem> {
+    /// Marks an address that Services with the same sharing key have.
+    async fn join_shared(
+        &self,
+        query: &IpamQuery,
+        wanted: &WantedAddress,
+        mark: &str,
+    ) -> Result<Option<IpAddr>, IpamError> {
         for shared in query.shared.iter().filter(|ip| wanted.matches(**ip)) {
-            let is_it = |entry: &Entry| entry.ip() == Some(*shared) && has_mark(&entry.description);
-            let found = self.find(ACTIVE, None, is_it, 1).await?;
+            let predicate = |entry: &AddressEntry| entry.ip() == Some(*shared) && has_service_mark(&entry.description);
+            let found = self.find_entries(STATUS_ACTIVE, None, predicate, 1).await?;
             if let Some(entry) = found.first() {
-                self.change(entry, ACTIVE, &with(&entry.description, mark)?).await?;
+                self.update_entry(entry, STATUS_ACTIVE, &add_mark(&entry.description, mark)?)
+                    .await?;
                 return Ok(Some(*shared));
             }
         }
         Ok(None)
     }
 
-    /// The tenant's addresses of a status that a test holds for, at most so many. Netbox is given one more `filter`, by name and value,
-    /// to spare it work: the test holds for what it finds.
-    async fn find(
+    /// The tenant's addresses with this status that match `predicate`. `filter` is an optional query parameter that
+    /// spares Netbox work.
+    async fn find_entries(
         &self,
         status: &str,
         filter: Option<(&str, &str)>,
-        is_it: impl Fn(&Entry) -> bool,
-        most: usize,
-    ) -> Result<Vec<Entry>, Problem> {
+        predicate: impl Fn(&AddressEntry) -> bool,
+        max_results: usize,
+    ) -> Result<Vec<AddressEntry>, IpamError> {
         let mut found = Vec::new();
-        let mut seen = 0;
+        let mut offset = 0;
         loop {
-            let mut url = self.at("api/ipam/ip-addresses/")?;
+            let mut url = self.api_url("api/ipam/ip-addresses/")?;
             url.query_pairs_mut()
                 .append_pair("status", status)
                 .append_pair("tenant", &self.tenant)
                 .extend_pairs(filter)
-                .extend_pairs((seen > 0).then(|| ("offset", seen.to_string())));
-            let (page, _): (Page, _) = self.send(Method::GET, &url, None, None).await?;
-            let is_last = page.results.is_empty() || seen + page.results.len() >= page.count;
-            seen += page.results.len();
-            found.extend(page.results.into_iter().filter(&is_it));
-            if is_last || found.len() >= most {
-                found.truncate(most);
+                .extend_pairs((offset > 0).then(|| ("offset", offset.to_string())));
+
+            let (page, _): (AddressPage, _) = self.send(Method::GET, &url, None, None).await?;
+            let is_last = page.results.is_empty() || offset + page.results.len() >= page.count;
+            offset += page.results.len();
+            found.extend(page.results.into_iter().filter(&predicate));
+
+            if is_last || found.len() >= max_results {
+                found.truncate(max_results);
                 return Ok(found);
             }
         }
     }
 
-    async fn change(&self, entry: &Entry, status: &str, description: &str) -> Result<(), Problem> {
-        let url = self.at(&format!("api/ipam/ip-addresses/{}/", entry.id))?;
-        let (now, version): (Entry, _) = self.send(Method::GET, &url, None, None).await?;
-        let of = |entry: &Entry| entry.status.as_ref().map(|choice| choice.value.clone());
-        if (&now.address, of(&now), &now.description) != (&entry.address, of(entry), &entry.description) {
-            return Err(Problem::Changed(cut(&entry.address)));
+    async fn update_entry(&self, entry: &AddressEntry, status: &str, description: &str) -> Result<(), IpamError> {
+        let url = self.api_url(&format!("api/ipam/ip-addresses/{}/", entry.id))?;
+        let (current, version): (AddressEntry, _) = self.send(Method::GET, &url, None, None).await?;
+        let status_of = |entry: &AddressEntry| entry.status.as_ref().map(|choice| choice.value.clone());
+        if (&current.address, status_of(&current), &current.description)
+            != (&entry.address, status_of(entry), &entry.description)
+        {
+            return Err(IpamError::ConcurrentChange(sanitize(&entry.address)));
         }
-        let body = serde_json::to_vec(&Change { status, description }).map_err(unreadable)?;
-        let changed = self.send(Method::PATCH, &url, Some(body), version).await;
-        let (now, _): (Entry, _) = changed.map_err(|problem| match problem {
-            Problem::Changed(_) => Problem::Changed(cut(&entry.address)),
+
+        let body = serde_json::to_vec(&AddressPatch { status, description }).map_err(unreadable_error)?;
+        let result = self.send(Method::PATCH, &url, Some(body), version).await;
+        let (current, _): (AddressEntry, _) = result.map_err(|problem| match problem {
+            IpamError::ConcurrentChange(_) => IpamError::ConcurrentChange(sanitize(&entry.address)),
             problem => problem,
         })?;
-        if now.is(status) && now.address == entry.address {
+
+        if current.has_status(status) && current.address == entry.address {
             Ok(())
         } else {
-            let (address, now) = (&now.address, now.status.map(|status| status.value));
-            Err(unreadable(format!(
+            let (address, current) = (&current.address, current.status.map(|status| status.value));
+            Err(unreadable_error(format!(
                 "{address} is {} after it was made {status}",
-                now.unwrap_or_default()
+                current.unwrap_or_default()
             )))
         }
     }
 
-    /// Sends a request. It is refused with [`Problem::Changed`] if the object has another version than `version`. Returns the answer
-    /// and the version that Netbox gives with it, if any.
+    /// Sends a request, and returns the response with its `ETag`, if any. It fails with [`Problem::Changed`] if the
+    /// object's `ETag` is not `version`.
     async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
         url: &Url,
         body: Option<Vec<u8>>,
         version: Option<HeaderValue>,
-    ) -> Result<(T, Option<HeaderValue>), Problem> {
+    ) -> Result<(T, Option<HeaderValue>), IpamError> {
         let Some(http) = &self.http else {
-            return Err(unreachable(&self.url, "no TLS here".into()));
+            return Err(unreachable_error(&self.url, "no TLS here".into()));
         };
-        // Tokens of version 2 begin so, from Netbox 4.5 on.
+
+        // Version 2 tokens, from Netbox 4.5 on, have this prefix.
         let scheme = if self.token.starts_with("nbt_") {
             "Bearer"
         } else {
             "Token"
         };
         let mut token = HeaderValue::try_from(format!("{scheme} {}", self.token))
-            .map_err(|_| Problem::Refused("NETBOX_USER_TOKEN contains invalid characters".into()))?;
+            .map_err(|_| IpamError::Refused("NETBOX_USER_TOKEN contains invalid characters".into()))?;
         token.set_sensitive(true);
+
         let mut request = Request::builder();
         if let (Some(headers), Some(version)) = (request.headers_mut(), version) {
             headers.insert(IF_MATCH, version);
@@ -372,67 +402,74 @@ impl Client {
             .header(ACCEPT, "application/json")
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(Bytes::from(body.unwrap_or_default())))
-            .map_err(unreadable)?;
-        let answer = http.request(request).await;
-        let answer = answer.map_err(|error| match untrusted(&error) {
-            Some(cause) => Problem::Untrusted {
-                at: self.url.clone(),
+            .map_err(unreadable_error)?;
+
+        let response = http.request(request).await;
+        let response = response.map_err(|error| match certificate_error(&error) {
+            Some(cause) => IpamError::Untrusted {
+                endpoint: self.url.clone(),
                 cause,
             },
-            None => unreachable(&self.url, root(&error)),
+            None => unreachable_error(&self.url, root_cause(&error)),
         })?;
-        let status = answer.status();
-        let version = answer.headers().get(ETAG).cloned();
-        let body = Limited::new(answer.into_body(), LONGEST).collect().await;
-        let body = body.map_err(|error| unreadable(root(error.as_ref())))?.to_bytes();
+
+        let status = response.status();
+        let version = response.headers().get(ETAG).cloned();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        let body = body
+            .map_err(|error| unreadable_error(root_cause(error.as_ref())))?
+            .to_bytes();
+
         if status == StatusCode::PRECONDITION_FAILED {
-            return Err(Problem::Changed(String::new()));
+            return Err(IpamError::ConcurrentChange(String::new()));
         }
-        Ok((read(&self.url, status, &body)?, version))
+        Ok((parse_response(&self.url, status, &body)?, version))
     }
 
-    fn at(&self, path: &str) -> Result<Url, Problem> {
+    fn api_url(&self, path: &str) -> Result<Url, IpamError> {
         Url::parse(&self.url)
             .and_then(|url| url.join(path))
-            .map_err(|error| unreachable(&self.url, error.to_string()))
+            .map_err(|error| unreachable_error(&self.url, error.to_string()))
     }
 }
 
-/// Reads the body of an answer of the Netbox at a URL.
 ///
 /// # Errors
-/// What Netbox says instead of what it was asked for, or that this is not it.
-pub fn read<T: DeserializeOwned>(at: &str, status: StatusCode, body: &[u8]) -> Result<T, Problem> {
+/// When Netbox reports an error, or the body is malformed.
+pub fn parse_response<T: DeserializeOwned>(url: &str, status: StatusCode, body: &[u8]) -> Result<T, IpamError> {
     if status.is_success() {
-        return serde_json::from_slice(body).map_err(unreadable);
+        return serde_json::from_slice(body).map_err(unreadable_error);
     }
-    // A page for people where a proxy answers.
-    let said: Option<Map<String, Value>> = serde_json::from_slice(body).ok();
-    let detail = said.as_ref().and_then(detail);
+
+    // A proxy may answer with HTML.
+    let fields: Option<Map<String, Value>> = serde_json::from_slice(body).ok();
+    let detail = fields.as_ref().and_then(error_detail);
     let text = format!(
         "HTTP {status}{}",
         detail.map(|text| format!(": {text}")).unwrap_or_default()
     );
+
     if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-        Err(unreachable(at, text))
+        Err(unreachable_error(url, text))
     } else {
-        Err(Problem::Refused(text))
+        Err(IpamError::Refused(text))
     }
 }
 
-/// Error message of Netbox: `{"detail": "Invalid token"}`, or of the first field that is, `{"tenant": ["Select a valid choice."]}`.
-fn detail(said: &Map<String, Value>) -> Option<String> {
-    if let Some(text) = said.get("detail").and_then(Value::as_str) {
-        return Some(cut(text));
+/// Extracts Netbox's message from `{"detail": "Invalid token"}`, or from the first field of `{"tenant": ["Select a
+/// valid choice."]}`.
+fn error_detail(fields: &Map<String, Value>) -> Option<String> {
+    if let Some(text) = fields.get("detail").and_then(Value::as_str) {
+        return Some(sanitize(text));
     }
-    said.iter().find_map(|(field, faults)| {
+    fields.iter().find_map(|(field, faults)| {
         let text = faults.as_str().or_else(|| faults.get(0)?.as_str())?;
-        Some(format!("{}: {}", cut(field), cut(text)))
+        Some(format!("{}: {}", sanitize(field), sanitize(text)))
     })
 }
 
-/// Trust in these authorities and those this machine trusts; a container's image may have none.
-fn tls(authorities: &[CertificateDer<'static>]) -> Option<ClientConfig> {
+/// Trusts `authorities` and the CAs of this machine. A container image may have none.
+fn tls_config(authorities: &[CertificateDer<'static>]) -> Option<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots.add_parsable_certificates(authorities.iter().cloned());
@@ -441,107 +478,103 @@ fn tls(authorities: &[CertificateDer<'static>]) -> Option<ClientConfig> {
     Some(config.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// One address that is wanted.
-enum Wanted {
-    This(IpAddr),
+enum WantedAddress {
+    Exact(IpAddr),
     Any(Family),
 }
 
-impl Wanted {
-    fn is(&self, entry: &Entry) -> bool {
+impl WantedAddress {
+    fn matches_entry(&self, entry: &AddressEntry) -> bool {
         entry.ip().is_some_and(|ip| self.matches(ip))
     }
 
     fn matches(&self, ip: IpAddr) -> bool {
         match self {
-            Self::This(this) => *this == ip,
+            Self::Exact(exact) => *exact == ip,
             Self::Any(family) => *family == Family::of(ip),
         }
     }
 }
 
-impl fmt::Display for Wanted {
+impl fmt::Display for WantedAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::This(ip) => ip.fmt(f),
+            Self::Exact(ip) => ip.fmt(f),
             Self::Any(family) => write!(f, "{family} address"),
         }
     }
 }
 
-fn wanted(want: &Want) -> Vec<Wanted> {
+fn wanted_addresses(want: &RequestedAddresses) -> Vec<WantedAddress> {
     match want {
-        Want::Explicit(addresses) => addresses.iter().copied().map(Wanted::This).collect(),
-        Want::Families(families) => families.iter().copied().map(Wanted::Any).collect(),
+        RequestedAddresses::Explicit(addresses) => addresses.iter().copied().map(WantedAddress::Exact).collect(),
+        RequestedAddresses::Families(families) => families.iter().copied().map(WantedAddress::Any).collect(),
     }
 }
 
-/// The mark of a Service.
-pub fn mark(service: &ServiceKey) -> String {
+pub fn service_mark(service: &ServiceKey) -> String {
     format!("[{service}]")
 }
 
 /// Whether any Service's mark is in a description.
-pub fn has_mark(description: &str) -> bool {
+pub fn has_service_mark(description: &str) -> bool {
     let words = description.split_whitespace();
     words
         .into_iter()
         .any(|word| word.starts_with('[') && word.ends_with(']') && word.contains('/'))
 }
 
-/// A description with a mark behind what it says.
+/// Appends a mark to a description.
 ///
 /// # Errors
-/// Where there is no room for it.
-pub fn with(description: &str, mark: &str) -> Result<String, Problem> {
+/// When the description would be too long.
+pub fn add_mark(description: &str, mark: &str) -> Result<String, IpamError> {
     let marked = format!("{description} {mark}").trim_start().to_owned();
-    if marked.chars().count() <= DESCRIPTION {
+    if marked.chars().count() <= MAX_DESCRIPTION_CHARS {
         return Ok(marked);
     }
-    Err(Problem::Refused(format!(
+    Err(IpamError::Refused(format!(
         "the description of the address has no room for {mark}: shorten it, or let fewer Services share it"
     )))
 }
 
-/// A description without a mark.
-pub fn without(description: &str, mark: &str) -> String {
+pub fn remove_mark(description: &str, mark: &str) -> String {
     let rest = description.replace(mark, "");
     rest.replace("  ", " ").trim().to_owned()
 }
 
-fn unreachable(at: &str, cause: String) -> Problem {
-    Problem::Unreachable {
-        at: at.to_owned(),
+fn unreachable_error(url: &str, cause: String) -> IpamError {
+    IpamError::Unreachable {
+        endpoint: url.to_owned(),
         cause,
         field: "spec.netbox.url",
     }
 }
 
-fn unreadable(error: impl fmt::Display) -> Problem {
-    Problem::Unreadable(cut(&error.to_string()))
+fn unreadable_error(error: impl fmt::Display) -> IpamError {
+    IpamError::MalformedResponse(sanitize(&error.to_string()))
 }
 
 /// Fault of the certificate, if that caused the error.
-fn untrusted(error: &(dyn Error + 'static)) -> Option<String> {
+fn certificate_error(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(rustls::Error::InvalidCertificate(_)) = error.downcast_ref() {
-            return Some(cut(&error.to_string()));
+            return Some(sanitize(&error.to_string()));
         }
-        // The source of an I/O error is that of what is in it.
+        // `source` of an I/O error skips the error that it wraps.
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         next = inner.map(|inner| inner as &dyn Error).or_else(|| error.source());
     }
     None
 }
 
-/// Root cause of an error.
-fn root(error: &(dyn Error + 'static)) -> String {
+fn root_cause(error: &(dyn Error + 'static)) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;
     }
-    cut(&error.to_string())
+    sanitize(&error.to_string())
 }
 
 #[cfg(test)]
@@ -550,26 +583,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_goes_behind_what_is_written_and_off_again() {
-        let [a, b] = ["a", "b"].map(|name| mark(&ServiceKey::new("default", name)));
+    fn marks_are_added_and_removed_losslessly() {
+        let [a, b] = ["a", "b"].map(|name| service_mark(&ServiceKey::new("default", name)));
         for description in ["", "rack 7", "[x] [y/z"] {
-            assert!(!has_mark(description));
-            let one = with(description, &a).unwrap();
-            let two = with(&one, &b).unwrap();
-            assert!(has_mark(&one) && has_mark(&two));
-            assert_eq!(without(&two, &b), one);
-            assert_eq!(without(&without(&two, &a), &b), description);
+            assert!(!has_service_mark(description));
+            let marked_once = add_mark(description, &a).unwrap();
+            let marked_twice = add_mark(&marked_once, &b).unwrap();
+            assert!(has_service_mark(&marked_once) && has_service_mark(&marked_twice));
+            assert_eq!(remove_mark(&marked_twice, &b), marked_once);
+            assert_eq!(remove_mark(&remove_mark(&marked_twice, &a), &b), description);
         }
-        assert!(with(&"x".repeat(190), &a).is_err());
+        assert!(add_mark(&"x".repeat(190), &a).is_err());
     }
 
     #[test]
-    fn what_is_needed_to_ask_netbox_is_there_or_what_is_missing_is_said() {
+    fn missing_token_or_bad_ca_is_reported() {
         let authority = rcgen::generate_simple_self_signed(["netbox".to_owned()])
             .unwrap()
             .cert
             .pem();
         let garbage = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+
         for (name, token, authorities, fault) in [
             ("a token", "t", "", None),
             ("and an authority", "t", &*authority, None),
@@ -578,15 +612,20 @@ mod tests {
             ("no PEM", "t", "MIIB", Some(GroupError::NetboxAuthority)),
             ("no certificate", "t", garbage, Some(GroupError::NetboxAuthority)),
         ] {
-            assert_eq!(Access::new(token, authorities).fault_at("http://n/"), fault, "{name}");
+            assert_eq!(
+                NetboxCredentials::new(token, authorities).validate_for_url("http://n/"),
+                fault,
+                "{name}"
+            );
         }
     }
 
     #[test]
-    fn the_token_is_for_the_netbox_that_the_secret_names() {
-        let free = Access::new("t", "");
-        let bound = free.clone().only_for(" https://netbox.example.com ");
-        for (url, is_it) in [
+    fn token_is_sent_only_to_configured_url() {
+        let unrestricted = NetboxCredentials::new("t", "");
+        let restricted = unrestricted.clone().restrict_to_url(" https://netbox.example.com ");
+
+        for (url, is_allowed) in [
             ("https://netbox.example.com/", true),
             ("https://NETBOX.example.com:443/", true),
             ("http://netbox.example.com/", false),
@@ -596,14 +635,18 @@ mod tests {
             ("https://evil.example/", false),
             ("nonsense", false),
         ] {
-            assert_eq!(free.fault_at(url), None, "{url}");
-            assert_eq!(bound.fault_at(url).is_none(), is_it, "{url}");
-            assert_eq!(Client::new(url, "k8s", &bound).token.is_empty(), !is_it, "{url}");
+            assert_eq!(unrestricted.validate_for_url(url), None, "{url}");
+            assert_eq!(restricted.validate_for_url(url).is_none(), is_allowed, "{url}");
+            assert_eq!(
+                NetboxClient::new(url, "k8s", &restricted).token.is_empty(),
+                !is_allowed,
+                "{url}"
+            );
         }
     }
 
     #[test]
-    fn what_netbox_says_is_wrong_is_told_with_the_field() {
+    fn error_response_names_field() {
         for (body, text) in [
             ("{\"detail\": \"Invalid token\"}", "HTTP 400 Bad Request: Invalid token"),
             (
@@ -615,18 +658,23 @@ mod tests {
             ("[\"x\"]", "HTTP 400 Bad Request"),
             ("{\"a\": {}}", "HTTP 400 Bad Request"),
         ] {
-            let problem = read::<Page>("http://n/", StatusCode::BAD_REQUEST, body.as_bytes()).unwrap_err();
-            assert_eq!(problem, Problem::Refused(text.to_owned()));
+            let problem =
+                parse_response::<AddressPage>("http://n/", StatusCode::BAD_REQUEST, body.as_bytes()).unwrap_err();
+            assert_eq!(problem, IpamError::Refused(text.to_owned()));
         }
     }
 
     #[test]
-    fn an_entry_is_read_whatever_else_it_has() {
-        let entry: Entry = serde_json::from_value(serde_json::json!({
+    fn entry_ignores_unknown_fields() {
+        let entry: AddressEntry = serde_json::from_value(serde_json::json!({
             "id": 7, "url": "http://netbox/api/ipam/ip-addresses/7/", "address": "10.0.0.1/24",
             "family": {"value": 4, "label": "IPv4"}, "status": {"value": "reserved", "label": "Reserved"},
         }))
         .unwrap();
-        assert!(entry.is(RESERVED) && Wanted::Any(Family::V4).is(&entry) && !Wanted::Any(Family::V6).is(&entry));
+        assert!(
+            entry.has_status(STATUS_RESERVED)
+                && WantedAddress::Any(Family::V4).matches_entry(&entry)
+                && !WantedAddress::Any(Family::V6).matches_entry(&entry)
+        );
     }
 }

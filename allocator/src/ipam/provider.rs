@@ -1,4 +1,4 @@
-//! A provider as it is asked, whichever kind it is.
+//! One interface for both kinds of IPAM provider.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,151 +7,169 @@ use crds::ServiceKey;
 use crds::servicegroup::Source;
 use tokio::sync::Semaphore;
 
-use super::{Access, Answer, Calls, PATIENCE, Problem, Query, Return, Stats, Want, grpc, netbox};
+use super::{
+    IpamError, IpamQuery, IpamResponse, IpamStats, NetboxCredentials, REQUEST_TIMEOUT, ReleaseTarget,
+    RequestedAddresses, RpcMetrics, grpc, netbox,
+};
 
-/// Requests to one provider at once.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
-/// Where a group's addresses come from.
 #[derive(Debug)]
-pub struct Provider {
-    kind: Kind,
-    /// So that a slow provider is not asked ever more.
-    slots: Semaphore,
-    /// How messages name it.
+pub struct IpamProvider {
+    client: ProviderClient,
+    /// Keeps requests from piling up at a slow provider.
+    permits: Semaphore,
+    /// The name in messages.
     name: String,
 }
 
 #[derive(Debug)]
-enum Kind {
-    Grpc(Box<grpc::Client>),
-    Netbox(Box<netbox::Client>),
+enum ProviderClient {
+    Grpc(Box<grpc::GrpcClient>),
+    Netbox(Box<netbox::NetboxClient>),
 }
 
-impl Provider {
-    /// The provider of a group; `None` for one with pools of its own. `access` is what Netbox wants to see, `calls`
-    /// counts requests to others.
-    pub fn new(source: &Source, access: &Access, calls: &Calls) -> Option<Self> {
-        let (kind, name) = match source {
+impl IpamProvider {
+    /// Returns `None` for a group with its own pools. `credentials` are for Netbox, and `rpc_metrics` for gRPC
+    /// providers.
+    pub fn new(source: &Source, credentials: &NetboxCredentials, rpc_metrics: &RpcMetrics) -> Option<Self> {
+        let (client, name) = match source {
             Source::Pools(_) => return None,
             Source::External(external) => {
                 let socket = external.socket.as_deref().unwrap_or(::ipam::SOCKET);
                 (
-                    Kind::Grpc(Box::new(grpc::Client::new(socket, calls.clone()))),
+                    ProviderClient::Grpc(Box::new(grpc::GrpcClient::new(socket, rpc_metrics.clone()))),
                     external.provider.clone(),
                 )
             }
             Source::Netbox(netbox) => (
-                Kind::Netbox(Box::new(netbox::Client::new(&netbox.url, &netbox.tenant, access))),
+                ProviderClient::Netbox(Box::new(netbox::NetboxClient::new(
+                    &netbox.url,
+                    &netbox.tenant,
+                    credentials,
+                ))),
                 "Netbox".to_owned(),
             ),
         };
-        // Netbox knows no way to take an address that nobody else can take meanwhile: one at a time.
-        let at_once = if matches!(kind, Kind::Netbox(_)) { 1 } else { AT_ONCE };
+
+        // Netbox cannot allocate atomically, so it gets one request at a time.
+        let max_concurrent = if matches!(client, ProviderClient::Netbox(_)) {
+            1
+        } else {
+            MAX_CONCURRENT_REQUESTS
+        };
         Some(Self {
-            kind,
-            slots: Semaphore::new(at_once),
+            client,
+            permits: Semaphore::new(max_concurrent),
             name,
         })
     }
 
-    /// How messages name it.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Asks for addresses. What a wrong answer brought is given back before this returns, except what is among
-    /// `kept`, the addresses the Service has from this provider already.
+    /// Requests addresses. Those of an invalid response are released before this returns, except `in_use`, which the
+    /// Service has from this provider already.
     ///
     /// # Errors
-    /// What is wrong with the provider or its answer.
-    pub async fn allocate(&self, query: &Query, kept: &[IpAddr]) -> Result<Answer, Problem> {
-        let _slot = self.slots.acquire().await;
-        let whole = self.ask(query, kept).await;
-        let families = match (&query.want, &whole) {
-            (Want::Families(families), Err(problem))
-                if query.may_degrade && families.len() > 1 && !problem.is_silence() =>
+    /// When the request fails or the response is invalid.
+    pub async fn allocate(&self, query: &IpamQuery, in_use: &[IpAddr]) -> Result<IpamResponse, IpamError> {
+        let _permit = self.permits.acquire().await;
+        let full_result = self.allocate_and_validate(query, in_use).await;
+        let families = match (&query.requested, &full_result) {
+            (RequestedAddresses::Families(families), Err(problem))
+                if query.may_degrade && families.len() > 1 && !problem.is_unanswered() =>
             {
                 families
             }
-            _ => return whole,
+            _ => return full_result,
         };
-        // Both families are not to be had: one may be.
-        let mut part = Answer {
+
+        // The provider cannot give both families: try each alone.
+        let mut partial = IpamResponse {
             addresses: Vec::new(),
             missing: None,
         };
         for family in families {
-            let query = Query {
-                want: Want::Families(vec![*family]),
+            let query = IpamQuery {
+                requested: RequestedAddresses::Families(vec![*family]),
                 ..query.clone()
             };
-            match self.ask(&query, kept).await {
-                Ok(answer) => part.addresses.extend(answer.addresses),
-                Err(problem) => part.missing = Some(problem),
+            match self.allocate_and_validate(&query, in_use).await {
+                Ok(answer) => partial.addresses.extend(answer.addresses),
+                Err(problem) => partial.missing = Some(problem),
             }
         }
-        if part.addresses.is_empty() { whole } else { Ok(part) }
+
+        if partial.addresses.is_empty() {
+            full_result
+        } else {
+            Ok(partial)
+        }
     }
 
-    async fn ask(&self, query: &Query, kept: &[IpAddr]) -> Result<Answer, Problem> {
-        let texts = match &self.kind {
-            Kind::Grpc(client) => client.allocate(query).await?,
-            Kind::Netbox(client) => in_time(client.allocate(query)).await?,
+    async fn allocate_and_validate(&self, query: &IpamQuery, in_use: &[IpAddr]) -> Result<IpamResponse, IpamError> {
+        let addresses = match &self.client {
+            ProviderClient::Grpc(client) => client.allocate(query).await?,
+            ProviderClient::Netbox(client) => with_timeout(client.allocate(query)).await?,
         };
-        let checked = query.check(&texts);
-        if let Err(problem) = &checked {
+
+        let result = query.validate_response(&addresses);
+        if let Err(problem) = &result {
             tracing::warn!(pool = query.pool, service = %query.service, provider = self.name, %problem, "the provider's answer is invalid");
-            for back in back(&texts, kept) {
-                if let Err(problem) = self.send_back(&query.pool, &query.service, &back).await {
+            for scope in addresses_to_release(&addresses, in_use) {
+                if let Err(problem) = self.send_release(&query.pool, &query.service, &scope).await {
                     tracing::warn!(pool = query.pool, service = %query.service, %problem, "cannot return an address to its provider");
                 }
             }
         }
-        checked
+        result
     }
 
-    /// Gives addresses back.
     ///
     /// # Errors
-    /// What is wrong with the provider.
-    pub async fn release(&self, pool: &str, service: &ServiceKey, what: &Return) -> Result<(), Problem> {
-        let _slot = self.slots.acquire().await;
-        self.send_back(pool, service, what).await
+    /// When the request fails.
+    pub async fn release(&self, pool: &str, service: &ServiceKey, scope: &ReleaseTarget) -> Result<(), IpamError> {
+        let _permit = self.permits.acquire().await;
+        self.send_release(pool, service, scope).await
     }
 
-    async fn send_back(&self, pool: &str, service: &ServiceKey, what: &Return) -> Result<(), Problem> {
-        match &self.kind {
-            Kind::Grpc(client) => client.release(pool, service, what).await,
-            Kind::Netbox(client) => in_time(client.release(service, what)).await,
+    async fn send_release(&self, pool: &str, service: &ServiceKey, scope: &ReleaseTarget) -> Result<(), IpamError> {
+        match &self.client {
+            ProviderClient::Grpc(client) => client.release(pool, service, scope).await,
+            ProviderClient::Netbox(client) => with_timeout(client.release(service, scope)).await,
         }
     }
 
-    /// Asks how full it is; `None` where it cannot tell.
+    /// The usage of a pool, or `None` if the provider does not report it.
     ///
     /// # Errors
-    /// What is wrong with the provider.
-    pub async fn stats(&self, pool: &str) -> Result<Option<Stats>, Problem> {
-        match &self.kind {
-            Kind::Grpc(client) => client.stats(pool).await.map(Some),
-            Kind::Netbox(_) => Ok(None),
+    /// When the request fails.
+    pub async fn fetch_stats(&self, pool: &str) -> Result<Option<IpamStats>, IpamError> {
+        match &self.client {
+            ProviderClient::Grpc(client) => client.fetch_stats(pool).await.map(Some),
+            ProviderClient::Netbox(_) => Ok(None),
         }
     }
 }
 
-/// Addresses of a wrong answer to give back: all that the Service has there, unless some are in use.
-pub(super) fn back(texts: &[String], kept: &[IpAddr]) -> Vec<Return> {
-    if kept.is_empty() {
-        return vec![Return::All];
+/// What to release after an invalid response: everything that the Service has there, unless some addresses are in use.
+pub(super) fn addresses_to_release(addresses: &[String], in_use: &[IpAddr]) -> Vec<ReleaseTarget> {
+    if in_use.is_empty() {
+        return vec![ReleaseTarget::All];
     }
-    let texts: BTreeSet<&String> = texts.iter().take(4 * ::ipam::MOST_ADDRESSES).collect();
-    let is_kept = |text: &str| text.parse::<IpAddr>().is_ok_and(|ip| kept.contains(&ip));
-    let unwanted = texts.into_iter().filter(|text| !is_kept(text));
-    unwanted.map(|text| Return::One(text.clone())).collect()
+
+    let addresses: BTreeSet<&String> = addresses.iter().take(4 * ::ipam::MOST_ADDRESSES).collect();
+    let is_in_use = |text: &str| text.parse::<IpAddr>().is_ok_and(|ip| in_use.contains(&ip));
+    let unwanted = addresses.into_iter().filter(|text| !is_in_use(text));
+    unwanted.map(|text| ReleaseTarget::One(text.clone())).collect()
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
-    tokio::time::timeout(PATIENCE, work).await.unwrap_or(Err(Problem::Slow))
+async fn with_timeout<T>(work: impl Future<Output = Result<T, IpamError>>) -> Result<T, IpamError> {
+    tokio::time::timeout(REQUEST_TIMEOUT, work)
+        .await
+        .unwrap_or(Err(IpamError::Timeout))
 }
 
 #[cfg(test)]
@@ -159,9 +177,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_answer_goes_back_without_what_is_in_use() {
-        let texts = ["10.0.0.1".to_owned(), "nonsense".to_owned()];
-        assert_eq!(back(&texts, &[]), [Return::All]);
-        assert_eq!(back(&texts, &[[10, 0, 0, 1].into()]), [Return::One("nonsense".into())]);
+    fn invalid_response_releases_only_unused() {
+        let addresses = ["10.0.0.1".to_owned(), "nonsense".to_owned()];
+        assert_eq!(addresses_to_release(&addresses, &[]), [ReleaseTarget::All]);
+        assert_eq!(
+            addresses_to_release(&addresses, &[[10, 0, 0, 1].into()]),
+            [ReleaseTarget::One("nonsense".into())]
+        );
     }
 }

@@ -1,52 +1,59 @@
-//! The objects that keep who had which address when.
+//! Reads and writes the ConfigMaps of the address history.
 
 use std::collections::BTreeMap;
 
 use crds::Parsed;
 use crds::event::ALLOCATOR;
-use daemon::WriteError;
-use decisions::allocation::history::{ENTRIES, NUMBER, Saved, Write, name, names};
+use daemon::ApiError;
+use decisions::allocation::history::{
+    ENTRIES_KEY, SEQUENCE_KEY, SegmentWrite, StoredSegment, config_map_name, config_map_names,
+};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{GetParams, Patch, PatchParams, PostParams};
 use kube::core::Request;
 use kube::{Client, Resource};
 use serde_json::json;
 
-/// Reads the objects.
-pub(super) async fn read(client: &Client, namespace: &str) -> Result<Vec<Saved>, WriteError> {
+pub(super) async fn read_history(client: &Client, namespace: &str) -> Result<Vec<StoredSegment>, ApiError> {
     let requests = Request::new(ConfigMap::url_path(&(), Some(namespace)));
-    let mut all = Vec::new();
-    for name in names() {
-        let saved = match daemon::send::<Parsed<ConfigMap>>(client, requests.get(&name, &GetParams::default())).await {
-            Ok(parsed) => saved(parsed.object),
-            Err(error) if error.code() == Some(404) => Saved::default(),
-            Err(error) => return Err(error),
-        };
-        all.push(saved);
+    let mut pages = Vec::new();
+    for name in config_map_names() {
+        let page =
+            match daemon::send_request::<Parsed<ConfigMap>>(client, requests.get(&name, &GetParams::default())).await {
+                Ok(parsed) => parse_config_map(parsed.object),
+                Err(error) if error.code() == Some(404) => StoredSegment::default(),
+                Err(error) => return Err(error),
+            };
+        pages.push(page);
     }
-    Ok(all)
+    Ok(pages)
 }
 
-fn saved(object: ConfigMap) -> Saved {
+fn parse_config_map(object: ConfigMap) -> StoredSegment {
     let mut data = object.data.unwrap_or_default();
-    Saved {
-        number: data
-            .get(NUMBER)
+    StoredSegment {
+        sequence: data
+            .get(SEQUENCE_KEY)
             .and_then(|number| number.parse().ok())
             .unwrap_or_default(),
-        entries: data.remove(ENTRIES).unwrap_or_default(),
+        entries: data.remove(ENTRIES_KEY).unwrap_or_default(),
         version: object.metadata.resource_version,
     }
 }
 
-/// Writes one of them. Returns its version.
-pub(super) async fn write(client: &Client, namespace: &str, write: Write) -> Result<Option<String>, WriteError> {
+/// Creates or patches one ConfigMap. Returns its resourceVersion.
+pub(super) async fn write_history_page(
+    client: &Client,
+    namespace: &str,
+    write_history_page: SegmentWrite,
+) -> Result<Option<String>, ApiError> {
     let requests = Request::new(ConfigMap::url_path(&(), Some(namespace)));
-    let (ring, place) = write.place;
-    let name = name(ring, place);
-    let saved = write.saved;
-    let data = BTreeMap::from([(NUMBER, saved.number.to_string()), (ENTRIES, saved.entries)]);
-    let request = if let Some(version) = saved.version {
+    let (ring, slot) = write_history_page.slot;
+    let name = config_map_name(ring, slot);
+    let page = write_history_page.contents;
+    let data = BTreeMap::from([(SEQUENCE_KEY, page.sequence.to_string()), (ENTRIES_KEY, page.entries)]);
+
+    let request = if let Some(version) = page.version {
         let params = PatchParams {
             field_manager: Some(ALLOCATOR.into()),
             ..PatchParams::default()
@@ -65,6 +72,7 @@ pub(super) async fn write(client: &Client, namespace: &str, write: Write) -> Res
         });
         requests.create(&params, object.to_string().into_bytes())
     };
-    let written: Parsed<ConfigMap> = daemon::send(client, request).await?;
+
+    let written: Parsed<ConfigMap> = daemon::send_request(client, request).await?;
     Ok(written.object.metadata.resource_version)
 }

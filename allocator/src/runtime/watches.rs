@@ -1,55 +1,59 @@
-//! The watches that tell the controller what there is.
+//! The watches that feed the controller.
 //!
-//! The cluster IPs of Services that are not watched are in the networks that `ServiceCIDR`s say (`networking.k8s.io`, `v1` from
-//! Kubernetes 1.33 on, `v1beta1` before where it is switched on).
+//! `ServiceCIDR`s cover the cluster IPs of Services that are not watched. They are in `networking.k8s.io/v1` from
+//! Kubernetes 1.33 on, and before that in `v1beta1` if it is enabled.
 
 use std::time::Duration;
 
 use crds::Parsed;
-use daemon::{Reporter, Selection, watch_and_report};
-use decisions::allocation::in_use::{of_network, of_node, of_slice};
-use decisions::allocation::nodes::Report;
+use daemon::{EventRecorder, WatchSelector, spawn_watch_with_events};
+use decisions::allocation::cluster_addresses::{from_endpoint_slice, from_node, from_service_cidr};
+use decisions::allocation::node_reports::NodeReport;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Client, ResourceExt};
 use tokio::sync::mpsc;
 
-use crate::controller::{Input, Settings, named};
+use crate::controller::{AllocatorConfig, Input, to_named_event};
 
-/// How long after a failed question about kinds it is asked again.
-const RETRY: Duration = Duration::from_secs(2);
+const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Starts all of them. Objects with unreadable fields get events from `reporter`.
-pub(super) fn start(client: &Client, settings: &Settings, reporter: &Reporter, sender: &mpsc::UnboundedSender<Input>) {
-    let all = Selection::default();
-    watch_and_report(Api::all(client.clone()), all, reporter, sender, Input::Service);
-    watch_and_report(Api::all(client.clone()), all, reporter, sender, Input::Group);
-    watch_and_report(Api::all(client.clone()), all, reporter, sender, |event| {
-        Input::Node(named(event, |node| (of_node(node), node.labels().clone())))
+/// Objects with unreadable fields get events from `recorder`.
+pub(super) fn spawn_watches(
+    client: &Client,
+    config: &AllocatorConfig,
+    recorder: &EventRecorder,
+    tx: &mpsc::UnboundedSender<Input>,
+) {
+    let all = WatchSelector::default();
+    spawn_watch_with_events(Api::all(client.clone()), all, recorder, tx, Input::Service);
+    spawn_watch_with_events(Api::all(client.clone()), all, recorder, tx, Input::ServiceGroup);
+    spawn_watch_with_events(Api::all(client.clone()), all, recorder, tx, |event| {
+        Input::Node(to_named_event(event, |node| (from_node(node), node.labels().clone())))
     });
 
-    // The API server writes and keeps this one itself; others of the namespace are their authors'.
-    let kubernetes = Selection {
+    // Only this slice is written by the API server. Users can write the others of the namespace.
+    let api_server_slice = WatchSelector {
         fields: Some("metadata.name=kubernetes"),
         ..all
     };
     let slices = Api::namespaced(client.clone(), "default");
-    watch_and_report(slices, kubernetes, reporter, sender, |event| {
-        Input::ApiServer(named(event, of_slice))
+    spawn_watch_with_events(slices, api_server_slice, recorder, tx, |event| {
+        Input::ApiServerEndpoints(to_named_event(event, from_endpoint_slice))
     });
-    tokio::spawn(watch_networks(client.clone(), sender.clone()));
+    tokio::spawn(watch_service_cidrs(client.clone(), tx.clone()));
 
-    if settings.has_agents {
-        let lbnodes = Api::namespaced(client.clone(), &settings.namespace);
-        watch_and_report(lbnodes, all, reporter, sender, |event| {
-            Input::LBNode(named(event, Report::of))
+    if config.has_agents {
+        let lbnodes = Api::namespaced(client.clone(), &config.namespace);
+        spawn_watch_with_events(lbnodes, all, recorder, tx, |event| {
+            Input::LBNode(to_named_event(event, NodeReport::from_lbnode))
         });
-        // Also those of other namespaces: whoever writes one there is told.
-        watch_and_report(Api::all(client.clone()), all, reporter, sender, Input::Agent);
+        // In all namespaces, so that a misplaced LBNodeAgent gets an event.
+        spawn_watch_with_events(Api::all(client.clone()), all, recorder, tx, Input::LBNodeAgent);
     }
 }
 
-/// Watches the networks of cluster IPs in the newest version that the API server has.
-async fn watch_networks(client: Client, sender: mpsc::UnboundedSender<Input>) {
+/// Watches `ServiceCIDR`s in the newest version that the API server has.
+async fn watch_service_cidrs(client: Client, tx: mpsc::UnboundedSender<Input>) {
     for version in ["v1", "v1beta1"] {
         let kinds = loop {
             match client
@@ -60,21 +64,23 @@ async fn watch_networks(client: Client, sender: mpsc::UnboundedSender<Input>) {
                 Err(kube::Error::Api(status)) if status.is_not_found() => break Vec::new(),
                 Err(error) => tracing::warn!(%error, "cannot discover the API group networking.k8s.io, will try again"),
             }
-            if sender.is_closed() {
+            if tx.is_closed() {
                 return;
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(DISCOVERY_RETRY_DELAY).await;
         };
+
         if kinds.iter().any(|kind| kind.name == "servicecidrs") {
             let kind = GroupVersionKind::gvk("networking.k8s.io", version, "ServiceCIDR");
             let resource = ApiResource::from_gvk_with_plural(&kind, "servicecidrs");
             let api: Api<Parsed<DynamicObject>> = Api::all_with(client, &resource);
-            daemon::watch(api, Selection::default(), &sender, |event| {
-                Input::ServiceNetwork(named(event, of_network))
+            daemon::spawn_watch(api, WatchSelector::default(), &tx, |event| {
+                Input::ServiceCidr(to_named_event(event, from_service_cidr))
             });
             return;
         }
     }
+
     tracing::info!("this API server has no ServiceCIDRs: only the cluster IPs of existing Services are known");
-    let _ = sender.send(Input::NoServiceNetworks);
+    let _ = tx.send(Input::ServiceCidrsUnsupported);
 }

@@ -1,249 +1,258 @@
-//! Random histories of Services whose addresses come from an address book of others': whatever fails, is lost or is killed, the two sides
-//! agree in the end about who has what.
+//! Random histories of Services with addresses from an external provider. After any failure or crash, both sides agree
+//! on the allocations in the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use allocator::controller::{Effect, Input};
-use allocator::ipam::{Answer, Problem, Query, Return};
+use allocator::ipam::{IpamError, IpamQuery, IpamResponse, ReleaseTarget};
 use crds::ServiceKey;
 use crds::service::{RESERVED, ingress, is_load_balancer};
 use proptest::prelude::*;
 use serde_json::json;
 
-use crate::server::{Server, Trouble};
+use crate::server::{FakeCluster, WriteFault};
 
-/// Time in which whatever failed is tried again.
-const PAUSE: Duration = Duration::from_mins(8);
+/// Long enough for every retry.
+const SETTLE_TIME: Duration = Duration::from_mins(8);
 
 #[derive(Clone, Debug)]
-enum Step {
+enum Action {
     /// A Service is created, or is a load balancer again.
-    Write {
-        who: u8,
+    PutService {
+        index: u8,
     },
     /// A Service is deleted, and gone once its finalizers are.
-    Delete {
-        who: u8,
+    DeleteService {
+        index: u8,
     },
     /// A Service becomes a `ClusterIP` Service.
     ChangeType {
-        who: u8,
+        index: u8,
     },
-    /// Somebody takes its address out of its status.
+    /// Another client removes the address from the status.
     ClearStatus {
-        who: u8,
+        index: u8,
     },
-    /// The process is killed when it has done so many things more, and started again.
-    Kill {
-        after: usize,
+    /// The process is killed after this many effects, and restarted.
+    Crash {
+        after_effects: usize,
     },
-    Provider(Mood),
-    Server(Trouble),
-    Outrun,
+    SetProviderHealth(ProviderHealth),
+    SetWriteFault(WriteFault),
+    RaceNextWrite,
 }
 
-/// How the provider is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Mood {
+enum ProviderHealth {
     #[default]
-    Well,
-    Away,
-    /// Requests work, but the answers are lost.
-    Unanswered,
-    Refuses,
+    Healthy,
+    Unreachable,
+    ResponseLost,
+    Rejecting,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let step = prop_oneof![
-        8 => (0..5u8).prop_map(|who| Step::Write { who }),
-        4 => (0..5u8).prop_map(|who| Step::Delete { who }),
-        2 => (0..5u8).prop_map(|who| Step::ChangeType { who }),
-        1 => (0..5u8).prop_map(|who| Step::ClearStatus { who }),
-        3 => (0..6usize).prop_map(|after| Step::Kill { after }),
+fn actions() -> impl Strategy<Value = Vec<Action>> {
+    let action = prop_oneof![
+        8 => (0..5u8).prop_map(|index| Action::PutService { index }),
+        4 => (0..5u8).prop_map(|index| Action::DeleteService { index }),
+        2 => (0..5u8).prop_map(|index| Action::ChangeType { index }),
+        1 => (0..5u8).prop_map(|index| Action::ClearStatus { index }),
+        3 => (0..6usize).prop_map(|after_effects| Action::Crash { after_effects }),
         3 => prop_oneof![
-            2 => Just(Mood::Well),
-            1 => Just(Mood::Away),
-            1 => Just(Mood::Unanswered),
-            1 => Just(Mood::Refuses),
-        ].prop_map(Step::Provider),
+            2 => Just(ProviderHealth::Healthy),
+            1 => Just(ProviderHealth::Unreachable),
+            1 => Just(ProviderHealth::ResponseLost),
+            1 => Just(ProviderHealth::Rejecting),
+        ].prop_map(Action::SetProviderHealth),
         2 => prop_oneof![
-            2 => Just(Trouble::None),
-            1 => Just(Trouble::Lost),
-            1 => Just(Trouble::Unanswered),
-        ].prop_map(Step::Server),
-        1 => Just(Step::Outrun),
+            2 => Just(WriteFault::None),
+            1 => Just(WriteFault::RequestLost),
+            1 => Just(WriteFault::ResponseLost),
+        ].prop_map(Action::SetWriteFault),
+        1 => Just(Action::RaceNextWrite),
     ];
-    prop::collection::vec(step, 1..40)
+    prop::collection::vec(action, 1..40)
 }
 
-/// An address book with three addresses.
+/// A provider with three addresses.
 #[derive(Default)]
-struct Book {
-    held: BTreeMap<ServiceKey, IpAddr>,
-    mood: Mood,
+struct FakeProvider {
+    allocated: BTreeMap<ServiceKey, IpAddr>,
+    health: ProviderHealth,
 }
 
-impl Book {
-    const SIZE: u8 = 3;
+impl FakeProvider {
+    const CAPACITY: u8 = 3;
 
-    fn answer<T>(&self, done: T) -> Result<T, Problem> {
-        match self.mood {
-            Mood::Well => Ok(done),
-            Mood::Away | Mood::Unanswered => Err(Problem::Slow),
-            Mood::Refuses => Err(Problem::Refused("not today".into())),
+    fn respond<T>(&self, value: T) -> Result<T, IpamError> {
+        match self.health {
+            ProviderHealth::Healthy => Ok(value),
+            ProviderHealth::Unreachable | ProviderHealth::ResponseLost => Err(IpamError::Timeout),
+            ProviderHealth::Rejecting => Err(IpamError::Refused("not today".into())),
         }
     }
 
-    fn allocate(&mut self, query: &Query) -> Result<Answer, Problem> {
-        if matches!(self.mood, Mood::Well | Mood::Unanswered) && !self.held.contains_key(&query.service) {
-            let mut all = (1..=Self::SIZE).map(|last| IpAddr::from([192, 0, 2, last]));
-            let free = all.find(|ip| self.held.values().all(|held| held != ip));
-            let free = free.ok_or_else(|| Problem::Exhausted("all are taken".into()))?;
-            self.held.insert(query.service.clone(), free);
+    fn allocate(&mut self, query: &IpamQuery) -> Result<IpamResponse, IpamError> {
+        if matches!(self.health, ProviderHealth::Healthy | ProviderHealth::ResponseLost)
+            && !self.allocated.contains_key(&query.service)
+        {
+            let mut pool = (1..=Self::CAPACITY).map(|last| IpAddr::from([192, 0, 2, last]));
+            let free = pool.find(|ip| self.allocated.values().all(|allocated| allocated != ip));
+            let free = free.ok_or_else(|| IpamError::Exhausted("all are taken".into()))?;
+            self.allocated.insert(query.service.clone(), free);
         }
-        let held = self.held.get(&query.service).copied();
-        self.answer(Answer {
-            addresses: held.into_iter().collect(),
+
+        let allocated = self.allocated.get(&query.service).copied();
+        self.respond(IpamResponse {
+            addresses: allocated.into_iter().collect(),
             missing: None,
         })
     }
 
-    fn release(&mut self, service: &ServiceKey, what: &Return) -> Result<(), Problem> {
-        let is_meant = |held: &IpAddr| match what {
-            Return::All => true,
-            Return::One(text) => held.to_string() == *text,
+    fn release(&mut self, service: &ServiceKey, scope: &ReleaseTarget) -> Result<(), IpamError> {
+        let is_selected = |allocated: &IpAddr| match scope {
+            ReleaseTarget::All => true,
+            ReleaseTarget::One(text) => allocated.to_string() == *text,
         };
-        if matches!(self.mood, Mood::Well | Mood::Unanswered) && self.held.get(service).is_some_and(is_meant) {
-            self.held.remove(service);
+        if matches!(self.health, ProviderHealth::Healthy | ProviderHealth::ResponseLost)
+            && self.allocated.get(service).is_some_and(is_selected)
+        {
+            self.allocated.remove(service);
         }
-        self.answer(())
+        self.respond(())
     }
 }
 
 #[derive(Default)]
-struct World {
-    server: Server,
-    book: Book,
-    /// After how many effects the process is killed.
-    killed_after: Option<usize>,
+struct ProviderSimulation {
+    cluster: FakeCluster,
+    provider: FakeProvider,
+    /// Number of effects until the process is killed.
+    crash_after: Option<usize>,
 }
 
-impl World {
-    fn run(&mut self) {
-        let until = self.server.time() + PAUSE;
-        while let Some(effects) = self.server.turn(until) {
+impl ProviderSimulation {
+    fn run_until_settled(&mut self) {
+        let until = self.cluster.time() + SETTLE_TIME;
+        while let Some(effects) = self.cluster.step(until) {
             for effect in effects {
                 match effect {
-                    Effect::Ask { query, .. } => {
-                        let answer = self.book.allocate(&query);
-                        self.server.hand_in(Input::Answered(query.service, query.pool, answer));
+                    Effect::Allocate { query, .. } => {
+                        let result = self.provider.allocate(&query);
+                        self.cluster
+                            .push_input(Input::Allocated(query.service, query.pool, result));
                     }
-                    Effect::GiveBack { service, group, what } => {
-                        let result = self.book.release(&service, &what);
-                        self.server.hand_in(Input::GivenBack(service, group, what, result));
+                    Effect::Release { service, group, scope } => {
+                        let result = self.provider.release(&service, &scope);
+                        self.cluster.push_input(Input::Released(service, group, scope, result));
                     }
-                    other => self.server.act(other),
+                    other => self.cluster.execute(other),
                 }
                 // The allocator is killed before it receives the result.
-                if let Some(left) = &mut self.killed_after {
-                    if *left == 0 {
-                        self.killed_after = None;
-                        self.server.restart();
+                if let Some(remaining) = &mut self.crash_after {
+                    if *remaining == 0 {
+                        self.crash_after = None;
+                        self.cluster.restart();
                         break;
                     }
-                    *left -= 1;
+                    *remaining -= 1;
                 }
             }
         }
-        self.server.pass(until.saturating_sub(self.server.time()));
+        self.cluster.advance_time(until.saturating_sub(self.cluster.time()));
     }
 
-    fn step(&mut self, step: &Step) -> Result<(), TestCaseError> {
-        let of = |who: u8| ServiceKey::new("default", format!("s{who}"));
+    fn step(&mut self, step: &Action) -> Result<(), TestCaseError> {
+        let service_key = |index: u8| ServiceKey::new("default", format!("s{index}"));
         match step {
-            Step::Write { who } => {
-                let known = self.server.services.get(&of(*who));
-                if known.is_some_and(|known| known.metadata.deletion_timestamp.is_some()) {
+            Action::PutService { index } => {
+                let existing = self.cluster.services.get(&service_key(*index));
+                if existing.is_some_and(|existing| existing.metadata.deletion_timestamp.is_some()) {
                     return Ok(());
                 }
-                let mut object = known.map_or_else(|| json!({}), |known| serde_json::to_value(known).unwrap());
+                let mut object = existing.map_or_else(|| json!({}), |existing| serde_json::to_value(existing).unwrap());
                 object["spec"] = json!({
                     "type": "LoadBalancer", "clusterIP": "10.96.0.1", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack",
                     "ports": [{"port": 80, "protocol": "TCP"}],
                 });
-                self.server.put(&of(*who), object);
+                self.cluster.put_service(&service_key(*index), object);
             }
-            Step::Delete { who } => self.server.delete(&of(*who)),
-            Step::ChangeType { who } => self.server.edit(&of(*who), |service| {
+            Action::DeleteService { index } => self.cluster.delete_service(&service_key(*index)),
+            Action::ChangeType { index } => self.cluster.edit_service(&service_key(*index), |service| {
                 service.spec.as_mut().unwrap().type_ = Some("ClusterIP".into());
             }),
-            Step::ClearStatus { who } => self.server.edit(&of(*who), |service| {
+            Action::ClearStatus { index } => self.cluster.edit_service(&service_key(*index), |service| {
                 if let Some(status) = &mut service.status {
                     status.load_balancer = None;
                 }
             }),
-            Step::Kill { after } => self.killed_after = Some(*after),
-            Step::Provider(mood) => self.book.mood = *mood,
-            Step::Server(trouble) => self.server.trouble = *trouble,
-            Step::Outrun => self.server.outruns = true,
+            Action::Crash { after_effects } => self.crash_after = Some(*after_effects),
+            Action::SetProviderHealth(health) => self.provider.health = *health,
+            Action::SetWriteFault(fault) => self.cluster.write_fault = *fault,
+            Action::RaceNextWrite => self.cluster.has_racing_writer = true,
         }
-        self.run();
-        if self.book.mood == Mood::Well && self.server.trouble == Trouble::None {
-            self.check()?;
+
+        self.run_until_settled();
+        if self.provider.health == ProviderHealth::Healthy && self.cluster.write_fault == WriteFault::None {
+            self.check_invariants()?;
         }
         Ok(())
     }
 
     /// Checks everything that must be true at rest without faults.
-    fn check(&self) -> Result<(), TestCaseError> {
-        for (key, service) in &self.server.services {
-            let held: Vec<IpAddr> = self.book.held.get(key).copied().into_iter().collect();
+    fn check_invariants(&self) -> Result<(), TestCaseError> {
+        for (key, service) in &self.cluster.services {
+            let allocated: Vec<IpAddr> = self.provider.allocated.get(key).copied().into_iter().collect();
             let mut finalizers = service.metadata.finalizers.iter().flatten();
-            let is_reserved = finalizers.any(|known| *known == format!("{RESERVED}default"));
+            let is_reserved = finalizers.any(|existing| *existing == format!("{RESERVED}default"));
             prop_assert!(service.metadata.deletion_timestamp.is_none(), "{} cannot go", key);
+
             if is_load_balancer(service) {
-                prop_assert_eq!(ingress(service), &held[..], "{}", key);
-                let is_full = self.book.held.len() == usize::from(Book::SIZE);
-                prop_assert!(is_full || !held.is_empty(), "{key} waits in vain");
+                prop_assert_eq!(ingress(service), &allocated[..], "{}", key);
+                let is_full = self.provider.allocated.len() == usize::from(FakeProvider::CAPACITY);
+                prop_assert!(is_full || !allocated.is_empty(), "{key} waits in vain");
                 prop_assert!(
-                    is_reserved || held.is_empty(),
-                    "nothing keeps {key} until {held:?} is given back"
+                    is_reserved || allocated.is_empty(),
+                    "nothing keeps {key} until {allocated:?} is given back"
                 );
             } else {
                 prop_assert_eq!(
-                    (ingress(service), &held[..], is_reserved),
+                    (ingress(service), &allocated[..], is_reserved),
                     (Vec::new(), &[][..], false),
                     "{}",
                     key
                 );
             }
         }
-        let known: BTreeSet<&ServiceKey> = self.server.services.keys().collect();
-        let forgotten = self.book.held.keys().find(|key| !known.contains(key));
-        prop_assert_eq!(forgotten, None, "nobody gives back what it has");
+
+        let existing: BTreeSet<&ServiceKey> = self.cluster.services.keys().collect();
+        let leaked = self.provider.allocated.keys().find(|key| !existing.contains(key));
+        prop_assert_eq!(leaked, None, "nobody gives back what it has");
         Ok(())
     }
 }
 
 #[test]
-fn an_address_whose_return_nobody_confirmed_is_asked_for_again() {
-    let mut world = World::default();
-    world.server.put_group(
+fn unconfirmed_release_is_reallocated() {
+    let mut simulation = ProviderSimulation::default();
+    simulation.cluster.put_group(
         "default",
         &json!({"external": {"provider": "book", "announce": "remote"}}),
     );
-    for step in [
-        Step::Write { who: 1 },
-        Step::Provider(Mood::Unanswered),
-        Step::ChangeType { who: 1 },
-        Step::Write { who: 1 },
-        Step::Provider(Mood::Well),
+
+    for action in [
+        Action::PutService { index: 1 },
+        Action::SetProviderHealth(ProviderHealth::ResponseLost),
+        Action::ChangeType { index: 1 },
+        Action::PutService { index: 1 },
+        Action::SetProviderHealth(ProviderHealth::Healthy),
     ] {
-        world.step(&step).unwrap();
+        simulation.step(&action).unwrap();
     }
-    assert_eq!(world.book.held.len(), 1);
+
+    assert_eq!(simulation.provider.allocated.len(), 1);
 }
 
 proptest! {
@@ -252,18 +261,22 @@ proptest! {
     ))]
 
     #[test]
-    fn whatever_fails_both_sides_agree_in_the_end(steps in steps()) {
-        let mut world = World::default();
-        world.server.put_group("default", &json!({"external": {"provider": "book", "announce": "remote"}}));
-        for step in &steps {
-            world.step(step)?;
+    fn allocator_and_provider_converge(steps in actions()) {
+        let mut simulation = ProviderSimulation::default();
+        simulation.cluster.put_group("default", &json!({"external": {"provider": "book", "announce": "remote"}}));
+
+        for action in &steps {
+            simulation.step(action)?;
         }
-        world.step(&Step::Server(Trouble::None))?;
-        world.step(&Step::Provider(Mood::Well))?;
-        for who in 0..5 {
-            world.step(&Step::Delete { who })?;
+
+        simulation.step(&Action::SetWriteFault(WriteFault::None))?;
+        simulation.step(&Action::SetProviderHealth(ProviderHealth::Healthy))?;
+
+        for index in 0..5 {
+            simulation.step(&Action::DeleteService { index })?;
         }
-        prop_assert!(world.server.services.is_empty() && world.book.held.is_empty());
-        prop_assert!(world.server.controller.is_idle(), "something is remembered of Services that are gone");
+
+        prop_assert!(simulation.cluster.services.is_empty() && simulation.provider.allocated.is_empty());
+        prop_assert!(simulation.cluster.controller.is_idle(), "something is remembered of Services that are gone");
     }
 }

@@ -1,110 +1,105 @@
-//! An API server of Services and ServiceGroups in virtual time, with the allocator's controller at it.
+//! A fake API server for Services and ServiceGroups, with the allocator's controller, in virtual time.
 //!
-//! The server has versions, refuses writes that are based on an older one, and may lose writes or their answers. [`Server::act`] carries
-//! the controller's effects out. Their results are inputs of the next turn, as in the allocator's runtime.
+//! The server rejects writes with a stale resourceVersion, and may lose requests or responses. [`FakeCluster::execute`]
+//! carries out the controller's effects. Their results are inputs of the next step, as in the allocator's runtime.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allocator::controller::{Controller, Effect, Input, Now, Settings, Written};
-use allocator::ipam::Access;
-use allocator::metrics::Metrics;
-use crds::{Classes, ServiceGroup, ServiceKey, Slim};
-use daemon::WriteError;
+use allocator::controller::{AllocatorConfig, Controller, Effect, Input, Now, WriteOutcome};
+use allocator::ipam::NetboxCredentials;
+use allocator::metrics::AllocatorMetrics;
+use crds::{Classes, ServiceGroup, ServiceKey, SlimService};
+use daemon::ApiError;
 use decisions::allocation::groups::GroupKey;
-use decisions::allocation::history::{self, Saved};
+use decisions::allocation::history::{self, StoredSegment};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 
-/// Fault of writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum WriteFault {
     #[default]
     None,
-    /// Writes are lost.
-    Lost,
-    /// Answers to writes are lost.
-    Unanswered,
+    RequestLost,
+    ResponseLost,
 }
 
-pub(crate) struct Server {
+pub(crate) struct FakeCluster {
     pub(crate) services: BTreeMap<ServiceKey, Service>,
     pub(crate) groups: BTreeMap<GroupKey, Arc<ServiceGroup>>,
     /// Objects of the address history, by name.
-    saved: BTreeMap<String, Saved>,
+    history: BTreeMap<String, StoredSegment>,
     version: u64,
     time: Duration,
-    pub(crate) trouble: Trouble,
-    /// Somebody else writes each Service in the moment before the controller's next write of one arrives.
-    pub(crate) outruns: bool,
-    /// Services that nobody may write, with the status that says so.
-    pub(crate) refused: BTreeMap<ServiceKey, u16>,
-    /// The watches are interrupted: what happens is not told.
-    pub(crate) is_blind: bool,
-    /// The controller is told one thing in a turn.
-    pub(crate) is_told_singly: bool,
+    pub(crate) write_fault: WriteFault,
+    /// Another client changes every Service just before the controller's next write arrives.
+    pub(crate) has_racing_writer: bool,
+    /// Services whose writes are rejected, with the HTTP status.
+    pub(crate) rejected: BTreeMap<ServiceKey, u16>,
+    /// Watch events are dropped.
+    pub(crate) is_watch_down: bool,
+    pub(crate) is_one_input_per_step: bool,
     pub(crate) controller: Controller,
-    started: Duration,
+    started_at: Duration,
     inputs: Vec<Input>,
-    /// How many turns there were at this time.
-    turns: usize,
+    /// Number of steps since the time last advanced.
+    steps: usize,
 }
 
-/// As the API server's JSON is read.
-pub(crate) fn slim(service: &Service) -> Slim {
+/// Converts through JSON, as a watch does.
+pub(crate) fn to_slim(service: &Service) -> SlimService {
     serde_json::from_value(serde_json::to_value(service).unwrap()).unwrap()
 }
 
-fn controller() -> Controller {
-    let settings = Settings {
+fn new_controller() -> Controller {
+    let config = AllocatorConfig {
         namespace: "purelb".into(),
         classes: Classes::default(),
         instance: "allocator".into(),
-        netbox: Access::new("", ""),
+        netbox: NetboxCredentials::new("", ""),
         has_agents: false,
-        marks_pods: false,
+        marks_dead_pods: false,
     };
-    Controller::new(settings, Metrics::default())
+    Controller::new(config, AllocatorMetrics::default())
 }
 
-impl Default for Server {
+impl Default for FakeCluster {
     fn default() -> Self {
-        let mut server = Self {
+        let mut cluster = Self {
             services: BTreeMap::new(),
             groups: BTreeMap::new(),
-            saved: BTreeMap::new(),
+            history: BTreeMap::new(),
             version: 0,
             time: Duration::ZERO,
-            trouble: Trouble::None,
-            outruns: false,
-            refused: BTreeMap::new(),
-            is_blind: false,
-            is_told_singly: false,
-            controller: controller(),
-            started: Duration::ZERO,
+            write_fault: WriteFault::None,
+            has_racing_writer: false,
+            rejected: BTreeMap::new(),
+            is_watch_down: false,
+            is_one_input_per_step: false,
+            controller: new_controller(),
+            started_at: Duration::ZERO,
             inputs: Vec::new(),
-            turns: 0,
+            steps: 0,
         };
-        server.restart();
-        server
+        cluster.restart();
+        cluster
     }
 }
 
-impl Server {
-    pub(crate) fn clock(&self) -> Timestamp {
+impl FakeCluster {
+    pub(crate) fn wall_clock(&self) -> Timestamp {
         let start: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         start.saturating_add(self.time).unwrap()
     }
 
-    /// Time passes while nothing happens.
-    pub(crate) fn pass(&mut self, time: Duration) {
-        self.time += time;
-        if !time.is_zero() {
-            self.turns = 0;
+    pub(crate) fn advance_time(&mut self, duration: Duration) {
+        self.time += duration;
+        if !duration.is_zero() {
+            self.steps = 0;
         }
     }
 
@@ -112,38 +107,39 @@ impl Server {
         self.time
     }
 
-    /// The allocator is killed and started again.
+    /// Kills and restarts the allocator.
     pub(crate) fn restart(&mut self) {
-        self.controller = controller();
-        self.started = self.time;
+        self.controller = new_controller();
+        self.started_at = self.time;
         self.inputs = vec![
             Input::Node(Event::Init),
             Input::Node(Event::InitDone),
-            Input::ApiServer(Event::Init),
-            Input::ApiServer(Event::InitDone),
-            Input::NoServiceNetworks,
+            Input::ApiServerEndpoints(Event::Init),
+            Input::ApiServerEndpoints(Event::InitDone),
+            Input::ServiceCidrsUnsupported,
         ];
-        self.list();
+        self.relist();
     }
 
-    /// The watches begin anew.
-    pub(crate) fn list(&mut self) {
-        self.is_blind = false;
+    /// Restarts the watches with a listing.
+    pub(crate) fn relist(&mut self) {
+        self.is_watch_down = false;
         self.inputs.push(Input::Service(Event::Init));
-        let services = self.services.values().map(|service| Event::InitApply(slim(service)));
+        let services = self.services.values().map(|service| Event::InitApply(to_slim(service)));
         self.inputs.extend(services.map(Input::Service));
         self.inputs.push(Input::Service(Event::InitDone));
-        self.inputs.push(Input::Group(Event::Init));
+
+        self.inputs.push(Input::ServiceGroup(Event::Init));
         let groups = self
             .groups
             .values()
             .map(|group| Event::InitApply(group.as_ref().clone()));
-        self.inputs.extend(groups.map(Input::Group));
-        self.inputs.push(Input::Group(Event::InitDone));
+        self.inputs.extend(groups.map(Input::ServiceGroup));
+        self.inputs.push(Input::ServiceGroup(Event::InitDone));
     }
 
-    fn tell(&mut self, input: Input) {
-        if !self.is_blind {
+    fn send_watch_event(&mut self, input: Input) {
+        if !self.is_watch_down {
             self.inputs.push(input);
         }
     }
@@ -153,67 +149,72 @@ impl Server {
         self.version.to_string()
     }
 
-    /// A Service is created, or is now so.
-    pub(crate) fn put(&mut self, key: &ServiceKey, mut object: Value) {
+    /// Creates or replaces a Service.
+    pub(crate) fn put_service(&mut self, key: &ServiceKey, mut object: Value) {
         let metadata = match self.services.get(key) {
-            Some(known) => (known.metadata.uid.clone(), known.metadata.creation_timestamp.clone()),
+            Some(existing) => (
+                existing.metadata.uid.clone(),
+                existing.metadata.creation_timestamp.clone(),
+            ),
             None => (None, None),
         };
+
         let version = self.next_version();
         object["metadata"]["namespace"] = key.namespace.as_str().into();
         object["metadata"]["name"] = key.name.as_str().into();
         object["metadata"]["uid"] = metadata.0.unwrap_or_else(|| format!("u{version}")).into();
         object["metadata"]["creationTimestamp"] = match metadata.1 {
             Some(created) => json!(created),
-            None => self.clock().to_string().into(),
+            None => self.wall_clock().to_string().into(),
         };
         object["metadata"]["resourceVersion"] = version.into();
+
         let service: Service = serde_json::from_value(object).unwrap();
-        self.tell(Input::Service(Event::Apply(slim(&service))));
+        self.send_watch_event(Input::Service(Event::Apply(to_slim(&service))));
         self.services.insert(key.clone(), service);
     }
 
-    /// Somebody changes a Service, where there is one.
-    pub(crate) fn edit(&mut self, key: &ServiceKey, how: impl FnOnce(&mut Service)) {
+    /// Changes a Service if it exists.
+    pub(crate) fn edit_service(&mut self, key: &ServiceKey, change: impl FnOnce(&mut Service)) {
         if let Some(mut service) = self.services.get(key).cloned() {
-            how(&mut service);
-            self.put(key, serde_json::to_value(service).unwrap());
+            change(&mut service);
+            self.put_service(key, serde_json::to_value(service).unwrap());
         }
     }
 
-    /// Somebody deletes a Service: it is gone when its finalizers are.
-    pub(crate) fn delete(&mut self, key: &ServiceKey) {
-        let now = Time(self.clock());
+    /// Deletes a Service. It stays until its finalizers are removed.
+    pub(crate) fn delete_service(&mut self, key: &ServiceKey) {
+        let now = Time(self.wall_clock());
         let Some(service) = self.services.get(key) else { return };
         if service.metadata.finalizers.iter().flatten().next().is_some() {
-            self.edit(key, |service| {
+            self.edit_service(key, |service| {
                 service.metadata.deletion_timestamp.get_or_insert(now);
             });
         } else {
-            self.remove(key);
+            self.force_delete_service(key);
         }
     }
 
-    /// A Service is gone, whatever its finalizers say.
-    pub(crate) fn remove(&mut self, key: &ServiceKey) {
+    /// Deletes a Service in spite of its finalizers.
+    pub(crate) fn force_delete_service(&mut self, key: &ServiceKey) {
         if let Some(mut service) = self.services.remove(key) {
             service.metadata.resource_version = Some(self.next_version());
-            self.tell(Input::Service(Event::Delete(slim(&service))));
+            self.send_watch_event(Input::Service(Event::Delete(to_slim(&service))));
         }
     }
 
-    /// A ServiceGroup is created, or has now this specification.
+    /// Creates or replaces a ServiceGroup.
     pub(crate) fn put_group(&mut self, name: &str, spec: &Value) {
         self.put_group_in("purelb", name, spec);
     }
 
-    /// The same in any namespace.
     pub(crate) fn put_group_in(&mut self, namespace: &str, name: &str, spec: &Value) {
         let key: GroupKey = (namespace.into(), name.into());
-        let known = self.groups.get(&key);
-        let created = known.and_then(|known| known.metadata.creation_timestamp.clone());
-        let status = known.and_then(|known| known.status.clone());
-        let created = created.map_or_else(|| self.clock().to_string().into(), |created| json!(created));
+        let existing = self.groups.get(&key);
+        let created = existing.and_then(|existing| existing.metadata.creation_timestamp.clone());
+        let status = existing.and_then(|existing| existing.status.clone());
+        let created = created.map_or_else(|| self.wall_clock().to_string().into(), |created| json!(created));
+
         let version = self.next_version();
         let object = json!({
             "apiVersion": "purelb.io/v2", "kind": "ServiceGroup",
@@ -223,162 +224,172 @@ impl Server {
             },
             "spec": spec, "status": status,
         });
+
         let group: ServiceGroup = serde_json::from_value(object).unwrap();
-        self.tell(Input::Group(Event::Apply(group.clone())));
+        self.send_watch_event(Input::ServiceGroup(Event::Apply(group.clone())));
         self.groups.insert(key, Arc::new(group));
     }
 
     pub(crate) fn delete_group(&mut self, name: &str) {
         if let Some(group) = self.groups.remove(&("purelb".into(), name.into())) {
-            self.tell(Input::Group(Event::Delete(group.as_ref().clone())));
+            self.send_watch_event(Input::ServiceGroup(Event::Delete(group.as_ref().clone())));
         }
     }
 
-    /// The effects of the controller's next turn; `None` when it has none until then.
-    pub(crate) fn turn(&mut self, until: Duration) -> Option<Vec<Effect>> {
-        let wakes = self.controller.wake_at().map(|after| self.started + after);
+    /// Runs the controller's next step. Returns `None` if there is none before `until`.
+    pub(crate) fn step(&mut self, until: Duration) -> Option<Vec<Effect>> {
+        let deadline = self.controller.next_deadline().map(|uptime| self.started_at + uptime);
         if self.inputs.is_empty() {
-            let at = wakes.filter(|at| *at <= until)?;
-            self.pass(at.saturating_sub(self.time));
+            let deadline = deadline.filter(|deadline| *deadline <= until)?;
+            self.advance_time(deadline.saturating_sub(self.time));
         }
-        self.turns += 1;
-        assert!(self.turns < 10_000, "the controller does not come to rest");
+
+        self.steps += 1;
+        assert!(self.steps < 10_000, "the controller does not come to rest");
+
         let now = Now {
-            at: self.time.saturating_sub(self.started),
-            clock: self.clock(),
+            uptime: self.time.saturating_sub(self.started_at),
+            wall_clock: self.wall_clock(),
         };
-        let told = if self.is_told_singly { 1 } else { usize::MAX };
-        let inputs: Vec<Input> = self.inputs.drain(..told.min(self.inputs.len())).collect();
-        Some(self.controller.turn(now, inputs))
+        let max_inputs = if self.is_one_input_per_step { 1 } else { usize::MAX };
+        let inputs: Vec<Input> = self.inputs.drain(..max_inputs.min(self.inputs.len())).collect();
+        Some(self.controller.step(now, inputs))
     }
 
-    /// Hands something in, besides what the watches say.
-    pub(crate) fn hand_in(&mut self, input: Input) {
+    /// Queues an input, even if the watches are down.
+    pub(crate) fn push_input(&mut self, input: Input) {
         self.inputs.push(input);
     }
 
-    /// Does what the controller wants done, but for asking providers.
-    pub(crate) fn act(&mut self, effect: Effect) {
+    /// Carries out an effect. Requests to providers are ignored.
+    pub(crate) fn execute(&mut self, effect: Effect) {
         match effect {
             Effect::WriteService { service, patch, .. } => {
-                let result = self.write(&service, &patch);
+                let result = self.write_service(&service, &patch);
                 self.inputs.push(Input::ServiceWritten(service, result));
             }
-            Effect::WriteGroup(key, status) => {
-                let result = self.write_group(&key, *status);
-                self.inputs.push(Input::GroupWritten(key, result));
+            Effect::WriteGroupStatus(key, status) => {
+                let result = self.write_group_status(&key, *status);
+                self.inputs.push(Input::GroupStatusWritten(key, result));
             }
             Effect::ReadHistory => {
-                let saved = history::names().map(|name| self.saved.get(&name).cloned().unwrap_or_default());
-                let saved = saved.collect();
-                self.inputs.push(Input::HistoryRead(Ok(saved)));
+                let pages =
+                    history::config_map_names().map(|name| self.history.get(&name).cloned().unwrap_or_default());
+                let pages = pages.collect();
+                self.inputs.push(Input::HistoryRead(Ok(pages)));
             }
             Effect::WriteHistory(writes) => {
                 let written = writes.into_iter().map(|write| {
-                    let (ring, place) = write.place;
-                    self.saved.insert(history::name(ring, place), write.saved);
-                    (write.place, Ok(Some("1".to_owned())))
+                    let (ring, slot) = write.slot;
+                    self.history
+                        .insert(history::config_map_name(ring, slot), write.contents);
+                    (write.slot, Ok(Some("1".to_owned())))
                 });
                 let written = written.collect();
                 self.inputs.push(Input::HistoryWritten(written));
             }
-            Effect::Tell(..)
-            | Effect::BeReady
-            | Effect::Provide(..)
-            | Effect::WriteAgent(..)
-            | Effect::MarkPods(_)
-            | Effect::Ask { .. }
-            | Effect::GiveBack { .. }
-            | Effect::AskStats(_) => {}
+            Effect::EmitEvent(..)
+            | Effect::SetReady
+            | Effect::SetProvider(..)
+            | Effect::WriteAgentStatus(..)
+            | Effect::MarkPodsNotReady(_)
+            | Effect::Allocate { .. }
+            | Effect::Release { .. }
+            | Effect::FetchStats(_) => {}
         }
     }
 
-    /// Runs until nothing happens for a while, and returns all that the controller wanted done.
-    pub(crate) fn run(&mut self, time: Duration) -> Vec<Effect> {
-        let until = self.time + time;
-        let mut all = Vec::new();
-        while let Some(effects) = self.turn(until) {
+    /// Runs the controller, and returns all its effects.
+    pub(crate) fn run_for(&mut self, duration: Duration) -> Vec<Effect> {
+        let until = self.time + duration;
+        let mut all_effects = Vec::new();
+        while let Some(effects) = self.step(until) {
             for effect in effects {
-                all.push(effect.clone());
-                self.act(effect);
+                all_effects.push(effect.clone());
+                self.execute(effect);
             }
         }
         self.time = until;
-        all
+        all_effects
     }
 
-    /// A Service with a PATCH applied.
-    pub(crate) fn patched(&self, key: &ServiceKey, patch: &Value) -> Option<Service> {
+    pub(crate) fn patched_service(&self, key: &ServiceKey, patch: &Value) -> Option<Service> {
         let mut object = serde_json::to_value(self.services.get(key)?).unwrap();
         let mut patch = patch.clone();
         patch_finalizers(&mut object, &mut patch);
-        merge(&mut object, &patch);
+        merge_patch(&mut object, &patch);
         Some(serde_json::from_value(object).unwrap())
     }
 
-    /// Whether a PATCH was decided on what the Service is.
-    pub(crate) fn is_current(&self, key: &ServiceKey, patch: &Value) -> bool {
+    /// Whether a patch has the Service's current resourceVersion.
+    pub(crate) fn is_patch_current(&self, key: &ServiceKey, patch: &Value) -> bool {
         let version = self
             .services
             .get(key)
-            .map(|known| json!(known.metadata.resource_version));
+            .map(|existing| json!(existing.metadata.resource_version));
         version.is_some_and(|version| patch["metadata"]["resourceVersion"] == version)
     }
 
-    fn write(&mut self, key: &ServiceKey, patch: &Value) -> Result<Written, WriteError> {
-        let away = WriteError::Away("connection refused".into());
-        if self.trouble == Trouble::Lost {
-            return Err(away);
+    fn write_service(&mut self, key: &ServiceKey, patch: &Value) -> Result<WriteOutcome, ApiError> {
+        let unreachable = ApiError::Unreachable("connection refused".into());
+        if self.write_fault == WriteFault::RequestLost {
+            return Err(unreachable);
         }
-        if std::mem::take(&mut self.outruns) {
+
+        if std::mem::take(&mut self.has_racing_writer) {
             for key in self.services.keys().cloned().collect::<Vec<_>>() {
-                self.edit(&key, |service| {
+                self.edit_service(&key, |service| {
                     let annotations = service.metadata.annotations.get_or_insert_default();
                     annotations.insert("example.org/edited".into(), "true".into());
                 });
             }
         }
-        let refusal = |code, message: &str| WriteError::Refused {
+
+        let rejection = |code, message: &str| ApiError::Rejected {
             code,
             message: message.into(),
             retry_after: None,
         };
-        let Some(patched) = self.patched(key, patch) else {
-            return Err(refusal(404, "not found"));
+        let Some(patched) = self.patched_service(key, patch) else {
+            return Err(rejection(404, "not found"));
         };
-        if let Some(code) = self.refused.get(key) {
-            return Err(refusal(*code, "a webhook says no"));
+        if let Some(code) = self.rejected.get(key) {
+            return Err(rejection(*code, "a webhook says no"));
         }
-        if !self.is_current(key, patch) {
-            return Ok(Written::Outrun(Box::new(slim(&self.services[key]))));
+        if !self.is_patch_current(key, patch) {
+            return Ok(WriteOutcome::Conflict(Box::new(to_slim(&self.services[key]))));
         }
-        self.put(key, serde_json::to_value(patched).unwrap());
+
+        self.put_service(key, serde_json::to_value(patched).unwrap());
         let written = self.services[key].clone();
-        let is_held = written.metadata.finalizers.iter().flatten().next().is_some();
-        if written.metadata.deletion_timestamp.is_some() && !is_held {
-            self.remove(key);
+        let has_finalizers = written.metadata.finalizers.iter().flatten().next().is_some();
+        if written.metadata.deletion_timestamp.is_some() && !has_finalizers {
+            self.force_delete_service(key);
         }
-        match self.trouble {
-            Trouble::Unanswered => Err(away),
-            _ => Ok(Written::Done(Box::new(slim(&written)))),
+
+        match self.write_fault {
+            WriteFault::ResponseLost => Err(unreachable),
+            _ => Ok(WriteOutcome::Applied(Box::new(to_slim(&written)))),
         }
     }
 
-    fn write_group(&mut self, key: &GroupKey, status: crds::ServiceGroupStatus) -> Result<(), WriteError> {
-        if self.trouble == Trouble::Lost {
-            return Err(WriteError::Away("connection refused".into()));
+    fn write_group_status(&mut self, key: &GroupKey, status: crds::ServiceGroupStatus) -> Result<(), ApiError> {
+        if self.write_fault == WriteFault::RequestLost {
+            return Err(ApiError::Unreachable("connection refused".into()));
         }
+
         let version = self.next_version();
-        let Some(known) = self.groups.get(key) else {
+        let Some(existing) = self.groups.get(key) else {
             return Ok(());
         };
-        let mut group = known.as_ref().clone();
+        let mut group = existing.as_ref().clone();
         group.status = Some(status);
         group.metadata.resource_version = Some(version);
-        self.tell(Input::Group(Event::Apply(group.clone())));
+
+        self.send_watch_event(Input::ServiceGroup(Event::Apply(group.clone())));
         self.groups.insert(key.clone(), Arc::new(group));
-        match self.trouble {
-            Trouble::Unanswered => Err(WriteError::Away("no answer".into())),
+        match self.write_fault {
+            WriteFault::ResponseLost => Err(ApiError::Unreachable("no answer".into())),
             _ => Ok(()),
         }
     }
@@ -393,19 +404,21 @@ fn patch_finalizers(object: &mut Value, patch: &mut Value) {
         let names = patch.remove(key).unwrap_or_default();
         names.as_array().cloned().unwrap_or_default()
     };
-    let (new, gone) = (names("finalizers"), names("$deleteFromPrimitiveList/finalizers"));
-    let mut all = object["metadata"]["finalizers"].as_array().cloned().unwrap_or_default();
-    all.extend(new);
-    all.retain(|name| !gone.contains(name));
-    object["metadata"]["finalizers"] = all.into();
+    let (added, removed) = (names("finalizers"), names("$deleteFromPrimitiveList/finalizers"));
+
+    let mut finalizers = object["metadata"]["finalizers"].as_array().cloned().unwrap_or_default();
+    finalizers.extend(added);
+    finalizers.retain(|name| !removed.contains(name));
+    object["metadata"]["finalizers"] = finalizers.into();
 }
 
 /// A merge patch, RFC 7386.
-pub(crate) fn merge(target: &mut Value, patch: &Value) {
+pub(crate) fn merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *target = patch.clone();
         return;
     };
+
     if !target.is_object() {
         *target = json!({});
     }
@@ -414,7 +427,7 @@ pub(crate) fn merge(target: &mut Value, patch: &Value) {
         if value.is_null() {
             target.remove(key);
         } else {
-            merge(target.entry(key.clone()).or_insert(Value::Null), value);
+            merge_patch(target.entry(key.clone()).or_insert(Value::Null), value);
         }
     }
 }

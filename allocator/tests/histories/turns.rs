@@ -1,81 +1,83 @@
-//! Single turns: what comes out of them, in which order and when.
+//! Single steps of the controller: their effects, order and timing.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use allocator::controller::{Effect, Input};
-use allocator::ipam::{Answer, Problem};
+use allocator::ipam::{IpamError, IpamResponse};
 use crds::ServiceKey;
 use crds::record::Granted;
 use crds::service::{annotation, ingress};
-use decisions::allocation::nodes::Report;
+use decisions::allocation::node_reports::NodeReport;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 
-use crate::server::{Server, Trouble};
+use crate::server::{FakeCluster, WriteFault};
 
 const MINUTE: Duration = Duration::from_mins(1);
-/// Time in which everything is done that has no reason to wait.
-const MOMENT: Duration = Duration::from_millis(1);
+/// Long enough for everything that waits for no timer.
+const NO_DELAY: Duration = Duration::from_millis(1);
 
-fn web() -> ServiceKey {
+fn web_key() -> ServiceKey {
     ServiceKey::new("default", "web")
 }
 
-fn service() -> Value {
+fn service_manifest() -> Value {
     json!({"spec": {
         "type": "LoadBalancer", "clusterIP": "10.96.0.1", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack",
         "ports": [{"port": 80, "protocol": "TCP"}],
     }})
 }
 
-fn pool(range: &str) -> Value {
+fn local_group_spec(range: &str) -> Value {
     json!({"local": {"v4pools": [{"pool": range, "subnet": "10.0.0.0/24"}]}})
 }
 
-/// A server with a group of four addresses, which the allocator knows.
-fn server() -> Server {
-    let mut server = Server::default();
-    server.put_group("default", &pool("10.0.0.1-10.0.0.4"));
-    server.restart();
-    server.run(MINUTE);
-    server
+/// A synced cluster with a group of four addresses.
+fn ready_cluster() -> FakeCluster {
+    let mut cluster = FakeCluster::default();
+    cluster.put_group("default", &local_group_spec("10.0.0.1-10.0.0.4"));
+    cluster.restart();
+    cluster.run_for(MINUTE);
+    cluster
 }
 
 /// Short descriptions of effects.
-fn shown(effects: &[Effect]) -> Vec<String> {
-    let shown = effects.iter().filter_map(|effect| {
+fn describe_effects(effects: &[Effect]) -> Vec<String> {
+    let descriptions = effects.iter().filter_map(|effect| {
         Some(match effect {
-            Effect::WriteService { service, part, .. } => format!("write {service} {part:?}"),
-            Effect::WriteGroup(key, _) => format!("write group {}", key.1),
-            Effect::Tell(about, notice) => {
-                format!("tell {} {}", about.name.as_deref().unwrap_or_default(), notice.reason)
+            Effect::WriteService { service, target, .. } => format!("write {service} {target:?}"),
+            Effect::WriteGroupStatus(key, _) => format!("write group {}", key.1),
+            Effect::EmitEvent(object, notice) => {
+                format!("tell {} {}", object.name.as_deref().unwrap_or_default(), notice.reason)
             }
-            Effect::Ask { query, .. } => format!("ask {} for {}", query.pool, query.service),
-            Effect::GiveBack { service, group, .. } => format!("give back to {group} from {service}"),
-            Effect::BeReady => "ready".to_owned(),
+            Effect::Allocate { query, .. } => format!("ask {} for {}", query.pool, query.service),
+            Effect::Release { service, group, .. } => format!("give back to {group} from {service}"),
+            Effect::SetReady => "ready".to_owned(),
             _ => return None,
         })
     });
-    shown.collect()
+    descriptions.collect()
 }
 
 #[test]
-fn an_address_is_written_first_told_when_that_came_back_and_counted_last() {
-    let mut server = server();
-    server.put(&web(), service());
-    let mut turns = Vec::new();
-    let until = server.time() + MINUTE;
-    while let Some(effects) = server.turn(until) {
-        turns.push(shown(&effects).join(", "));
+fn grant_orders_write_event_group_status() {
+    let mut cluster = ready_cluster();
+    cluster.put_service(&web_key(), service_manifest());
+
+    let mut steps = Vec::new();
+    let until = cluster.time() + MINUTE;
+    while let Some(effects) = cluster.step(until) {
+        steps.push(describe_effects(&effects).join(", "));
         for effect in effects {
-            server.act(effect);
+            cluster.execute(effect);
         }
     }
-    turns.retain(|turn| !turn.is_empty());
+
+    steps.retain(|step| !step.is_empty());
     assert_eq!(
-        turns,
+        steps,
         [
             "write default/web Status",
             "tell web AddressAssigned",
@@ -85,209 +87,234 @@ fn an_address_is_written_first_told_when_that_came_back_and_counted_last() {
 }
 
 #[test]
-fn what_stands_in_the_way_is_told_before_the_write_that_says_it() {
-    let mut server = server();
-    let mut wish = service();
-    wish["metadata"] = json!({"annotations": {"purelb.io/service-group": "none"}});
-    server.put(&web(), wish);
+fn refusal_event_precedes_status_write() {
+    let mut cluster = ready_cluster();
+    let mut manifest = service_manifest();
+    manifest["metadata"] = json!({"annotations": {"purelb.io/service-group": "none"}});
+    cluster.put_service(&web_key(), manifest);
     assert_eq!(
-        shown(&server.run(MOMENT)),
+        describe_effects(&cluster.run_for(NO_DELAY)),
         ["tell web AllocationFailed", "write default/web Status"]
     );
 }
 
 #[test]
-fn at_the_start_the_oldest_are_served_first_and_ready_is_said_when_all_is_decided() {
-    let mut server = Server::default();
-    server.put_group("default", &pool("10.0.0.1-10.0.0.1"));
+fn startup_serves_oldest_first_then_is_ready() {
+    let mut cluster = FakeCluster::default();
+    cluster.put_group("default", &local_group_spec("10.0.0.1-10.0.0.1"));
     for name in ["b", "a"] {
-        server.put(&ServiceKey::new("default", name), service());
-        server.pass(MINUTE);
+        cluster.put_service(&ServiceKey::new("default", name), service_manifest());
+        cluster.advance_time(MINUTE);
     }
-    server.restart();
-    let done = shown(&server.run(MOMENT));
-    let place = |what: &str| done.iter().position(|done| done == what);
+
+    cluster.restart();
+    let log = describe_effects(&cluster.run_for(NO_DELAY));
+
+    let position_of = |entry: &str| log.iter().position(|log| log == entry);
     assert!(
-        place("write default/b Status") < place("write default/a Status"),
-        "{done:?}"
+        position_of("write default/b Status") < position_of("write default/a Status"),
+        "{log:?}"
     );
-    assert!(place("write default/a Status") < place("ready"), "{done:?}");
-    assert_eq!(ingress(&server.services[&ServiceKey::new("default", "b")]).len(), 1);
+    assert!(position_of("write default/a Status") < position_of("ready"), "{log:?}");
+    assert_eq!(ingress(&cluster.services[&ServiceKey::new("default", "b")]).len(), 1);
 }
 
 #[test]
-fn a_write_that_is_refused_is_tried_again_at_its_pace_and_told_once() {
-    let mut server = server();
-    server.refused.insert(web(), 403);
-    server.put(&web(), service());
-    let done = shown(&server.run(5 * MINUTE));
-    let count = |what: &str| done.iter().filter(|done| *done == what).count();
-    assert!((5..=20).contains(&count("write default/web Status")), "{done:?}");
-    assert_eq!(count("tell web NotWritten"), 1, "{done:?}");
+fn rejected_write_backs_off_with_one_event() {
+    let mut cluster = ready_cluster();
+    cluster.rejected.insert(web_key(), 403);
+    cluster.put_service(&web_key(), service_manifest());
+
+    let log = describe_effects(&cluster.run_for(5 * MINUTE));
+    let count = |entry: &str| log.iter().filter(|log| *log == entry).count();
+    assert!((5..=20).contains(&count("write default/web Status")), "{log:?}");
+    assert_eq!(count("tell web NotWritten"), 1, "{log:?}");
+
     // Others do not wait for it.
     let other = ServiceKey::new("default", "other");
-    server.put(&other, service());
-    server.run(MOMENT);
-    assert_eq!(ingress(&server.services[&other]).len(), 1);
-    server.refused.clear();
-    let mut done = shown(&server.run(2 * MINUTE));
-    done.retain(|done| !done.starts_with("write group"));
-    assert_eq!(done, ["write default/web Status", "tell web AddressAssigned"]);
+    cluster.put_service(&other, service_manifest());
+    cluster.run_for(NO_DELAY);
+    assert_eq!(ingress(&cluster.services[&other]).len(), 1);
+
+    cluster.rejected.clear();
+    let mut log = describe_effects(&cluster.run_for(2 * MINUTE));
+    log.retain(|log| !log.starts_with("write group"));
+    assert_eq!(log, ["write default/web Status", "tell web AddressAssigned"]);
 }
 
 #[test]
-fn while_the_api_server_is_away_one_at_a_time_tries_and_then_all_are_served() {
-    let mut server = server();
-    server.trouble = Trouble::Lost;
-    let all: Vec<ServiceKey> = (0..4).map(|n| ServiceKey::new("default", format!("s{n}"))).collect();
-    for key in &all {
-        server.put(key, service());
+fn api_outage_throttles_writes_then_recovers() {
+    let mut cluster = ready_cluster();
+    cluster.write_fault = WriteFault::RequestLost;
+    let keys: Vec<ServiceKey> = (0..4).map(|n| ServiceKey::new("default", format!("s{n}"))).collect();
+    for key in &keys {
+        cluster.put_service(key, service_manifest());
     }
-    let done = shown(&server.run(MINUTE));
-    let writes = done.iter().filter(|done| done.starts_with("write default/")).count();
-    assert!((8..=30).contains(&writes), "{done:?}");
-    assert!(!done.iter().any(|done| done.starts_with("tell")), "{done:?}");
-    server.trouble = Trouble::None;
-    server.run(MINUTE);
-    for key in &all {
-        assert_eq!(ingress(&server.services[key]).len(), 1, "{key}");
+
+    let log = describe_effects(&cluster.run_for(MINUTE));
+    let writes = log.iter().filter(|log| log.starts_with("write default/")).count();
+    assert!((8..=30).contains(&writes), "{log:?}");
+    assert!(!log.iter().any(|log| log.starts_with("tell")), "{log:?}");
+
+    cluster.write_fault = WriteFault::None;
+    cluster.run_for(MINUTE);
+    for key in &keys {
+        assert_eq!(ingress(&cluster.services[key]).len(), 1, "{key}");
     }
 }
 
 #[test]
-fn whoever_is_outrun_decides_again_on_what_the_service_is_and_tells_once() {
-    let mut server = server();
-    server.outruns = true;
-    server.put(&web(), service());
-    let done = shown(&server.run(MOMENT));
+fn write_conflict_retries_with_one_event() {
+    let mut cluster = ready_cluster();
+    cluster.has_racing_writer = true;
+    cluster.put_service(&web_key(), service_manifest());
+
+    let log = describe_effects(&cluster.run_for(NO_DELAY));
     assert_eq!(
-        done,
+        log,
         [
             "write default/web Status",
             "write default/web Status",
             "tell web AddressAssigned"
         ]
     );
-    let service = &server.services[&web()];
+
+    let service = &cluster.services[&web_key()];
     assert_eq!(annotation(service, "example.org/edited"), Some("true"));
     assert_eq!(ingress(service).len(), 1);
 }
 
 #[test]
-fn a_service_that_its_manifest_replaces_keeps_its_address_and_is_told_nothing() {
-    let mut server = server();
-    server.put(&web(), service());
-    server.run(MINUTE);
-    let before = server.services[&web()].clone();
-    let mut replaced = service();
+fn replaced_service_keeps_address_silently() {
+    let mut cluster = ready_cluster();
+    cluster.put_service(&web_key(), service_manifest());
+    cluster.run_for(MINUTE);
+    let before = cluster.services[&web_key()].clone();
+
+    let mut replaced = service_manifest();
     replaced["status"] = json!(before.status);
-    server.put(&web(), replaced);
-    assert_eq!(shown(&server.run(MINUTE)), ["write default/web Status"]);
-    let after = &server.services[&web()];
+    cluster.put_service(&web_key(), replaced);
+    assert_eq!(describe_effects(&cluster.run_for(MINUTE)), ["write default/web Status"]);
+
+    let after = &cluster.services[&web_key()];
     assert_eq!(ingress(after), ingress(&before));
     assert_eq!(after.metadata.annotations, before.metadata.annotations);
 }
 
 #[test]
-fn one_of_the_same_name_that_comes_anew_unseen_is_told_for_itself() {
-    let mut server = server();
-    let mut wish = service();
-    wish["metadata"] = json!({"annotations": {"purelb.io/service-group": "none"}});
-    server.put(&web(), wish.clone());
-    server.run(MINUTE);
-    server.is_blind = true;
-    server.delete(&web());
-    server.put(&web(), wish);
-    server.list();
+fn recreated_service_gets_own_event() {
+    let mut cluster = ready_cluster();
+    let mut manifest = service_manifest();
+    manifest["metadata"] = json!({"annotations": {"purelb.io/service-group": "none"}});
+    cluster.put_service(&web_key(), manifest.clone());
+    cluster.run_for(MINUTE);
+
+    cluster.is_watch_down = true;
+    cluster.delete_service(&web_key());
+    cluster.put_service(&web_key(), manifest);
+    cluster.relist();
+
     assert_eq!(
-        shown(&server.run(MINUTE)),
+        describe_effects(&cluster.run_for(MINUTE)),
         ["tell web AllocationFailed", "write default/web Status"]
     );
-    server.delete(&web());
-    server.run(MINUTE);
-    assert!(server.controller.is_idle());
+
+    cluster.delete_service(&web_key());
+    cluster.run_for(MINUTE);
+    assert!(cluster.controller.is_idle());
 }
 
 #[test]
-fn a_service_that_is_gone_takes_with_it_what_waits_for_a_time() {
-    let mut server = server();
-    server.refused.insert(web(), 403);
-    server.put(&web(), service());
-    server.run(MOMENT);
-    assert!(!server.controller.is_idle());
-    server.delete(&web());
-    let done = shown(&server.run(5 * MINUTE));
-    assert!(!done.iter().any(|done| done.starts_with("write default/")), "{done:?}");
-    assert!(server.controller.is_idle());
+fn deleted_service_cancels_its_timers() {
+    let mut cluster = ready_cluster();
+    cluster.rejected.insert(web_key(), 403);
+    cluster.put_service(&web_key(), service_manifest());
+    cluster.run_for(NO_DELAY);
+    assert!(!cluster.controller.is_idle());
+
+    cluster.delete_service(&web_key());
+    let log = describe_effects(&cluster.run_for(5 * MINUTE));
+    assert!(!log.iter().any(|log| log.starts_with("write default/")), "{log:?}");
+    assert!(cluster.controller.is_idle());
 }
 
-/// Answers what a provider is asked, and does all else. Returns what was done.
+/// Runs the cluster with a provider that answers its nth allocation with `respond(n)`. Returns the described effects.
 fn run_with_provider(
-    server: &mut Server,
+    cluster: &mut FakeCluster,
     time: Duration,
-    mut answers: impl FnMut(usize) -> Result<Answer, Problem>,
+    mut respond: impl FnMut(usize) -> Result<IpamResponse, IpamError>,
 ) -> Vec<String> {
-    let until = server.time() + time;
-    let (mut all, mut asked) = (Vec::new(), 0);
-    while let Some(effects) = server.turn(until) {
-        all.extend(shown(&effects));
+    let until = cluster.time() + time;
+    let (mut log, mut allocate_calls) = (Vec::new(), 0);
+
+    while let Some(effects) = cluster.step(until) {
+        log.extend(describe_effects(&effects));
         for effect in effects {
             match effect {
-                Effect::Ask { query, .. } => {
-                    let answer = answers(asked);
-                    asked += 1;
-                    server.hand_in(Input::Answered(query.service, query.pool, answer));
+                Effect::Allocate { query, .. } => {
+                    let result = respond(allocate_calls);
+                    allocate_calls += 1;
+                    cluster.push_input(Input::Allocated(query.service, query.pool, result));
                 }
-                Effect::GiveBack { service, group, what } => {
-                    server.hand_in(Input::GivenBack(service, group, what, Ok(())));
+                Effect::Release { service, group, scope } => {
+                    cluster.push_input(Input::Released(service, group, scope, Ok(())));
                 }
-                other => server.act(other),
+                other => cluster.execute(other),
             }
         }
     }
-    all.retain(|done| !done.starts_with("write group"));
-    all
+    log.retain(|log| !log.starts_with("write group"));
+    log
 }
 
-/// A Service has just come whose group has a provider.
-fn server_with_a_provider() -> Server {
-    let mut server = Server::default();
-    server.put_group(
+/// A cluster with a new Service whose group has a provider.
+fn cluster_with_provider() -> FakeCluster {
+    let mut cluster = FakeCluster::default();
+    cluster.put_group(
         "default",
         &json!({"external": {"provider": "book", "announce": "remote"}}),
     );
-    server.run(MOMENT);
-    server.put(&web(), service());
-    server
+    cluster.run_for(NO_DELAY);
+    cluster.put_service(&web_key(), service_manifest());
+    cluster
 }
 
 #[test]
-fn a_provider_is_asked_after_the_finalizer_is_there_and_given_back_before_it_goes() {
-    let mut server = server_with_a_provider();
-    let given = || Answer {
+fn finalizer_spans_provider_allocation() {
+    let mut cluster = cluster_with_provider();
+    let allocation = || IpamResponse {
         addresses: vec!["192.0.2.1".parse().unwrap()],
         missing: None,
     };
+
     // The provider fails twice. Each retry comes a little later.
-    let slow = |asked: usize| if asked < 2 { Err(Problem::Slow) } else { Ok(given()) };
-    let done = run_with_provider(&mut server, MINUTE, slow);
-    let asked: Vec<usize> = (0..done.len())
-        .filter(|n| done[*n] == "ask default for default/web")
+    let slow = |allocate_calls: usize| {
+        if allocate_calls < 2 {
+            Err(IpamError::Timeout)
+        } else {
+            Ok(allocation())
+        }
+    };
+    let log = run_with_provider(&mut cluster, MINUTE, slow);
+
+    let allocate_calls: Vec<usize> = (0..log.len())
+        .filter(|n| log[*n] == "ask default for default/web")
         .collect();
     assert_eq!(
-        (done[0].as_str(), asked.len()),
+        (log[0].as_str(), allocate_calls.len()),
         ("write default/web Finalizers", 3),
-        "{done:?}"
+        "{log:?}"
     );
-    assert_eq!(done.last().unwrap(), "tell web AddressAssigned", "{done:?}");
-    assert_eq!(ingress(&server.services[&web()]), given().addresses);
-    assert!(server.services[&web()].metadata.finalizers.is_some());
-    server.edit(&web(), |service| {
+    assert_eq!(log.last().unwrap(), "tell web AddressAssigned", "{log:?}");
+    assert_eq!(ingress(&cluster.services[&web_key()]), allocation().addresses);
+    assert!(cluster.services[&web_key()].metadata.finalizers.is_some());
+
+    cluster.edit_service(&web_key(), |service| {
         service.spec.as_mut().unwrap().type_ = Some("ClusterIP".into());
     });
-    let done = run_with_provider(&mut server, MINUTE, |_| Ok(given()));
+    let log = run_with_provider(&mut cluster, MINUTE, |_| Ok(allocation()));
     assert_eq!(
-        done,
+        log,
         [
             "tell web AddressReleased",
             "write default/web Status",
@@ -295,66 +322,74 @@ fn a_provider_is_asked_after_the_finalizer_is_there_and_given_back_before_it_goe
             "write default/web Finalizers"
         ]
     );
+
     assert_eq!(
-        server.services[&web()]
+        cluster.services[&web_key()]
             .metadata
             .finalizers
             .as_deref()
             .unwrap_or_default(),
         [""; 0]
     );
-    server.delete(&web());
-    server.run(MINUTE);
-    assert!(server.controller.is_idle());
+
+    cluster.delete_service(&web_key());
+    cluster.run_for(MINUTE);
+    assert!(cluster.controller.is_idle());
 }
 
 #[test]
-fn what_a_provider_has_for_a_service_that_is_gone_is_given_back() {
-    let mut server = server_with_a_provider();
-    let mut question = None;
-    let until = server.time() + MINUTE;
-    while let Some(effects) = server.turn(until) {
+fn late_allocation_for_deleted_service_is_released() {
+    let mut cluster = cluster_with_provider();
+    let mut pending_query = None;
+    let until = cluster.time() + MINUTE;
+    while let Some(effects) = cluster.step(until) {
         for effect in effects {
             match effect {
-                Effect::Ask { query, .. } => question = Some(query),
-                other => server.act(other),
+                Effect::Allocate { query, .. } => pending_query = Some(query),
+                other => cluster.execute(other),
             }
         }
     }
-    // Somebody takes the finalizer off by force, and the answer comes after that.
-    server.remove(&web());
-    server.run(MOMENT);
-    let question = question.unwrap();
-    let answer = Answer {
+
+    // The finalizer is removed by force before the provider responds.
+    cluster.force_delete_service(&web_key());
+    cluster.run_for(NO_DELAY);
+
+    let pending_query = pending_query.unwrap();
+    let answer = IpamResponse {
         addresses: vec!["192.0.2.1".parse().unwrap()],
         missing: None,
     };
-    server.hand_in(Input::Answered(question.service, question.pool, Ok(answer)));
-    let done = run_with_provider(&mut server, MINUTE, |_| Err(Problem::Slow));
-    assert_eq!(done, ["give back to default from default/web"]);
-    assert!(server.controller.is_idle());
+    cluster.push_input(Input::Allocated(pending_query.service, pending_query.pool, Ok(answer)));
+
+    let log = run_with_provider(&mut cluster, MINUTE, |_| Err(IpamError::Timeout));
+    assert_eq!(log, ["give back to default from default/web"]);
+    assert!(cluster.controller.is_idle());
 }
 
 #[test]
-fn thousands_of_finalizers_that_somebody_made_up_are_told_once_and_those_of_others_stay() {
-    let mut server = server_with_a_provider();
-    run_with_provider(&mut server, MINUTE, |_| Err(Problem::Slow));
-    server.remove(&web());
-    run_with_provider(&mut server, MINUTE, |_| Err(Problem::Slow));
+fn forged_finalizers_cause_one_event() {
+    let mut cluster = cluster_with_provider();
+    run_with_provider(&mut cluster, MINUTE, |_| Err(IpamError::Timeout));
+    cluster.force_delete_service(&web_key());
+    run_with_provider(&mut cluster, MINUTE, |_| Err(IpamError::Timeout));
+
     let others = ["example.org/a", "example.org/b"].map(ToOwned::to_owned);
-    let made_up = (0..10_000).map(|n| format!("ipam.purelb.io/x{n}"));
-    let all: Vec<String> = made_up.chain(others.clone()).collect();
-    let mut wish = service();
-    wish["metadata"] = json!({"finalizers": all});
-    server.put(&web(), wish);
-    let given = || Answer {
+    let forged = (0..10_000).map(|n| format!("ipam.purelb.io/x{n}"));
+    let finalizers: Vec<String> = forged.chain(others.clone()).collect();
+    let mut manifest = service_manifest();
+    manifest["metadata"] = json!({"finalizers": finalizers});
+    cluster.put_service(&web_key(), manifest);
+    let allocation = || IpamResponse {
         addresses: vec!["192.0.2.1".parse().unwrap()],
         missing: None,
     };
-    let done = run_with_provider(&mut server, MINUTE, |_| Ok(given()));
-    assert_eq!(done, ["tell web AllocationFailed"]);
-    // The last that there is room for is of a group that is gone.
-    server.edit(&web(), |service| {
+
+    let log = run_with_provider(&mut cluster, MINUTE, |_| Ok(allocation()));
+    assert_eq!(log, ["tell web AllocationFailed"]);
+
+    // The remaining forged finalizer names a group that does not exist.
+    cluster.edit_service(&web_key(), |service| {
         service
             .metadata
             .finalizers
@@ -363,26 +398,32 @@ fn thousands_of_finalizers_that_somebody_made_up_are_told_once_and_those_of_othe
             .drain(1..10_000)
             .for_each(drop);
     });
-    run_with_provider(&mut server, MINUTE, |_| Ok(given()));
-    let service = &server.services[&web()];
-    assert_eq!(ingress(service), given().addresses);
-    let left = service.metadata.finalizers.as_deref().unwrap_or_default();
-    assert_eq!(left, [&others[..], &["ipam.purelb.io/default".to_owned()]].concat());
+    run_with_provider(&mut cluster, MINUTE, |_| Ok(allocation()));
+
+    let service = &cluster.services[&web_key()];
+    assert_eq!(ingress(service), allocation().addresses);
+    let remaining = service.metadata.finalizers.as_deref().unwrap_or_default();
+    assert_eq!(
+        remaining,
+        [&others[..], &["ipam.purelb.io/default".to_owned()]].concat()
+    );
 }
 
 #[test]
-fn groups_of_other_namespaces_are_told_to_their_authors_and_to_who_asks_for_them() {
-    let mut server = server();
-    let mut wish = service();
-    wish["metadata"] = json!({"annotations": {"purelb.io/service-group": "x7"}});
-    server.put(&web(), wish);
-    server.put(&ServiceKey::new("default", "served"), service());
-    server.run(MINUTE);
+fn out_of_scope_group_is_reported() {
+    let mut cluster = ready_cluster();
+    let mut manifest = service_manifest();
+    manifest["metadata"] = json!({"annotations": {"purelb.io/service-group": "x7"}});
+    cluster.put_service(&web_key(), manifest);
+    cluster.put_service(&ServiceKey::new("default", "served"), service_manifest());
+    cluster.run_for(MINUTE);
+
     for n in 0..50 {
-        server.put_group_in("team", &format!("x{n}"), &pool("10.0.0.1-10.0.0.4"));
+        cluster.put_group_in("team", &format!("x{n}"), &local_group_spec("10.0.0.1-10.0.0.4"));
     }
-    let done = shown(&server.run(MINUTE));
-    let count = |what: &str| done.iter().filter(|done| done.starts_with(what)).count();
+
+    let log = describe_effects(&cluster.run_for(MINUTE));
+    let count = |prefix: &str| log.iter().filter(|log| log.starts_with(prefix)).count();
     assert_eq!(
         (
             count("tell x"),
@@ -391,42 +432,47 @@ fn groups_of_other_namespaces_are_told_to_their_authors_and_to_who_asks_for_them
             count("write default/served")
         ),
         (50, 50, 1, 0),
-        "{done:?}"
+        "{log:?}"
     );
-    let said = serde_json::to_string(&server.services[&web()].status).unwrap();
-    assert!(said.contains("it is in namespace \\\"team\\\""), "{said}");
-    // One that counts has the say about its name.
-    server.put_group("x7", &pool("10.0.0.4-10.0.0.9"));
-    server.run(MINUTE);
-    let said = serde_json::to_string(&server.services[&web()].status).unwrap();
-    assert!(said.contains("overlaps"), "{said}");
+
+    let status = serde_json::to_string(&cluster.services[&web_key()].status).unwrap();
+    assert!(status.contains("it is in namespace \\\"team\\\""), "{status}");
+
+    // A group of the install namespace takes precedence over its namesakes.
+    cluster.put_group("x7", &local_group_spec("10.0.0.4-10.0.0.9"));
+    cluster.run_for(MINUTE);
+    let status = serde_json::to_string(&cluster.services[&web_key()].status).unwrap();
+    assert!(status.contains("overlaps"), "{status}");
 }
 
 #[test]
-fn why_a_service_waits_is_told_again_before_the_event_expires_and_not_when_it_waits_no_more() {
-    let mut server = server();
-    let mut wish = service();
-    wish["metadata"] = json!({"annotations": {"purelb.io/service-group": "late"}});
-    server.put(&web(), wish);
-    let mut told = Vec::new();
+fn waiting_event_repeats_before_it_expires() {
+    let mut cluster = ready_cluster();
+    let mut manifest = service_manifest();
+    manifest["metadata"] = json!({"annotations": {"purelb.io/service-group": "late"}});
+    cluster.put_service(&web_key(), manifest);
+
+    let mut event_minutes = Vec::new();
     for minute in 0..300 {
         // Another allocator takes over.
         if minute == 100 || minute == 130 {
-            server.restart();
+            cluster.restart();
         }
-        if shown(&server.run(MINUTE)).contains(&"tell web AllocationFailed".to_owned()) {
-            told.push(minute);
+        if describe_effects(&cluster.run_for(MINUTE)).contains(&"tell web AllocationFailed".to_owned()) {
+            event_minutes.push(minute);
         }
     }
-    let gaps: Vec<i32> = told.windows(2).map(|pair| pair[1] - pair[0]).collect();
+
+    let gaps: Vec<i32> = event_minutes.windows(2).map(|pair| pair[1] - pair[0]).collect();
     assert!(
         gaps.len() >= 5 && gaps.iter().all(|gap| (30..60).contains(gap)),
-        "{told:?}"
+        "{event_minutes:?}"
     );
-    server.put_group("late", &pool("10.0.0.7-10.0.0.7"));
-    let done = shown(&server.run(180 * MINUTE));
+
+    cluster.put_group("late", &local_group_spec("10.0.0.7-10.0.0.7"));
+    let log = describe_effects(&cluster.run_for(180 * MINUTE));
     assert_eq!(
-        done,
+        log,
         [
             "tell late Parsed",
             "write default/web Status",
@@ -434,68 +480,80 @@ fn why_a_service_waits_is_told_again_before_the_event_expires_and_not_when_it_wa
             "write group late"
         ]
     );
-    assert!(server.controller.is_idle());
+    assert!(cluster.controller.is_idle());
 }
 
 #[test]
-fn a_service_of_another_installation_is_left_alone_whatever_becomes_of_it() {
+fn service_of_other_installation_is_untouched() {
     for (namespace, class) in [("second", "example.org/second"), ("purelb", "example.org/removed")] {
-        let mut server = server();
+        let mut cluster = ready_cluster();
         let condition = |type_: &str, message: String| json!({"type": type_, "status": "True", "reason": "Local", "message": message, "lastTransitionTime": "2026-01-01T00:00:00Z"});
-        let mut theirs = service();
+        let mut foreign = service_manifest();
         let finalizers = if namespace == "second" {
             json!(["ipam.purelb.io/default"])
         } else {
             json!([])
         };
-        theirs["metadata"] = json!({"annotations": {"purelb.io/allocated-by": "PureLB"}, "finalizers": finalizers});
-        theirs["spec"]["loadBalancerClass"] = class.into();
-        theirs["status"] = json!({"loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}, "conditions": [
+        foreign["metadata"] = json!({"annotations": {"purelb.io/allocated-by": "PureLB"}, "finalizers": finalizers});
+        foreign["spec"]["loadBalancerClass"] = class.into();
+        foreign["status"] = json!({"loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}, "conditions": [
             condition("purelb.io/Served", format!("{class} by the installation in namespace {namespace}")),
             condition("purelb.io/Granted", "10.0.0.1 from default".into()),
             condition("purelb.io/Allocated", "from pool default".into()),
         ]});
-        server.put(&web(), theirs);
-        let mut done = shown(&server.run(MINUTE));
-        server.restart();
-        done.extend(shown(&server.run(MINUTE)));
+        cluster.put_service(&web_key(), foreign);
+
+        let mut log = describe_effects(&cluster.run_for(MINUTE));
+        cluster.restart();
+        log.extend(describe_effects(&cluster.run_for(MINUTE)));
+
         // Its address is in use, also while its status has none.
-        server.edit(&web(), |service| service.status.as_mut().unwrap().load_balancer = None);
-        let own = ServiceKey::new("default", "own");
-        server.put(&own, service());
-        done.extend(shown(&server.run(MINUTE)));
-        assert_eq!(ingress(&server.services[&own]), ips(&["10.0.0.2"]), "{class}");
+        cluster.edit_service(&web_key(), |service| {
+            service.status.as_mut().unwrap().load_balancer = None
+        });
+        let managed = ServiceKey::new("default", "own");
+        cluster.put_service(&managed, service_manifest());
+        log.extend(describe_effects(&cluster.run_for(MINUTE)));
+        assert_eq!(
+            ingress(&cluster.services[&managed]),
+            parse_ips(&["10.0.0.2"]),
+            "{class}"
+        );
+
         if namespace == "second" {
-            server.edit(&web(), |service| {
+            cluster.edit_service(&web_key(), |service| {
                 let spec = service.spec.as_mut().unwrap();
                 (spec.type_, spec.load_balancer_class) = (Some("ClusterIP".into()), None);
             });
-            done.extend(shown(&server.run(MINUTE)));
-            assert_eq!(server.controller.ledger().addresses_of(&web()), ips(&[]));
-            server.delete(&web());
-            done.extend(shown(&server.run(MINUTE)));
+            log.extend(describe_effects(&cluster.run_for(MINUTE)));
+            assert_eq!(cluster.controller.ledger().addresses_of(&web_key()), parse_ips(&[]));
+            cluster.delete_service(&web_key());
+            log.extend(describe_effects(&cluster.run_for(MINUTE)));
         }
-        done.retain(|done| done.contains("web"));
-        assert_eq!(done, [""; 0], "{class}");
+
+        log.retain(|log| log.contains("web"));
+        assert_eq!(log, [""; 0], "{class}");
     }
 }
 
 /// Writes what a release without the condition `Granted` writes, which keeps that condition as it is.
-fn written_by_an_older_release(server: &mut Server, key: &ServiceKey, addresses: &[&str], allocated: Option<&str>) {
+fn write_as_older_release(cluster: &mut FakeCluster, key: &ServiceKey, addresses: &[&str], allocated: Option<&str>) {
     let ingress: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
-    server.edit(key, |service| {
+    cluster.edit_service(key, |service| {
         let status = service.status.get_or_insert_default();
         status.load_balancer = serde_json::from_value(json!({"ingress": ingress})).unwrap();
+
         let conditions = status.conditions.get_or_insert_default();
-        conditions.retain(|known| known.type_ != "purelb.io/Allocated");
+        conditions.retain(|existing| existing.type_ != "purelb.io/Allocated");
         if let Some(reason) = allocated {
             let is_true = if reason == "Assigned" { "True" } else { "False" };
-            let said = json!({
+            let condition = json!({
                 "type": "purelb.io/Allocated", "status": is_true, "reason": reason, "message": "from pool default",
                 "lastTransitionTime": "2026-01-01T00:00:00Z",
             });
-            conditions.push(serde_json::from_value(said).unwrap());
+            conditions.push(serde_json::from_value(condition).unwrap());
         }
+
         let annotations = service.metadata.annotations.get_or_insert_default();
         annotations.insert("purelb.io/allocated-by".into(), "PureLB".into());
         annotations.insert("purelb.io/allocated-from".into(), "default".into());
@@ -503,69 +561,69 @@ fn written_by_an_older_release(server: &mut Server, key: &ServiceKey, addresses:
 }
 
 /// Changes to the Service `web`, which had 10.0.0.1, while an older release runs.
-struct Rollback {
-    what: &'static str,
+struct RollbackCase {
+    name: &'static str,
     /// Annotations and families that its author gives it.
     annotations: Value,
     families: &'static [&'static str],
     /// Status that the older release writes: the addresses, and the reason of the condition `Allocated`.
-    shown: &'static [&'static str],
+    status_addresses: &'static [&'static str],
     allocated: Option<&'static str>,
     /// The addresses that it has after the upgrade.
     expected: &'static [&'static str],
 }
 
-fn rollbacks() -> Vec<Rollback> {
-    let moved = Rollback {
-        what: "decided about again",
+fn rollback_cases() -> Vec<RollbackCase> {
+    let moved = RollbackCase {
+        name: "decided about again",
         annotations: json!({}),
         families: &["IPv4"],
-        shown: &["10.0.0.4"],
+        status_addresses: &["10.0.0.4"],
         allocated: Some("Assigned"),
         expected: &["10.0.0.4"],
     };
     vec![
-        Rollback {
-            what: "pinned to another address",
+        RollbackCase {
+            name: "pinned to another address",
             annotations: json!({"purelb.io/addresses": "10.0.0.3"}),
-            shown: &["10.0.0.3"],
+            status_addresses: &["10.0.0.3"],
             expected: &["10.0.0.3"],
             ..moved
         },
-        Rollback {
-            what: "with another family",
+        RollbackCase {
+            name: "with another family",
             annotations: json!({}),
             families: &["IPv4", "IPv6"],
-            shown: &["10.0.0.4", "fd00::2"],
+            status_addresses: &["10.0.0.4", "fd00::2"],
             expected: &["10.0.0.4", "fd00::2"],
             ..moved
         },
-        Rollback {
-            what: "with another family, and its old address",
+        RollbackCase {
+            name: "with another family, and its old address",
             annotations: json!({}),
             families: &["IPv4", "IPv6"],
-            shown: &["10.0.0.1", "fd00::2"],
+            status_addresses: &["10.0.0.1", "fd00::2"],
             expected: &["10.0.0.1", "fd00::2"],
             ..moved
         },
-        Rollback {
-            what: "moved, and then refused an address that no group has",
+        RollbackCase {
+            name: "moved, and then refused an address that no group has",
             annotations: json!({"purelb.io/addresses": "10.9.9.9"}),
             allocated: Some("AddressNotInPool"),
             ..moved
         },
-        Rollback {
-            what: "refused all",
+        RollbackCase {
+            name: "refused all",
             annotations: json!({"purelb.io/service-group": "none"}),
-            shown: &[],
+            status_addresses: &[],
             allocated: Some("UnknownPool"),
             expected: &[],
             ..moved
         },
-        Rollback {
-            what: "of another type for a while",
+        RollbackCase {
+            name: "of another type for a while",
             annotations: json!({}),
-            shown: &[],
+            status_addresses: &[],
             allocated: None,
             expected: &["10.0.0.2"],
             ..moved
@@ -574,198 +632,229 @@ fn rollbacks() -> Vec<Rollback> {
     ]
 }
 
-fn ips(texts: &[&str]) -> Vec<IpAddr> {
+fn parse_ips(texts: &[&str]) -> Vec<IpAddr> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
 #[test]
-fn after_a_rollback_and_another_upgrade_the_status_counts_and_not_the_record_left_behind() {
-    for case in rollbacks() {
-        let what = case.what;
-        let mut server = Server::default();
+fn status_overrides_stale_record_after_rollback() {
+    for case in rollback_cases() {
+        let name = case.name;
+        let mut cluster = FakeCluster::default();
         let pools = json!({"local": {
             "v4pool": {"pool": "10.0.0.1-10.0.0.4", "subnet": "10.0.0.0/24"},
             "v6pool": {"pool": "fd00::1-fd00::4", "subnet": "fd00::/64"},
         }});
-        server.put_group("default", &pools);
-        server.put(&web(), service());
-        server.run(MINUTE);
-        assert_eq!(ingress(&server.services[&web()]), ips(&["10.0.0.1"]), "{what}");
+        cluster.put_group("default", &pools);
+        cluster.put_service(&web_key(), service_manifest());
+        cluster.run_for(MINUTE);
+        assert_eq!(
+            ingress(&cluster.services[&web_key()]),
+            parse_ips(&["10.0.0.1"]),
+            "{name}"
+        );
 
-        server.is_blind = true;
-        server.edit(&web(), |service| {
-            let known = service.metadata.annotations.get_or_insert_default();
-            known.extend(serde_json::from_value::<BTreeMap<String, String>>(case.annotations).unwrap());
+        cluster.is_watch_down = true;
+        cluster.edit_service(&web_key(), |service| {
+            let existing = service.metadata.annotations.get_or_insert_default();
+            existing.extend(serde_json::from_value::<BTreeMap<String, String>>(case.annotations).unwrap());
             let families = case.families.iter().map(|family| (*family).to_owned());
             service.spec.as_mut().unwrap().ip_families = Some(families.collect());
         });
-        written_by_an_older_release(&mut server, &web(), case.shown, case.allocated);
+        write_as_older_release(&mut cluster, &web_key(), case.status_addresses, case.allocated);
+
         // Another Service gets the address that has become free.
         let other = ServiceKey::new("default", "other");
-        let is_free = !case.shown.contains(&"10.0.0.1");
+        let is_free = !case.status_addresses.contains(&"10.0.0.1");
         if is_free {
-            server.put(&other, service());
-            written_by_an_older_release(&mut server, &other, &["10.0.0.1"], Some("Assigned"));
+            cluster.put_service(&other, service_manifest());
+            write_as_older_release(&mut cluster, &other, &["10.0.0.1"], Some("Assigned"));
         }
-        for is_outrun in [true, false] {
-            server.restart();
-            server.outruns = is_outrun;
-            server.run(MINUTE);
-            let found = &server.services[&web()];
-            assert_eq!(ingress(found), ips(case.expected), "{what}");
-            let granted = Granted::read(found)
+
+        for has_conflict in [true, false] {
+            cluster.restart();
+            cluster.has_racing_writer = has_conflict;
+            cluster.run_for(MINUTE);
+
+            let stored = &cluster.services[&web_key()];
+            assert_eq!(ingress(stored), parse_ips(case.expected), "{name}");
+            let granted = Granted::read(stored)
                 .map(|granted| granted.addresses)
                 .unwrap_or_default();
             let recorded: Vec<IpAddr> = granted.into_iter().map(|(ip, _)| ip).collect();
-            assert_eq!(recorded, ips(case.expected), "{what}: the record");
+            assert_eq!(recorded, parse_ips(case.expected), "{name}: the record");
             if is_free {
-                let has = ingress(&server.services[&other]);
-                assert_eq!(has, ips(&["10.0.0.1"]), "{what}: the other Service");
+                let addresses = ingress(&cluster.services[&other]);
+                assert_eq!(addresses, parse_ips(&["10.0.0.1"]), "{name}: the other Service");
             }
         }
     }
 }
 
 #[test]
-fn an_address_of_another_controller_is_still_its_own_after_a_restart() {
-    let mut server = server();
-    server.put(&web(), service());
-    server.run(MINUTE);
-    let overwrite = |server: &mut Server, ip: &str| {
-        server.edit(&web(), |service| {
+fn foreign_address_survives_restart() {
+    let mut cluster = ready_cluster();
+    cluster.put_service(&web_key(), service_manifest());
+    cluster.run_for(MINUTE);
+
+    let overwrite = |cluster: &mut FakeCluster, ip: &str| {
+        cluster.edit_service(&web_key(), |service| {
             let ingress = json!({"ingress": [{"ip": ip}]});
             service.status.as_mut().unwrap().load_balancer = serde_json::from_value(ingress).unwrap();
         });
-        server.run(MINUTE);
+        cluster.run_for(MINUTE);
     };
-    let said = |server: &Server| {
-        let said = decisions::allocation::condition::ours(&server.services[&web()])
+
+    let reason_and_addresses = |cluster: &FakeCluster| {
+        let condition = decisions::allocation::condition::allocated_condition(&cluster.services[&web_key()])
             .cloned()
             .unwrap();
-        (said.reason, ingress(&server.services[&web()]))
+        (condition.reason, ingress(&cluster.services[&web_key()]))
     };
     let expected = |ip: &str| ("StatusOverwritten".to_owned(), vec![ip.parse::<IpAddr>().unwrap()]);
-    // While no allocator runs, with one that no group has; and while it runs, with one of the pool.
-    server.is_blind = true;
-    overwrite(&mut server, "192.168.1.77");
-    server.restart();
-    server.run(MINUTE);
-    assert_eq!(said(&server), expected("192.168.1.77"));
-    overwrite(&mut server, "10.0.0.3");
-    server.restart();
-    server.run(MINUTE);
-    assert_eq!(said(&server), expected("10.0.0.3"));
+
+    // First with an address outside all groups while no allocator runs, then with one of the pool while it runs.
+    cluster.is_watch_down = true;
+    overwrite(&mut cluster, "192.168.1.77");
+    cluster.restart();
+    cluster.run_for(MINUTE);
+    assert_eq!(reason_and_addresses(&cluster), expected("192.168.1.77"));
+
+    overwrite(&mut cluster, "10.0.0.3");
+    cluster.restart();
+    cluster.run_for(MINUTE);
+    assert_eq!(reason_and_addresses(&cluster), expected("10.0.0.3"));
 }
 
-/// Nodes serve it as its author wants.
+/// Nodes implement the policy, so the allocator leaves it alone.
 #[test]
-fn the_traffic_policy_local_stays_on_a_local_address() {
-    let mut server = server();
-    server.put(&web(), service());
-    server.run(MINUTE);
-    server.edit(&web(), |service| {
+fn local_traffic_policy_is_not_reverted() {
+    let mut cluster = ready_cluster();
+    cluster.put_service(&web_key(), service_manifest());
+    cluster.run_for(MINUTE);
+    cluster.edit_service(&web_key(), |service| {
         service.spec.as_mut().unwrap().external_traffic_policy = Some("Local".into());
     });
-    assert_eq!(shown(&server.run(MINUTE)), Vec::<String>::new());
-    assert_eq!(ingress(&server.services[&web()]).len(), 1);
+    assert_eq!(describe_effects(&cluster.run_for(MINUTE)), Vec::<String>::new());
+    assert_eq!(ingress(&cluster.services[&web_key()]).len(), 1);
 }
 
 #[test]
-fn an_address_that_another_controller_has_kube_proxy_not_serve_is_served_again() {
-    let mut server = server();
-    server.put(&web(), service());
-    server.run(MINUTE);
-    let mut told = 0;
+fn foreign_ip_mode_is_reverted_with_one_event() {
+    let mut cluster = ready_cluster();
+    cluster.put_service(&web_key(), service_manifest());
+    cluster.run_for(MINUTE);
+
+    let mut event_count = 0;
     for _ in 0..10 {
-        server.edit(&web(), |service| {
+        cluster.edit_service(&web_key(), |service| {
             let ingress = json!({"ingress": [{"ip": "10.0.0.1", "ipMode": "Proxy"}]});
             service.status.as_mut().unwrap().load_balancer = serde_json::from_value(ingress).unwrap();
         });
-        let done = shown(&server.run(MOMENT));
-        told += done.iter().filter(|done| *done == "tell web StatusOverwritten").count();
-        let status = server.services[&web()].status.clone().unwrap();
+
+        let log = describe_effects(&cluster.run_for(NO_DELAY));
+        event_count += log.iter().filter(|log| *log == "tell web StatusOverwritten").count();
+        let status = cluster.services[&web_key()].status.clone().unwrap();
         let entry = status.load_balancer.unwrap().ingress.unwrap().remove(0);
         assert_eq!(
             (entry.ip.as_deref(), entry.ip_mode.as_deref()),
             (Some("10.0.0.1"), Some("VIP"))
         );
     }
-    assert_eq!(told, 1);
+
+    assert_eq!(event_count, 1);
 }
 
 #[test]
-fn what_purelb_took_from_a_provider_is_kept_and_confirmed_there() {
-    for (what, is_refused) in [("confirmed", false), ("refused", true)] {
-        let mut server = Server::default();
-        server.put_group("book", &json!({"external": {"provider": "book", "announce": "remote"}}));
-        let mut left = service();
-        left["metadata"] = json!({"annotations": {
+fn purelb_provider_address_is_adopted() {
+    for (name, is_rejected) in [("confirmed", false), ("refused", true)] {
+        let mut cluster = FakeCluster::default();
+        cluster.put_group("book", &json!({"external": {"provider": "book", "announce": "remote"}}));
+        let mut manifest = service_manifest();
+        manifest["metadata"] = json!({"annotations": {
             "purelb.io/service-group": "book", "purelb.io/allocated-by": "PureLB", "purelb.io/allocated-from": "book",
         }});
-        left["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}});
-        server.put(&web(), left);
-        server.restart();
+        manifest["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}});
+        cluster.put_service(&web_key(), manifest);
+        cluster.restart();
+
         let ip: IpAddr = "192.0.2.7".parse().unwrap();
-        let answer = |_| {
+        let respond = |_| {
             let addresses = vec![ip];
-            let answer = Answer {
+            let answer = IpamResponse {
                 addresses,
                 missing: None,
             };
-            if is_refused {
-                Err(Problem::Refused("not today".into()))
+            if is_rejected {
+                Err(IpamError::Refused("not today".into()))
             } else {
                 Ok(answer)
             }
         };
-        let done = run_with_provider(&mut server, MINUTE, answer);
-        let asked = done.iter().filter(|done| *done == "ask book for default/web").count();
-        assert!(if is_refused { asked > 1 } else { asked == 1 }, "{what}: {done:?}");
-        let found = &server.services[&web()];
-        assert_eq!(ingress(found), [ip], "{what}");
-        assert_eq!(Granted::read(found).unwrap().groups(), ["book"], "{what}");
-        assert_eq!(
-            found.metadata.finalizers.as_deref().unwrap(),
-            ["ipam.purelb.io/book"],
-            "{what}"
-        );
-        // The address is given back with the Service.
-        server.delete(&web());
-        let done = run_with_provider(&mut server, 10 * MINUTE, answer);
+
+        let log = run_with_provider(&mut cluster, MINUTE, respond);
+        let allocate_calls = log.iter().filter(|log| *log == "ask book for default/web").count();
         assert!(
-            done.contains(&"give back to book from default/web".to_owned()),
-            "{what}: {done:?}"
+            if is_rejected {
+                allocate_calls > 1
+            } else {
+                allocate_calls == 1
+            },
+            "{name}: {log:?}"
         );
-        assert!(!server.services.contains_key(&web()), "{what}");
+
+        let stored = &cluster.services[&web_key()];
+        assert_eq!(ingress(stored), [ip], "{name}");
+        assert_eq!(Granted::read(stored).unwrap().groups(), ["book"], "{name}");
+        assert_eq!(
+            stored.metadata.finalizers.as_deref().unwrap(),
+            ["ipam.purelb.io/book"],
+            "{name}"
+        );
+
+        // The address is given back with the Service.
+        cluster.delete_service(&web_key());
+        let log = run_with_provider(&mut cluster, 10 * MINUTE, respond);
+        assert!(
+            log.contains(&"give back to book from default/web".to_owned()),
+            "{name}: {log:?}"
+        );
+        assert!(!cluster.services.contains_key(&web_key()), "{name}");
     }
 }
 
 #[test]
-fn a_node_whose_subnets_change_without_end_has_all_services_looked_at_once_a_second() {
-    let mut server = Server::default();
+fn flapping_subnets_reconcile_once_a_second() {
+    let mut cluster = FakeCluster::default();
     let pools = json!({"v4pool": {"pool": "10.0.0.1-10.0.0.4", "subnet": "10.0.0.0/24"}});
-    server.put_group("default", &json!({"announce": "Auto", "local": pools}));
+    cluster.put_group("default", &json!({"announce": "Auto", "local": pools}));
     for n in 0..4 {
-        server.put(&ServiceKey::new("default", format!("s{n}")), service());
+        cluster.put_service(&ServiceKey::new("default", format!("s{n}")), service_manifest());
     }
+
     let report = |subnet: &str| {
         let status = json!({"interfaces": [{"name": "eth0", "subnets": [subnet]}]});
         let object = json!({
             "apiVersion": "purelb.io/v2", "kind": "LBNode", "metadata": {"name": "n"}, "spec": {}, "status": status,
         });
-        ("n".to_owned(), Report::of(&serde_json::from_value(object).unwrap()))
+        (
+            "n".to_owned(),
+            NodeReport::from_lbnode(&serde_json::from_value(object).unwrap()),
+        )
     };
-    server.hand_in(Input::LBNode(Event::Init));
-    server.hand_in(Input::LBNode(Event::InitApply(report("10.0.0.0/24"))));
-    server.hand_in(Input::LBNode(Event::InitDone));
-    server.run(MINUTE);
-    // Whether an address is routed depends on it, so that each look at a Service changes what it says.
+
+    cluster.push_input(Input::LBNode(Event::Init));
+    cluster.push_input(Input::LBNode(Event::InitApply(report("10.0.0.0/24"))));
+    cluster.push_input(Input::LBNode(Event::InitDone));
+    cluster.run_for(MINUTE);
+
+    // The subnet decides whether an address is routed, so each reconcile changes the Service's status.
     let mut writes = 0;
     for n in 0..200 {
         let subnet = if n % 2 == 0 { "10.9.0.0/24" } else { "10.0.0.0/24" };
-        server.hand_in(Input::LBNode(Event::Apply(report(subnet))));
-        let done = shown(&server.run(Duration::from_millis(10)));
-        writes += done.iter().filter(|done| done.starts_with("write default/")).count();
+        cluster.push_input(Input::LBNode(Event::Apply(report(subnet))));
+        let log = describe_effects(&cluster.run_for(Duration::from_millis(10)));
+        writes += log.iter().filter(|log| log.starts_with("write default/")).count();
     }
     assert!((4..=12).contains(&writes), "{writes}");
 }

@@ -10,33 +10,36 @@ const MAX_DEPTH: usize = 100;
 
 /// A step on the path to a field.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum PathSegment {
     Key(String),
     Index(usize),
 }
 
-impl Step {
+impl PathSegment {
     pub(super) fn is_key(&self, name: &str) -> bool {
         matches!(self, Self::Key(key) if key == name)
     }
 }
 
 /// The next value of a deserializer as JSON, without the field or element at `path`.
-pub(super) fn copy_without<'de, D: Deserializer<'de>>(from: D, path: &[Step]) -> Result<Vec<u8>, D::Error> {
+pub(super) fn copy_without<'de, D: Deserializer<'de>>(
+    deserializer: D,
+    path: &[PathSegment],
+) -> Result<Vec<u8>, D::Error> {
     let mut json = Vec::new();
     let copier = JsonCopier {
         json: &mut json,
         omitted: path,
         depth: 0,
     };
-    copier.deserialize(from)?;
+    copier.deserialize(deserializer)?;
     Ok(json)
 }
 
 struct JsonCopier<'a> {
     json: &'a mut Vec<u8>,
     /// Path from this value to the one that is left out. Empty if that is elsewhere.
-    omitted: &'a [Step],
+    omitted: &'a [PathSegment],
     depth: usize,
 }
 
@@ -46,10 +49,10 @@ impl JsonCopier<'_> {
     }
 
     /// The copier for a member of this value. `None` if the member is left out.
-    fn member(&mut self, step: &Step) -> Option<JsonCopier<'_>> {
+    fn member_copier(&mut self, segment: &PathSegment) -> Option<JsonCopier<'_>> {
         let omitted = match self.omitted {
-            [last] if last == step => return None,
-            [first, rest @ ..] if first == step => rest,
+            [last] if last == segment => return None,
+            [first, rest @ ..] if first == segment => rest,
             _ => &[],
         };
         Some(JsonCopier {
@@ -60,7 +63,7 @@ impl JsonCopier<'_> {
     }
 
     /// Ends a list or a map, each of whose members is followed by a comma.
-    fn close(self, bracket: u8) {
+    fn close_container(self, bracket: u8) {
         self.json.pop_if(|last| *last == b',');
         self.json.push(bracket);
     }
@@ -69,12 +72,12 @@ impl JsonCopier<'_> {
 impl<'de> DeserializeSeed<'de> for JsonCopier<'_> {
     type Value = ();
 
-    fn deserialize<D: Deserializer<'de>>(mut self, from: D) -> Result<(), D::Error> {
+    fn deserialize<D: Deserializer<'de>>(mut self, deserializer: D) -> Result<(), D::Error> {
         if self.depth > MAX_DEPTH {
-            from.deserialize_ignored_any(IgnoredAny)?;
+            deserializer.deserialize_ignored_any(IgnoredAny)?;
             return self.write(());
         }
-        from.deserialize_any(self)
+        deserializer.deserialize_any(self)
     }
 }
 
@@ -111,8 +114,9 @@ impl<'de> Visitor<'de> for JsonCopier<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<(), A::Error> {
         self.json.push(b'[');
+
         for index in 0.. {
-            let Some(element) = self.member(&Step::Index(index)) else {
+            let Some(element) = self.member_copier(&PathSegment::Index(index)) else {
                 list.next_element::<IgnoredAny>()?;
                 continue;
             };
@@ -121,7 +125,8 @@ impl<'de> Visitor<'de> for JsonCopier<'_> {
             }
             self.json.push(b',');
         }
-        self.close(b']');
+
+        self.close_container(b']');
         Ok(())
     }
 
@@ -132,7 +137,7 @@ impl<'de> Visitor<'de> for JsonCopier<'_> {
             self.write(&key)?;
             self.json.push(b':');
 
-            if let Some(value) = self.member(&Step::Key(key)) {
+            if let Some(value) = self.member_copier(&PathSegment::Key(key)) {
                 map.next_value_seed(value)?;
                 self.json.push(b',');
             } else {
@@ -140,7 +145,8 @@ impl<'de> Visitor<'de> for JsonCopier<'_> {
                 self.json.truncate(start);
             }
         }
-        self.close(b'}');
+
+        self.close_container(b'}');
         Ok(())
     }
 }
@@ -153,22 +159,23 @@ mod tests {
 
     #[test]
     fn copy_lacks_only_the_field_at_the_path() {
-        let key = |name: &str| Step::Key(name.to_owned());
-        let whole = json!({"a": [{"b": "\",\n", "c": -1.5}, null, [], {}], "b": true});
+        let key = |name: &str| PathSegment::Key(name.to_owned());
+        let original = json!({"a": [{"b": "\",\n", "c": -1.5}, null, [], {}], "b": true});
+
         for (path, expected) in [
-            (vec![], whole.clone()),
-            (vec![key("x"), key("b")], whole.clone()),
+            (vec![], original.clone()),
+            (vec![key("x"), key("b")], original.clone()),
             (vec![key("a")], json!({"b": true})),
             (
-                vec![key("a"), Step::Index(3)],
+                vec![key("a"), PathSegment::Index(3)],
                 json!({"a": [{"b": "\",\n", "c": -1.5}, null, []], "b": true}),
             ),
             (
-                vec![key("a"), Step::Index(0), key("b")],
+                vec![key("a"), PathSegment::Index(0), key("b")],
                 json!({"a": [{"c": -1.5}, null, [], {}], "b": true}),
             ),
         ] {
-            let copy = copy_without(&whole, &path).unwrap();
+            let copy = copy_without(&original, &path).unwrap();
             assert_eq!(serde_json::from_slice::<Value>(&copy).unwrap(), expected, "{path:?}");
         }
     }

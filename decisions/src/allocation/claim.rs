@@ -1,6 +1,6 @@
 //! Claims of Services on addresses: ports, sharing key, endpoints.
 //!
-//! There is one of each for every Service, so that they take no more room than they need.
+//! Every Service has one of each, so the types are kept small.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,14 +10,13 @@ use smol_str::SmolStr;
 
 /// A port of a Service as clients see it; its target and node ports play no part in sharing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Port {
+pub struct ServicePort {
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: SmolStr,
-    /// The number.
     pub number: i32,
 }
 
-impl fmt::Display for Port {
+impl fmt::Display for ServicePort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.protocol, self.number)
     }
@@ -25,107 +24,129 @@ impl fmt::Display for Port {
 
 /// A Service's claim on an address that it holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Claim {
+pub struct AddressClaim {
     /// How it shares its address; `None` where it does not.
-    pub sharing: Option<Box<Sharing>>,
-    /// The ports it listens on.
-    pub ports: Ports,
-    /// Another controller gave it its addresses: they are in use, and it is not ours to move them.
+    pub sharing: Option<Box<SharingRules>>,
+    pub ports: PortSet,
+    /// Whether another controller assigned the addresses. They are in use, and the allocator must not move them.
     pub is_foreign: bool,
 }
 
 /// How a Service shares its address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sharing {
+pub struct SharingRules {
     /// Services of a namespace with equal keys may share an address.
     pub key: String,
     /// Other namespaces, or `*` for all, whose Services may share with it, if they name its namespace as well.
     pub namespaces: Vec<SmolStr>,
     /// Which endpoints serve it.
-    pub endpoints: Endpoints,
+    pub endpoints: EndpointPolicy,
 }
 
 /// The endpoints that serve what arrives on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Endpoints {
+pub enum EndpointPolicy {
     /// All, wherever they are: `externalTrafficPolicy: Cluster`.
     #[default]
-    Everywhere,
-    /// Endpoints of that node alone (`externalTrafficPolicy: Local`), so that it matters which nodes have the address. The labels select the Pods;
-    /// without any, whoever writes the EndpointSlices decides.
-    OnTheNode(BTreeMap<String, String>),
+    Cluster,
+    /// Endpoints of that node alone (`externalTrafficPolicy: Local`), so it matters which nodes have the address. The
+    /// labels select the Pods. They are empty if the EndpointSlices are written by hand.
+    Local(BTreeMap<String, String>),
 }
 
 /// Reason why two Services cannot share an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Obstacle {
-    /// Not both have the same key.
+pub enum SharingObstacle {
+    /// The sharing keys differ, or one is missing.
     Key,
-    /// They are of different namespaces, and not both name the other's.
+    /// The namespaces differ, and at least one does not allow the other.
     Namespace,
     /// Both have this port.
-    Port(Port),
-    /// One serves from the endpoints of the node only, and the other not from the same.
+    Port(ServicePort),
+    /// One Service uses only the node's endpoints, and the other does not use the same Pods.
     Endpoints,
 }
 
-impl Claim {
+impl AddressClaim {
     /// The key by which it shares its address.
     pub fn sharing_key(&self) -> Option<&str> {
         self.sharing.as_ref().map(|sharing| sharing.key.as_str())
     }
 
     /// Whether two Services have the same key, and each may share with the namespace of the other.
-    pub(crate) fn is_mate(&self, own: &ServiceKey, other: &Self, of: &ServiceKey) -> bool {
+    pub(crate) fn is_sharing_partner(&self, key: &ServiceKey, other: &Self, other_key: &ServiceKey) -> bool {
         match (&self.sharing, &other.sharing) {
-            (Some(one), Some(two)) => one.key == two.key && one.admits(own, of) && two.admits(of, own),
+            (Some(rules), Some(other_rules)) => {
+                rules.key == other_rules.key
+                    && rules.allows_namespace(key, other_key)
+                    && other_rules.allows_namespace(other_key, key)
+            }
             _ => false,
         }
     }
 
     /// The obstacle to sharing an address, if there is one. `is_local`: it is announced on the interface of one node, which forwards connections to
     /// the nodes with Pods.
-    pub(crate) fn obstacle(&self, own: &ServiceKey, other: &Self, of: &ServiceKey, is_local: bool) -> Option<Obstacle> {
-        let (Some(one), Some(two)) = (&self.sharing, &other.sharing) else {
-            return Some(Obstacle::Key);
+    pub(crate) fn sharing_obstacle(
+        &self,
+        key: &ServiceKey,
+        other: &Self,
+        other_key: &ServiceKey,
+        is_local: bool,
+    ) -> Option<SharingObstacle> {
+        let (Some(rules), Some(other_rules)) = (&self.sharing, &other.sharing) else {
+            return Some(SharingObstacle::Key);
         };
-        if one.key != two.key {
-            return Some(Obstacle::Key);
+
+        if rules.key != other_rules.key {
+            return Some(SharingObstacle::Key);
         }
-        if !(one.admits(own, of) && two.admits(of, own)) {
-            return Some(Obstacle::Namespace);
+        if !(rules.allows_namespace(key, other_key) && other_rules.allows_namespace(other_key, key)) {
+            return Some(SharingObstacle::Namespace);
         }
-        if let Some(port) = other.ports.common(&self.ports) {
-            return Some(Obstacle::Port(port.clone()));
+        if let Some(port) = other.ports.first_common(&self.ports) {
+            return Some(SharingObstacle::Port(port.clone()));
         }
-        let is_same = match (one.endpoints.on_the_node(is_local), two.endpoints.on_the_node(is_local)) {
+
+        let same_endpoints = match (
+            rules.endpoints.local_selector(is_local),
+            other_rules.endpoints.local_selector(is_local),
+        ) {
             (None, None) => true,
-            (Some(one), Some(two)) => own.namespace == of.namespace && !one.is_empty() && one == two,
+            (Some(selector), Some(other_selector)) => {
+                key.namespace == other_key.namespace && !selector.is_empty() && selector == other_selector
+            }
             _ => false,
         };
-        (!is_same).then_some(Obstacle::Endpoints)
+        (!same_endpoints).then_some(SharingObstacle::Endpoints)
     }
 
-    /// How much harm two Services on one address do each other: none, none yet, or that one has the other's traffic.
-    pub(crate) fn harm(&self, own: &ServiceKey, other: &Self, of: &ServiceKey, is_local: bool) -> Harm {
-        match self.obstacle(own, other, of, is_local) {
-            None => Harm::None,
-            Some(_) if self.ports.is_disjoint(&other.ports) => Harm::Bearable,
-            Some(_) => Harm::Traffic,
+    /// How badly two Services on one address conflict.
+    pub(crate) fn conflict_severity(
+        &self,
+        key: &ServiceKey,
+        other: &Self,
+        other_key: &ServiceKey,
+        is_local: bool,
+    ) -> ConflictSeverity {
+        match self.sharing_obstacle(key, other, other_key, is_local) {
+            None => ConflictSeverity::None,
+            Some(_) if self.ports.is_disjoint(&other.ports) => ConflictSeverity::Tolerable,
+            Some(_) => ConflictSeverity::PortClash,
         }
     }
 
-    /// Whether two that shared an address before may go on though a rule came that they do not meet.
-    pub(crate) fn may_go_on(&self, other: &Self) -> bool {
+    /// Whether two Services that shared an address at startup may continue, even if they break another rule of sharing.
+    pub(crate) fn may_keep_sharing(&self, other: &Self) -> bool {
         self.sharing_key().is_some()
             && self.sharing_key() == other.sharing_key()
             && self.ports.is_disjoint(&other.ports)
     }
 
-    /// Whether a claim that was `self` still shares as it did: its ports, and whom it names, may have changed.
-    pub(crate) fn shares_like(&self, now: &Self) -> bool {
-        match (&self.sharing, &now.sharing) {
-            (Some(one), Some(two)) => one.key == two.key && one.endpoints == two.endpoints,
+    /// Whether two versions of a claim have the same key and endpoints. Ports and allowed namespaces may differ.
+    pub(crate) fn has_same_sharing(&self, updated: &Self) -> bool {
+        match (&self.sharing, &updated.sharing) {
+            (Some(old), Some(new)) => old.key == new.key && old.endpoints == new.endpoints,
             (None, None) => true,
             _ => false,
         }
@@ -134,85 +155,82 @@ impl Claim {
 
 /// How much harm two Services on one address do each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Harm {
-    /// They share it.
+pub(crate) enum ConflictSeverity {
+    /// They may share it.
     None,
     /// They may not share it, but all their ports differ.
-    Bearable,
-    /// One gets what is meant for the other.
-    Traffic,
+    Tolerable,
+    /// One Service receives the traffic of the other.
+    PortClash,
 }
 
-impl Sharing {
-    fn admits(&self, own: &ServiceKey, other: &ServiceKey) -> bool {
+impl SharingRules {
+    fn allows_namespace(&self, key: &ServiceKey, other: &ServiceKey) -> bool {
         let is_named = |name: &SmolStr| name == "*" || *name == other.namespace;
-        own.namespace == other.namespace || self.namespaces.iter().any(is_named)
+        key.namespace == other.namespace || self.namespaces.iter().any(is_named)
     }
 }
 
-impl Endpoints {
+impl EndpointPolicy {
     /// The selector, where it matters which node has the address.
-    const fn on_the_node(&self, is_local: bool) -> Option<&BTreeMap<String, String>> {
+    const fn local_selector(&self, is_local: bool) -> Option<&BTreeMap<String, String>> {
         match self {
-            Self::OnTheNode(selector) if !is_local => Some(selector),
+            Self::Local(selector) if !is_local => Some(selector),
             _ => None,
         }
     }
 }
 
-/// Ports, sorted, each once. Every Service has a few and keeps them as long as it lives: a set of the standard
-/// library takes up room for eleven.
+/// Ports, sorted and unique. Every Service has a few, and a `BTreeSet` would allocate room for eleven.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ports(Box<[Port]>);
+pub struct PortSet(Box<[ServicePort]>);
 
-impl Ports {
+impl PortSet {
     /// The lowest port that is in both.
-    pub fn common(&self, other: &Self) -> Option<&Port> {
+    pub fn first_common(&self, other: &Self) -> Option<&ServicePort> {
         self.0.iter().find(|port| other.0.binary_search(port).is_ok())
     }
 
     /// Whether no port is in both.
     pub fn is_disjoint(&self, other: &Self) -> bool {
-        self.common(other).is_none()
+        self.first_common(other).is_none()
     }
 
-    /// The ports, sorted.
-    pub fn iter(&self) -> impl Iterator<Item = &Port> {
+    pub fn iter(&self) -> impl Iterator<Item = &ServicePort> {
         self.0.iter()
     }
 }
 
-impl FromIterator<Port> for Ports {
-    fn from_iter<I: IntoIterator<Item = Port>>(ports: I) -> Self {
-        let mut ports: Vec<Port> = ports.into_iter().collect();
+impl FromIterator<ServicePort> for PortSet {
+    fn from_iter<I: IntoIterator<Item = ServicePort>>(ports: I) -> Self {
+        let mut ports: Vec<ServicePort> = ports.into_iter().collect();
         ports.sort_unstable();
         ports.dedup();
         Self(ports.into())
     }
 }
 
-/// One of those who hold an address.
+/// A Service that holds an address.
 #[derive(Debug)]
-pub(crate) struct Holder {
+pub(crate) struct AddressHolder {
     pub(crate) service: ServiceKey,
-    pub(crate) claim: Claim,
-    /// The lower of two was here first with a claim that did not harm the other.
-    pub(crate) turn: u64,
+    pub(crate) claim: AddressClaim,
+    /// Order of arrival. Of two holders, the lower one was first with a claim that did not conflict.
+    pub(crate) sequence: u64,
     /// True if it held the address when the allocator started.
-    pub(crate) is_old: bool,
+    pub(crate) held_at_startup: bool,
 }
 
-/// Services of an address, sorted, each with its claim. Nearly always it is one, and room is taken for as many
-/// as there are.
+/// Holders of an address, sorted by Service. There is nearly always one, so the vector has no spare capacity.
 #[derive(Debug, Default)]
-pub(crate) struct Holders(Vec<Holder>);
+pub(crate) struct HolderList(Vec<AddressHolder>);
 
-impl Holders {
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Holder> {
+impl HolderList {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &AddressHolder> {
         self.0.iter()
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Holder> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut AddressHolder> {
         self.0.iter_mut()
     }
 
@@ -224,52 +242,61 @@ impl Holders {
         self.0.is_empty()
     }
 
-    fn place(&self, service: &ServiceKey) -> Result<usize, usize> {
+    fn search(&self, service: &ServiceKey) -> Result<usize, usize> {
         self.0.binary_search_by(|holder| holder.service.cmp(service))
     }
 
-    pub(crate) fn get(&self, service: &ServiceKey) -> Option<&Holder> {
-        self.0.get(self.place(service).ok()?)
+    pub(crate) fn get(&self, service: &ServiceKey) -> Option<&AddressHolder> {
+        self.0.get(self.search(service).ok()?)
     }
 
-    /// Makes `service` a holder, and returns what it brought before. It is the last to have come, unless it was here and
-    /// what it brings now does no other more harm than before.
-    pub(crate) fn insert(&mut self, service: &ServiceKey, claim: Claim, turn: u64, is_local: bool) -> Option<Claim> {
-        match self.place(service) {
-            Ok(place) => {
-                let held = &self.0.get(place)?.claim;
-                let is_worse = |other: &Holder| {
-                    let harm = |claim: &Claim| claim.harm(service, &other.claim, &other.service, is_local);
-                    other.service != *service && harm(&claim) > harm(held)
+    /// Adds or updates a holder, and returns its previous claim. It gets the new `sequence` if it is new, or if its
+    /// claim conflicts more with another holder than before.
+    pub(crate) fn insert(
+        &mut self,
+        service: &ServiceKey,
+        claim: AddressClaim,
+        sequence: u64,
+        is_local: bool,
+    ) -> Option<AddressClaim> {
+        match self.search(service) {
+            Ok(index) => {
+                let old_claim = &self.0.get(index)?.claim;
+                let conflicts_more = |other: &AddressHolder| {
+                    let severity =
+                        |claim: &AddressClaim| claim.conflict_severity(service, &other.claim, &other.service, is_local);
+                    other.service != *service && severity(&claim) > severity(old_claim)
                 };
-                let is_worse = *held != claim && self.iter().any(is_worse);
-                let held = self.0.get_mut(place)?;
-                held.is_old &= held.claim.shares_like(&claim);
+                let is_worse = *old_claim != claim && self.iter().any(conflicts_more);
+
+                let holder = self.0.get_mut(index)?;
+                holder.held_at_startup &= holder.claim.has_same_sharing(&claim);
                 if is_worse {
-                    held.turn = turn;
+                    holder.sequence = sequence;
                 }
-                Some(std::mem::replace(&mut held.claim, claim))
+                Some(std::mem::replace(&mut holder.claim, claim))
             }
-            Err(place) => {
-                // One at a time, but for an address that thousands share.
+            Err(index) => {
+                // Grow by one, unless many Services share the address.
                 if self.0.len() < 8 {
                     self.0.reserve_exact(1);
                 }
-                let holder = Holder {
+
+                let holder = AddressHolder {
                     service: service.clone(),
                     claim,
-                    turn,
-                    is_old: false,
+                    sequence,
+                    held_at_startup: false,
                 };
-                self.0.insert(place, holder);
+                self.0.insert(index, holder);
                 None
             }
         }
     }
 
-    pub(crate) fn remove(&mut self, service: &ServiceKey) -> Option<Claim> {
-        let place = self.place(service).ok()?;
-        Some(self.0.remove(place).claim)
+    pub(crate) fn remove(&mut self, service: &ServiceKey) -> Option<AddressClaim> {
+        let index = self.search(service).ok()?;
+        Some(self.0.remove(index).claim)
     }
 }
 
@@ -277,8 +304,8 @@ impl Holders {
 mod tests {
     use super::*;
 
-    fn ports(numbers: &[i32]) -> Ports {
-        let port = |number: &i32| Port {
+    fn ports(numbers: &[i32]) -> PortSet {
+        let port = |number: &i32| ServicePort {
             protocol: "TCP".into(),
             number: *number,
         };
@@ -286,24 +313,26 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_a_set() {
+    fn port_set_is_sorted_and_unique() {
         assert_eq!(ports(&[443, 80, 80]), ports(&[80, 443]));
-        assert_eq!(ports(&[1, 2, 3]).common(&ports(&[9, 3, 2])).unwrap().number, 2);
+        assert_eq!(ports(&[1, 2, 3]).first_common(&ports(&[9, 3, 2])).unwrap().number, 2);
         assert!(ports(&[1, 3]).is_disjoint(&ports(&[2, 4])));
         assert!(ports(&[]).is_disjoint(&ports(&[2])));
     }
 
     #[test]
-    fn an_address_has_each_holder_once() {
-        let mut holders = Holders::default();
-        let claim = |number| Claim {
+    fn holder_list_has_each_service_once() {
+        let mut holders = HolderList::default();
+        let claim = |number| AddressClaim {
             ports: ports(&[number]),
-            ..Claim::default()
+            ..AddressClaim::default()
         };
         let keys: Vec<ServiceKey> = (0..20).map(|i| ServiceKey::new("ns", format!("{i:02}"))).collect();
+
         for key in keys.iter().rev() {
             assert_eq!(holders.insert(key, claim(1), 0, false), None);
         }
+
         assert!(holders.iter().map(|holder| &holder.service).eq(&keys), "sorted");
         assert_eq!(holders.insert(&keys[7], claim(2), 1, false), Some(claim(1)));
         assert_eq!(holders.get(&keys[7]).unwrap().claim, claim(2));

@@ -1,9 +1,8 @@
-//! The condition by which a Service says why it waits.
+//! The condition that reports whether a Service has its addresses, and why not.
 //!
-//! `status.conditions` of every Service we handle has one entry of type [`TYPE`]: `True` when it has what it
-//! asks for, `False` with a reason for programs and a sentence for people when it does not. It is written
-//! together with the address, or alone when there is none to write. What it says already is not said again:
-//! it is also the memory of what the Service's author was told, which a restart does not lose.
+//! Every managed Service has one condition of type [`CONDITION_TYPE`]. It is `True` if the Service has what it
+//! requests, and otherwise `False` with a reason and a message. It is written together with the address, or alone if
+//! there is none. The condition also records across restarts which events were emitted, so that none is repeated.
 //!
 //! | status | reason | |
 //! |---|---|---|
@@ -30,26 +29,24 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 
 use crate::allocation::refusal::Refusal;
-use crate::allocation::sentence::LISTED;
+use crate::allocation::text::MAX_LISTED;
 
-/// Type of the condition.
-pub const TYPE: &str = record::ALLOCATED;
+pub const CONDITION_TYPE: &str = record::ALLOCATED;
 
 /// Reason of the condition while another controller writes into the Service's status.
-pub(crate) const OVERWRITTEN: &str = "StatusOverwritten";
+pub(crate) const REASON_OVERWRITTEN: &str = "StatusOverwritten";
 
-/// Content of the condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Saying {
+pub struct ConditionText {
     is_true: bool,
     reason: &'static str,
     message: String,
-    /// The beginning of the message that makes it the same saying.
+    /// The stable beginning of the message. Two texts with the same one count as equal.
     cause: String,
 }
 
-impl Saying {
-    /// As long as an event is at most: what a Service asks for is repeated in it.
+impl ConditionText {
+    /// Truncates to the length of an event, since the message may repeat what the Service requests.
     fn new(is_true: bool, reason: &'static str, message: &str, cause: &str) -> Self {
         Self {
             is_true,
@@ -70,38 +67,43 @@ impl Saying {
 
     /// The Service has a part of what it requests.
     pub fn incomplete(shortfall: &Refusal) -> Self {
-        Self::new(true, "Incomplete", &shortfall.to_string(), &shortfall.cause())
+        Self::new(true, "Incomplete", &shortfall.to_string(), &shortfall.message_prefix())
     }
 
     /// The Service does not have what it requests.
     pub fn refused(refusal: &Refusal) -> Self {
-        Self::new(false, refusal.word(), &refusal.to_string(), &refusal.cause())
+        Self::new(
+            false,
+            refusal.condition_reason(),
+            &refusal.to_string(),
+            &refusal.message_prefix(),
+        )
     }
 
-    /// Another controller has written `others` where `ours` are to be.
-    pub fn overwritten(service: &Service, others: &[String], ours: &[IpAddr]) -> Self {
-        let message = overwritten(service, others, ours);
-        Self::new(false, OVERWRITTEN, &message, &message)
+    /// Another controller has replaced the `managed` addresses with `foreign` entries.
+    pub fn overwritten(service: &Service, foreign: &[String], managed: &[IpAddr]) -> Self {
+        let message = overwritten_message(service, foreign, managed);
+        Self::new(false, REASON_OVERWRITTEN, &message, &message)
     }
 
     const fn status(&self) -> &'static str {
         if self.is_true { "True" } else { "False" }
     }
 
-    /// Whether the Service says so already.
-    pub fn is_said(&self, service: &Service) -> bool {
-        ours(service).is_some_and(|known| {
-            known.status == self.status() && known.reason == self.reason && known.message.starts_with(&self.cause)
+    /// Whether the Service has a condition with this status, reason and cause.
+    pub fn is_set_on(&self, service: &Service) -> bool {
+        allocated_condition(service).is_some_and(|current| {
+            current.status == self.status() && current.reason == self.reason && current.message.starts_with(&self.cause)
         })
     }
 
-    /// The condition: the one that the Service has where that says so already.
-    pub fn condition(&self, service: &Service, now: Timestamp) -> Condition {
-        match ours(service) {
-            Some(known) if self.is_said(service) => known.clone(),
+    /// The condition to write. It is the Service's current one if that has the same cause.
+    pub fn to_condition(&self, service: &Service, now: Timestamp) -> Condition {
+        match allocated_condition(service) {
+            Some(current) if self.is_set_on(service) => current.clone(),
             _ => replacing(
                 record::conditions(service),
-                TYPE,
+                CONDITION_TYPE,
                 self.is_true,
                 self.reason,
                 self.message.clone(),
@@ -111,27 +113,28 @@ impl Saying {
     }
 }
 
-/// Message if another controller has written `others` into a status that should have `ours`.
-pub(crate) fn overwritten(service: &Service, others: &[String], ours: &[IpAddr]) -> String {
-    let ours: Vec<String> = ours.iter().map(ToString::to_string).collect();
-    let way_out = class::of(service).map_or_else(
+/// Message if another controller has written `foreign` entries into a status that should have the `managed` addresses.
+pub(crate) fn overwritten_message(service: &Service, foreign: &[String], managed: &[IpAddr]) -> String {
+    let managed: Vec<String> = managed.iter().map(ToString::to_string).collect();
+    let advice = class::of(service).map_or_else(
         || {
             "K3s' servicelb does so: switch it off with --disable=servicelb, or create the Service again with \
              spec.loadBalancerClass purelb.io/purelb"
                 .to_owned()
         },
-        only_one,
+        class_conflict_advice,
     );
+
     format!(
-        "another controller wrote {} into the status, where {} was. {way_out}. The allocator leaves the entry alone, keeps the address \
+        "another controller wrote {} into the status, where {} was. {advice}. The allocator leaves the entry alone, keeps the address \
          for this Service, and writes it again when the entry is gone",
-        some(others),
-        ours.join(" and ")
+        join_first(foreign),
+        managed.join(" and ")
     )
 }
 
-/// Correction if two controllers serve a class.
-pub(crate) fn only_one(class: &str) -> String {
+/// Advice if two controllers serve a class.
+pub(crate) fn class_conflict_advice(class: &str) -> String {
     let remove = if LOAD_BALANCER_CLASSES.contains(&class) {
         ""
     } else {
@@ -140,33 +143,38 @@ pub(crate) fn only_one(class: &str) -> String {
     format!("Only one controller can serve the class {class}: switch the other one off{remove}")
 }
 
-/// The first of many, so that a sentence stays one.
-pub(crate) fn some(texts: &[String]) -> String {
-    let more = if texts.len() > LISTED { ", …" } else { "" };
-    let texts: Vec<&str> = texts.iter().take(LISTED).map(String::as_str).collect();
+/// Joins the first few texts with commas.
+pub(crate) fn join_first(texts: &[String]) -> String {
+    let more = if texts.len() > MAX_LISTED { ", …" } else { "" };
+    let texts: Vec<&str> = texts.iter().take(MAX_LISTED).map(String::as_str).collect();
     format!("{}{more}", texts.join(", "))
 }
 
-/// Our condition of a Service.
-pub fn ours(service: &Service) -> Option<&Condition> {
-    record::condition(service, TYPE)
+/// The Service's condition of type [`CONDITION_TYPE`].
+pub fn allocated_condition(service: &Service) -> Option<&Condition> {
+    record::condition(service, CONDITION_TYPE)
 }
 
-/// A Service's conditions with `new` in the place of those of their types and without those of the types in `gone`; others' stay.
-/// `None` where that changes nothing.
-pub fn replaced(service: &Service, new: Vec<Condition>, gone: &[&str]) -> Option<Vec<Condition>> {
-    let known = record::conditions(service);
-    let mut conditions: Vec<Condition> = Vec::with_capacity(known.len() + new.len());
-    for condition in known.iter().filter(|known| !gone.contains(&known.type_.as_str())) {
-        let replacement = new.iter().find(|new| new.type_ == condition.type_);
+/// A Service's conditions after replacing or adding `updates` and removing `removed_types`. `None` if that changes
+/// nothing.
+pub fn merge_conditions(service: &Service, updates: Vec<Condition>, removed_types: &[&str]) -> Option<Vec<Condition>> {
+    let current = record::conditions(service);
+    let mut conditions: Vec<Condition> = Vec::with_capacity(current.len() + updates.len());
+    for condition in current
+        .iter()
+        .filter(|existing| !removed_types.contains(&existing.type_.as_str()))
+    {
+        let replacement = updates.iter().find(|update| update.type_ == condition.type_);
         conditions.push(replacement.unwrap_or(condition).clone());
     }
-    for new in new {
-        if conditions.iter().all(|known| known.type_ != new.type_) {
-            conditions.push(new);
+
+    for update in updates {
+        if conditions.iter().all(|existing| existing.type_ != update.type_) {
+            conditions.push(update);
         }
     }
-    (known != conditions).then_some(conditions)
+
+    (current != conditions).then_some(conditions)
 }
 
 #[cfg(test)]
@@ -176,72 +184,77 @@ mod tests {
 
     use super::*;
     use crate::allocation::ledger::tests::service;
-    use crate::allocation::sentence::Others;
+    use crate::allocation::text::OtherServices;
 
-    fn exhausted(used: u64) -> Saying {
-        Saying::refused(&Refusal::Exhausted {
+    fn exhausted(used: u64) -> ConditionText {
+        ConditionText::refused(&Refusal::Exhausted {
             group: "g".into(),
             family: Family::V4,
             service: service("a"),
             used,
-            holders: Others::seen_by(&service("a"), [&service("b")]).into(),
-            left_out: 0,
-            strangers: [].into(),
+            holders: OtherServices::visible_to(&service("a"), [&service("b")]).into(),
+            excluded: 0,
+            foreign_hosts: [].into(),
         })
     }
 
-    fn says(saying: &Saying) -> Service {
+    fn service_with(text: &ConditionText) -> Service {
         let mut object: Service = serde_json::from_value(serde_json::json!({"status": {"conditions": [
             {"type": "Other", "status": "True", "reason": "R", "message": "m", "lastTransitionTime": "2026-01-01T00:00:00Z"}
         ]}}))
         .unwrap();
-        let conditions = replaced(&object, vec![saying.condition(&object, Timestamp::now())], &[]);
+        let conditions = merge_conditions(&object, vec![text.to_condition(&object, Timestamp::now())], &[]);
         object.status.as_mut().unwrap().conditions = conditions;
         object
     }
 
     #[test]
-    fn the_same_cause_is_not_said_again_and_another_is() {
-        let object = says(&exhausted(3));
-        assert!(exhausted(3).is_said(&object));
-        assert!(exhausted(4).is_said(&object), "how many are in use is no news");
+    fn condition_changes_only_with_its_cause() {
+        let object = service_with(&exhausted(3));
+        assert!(exhausted(3).is_set_on(&object));
+        assert!(exhausted(4).is_set_on(&object), "how many are in use is no news");
+
         let unknown = Refusal::UnknownGroup {
             group: "h".into(),
-            known: vec![],
+            existing: vec![],
         };
-        assert!(!Saying::refused(&unknown).is_said(&object));
-        assert!(!Saying::assigned(&["g".into()]).is_said(&object));
-        assert!(!exhausted(3).is_said(&Service::default()));
+        assert!(!ConditionText::refused(&unknown).is_set_on(&object));
+        assert!(!ConditionText::assigned(&["g".into()]).is_set_on(&object));
+        assert!(!exhausted(3).is_set_on(&Service::default()));
     }
 
     #[test]
-    fn a_sentence_about_a_long_request_is_cut_and_known_again() {
+    fn truncated_message_still_matches() {
         let refused = |group: &str| {
-            Saying::refused(&Refusal::UnknownGroup {
+            ConditionText::refused(&Refusal::UnknownGroup {
                 group: group.into(),
-                known: vec!["a".into()],
+                existing: vec!["a".into()],
             })
         };
         let long = refused(&"é".repeat(60_000));
-        let object = says(&long);
+        let object = service_with(&long);
+
         let message = &object.status.as_ref().unwrap().conditions.as_ref().unwrap()[1].message;
         assert!((LONGEST - 4..=LONGEST).contains(&message.len()), "{}", message.len());
-        assert!(long.is_said(&object));
-        assert!(!refused("h").is_said(&object));
+        assert!(long.is_set_on(&object));
+        assert!(!refused("h").is_set_on(&object));
     }
 
     #[test]
-    fn other_conditions_stay_and_the_time_is_that_of_the_last_change_of_status() {
-        let mut object = says(&exhausted(3));
+    fn merge_keeps_others_and_transition_time() {
+        let mut object = service_with(&exhausted(3));
         let old = Time("2026-01-01T00:00:00Z".parse().unwrap());
         object.status.as_mut().unwrap().conditions.as_mut().unwrap()[1].last_transition_time = old.clone();
-        let with = |saying: Saying| replaced(&object, vec![saying.condition(&object, Timestamp::now())], &[]);
-        let refused = with(Saying::refused(&Refusal::MultiPoolShared)).unwrap();
+        let merge =
+            |text: ConditionText| merge_conditions(&object, vec![text.to_condition(&object, Timestamp::now())], &[]);
+
+        let refused = merge(ConditionText::refused(&Refusal::MultiPoolShared)).unwrap();
         assert_eq!((refused.len(), &refused[1].last_transition_time), (2, &old));
-        let assigned = with(Saying::assigned(&["g".into()])).unwrap();
+        let assigned = merge(ConditionText::assigned(&["g".into()])).unwrap();
         assert_ne!(assigned[1].last_transition_time, old);
-        assert_eq!(with(exhausted(4)), None, "how many are in use is no news");
-        let without = replaced(&object, Vec::new(), &[TYPE]).unwrap();
+        assert_eq!(merge(exhausted(4)), None, "how many are in use is no news");
+
+        let without = merge_conditions(&object, Vec::new(), &[CONDITION_TYPE]).unwrap();
         assert_eq!((without.len(), without[0].type_.as_str()), (1, "Other"));
     }
 }

@@ -1,4 +1,4 @@
-//! Which ServiceGroups count: each read, judged, and put in order against the others.
+//! Validation of ServiceGroups: each is parsed, and checked for overlaps with older ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,138 +10,144 @@ use crds::{Announce, ServiceGroup};
 use kube::ResourceExt;
 
 /// Namespace and name of a ServiceGroup.
-pub type GroupKey = crds::mirror::Key;
+pub type GroupKey = crds::store::ObjectKey;
 
-/// Verdict on one ServiceGroup.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Verdict {
-    /// Its pools are given out.
+pub enum GroupValidity {
+    /// Its pools are used.
     Valid(Group),
-    /// The specification is invalid.
     Invalid(GroupError),
     /// An older group has some of its addresses.
     Overlaps {
-        /// That group.
-        other: String,
+        older_group: String,
         /// The range of that group, as written.
-        theirs: String,
-        /// The range of this one that has addresses of it.
-        own: String,
+        other_range: String,
+        /// The overlapping range of this group.
+        own_range: String,
     },
     /// The group is not in the install namespace.
     OutOfScope {
-        /// That namespace.
-        install: String,
+        install_namespace: String,
         /// Source of its addresses: `local`, `remote`, `external` or `netbox`.
         kind: &'static str,
     },
 }
 
-impl Verdict {
-    /// Why it gives out nothing, where it does not. `namespace` is its own.
-    pub fn fault(&self, namespace: &str) -> Option<String> {
+impl GroupValidity {
+    /// Why the group assigns no addresses; `None` if it is valid. `namespace` is the group's.
+    pub fn problem(&self, namespace: &str) -> Option<String> {
         match self {
             Self::Valid(_) => None,
             Self::Invalid(error) => Some(format!("Failed to parse: {error}")),
-            Self::Overlaps { other, theirs, own } => Some(format!(
-                "Pool overlaps with already defined pool \"{other}\": {own} has addresses of {theirs} there, and the older group counts"
+            Self::Overlaps {
+                older_group,
+                other_range,
+                own_range,
+            } => Some(format!(
+                "Pool overlaps with already defined pool \"{older_group}\": {own_range} has addresses of {other_range} there, and the older group counts"
             )),
-            Self::OutOfScope { install, .. } => Some(format!(
-                "it is in namespace \"{namespace}\", and only those in \"{install}\" count"
+            Self::OutOfScope { install_namespace, .. } => Some(format!(
+                "it is in namespace \"{namespace}\", and only those in \"{install_namespace}\" count"
             )),
         }
     }
 
-    /// Event about the verdict.
-    pub fn notice(&self, key: &GroupKey) -> Notice {
+    pub fn to_event(&self, key: &GroupKey) -> Notice {
         let (namespace, name) = key;
         match self {
             Self::Valid(_) => Notice::normal(Reason::Parsed, "ServiceGroup parsed successfully"),
             Self::Invalid(_) | Self::Overlaps { .. } => {
-                Notice::warning(Reason::ParseFailed, self.fault(namespace).unwrap_or_default())
+                Notice::warning(Reason::ParseFailed, self.problem(namespace).unwrap_or_default())
             }
-            Self::OutOfScope { install, kind } => Notice::warning(
+            Self::OutOfScope {
+                install_namespace,
+                kind,
+            } => Notice::warning(
                 Reason::ServiceGroupOutOfScope,
                 format!(
                     "Ignored: ServiceGroups are read only from the PureLB install namespace, and {namespace} is not it. \
                      This group is {kind}, so its pool is not allocatable. Move it: kubectl get servicegroup {name} -n {namespace} -o yaml | \
-                     sed 's/namespace: {namespace}/namespace: {install}/' | kubectl apply -f -"
+                     sed 's/namespace: {namespace}/namespace: {install_namespace}/' | kubectl apply -f -"
                 ),
             ),
         }
     }
 }
 
-/// Judges all ServiceGroups. Where two overlap, the older one counts, so that a new group can never take
-/// addresses from one in use.
+/// Validates all ServiceGroups. Of two that overlap the older one is valid, so a new group never takes addresses from
+/// one in use.
 ///
 /// `netbox` returns why the Netbox at a URL cannot be used.
-pub fn judge(
+pub fn validate_groups(
     objects: &BTreeMap<GroupKey, Arc<ServiceGroup>>,
     install_namespace: &str,
-    netbox: impl Fn(&str) -> Option<GroupError>,
-) -> BTreeMap<GroupKey, Verdict> {
+    check_netbox: impl Fn(&str) -> Option<GroupError>,
+) -> BTreeMap<GroupKey, GroupValidity> {
     let mut by_age: Vec<(&GroupKey, &Arc<ServiceGroup>)> = objects.iter().collect();
-    by_age.sort_by_key(|(key, group)| (group.creation_timestamp().map(|t| t.0), (*key).clone()));
+    by_age.sort_by_key(|(key, group)| (group.creation_timestamp().map(|time| time.0), (*key).clone()));
+
     let mut valid: Vec<(&GroupKey, Group)> = Vec::new();
-    let mut verdicts = BTreeMap::new();
+    let mut validities = BTreeMap::new();
     for (key, object) in by_age {
-        let verdict = if key.0 == install_namespace {
+        let validity = if key.0 == install_namespace {
             match object.spec.parse() {
-                Err(error) => Verdict::Invalid(error),
+                Err(error) => GroupValidity::Invalid(error),
                 Ok(Group {
                     source: Source::Netbox(pool),
                     ..
-                }) if let Some(fault) = netbox(&pool.url) => Verdict::Invalid(fault),
+                }) if let Some(error) = check_netbox(&pool.url) => GroupValidity::Invalid(error),
                 Ok(group) => {
-                    let overlapped = valid.iter().find_map(|(other, older)| {
-                        let (theirs, own) = overlap(older, &group)?;
-                        Some(Verdict::Overlaps {
-                            other: other.1.to_string(),
-                            theirs,
-                            own,
+                    let overlapped = valid.iter().find_map(|(older_key, older)| {
+                        let (other_range, own_range) = find_overlap(older, &group)?;
+                        Some(GroupValidity::Overlaps {
+                            older_group: older_key.1.to_string(),
+                            other_range,
+                            own_range,
                         })
                     });
                     if overlapped.is_none() {
                         valid.push((key, group.clone()));
                     }
-                    overlapped.unwrap_or(Verdict::Valid(group))
+                    overlapped.unwrap_or(GroupValidity::Valid(group))
                 }
             }
         } else {
-            Verdict::OutOfScope {
-                install: install_namespace.to_owned(),
+            GroupValidity::OutOfScope {
+                install_namespace: install_namespace.to_owned(),
                 kind: object.spec.kind(),
             }
         };
-        verdicts.insert(key.clone(), verdict);
+        validities.insert(key.clone(), validity);
     }
-    // Groups are judged as written, so a new prefix of the nodes makes none of them invalid.
-    let fixed = valid.iter().flat_map(|(_, group)| group.pools());
-    let fixed: Vec<_> = fixed.map(|pool| pool.range).collect();
-    for (key, verdict) in &mut verdicts {
+
+    // Groups are validated as written, so a new prefix of the nodes makes none of them invalid.
+    let fixed_ranges = valid.iter().flat_map(|(_, group)| group.pools());
+    let fixed_ranges: Vec<_> = fixed_ranges.map(|pool| pool.range).collect();
+    for (key, validity) in &mut validities {
         let detected = objects
             .get(key)
             .and_then(|object| object.status.as_ref()?.detected.as_ref());
-        if let (Verdict::Valid(group), Some(detected)) = (verdict, detected) {
-            group.resolve(detected, &fixed);
+        if let (GroupValidity::Valid(group), Some(detected)) = (validity, detected) {
+            group.resolve(detected, &fixed_ranges);
         }
     }
-    verdicts
+
+    validities
 }
 
 /// Problems of groups that announce the same route as another one with other attributes, by name. Their addresses are assigned all the same.
 pub fn conflicting_routes(
     objects: &BTreeMap<GroupKey, Arc<ServiceGroup>>,
-    verdicts: &BTreeMap<GroupKey, Verdict>,
+    validities: &BTreeMap<GroupKey, GroupValidity>,
 ) -> BTreeMap<String, String> {
-    let routed = verdicts.iter().filter_map(|(key, verdict)| match verdict {
-        Verdict::Valid(group) if group.announce == Announce::Remote => {
+    let routed = validities.iter().filter_map(|(key, validity)| match validity {
+        GroupValidity::Valid(group) if group.announce == Announce::Remote => {
             let routes = objects.get(key)?.spec.routes.as_deref();
             Some((key.1.as_str(), group.pools(), routes))
         }
         _ => None,
     });
+
     let mut problems = BTreeMap::new();
     for conflict in route_conflicts(routed) {
         let problem = conflict.to_string();
@@ -153,11 +159,11 @@ pub fn conflicting_routes(
 }
 
 /// Two ranges as written, one of each group, that have addresses in common.
-fn overlap(one: &Group, other: &Group) -> Option<(String, String)> {
-    one.pools().iter().chain(&one.following.pools).find_map(|a| {
+fn find_overlap(group: &Group, other: &Group) -> Option<(String, String)> {
+    group.pools().iter().chain(&group.following.pools).find_map(|pool| {
         let mut others = other.pools().iter().chain(&other.following.pools);
-        let found = others.find(|b| a.range.overlaps(&b.range))?;
-        Some((a.text.clone(), found.text.clone()))
+        let found = others.find(|other_pool| pool.range.overlaps(&other_pool.range))?;
+        Some((pool.text.clone(), found.text.clone()))
     })
 }
 
@@ -186,30 +192,32 @@ mod tests {
             .collect()
     }
 
-    fn notices(groups: &[(&str, &str, &str, &str)]) -> Vec<String> {
-        judge(&objects(groups), "purelb", |_| None)
+    fn event_messages(groups: &[(&str, &str, &str, &str)]) -> Vec<String> {
+        validate_groups(&objects(groups), "purelb", |_| None)
             .iter()
-            .map(|(key, verdict)| format!("{}: {}", key.1, verdict.notice(key).message))
+            .map(|(key, validity)| format!("{}: {}", key.1, validity.to_event(key).message))
             .collect()
     }
 
     #[test]
-    fn every_group_is_told_what_became_of_it() {
-        let told = judge(
+    fn each_validity_has_its_event() {
+        let events = validate_groups(
             &objects(&[
-                ("elsewhere", "far", OLD, "10.1.0.0/24"),
-                ("purelb", "bad", OLD, "10.0.0.9-10.0.0.1"),
-                ("purelb", "good", OLD, "10.0.0.0/24"),
-                ("purelb", "late", NEW, "10.0.0.0/25"),
+                ("elsewhere", "far", EARLIER, "10.1.0.0/24"),
+                ("purelb", "bad", EARLIER, "10.0.0.9-10.0.0.1"),
+                ("purelb", "good", EARLIER, "10.0.0.0/24"),
+                ("purelb", "late", LATER, "10.0.0.0/25"),
             ]),
             "purelb",
             |_| None,
         );
-        let told: Vec<_> = told
+
+        let events: Vec<_> = events
             .iter()
-            .map(|(key, verdict)| verdict.notice(key))
-            .map(|notice| (notice.kind, notice.reason.name(), notice.message))
+            .map(|(key, validity)| validity.to_event(key))
+            .map(|event| (event.kind, event.reason.name(), event.message))
             .collect();
+
         let expected = [
             (
                 Kind::Warning,
@@ -232,14 +240,14 @@ mod tests {
             ),
         ]
         .map(|(kind, reason, message)| (kind, reason, message.to_owned()));
-        assert_eq!(told, expected);
+        assert_eq!(events, expected);
     }
 
-    const OLD: &str = "2026-01-01T00:00:00Z";
-    const NEW: &str = "2026-01-02T00:00:00Z";
+    const EARLIER: &str = "2026-01-01T00:00:00Z";
+    const LATER: &str = "2026-01-02T00:00:00Z";
 
     #[test]
-    fn the_older_of_two_overlapping_groups_counts_however_they_overlap() {
+    fn older_group_wins_any_overlap() {
         for (older, younger) in [
             ("10.0.0.0/24", "10.0.0.0/24"),
             ("10.0.0.0/24", "10.0.0.10-10.0.0.20"),
@@ -250,17 +258,20 @@ mod tests {
                 "a-young: Pool overlaps with already defined pool \"b-old\": {younger} has addresses of {older} there, and the older group counts"
             );
             assert_eq!(
-                notices(&[("purelb", "a-young", NEW, younger), ("purelb", "b-old", OLD, older)]),
+                event_messages(&[
+                    ("purelb", "a-young", LATER, younger),
+                    ("purelb", "b-old", EARLIER, older)
+                ]),
                 [refused, "b-old: ServiceGroup parsed successfully".to_owned()]
             );
         }
     }
 
     #[test]
-    fn groups_with_different_attributes_for_one_route_are_named() {
+    fn conflicting_route_attributes_are_reported() {
         let group = |name: &str, pool: &str, med: u32| {
             let object = json!({
-                "metadata": {"namespace": "purelb", "name": name, "creationTimestamp": OLD},
+                "metadata": {"namespace": "purelb", "name": name, "creationTimestamp": EARLIER},
                 "spec": {"remote": {"v4pool": {"pool": pool, "subnet": "10.0.0.0/24"}}, "routes": [{"med": med}]},
             });
             let object: ServiceGroup = serde_json::from_value(object).unwrap();
@@ -271,20 +282,24 @@ mod tests {
             group("b", "10.0.0.2", 1),
             group("c", "10.0.0.3", 2),
         ]);
-        let problems = conflicting_routes(&objects, &judge(&objects, "purelb", |_| None));
+
+        let problems = conflicting_routes(&objects, &validate_groups(&objects, "purelb", |_| None));
         let names: Vec<&str> = problems.keys().map(String::as_str).collect();
         assert_eq!(names, ["a", "b", "c"]);
         assert!(problems["a"].starts_with("ServiceGroups a and c have different routes for 10.0.0.0/24"));
-        let alike = BTreeMap::from([group("a", "10.0.0.1", 1), group("b", "10.0.0.2", 1)]);
-        assert!(conflicting_routes(&alike, &judge(&alike, "purelb", |_| None)).is_empty());
+
+        let same_attributes = BTreeMap::from([group("a", "10.0.0.1", 1), group("b", "10.0.0.2", 1)]);
+        assert!(
+            conflicting_routes(&same_attributes, &validate_groups(&same_attributes, "purelb", |_| None)).is_empty()
+        );
     }
 
     #[test]
-    fn a_bad_group_spoils_no_other() {
+    fn invalid_group_does_not_affect_others() {
         assert_eq!(
-            notices(&[
-                ("purelb", "bad", OLD, "10.0.0.9-10.0.0.1"),
-                ("purelb", "good", NEW, "10.0.0.0/24")
+            event_messages(&[
+                ("purelb", "bad", EARLIER, "10.0.0.9-10.0.0.1"),
+                ("purelb", "good", LATER, "10.0.0.0/24")
             ]),
             [
                 "bad: Failed to parse: invalid IP range \"10.0.0.9-10.0.0.1\": the start lies behind the end; swap them",

@@ -1,15 +1,16 @@
 //! History of the addresses. Events last an hour; the history outlives them and the allocator.
 //!
-//! The history is in `ConfigMap`s of the install namespace that the allocator alone writes, two rings of [`SEGMENTS`] objects each: one of
-//! addresses given and taken, one of their moves between nodes, so that what nodes say pushes out nothing but what nodes said. An
-//! object holds up to [`MOST_ENTRIES`] entries and [`MOST_BYTES`] bytes, one entry of JSON on a line. A write rewrites one object, and
-//! carries all that has come in some seconds.
+//! The history is in `ConfigMap`s of the install namespace, which only the allocator writes. There are two rings of
+//! [`SEGMENTS_PER_RING`] objects: one for assignments and releases, one for moves between nodes. So reports of nodes
+//! never evict assignments. An object holds up to [`MAX_SEGMENT_ENTRIES`] entries and [`MAX_SEGMENT_BYTES`] bytes, as
+//! one line of JSON each. A write replaces one object, and batches the entries of several seconds.
 //!
-//! When all objects of a ring are full, a quarter of its entries goes. Each namespace (of moves: each node) may keep as many as any
-//! other, and beyond that loses its oldest: so nobody pushes out what others did by doing much.
+//! When a ring is full, a quarter of its entries is evicted. Each namespace (for moves: each node) has an equal share,
+//! and beyond that loses its oldest entries. So a busy one does not evict the entries of others.
 //!
-//! The Services stay the ledger: nothing is decided on what is read here. What an allocator did not live to write is found by the next
-//! one when it compares the history with the Services, and is marked as noticed then.
+//! The Services remain the source of truth: no decision depends on the history. If an allocator stops before it has
+//! written an entry, the next one finds the change by comparing the history with the Services, and marks it as
+//! `noticed`.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -20,41 +21,34 @@ use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-/// How many objects a ring has.
-pub(crate) const SEGMENTS: usize = 4;
-/// How many entries an object has at most.
-pub(crate) const MOST_ENTRIES: usize = 1_000;
-/// How many bytes the entries of an object have at most.
-pub const MOST_BYTES: usize = 128 * 1024;
-/// How the names of the objects begin: the ring's name and a number follow.
-pub(crate) const PREFIX: &str = "purelb-history-";
-/// The rings.
-pub(crate) const RINGS: [&str; 2] = ["given", "moved"];
+pub(crate) const SEGMENTS_PER_RING: usize = 4;
+pub(crate) const MAX_SEGMENT_ENTRIES: usize = 1_000;
+pub const MAX_SEGMENT_BYTES: usize = 128 * 1024;
+/// Prefix of the objects' names. The ring's name and a number follow.
+pub(crate) const CONFIG_MAP_PREFIX: &str = "purelb-history-";
+pub(crate) const RING_NAMES: [&str; 2] = ["given", "moved"];
 /// The key of the entries in an object's data.
-pub const ENTRIES: &str = "entries";
-/// The key of the number by which the objects of a ring are in order: the highest is written.
-pub const NUMBER: &str = "number";
-/// How long a word of a node is at most, and the name of one.
-const LONGEST_WORD: usize = 32;
-const LONGEST_NAME: usize = 253;
+pub const ENTRIES_KEY: &str = "entries";
+/// The key of the sequence number in an object's data. The object with the highest one is written.
+pub const SEQUENCE_KEY: &str = "number";
+/// Limit in bytes for the cause that a node reports.
+const MAX_CAUSE_LEN: usize = 32;
+const MAX_NODE_NAME_LEN: usize = 253;
 
-/// Something that became of an address.
+/// A change of an address, with its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// When.
+pub struct HistoryEntry {
     pub time: Timestamp,
-    /// The address.
     pub ip: IpAddr,
-    /// The change.
     #[serde(flatten)]
-    pub what: What,
+    pub what: HistoryEvent,
 }
 
 /// A change of an address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "what", rename_all = "lowercase")]
-pub enum What {
-    /// A Service got it.
+pub enum HistoryEvent {
+    /// The address was assigned to a Service.
     Given {
         /// The Service, as `namespace/name`.
         service: String,
@@ -65,7 +59,7 @@ pub enum What {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         noticed: bool,
     },
-    /// A Service has it no more.
+    /// A Service released the address.
     Taken {
         /// The Service, as `namespace/name`.
         service: String,
@@ -78,9 +72,8 @@ pub enum What {
         /// The node that had it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         from: Option<String>,
-        /// The node that has it since, which says so.
+        /// The new owner, which reported the move.
         to: String,
-        /// Why.
         cause: String,
         /// How long nobody answered for it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,86 +81,85 @@ pub enum What {
     },
 }
 
-/// A move, as the node says it that an address moved to.
+/// A move, as the new owner reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Moved {
-    /// When.
+pub struct MoveReport {
     pub time: Timestamp,
-    /// The address.
     pub ip: IpAddr,
     /// The node that had it.
     pub from: Option<String>,
-    /// Why.
     pub cause: String,
     /// How long nobody answered for it.
     pub milliseconds: Option<u32>,
 }
 
 /// The name of an object of a ring.
-pub fn name(ring: usize, segment: usize) -> String {
-    format!("{PREFIX}{}-{segment}", RINGS.get(ring).copied().unwrap_or_default())
+pub fn config_map_name(ring: usize, segment: usize) -> String {
+    format!(
+        "{CONFIG_MAP_PREFIX}{}-{segment}",
+        RING_NAMES.get(ring).copied().unwrap_or_default()
+    )
 }
 
 /// The names of all objects.
-pub fn names() -> impl Iterator<Item = String> {
-    (0..RINGS.len()).flat_map(|ring| (0..SEGMENTS).map(move |segment| name(ring, segment)))
+pub fn config_map_names() -> impl Iterator<Item = String> {
+    (0..RING_NAMES.len()).flat_map(|ring| (0..SEGMENTS_PER_RING).map(move |segment| config_map_name(ring, segment)))
 }
 
-/// The entries of a text; what does not read is left out.
-pub fn entries(text: &str) -> impl Iterator<Item = Entry> {
+/// Parses one entry per line, and skips malformed lines.
+pub fn parse_entries(text: &str) -> impl Iterator<Item = HistoryEntry> {
     text.lines()
-        .take(MOST_ENTRIES)
+        .take(MAX_SEGMENT_ENTRIES)
         .filter_map(|line| serde_json::from_str(line).ok())
 }
 
 /// An object as the API server has it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Saved {
-    /// Its number.
-    pub number: u64,
+pub struct StoredSegment {
+    pub sequence: u64,
     /// Its entries, one on each line.
     pub entries: String,
     /// Its resourceVersion.
     pub version: Option<String>,
 }
 
-impl Entry {
-    /// The namespace, or the node, whose doing it is.
+impl HistoryEntry {
+    /// The namespace or node whose share the entry counts against.
     fn owner(&self) -> &str {
         match &self.what {
-            What::Given { service, .. } | What::Taken { service, .. } => {
+            HistoryEvent::Given { service, .. } | HistoryEvent::Taken { service, .. } => {
                 service.split_once('/').map_or(service, |(namespace, _)| namespace)
             }
-            What::Moved { to, .. } => to,
+            HistoryEvent::Moved { to, .. } => to,
         }
     }
 
-    fn length(&self) -> usize {
+    fn encoded_len(&self) -> usize {
         serde_json::to_string(self).map_or(0, |line| line.len() + 1)
     }
 }
 
 #[derive(Debug, Default)]
-struct Segment {
-    number: u64,
-    entries: Vec<Entry>,
+struct RingSegment {
+    sequence: u64,
+    entries: Vec<HistoryEntry>,
     bytes: usize,
     version: Option<String>,
     is_unsaved: bool,
 }
 
-impl Segment {
+impl RingSegment {
     fn has_room(&self, length: usize) -> bool {
-        self.entries.len() < MOST_ENTRIES && self.bytes + length <= MOST_BYTES
+        self.entries.len() < MAX_SEGMENT_ENTRIES && self.bytes + length <= MAX_SEGMENT_BYTES
     }
 
-    fn push(&mut self, entry: Entry, length: usize) {
+    fn push(&mut self, entry: HistoryEntry, length: usize) {
         self.entries.push(entry);
         self.bytes += length;
         self.is_unsaved = true;
     }
 
-    fn text(&self) -> String {
+    fn encode(&self) -> String {
         let lines = self
             .entries
             .iter()
@@ -177,90 +169,95 @@ impl Segment {
 }
 
 #[derive(Debug, Default)]
-struct Ring {
-    segments: [Segment; SEGMENTS],
+struct HistoryRing {
+    segments: [RingSegment; SEGMENTS_PER_RING],
     current: usize,
 }
 
-impl Ring {
+impl HistoryRing {
     /// The oldest first.
-    fn segments_in_order(&self) -> Vec<&Segment> {
-        let mut order: Vec<&Segment> = self.segments.iter().collect();
-        order.sort_by_key(|segment| segment.number);
-        order
+    fn segments_in_order(&self) -> Vec<&RingSegment> {
+        let mut segments: Vec<&RingSegment> = self.segments.iter().collect();
+        segments.sort_by_key(|segment| segment.sequence);
+        segments
     }
 
-    fn entries(&self) -> impl Iterator<Item = &Entry> {
+    fn entries(&self) -> impl Iterator<Item = &HistoryEntry> {
         self.segments_in_order()
             .into_iter()
             .flat_map(|segment| &segment.entries)
     }
 
-    /// Whether entries were written over.
-    fn has_forgotten(&self) -> bool {
-        let most = self
+    /// Whether entries were evicted.
+    fn has_evicted(&self) -> bool {
+        let max_sequence = self
             .segments
             .iter()
-            .map(|segment| segment.number)
+            .map(|segment| segment.sequence)
             .max()
             .unwrap_or_default();
-        most >= SEGMENTS as u64
+        max_sequence >= SEGMENTS_PER_RING as u64
     }
 
-    /// Returns whether older ones had to go.
-    fn push(&mut self, entry: Entry) -> bool {
-        let length = entry.length();
+    /// Returns whether older entries were evicted.
+    fn push(&mut self, entry: HistoryEntry) -> bool {
+        let length = entry.encoded_len();
         let has_room = |ring: &Self| {
             let current = ring.segments.get(ring.current);
             current.is_some_and(|segment| segment.has_room(length))
         };
-        let mut has_forgotten = false;
+
+        let mut has_evicted = false;
         if !has_room(self) {
-            let number = self.segments.get(self.current).map_or(0, |segment| segment.number);
-            let next = (self.current + 1) % SEGMENTS;
+            let sequence = self.segments.get(self.current).map_or(0, |segment| segment.sequence);
+            let next = (self.current + 1) % SEGMENTS_PER_RING;
             match self.segments.get_mut(next) {
                 Some(segment) if segment.entries.is_empty() => {
-                    segment.number = number + 1;
+                    segment.sequence = sequence + 1;
                     self.current = next;
                 }
                 _ => {
-                    self.make_room();
-                    has_forgotten = true;
+                    self.evict();
+                    has_evicted = true;
                 }
             }
         }
+
         if let Some(segment) = self.segments.get_mut(self.current) {
             segment.push(entry, length);
         }
-        has_forgotten
+        has_evicted
     }
 
-    /// Forgets a quarter of all entries, the oldest of those owners that have the most. What stays moves up, so that the current object
-    /// has room again and the order stays.
-    fn make_room(&mut self) {
-        let mut order: Vec<&mut Segment> = self.segments.iter_mut().collect();
-        order.sort_by_key(|segment| segment.number);
-        let all = order
+    /// Evicts a quarter of all entries: the oldest of the owners that have the most. The rest is compacted in order, so
+    /// that the current segment has room.
+    fn evict(&mut self) {
+        let mut segments: Vec<&mut RingSegment> = self.segments.iter_mut().collect();
+        segments.sort_by_key(|segment| segment.sequence);
+        let entries = segments
             .iter_mut()
             .flat_map(|segment| std::mem::take(&mut segment.entries));
-        let all: Vec<(Entry, usize)> = all
+        let entries: Vec<(HistoryEntry, usize)> = entries
             .map(|entry| {
-                let length = entry.length();
+                let length = entry.encoded_len();
                 (entry, length)
             })
             .collect();
-        // An entry takes up a part of an object by its length, and one by its number.
-        let size = |length: usize| length.max(MOST_BYTES / MOST_ENTRIES);
+
+        // An entry counts against both limits of a segment: bytes and entries.
+        let size = |length: usize| length.max(MAX_SEGMENT_BYTES / MAX_SEGMENT_ENTRIES);
         let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
-        for (entry, length) in &all {
+        for (entry, length) in &entries {
             *sizes.entry(entry.owner().to_owned()).or_default() += size(*length);
         }
-        let room = (SEGMENTS - 1) * MOST_BYTES;
-        let mut share = room;
-        while sizes.values().map(|size| size.min(&share)).sum::<usize>() > room {
+
+        let capacity = (SEGMENTS_PER_RING - 1) * MAX_SEGMENT_BYTES;
+        let mut share = capacity;
+        while sizes.values().map(|size| size.min(&share)).sum::<usize>() > capacity {
             share -= (share / 64).max(1);
         }
-        let stays = all.into_iter().filter(|(entry, length)| {
+
+        let remaining = entries.into_iter().filter(|(entry, length)| {
             let Some(left) = sizes.get_mut(entry.owner()) else {
                 return true;
             };
@@ -268,234 +265,251 @@ impl Ring {
             *left = left.saturating_sub(size(*length));
             is_in_share
         });
-        let stays: Vec<(Entry, usize)> = stays.collect();
-        for segment in &mut order {
+        let remaining: Vec<(HistoryEntry, usize)> = remaining.collect();
+
+        for segment in &mut segments {
             (segment.bytes, segment.is_unsaved) = (0, true);
         }
-        let mut place = 0;
-        for (entry, length) in stays {
-            if order.get(place).is_some_and(|segment| !segment.has_room(length)) {
-                place += 1;
+        let mut index = 0;
+        for (entry, length) in remaining {
+            if segments.get(index).is_some_and(|segment| !segment.has_room(length)) {
+                index += 1;
             }
-            if let Some(segment) = order.get_mut(place) {
+            if let Some(segment) = segments.get_mut(index) {
                 segment.push(entry, length);
             }
         }
-        // The number tells that something was forgotten.
-        if let Some(last) = order.last_mut() {
-            last.number = (last.number + 1).max(SEGMENTS as u64);
+
+        // The sequence number records that entries were evicted.
+        if let Some(last) = segments.last_mut() {
+            last.sequence = (last.sequence + 1).max(SEGMENTS_PER_RING as u64);
         }
     }
 
-    fn read(saved: impl IntoIterator<Item = Saved>) -> Self {
+    fn from_stored(stored: impl IntoIterator<Item = StoredSegment>) -> Self {
         let mut ring = Self::default();
-        for (segment, saved) in ring.segments.iter_mut().zip(saved) {
-            segment.entries = entries(&saved.entries).collect();
-            (segment.number, segment.version) = (saved.number, saved.version);
-            segment.bytes = segment.text().len();
+        for (segment, stored) in ring.segments.iter_mut().zip(stored) {
+            segment.entries = parse_entries(&stored.entries).collect();
+            (segment.sequence, segment.version) = (stored.sequence, stored.version);
+            segment.bytes = segment.encode().len();
         }
+
         let current = ring
             .segments
             .iter()
             .enumerate()
             .rev()
-            .max_by_key(|(_, segment)| (segment.number, segment.entries.len()));
-        ring.current = current.map_or(0, |(place, _)| place);
+            .max_by_key(|(_, segment)| (segment.sequence, segment.entries.len()));
+        ring.current = current.map_or(0, |(index, _)| index);
         ring
     }
 }
 
-/// A ring, and the place of an object in it.
-pub type Place = (usize, usize);
+/// Index of a ring, and of a segment in it.
+pub type RingSlot = (usize, usize);
 
 /// An object to be written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Write {
-    /// Its ring and its place there.
-    pub place: Place,
+pub struct SegmentWrite {
+    pub slot: RingSlot,
     /// New contents, with the version that they replace, or none for a new object.
-    pub saved: Saved,
+    pub contents: StoredSegment,
 }
 
 /// Addresses of a Service with their groups, and the time of its record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Held {
+struct HeldAddresses {
     since: Option<Timestamp>,
     addresses: Vec<(IpAddr, Option<SmolStr>)>,
 }
 
-/// Address history.
 #[derive(Debug, Default)]
-pub struct History {
-    given: Ring,
-    moved: Ring,
-    held: BTreeMap<ServiceKey, Held>,
+pub struct AddressHistory {
+    assignments: HistoryRing,
+    moves: HistoryRing,
+    held: BTreeMap<ServiceKey, HeldAddresses>,
     /// Moves that are in the ring.
-    moves: HashSet<(Timestamp, IpAddr, String)>,
-    is_known: bool,
+    seen_moves: HashSet<(Timestamp, IpAddr, String)>,
+    is_loaded: bool,
 }
 
-impl History {
-    /// Whether the objects were read: before that nothing is written.
-    pub const fn is_known(&self) -> bool {
-        self.is_known
+impl AddressHistory {
+    /// Whether the objects were read. Nothing is written before that.
+    pub const fn is_loaded(&self) -> bool {
+        self.is_loaded
     }
 
-    /// Takes note of the addresses that a Service has, with the groups they are from. `since` is when its record was first made.
-    /// Returns whether there is something new to write.
-    pub fn hold(
+    /// Records the addresses of a Service with their groups. `since` is the time of its first record. Returns whether
+    /// there is something to write.
+    pub fn record_addresses(
         &mut self,
         service: &ServiceKey,
         addresses: &[(IpAddr, Option<String>)],
         since: Option<Timestamp>,
         now: Timestamp,
     ) -> bool {
-        let of_group = |(ip, group): &(IpAddr, Option<String>)| (*ip, group.as_deref().map(SmolStr::from));
-        let has = Held {
+        let to_held = |(ip, group): &(IpAddr, Option<String>)| (*ip, group.as_deref().map(SmolStr::from));
+        let current = HeldAddresses {
             since,
-            addresses: addresses.iter().map(of_group).collect(),
+            addresses: addresses.iter().map(to_held).collect(),
         };
-        let had = if has.addresses.is_empty() {
+
+        let previous = if current.addresses.is_empty() {
             self.held.remove(service)
         } else {
-            self.held.insert(service.clone(), has.clone())
+            self.held.insert(service.clone(), current.clone())
         };
-        let had = had.unwrap_or_default();
-        if !self.is_known {
+        let previous = previous.unwrap_or_default();
+
+        if !self.is_loaded {
             return false;
         }
-        let is_in = |of: &Held, ip: IpAddr| of.addresses.iter().any(|(known, _)| *known == ip);
-        let mut news = Vec::new();
-        for (ip, _) in had.addresses.iter().filter(|(ip, _)| !is_in(&has, *ip)) {
-            news.push(taken(service, *ip, now, false));
+
+        let contains = |held: &HeldAddresses, ip: IpAddr| held.addresses.iter().any(|(held_ip, _)| *held_ip == ip);
+        let mut new_entries = Vec::new();
+        for (ip, _) in previous.addresses.iter().filter(|(ip, _)| !contains(&current, *ip)) {
+            new_entries.push(released_entry(service, *ip, now, false));
         }
-        for (ip, group) in has.addresses.iter().filter(|(ip, _)| !is_in(&had, *ip)) {
-            news.push(given(service, *ip, group.as_deref(), now, false));
+        for (ip, group) in current.addresses.iter().filter(|(ip, _)| !contains(&previous, *ip)) {
+            new_entries.push(assigned_entry(service, *ip, group.as_deref(), now, false));
         }
-        let is_news = !news.is_empty();
-        for entry in news {
-            self.given.push(entry);
+
+        let has_changes = !new_entries.is_empty();
+        for entry in new_entries {
+            self.assignments.push(entry);
         }
-        is_news
+        has_changes
     }
 
-    /// Takes note of the moves that a node says. Returns whether there is something new to write.
-    pub fn hear(&mut self, node: &str, moves: &[Moved], now: Timestamp) -> bool {
-        if !self.is_known {
+    /// Records the moves that a node reports. Returns whether there is something to write.
+    pub fn record_moves(&mut self, node: &str, moves: &[MoveReport], now: Timestamp) -> bool {
+        if !self.is_loaded {
             return false;
         }
-        // Forgotten moves are older than all others of the same node.
-        let of_node = || self.moved.entries().filter(|entry| entry.owner() == node);
-        let oldest = if self.moved.has_forgotten() {
-            let oldest = of_node().map(|entry| entry.time).min();
-            oldest.or_else(|| self.moved.entries().map(|entry| entry.time).min())
+
+        // Evicted moves are older than all others of the same node.
+        let node_entries = || self.moves.entries().filter(|entry| entry.owner() == node);
+        let oldest = if self.moves.has_evicted() {
+            let oldest = node_entries().map(|entry| entry.time).min();
+            oldest.or_else(|| self.moves.entries().map(|entry| entry.time).min())
         } else {
             None
         };
-        let mut new: Vec<&Moved> = moves
+
+        let mut reports: Vec<&MoveReport> = moves
             .iter()
-            .filter(|moved| oldest.is_none_or(|oldest| moved.time > oldest))
+            .filter(|report| oldest.is_none_or(|oldest| report.time > oldest))
             // Ignore moves that are dated more than a minute ahead: the node's clock is wrong.
-            .filter(|moved| moved.time.duration_since(now).as_secs() < 60)
+            .filter(|report| report.time.duration_since(now).as_secs() < 60)
             .collect();
-        new.sort_by_key(|moved| moved.time);
-        let mut is_news = false;
-        for moved in new {
-            if !self.moves.insert((moved.time, moved.ip, node.to_owned())) {
+        reports.sort_by_key(|report| report.time);
+
+        let mut has_changes = false;
+        for report in reports {
+            if !self.seen_moves.insert((report.time, report.ip, node.to_owned())) {
                 continue;
             }
-            is_news = true;
-            let entry = Entry {
-                time: moved.time,
-                ip: moved.ip,
-                what: What::Moved {
-                    from: moved.from.as_deref().map(|from| cut(from, LONGEST_NAME)),
-                    to: cut(node, LONGEST_NAME),
-                    cause: cut(&moved.cause, LONGEST_WORD),
-                    milliseconds: moved.milliseconds,
+            has_changes = true;
+            let entry = HistoryEntry {
+                time: report.time,
+                ip: report.ip,
+                what: HistoryEvent::Moved {
+                    from: report.from.as_deref().map(|from| cut(from, MAX_NODE_NAME_LEN)),
+                    to: cut(node, MAX_NODE_NAME_LEN),
+                    cause: cut(&report.cause, MAX_CAUSE_LEN),
+                    milliseconds: report.milliseconds,
                 },
             };
-            if self.moved.push(entry) {
-                self.remember_moves();
+            if self.moves.push(entry) {
+                self.rebuild_seen_moves();
             }
         }
-        is_news
+        has_changes
     }
 
-    fn remember_moves(&mut self) {
-        let moves = self.moved.entries().filter_map(|entry| match &entry.what {
-            What::Moved { to, .. } => Some((entry.time, entry.ip, to.clone())),
+    fn rebuild_seen_moves(&mut self) {
+        let moves = self.moves.entries().filter_map(|entry| match &entry.what {
+            HistoryEvent::Moved { to, .. } => Some((entry.time, entry.ip, to.clone())),
             _ => None,
         });
-        self.moves = moves.collect();
+        self.seen_moves = moves.collect();
     }
 
-    /// Takes in the objects as the API server has them, in the order of [`names`], and notes what has come to differ from the
-    /// Services since. Returns whether there is something new to write.
-    pub fn know(&mut self, saved: Vec<Saved>, now: Timestamp) -> bool {
-        let mut saved = saved.into_iter();
-        self.given = Ring::read(saved.by_ref().take(SEGMENTS));
-        self.moved = Ring::read(saved);
-        self.remember_moves();
-        self.is_known = true;
+    /// Loads the stored objects, in the order of [`config_map_names`], and records how the Services differ from them.
+    /// Returns whether there is something to write.
+    pub fn load(&mut self, stored: Vec<StoredSegment>, now: Timestamp) -> bool {
+        let mut stored = stored.into_iter();
+        self.assignments = HistoryRing::from_stored(stored.by_ref().take(SEGMENTS_PER_RING));
+        self.moves = HistoryRing::from_stored(stored);
+        self.rebuild_seen_moves();
+        self.is_loaded = true;
 
-        let newest = self.given.entries().map(|entry| entry.time).max();
-        let has_forgotten = self.given.has_forgotten();
-        let mut known: BTreeSet<(IpAddr, String)> = BTreeSet::new();
-        for entry in self.given.entries() {
+        let newest = self.assignments.entries().map(|entry| entry.time).max();
+        let has_evicted = self.assignments.has_evicted();
+        let mut recorded: BTreeSet<(IpAddr, String)> = BTreeSet::new();
+        for entry in self.assignments.entries() {
             match &entry.what {
-                What::Given { service, .. } => _ = known.insert((entry.ip, service.clone())),
-                What::Taken { service, .. } => _ = known.remove(&(entry.ip, service.clone())),
-                What::Moved { .. } => {}
+                HistoryEvent::Given { service, .. } => _ = recorded.insert((entry.ip, service.clone())),
+                HistoryEvent::Taken { service, .. } => _ = recorded.remove(&(entry.ip, service.clone())),
+                HistoryEvent::Moved { .. } => {}
             }
         }
-        let mut news = Vec::new();
+
+        let mut new_entries = Vec::new();
         for (service, held) in &self.held {
             let name = service.to_string();
             for (ip, group) in &held.addresses {
-                if known.remove(&(*ip, name.clone())) {
+                if recorded.remove(&(*ip, name.clone())) {
                     continue;
                 }
-                let later = held.since.filter(|since| newest.is_none_or(|newest| *since > newest));
-                // The entry may have been forgotten.
-                if later.is_none() && has_forgotten {
+                let assigned_at = held.since.filter(|since| newest.is_none_or(|newest| *since > newest));
+                // The entry may have been evicted.
+                if assigned_at.is_none() && has_evicted {
                     continue;
                 }
-                news.push(given(service, *ip, group.as_deref(), later.unwrap_or(now), true));
+                new_entries.push(assigned_entry(
+                    service,
+                    *ip,
+                    group.as_deref(),
+                    assigned_at.unwrap_or(now),
+                    true,
+                ));
             }
         }
-        for (ip, service) in known {
+
+        for (ip, service) in recorded {
             let (namespace, name) = service.split_once('/').unwrap_or(("", &service));
-            news.push(taken(&ServiceKey::new(namespace, name), ip, now, true));
+            new_entries.push(released_entry(&ServiceKey::new(namespace, name), ip, now, true));
         }
-        news.sort_by_key(|entry| entry.time);
-        let is_news = !news.is_empty();
-        for entry in news {
-            self.given.push(entry);
+
+        new_entries.sort_by_key(|entry| entry.time);
+        let has_changes = !new_entries.is_empty();
+        for entry in new_entries {
+            self.assignments.push(entry);
         }
-        is_news
+        has_changes
     }
 
     /// Whether there is nothing to write.
     pub fn is_saved(&self) -> bool {
-        let mut segments = self.given.segments.iter().chain(&self.moved.segments);
+        let mut segments = self.assignments.segments.iter().chain(&self.moves.segments);
         !segments.any(|segment| segment.is_unsaved)
     }
 
-    /// The objects that have to be written.
-    pub fn unsaved(&mut self) -> Vec<Write> {
+    /// Returns the objects that must be written, and marks them as saved.
+    pub fn take_unsaved(&mut self) -> Vec<SegmentWrite> {
         let mut writes = Vec::new();
-        for (ring, of) in [&mut self.given, &mut self.moved].into_iter().enumerate() {
-            for (place, segment) in of.segments.iter_mut().enumerate() {
+        for (ring, history_ring) in [&mut self.assignments, &mut self.moves].into_iter().enumerate() {
+            for (index, segment) in history_ring.segments.iter_mut().enumerate() {
                 if std::mem::take(&mut segment.is_unsaved) {
-                    let saved = Saved {
-                        number: segment.number,
-                        entries: segment.text(),
+                    let contents = StoredSegment {
+                        sequence: segment.sequence,
+                        entries: segment.encode(),
                         version: segment.version.clone(),
                     };
-                    writes.push(Write {
-                        place: (ring, place),
-                        saved,
+                    writes.push(SegmentWrite {
+                        slot: (ring, index),
+                        contents,
                     });
                 }
             }
@@ -503,10 +517,14 @@ impl History {
         writes
     }
 
-    /// Takes note of what became of a write: the version it made, or none where it failed and is to be tried again.
-    pub fn written(&mut self, (ring, place): Place, version: Option<String>) {
-        let ring = if ring == 0 { &mut self.given } else { &mut self.moved };
-        if let Some(segment) = ring.segments.get_mut(place) {
+    /// Records the result of a write: the new resourceVersion, or `None` if it failed and must be retried.
+    pub fn finish_write(&mut self, (ring, index): RingSlot, version: Option<String>) {
+        let ring = if ring == 0 {
+            &mut self.assignments
+        } else {
+            &mut self.moves
+        };
+        if let Some(segment) = ring.segments.get_mut(index) {
             match version {
                 Some(version) => segment.version = Some(version),
                 None => segment.is_unsaved = true,
@@ -514,14 +532,14 @@ impl History {
         }
     }
 
-    /// All entries, given and taken before moved.
-    pub fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.given.entries().chain(self.moved.entries())
+    /// All entries: assignments and releases, then moves.
+    pub fn entries(&self) -> impl Iterator<Item = &HistoryEntry> {
+        self.assignments.entries().chain(self.moves.entries())
     }
 
     /// Assignments and releases, the latest first.
-    pub fn last_given(&self) -> impl Iterator<Item = &Entry> {
-        self.given
+    pub fn latest_assignments(&self) -> impl Iterator<Item = &HistoryEntry> {
+        self.assignments
             .segments_in_order()
             .into_iter()
             .rev()
@@ -529,27 +547,33 @@ impl History {
     }
 }
 
-fn given(service: &ServiceKey, ip: IpAddr, group: Option<&str>, time: Timestamp, noticed: bool) -> Entry {
+fn assigned_entry(
+    service: &ServiceKey,
+    ip: IpAddr,
+    group: Option<&str>,
+    time: Timestamp,
+    noticed: bool,
+) -> HistoryEntry {
     let (service, group) = (service.to_string(), group.map(ToOwned::to_owned));
-    let what = What::Given {
+    let event = HistoryEvent::Given {
         service,
         group,
         noticed,
     };
-    Entry { time, ip, what }
+    HistoryEntry { time, ip, what: event }
 }
 
-fn taken(service: &ServiceKey, ip: IpAddr, time: Timestamp, noticed: bool) -> Entry {
+fn released_entry(service: &ServiceKey, ip: IpAddr, time: Timestamp, noticed: bool) -> HistoryEntry {
     let service = service.to_string();
-    let what = What::Taken { service, noticed };
-    Entry { time, ip, what }
+    let event = HistoryEvent::Taken { service, noticed };
+    HistoryEntry { time, ip, what: event }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn at(second: i64) -> Timestamp {
+    fn timestamp(second: i64) -> Timestamp {
         Timestamp::from_second(1_700_000_000 + second).unwrap()
     }
 
@@ -557,103 +581,117 @@ mod tests {
         std::net::Ipv4Addr::from(0x0a00_0000 + number).into()
     }
 
-    fn web(number: u32) -> ServiceKey {
+    fn service_key(number: u32) -> ServiceKey {
         ServiceKey::new("shop", format!("web{number}"))
     }
 
-    fn has(number: u32) -> Vec<(IpAddr, Option<String>)> {
+    fn addresses(number: u32) -> Vec<(IpAddr, Option<String>)> {
         vec![(ip(number), Some("default".to_owned()))]
     }
 
-    /// The API server: what was written is there.
+    /// Stores what the history writes.
     #[derive(Default)]
-    struct Server {
-        saved: BTreeMap<(usize, usize), Saved>,
+    struct FakeApiServer {
+        stored: BTreeMap<(usize, usize), StoredSegment>,
         writes: usize,
     }
 
-    impl Server {
-        fn take(&mut self, history: &mut History) {
-            for write in history.unsaved() {
+    impl FakeApiServer {
+        fn save(&mut self, history: &mut AddressHistory) {
+            for write in history.take_unsaved() {
                 self.writes += 1;
-                let known = self.saved.get(&write.place).and_then(|saved| saved.version.clone());
-                assert_eq!(known, write.saved.version, "written over what it was not made from");
-                assert!(write.saved.entries.len() <= MOST_BYTES && write.saved.entries.lines().count() <= MOST_ENTRIES);
+                let stored_version = self.stored.get(&write.slot).and_then(|saved| saved.version.clone());
+                assert_eq!(
+                    stored_version, write.contents.version,
+                    "written over what it was not made from"
+                );
+                assert!(
+                    write.contents.entries.len() <= MAX_SEGMENT_BYTES
+                        && write.contents.entries.lines().count() <= MAX_SEGMENT_ENTRIES
+                );
                 let version = Some(self.writes.to_string());
-                self.saved.insert(
-                    write.place,
-                    Saved {
+                self.stored.insert(
+                    write.slot,
+                    StoredSegment {
                         version: version.clone(),
-                        ..write.saved
+                        ..write.contents
                     },
                 );
-                history.written(write.place, version);
+                history.finish_write(write.slot, version);
             }
         }
 
-        fn all(&self) -> Vec<Saved> {
-            let places = (0..RINGS.len()).flat_map(|ring| (0..SEGMENTS).map(move |place| (ring, place)));
-            places
-                .map(|place| self.saved.get(&place).cloned().unwrap_or_default())
+        fn list(&self) -> Vec<StoredSegment> {
+            let slots = (0..RING_NAMES.len()).flat_map(|ring| (0..SEGMENTS_PER_RING).map(move |slot| (ring, slot)));
+            slots
+                .map(|slot| self.stored.get(&slot).cloned().unwrap_or_default())
                 .collect()
         }
 
-        fn next(&self, held: impl IntoIterator<Item = (ServiceKey, u32, i64)>, now: i64) -> History {
-            let mut history = History::default();
+        fn start_allocator(&self, held: impl IntoIterator<Item = (ServiceKey, u32, i64)>, now: i64) -> AddressHistory {
+            let mut history = AddressHistory::default();
             for (key, number, since) in held {
-                assert!(!history.hold(&key, &has(number), Some(at(since)), at(now)));
+                assert!(!history.record_addresses(&key, &addresses(number), Some(timestamp(since)), timestamp(now)));
             }
-            history.know(self.all(), at(now));
+            history.load(self.list(), timestamp(now));
             history
         }
     }
 
-    fn shown(history: &History) -> Vec<String> {
-        let line = |entry: &Entry| {
+    fn lines_of(history: &AddressHistory) -> Vec<String> {
+        let line = |entry: &HistoryEntry| {
             let seconds = entry.time.as_second() - 1_700_000_000;
             let ip = entry.ip;
             match &entry.what {
-                What::Given { service, noticed, .. } => format!("{seconds} {ip} given {service} {noticed}"),
-                What::Taken { service, noticed } => format!("{seconds} {ip} taken {service} {noticed}"),
-                What::Moved { from, to, cause, .. } => format!("{seconds} {ip} {from:?} {to} {cause}"),
+                HistoryEvent::Given { service, noticed, .. } => format!("{seconds} {ip} given {service} {noticed}"),
+                HistoryEvent::Taken { service, noticed } => format!("{seconds} {ip} taken {service} {noticed}"),
+                HistoryEvent::Moved { from, to, cause, .. } => format!("{seconds} {ip} {from:?} {to} {cause}"),
             }
         };
         history.entries().map(line).collect()
     }
 
     #[test]
-    fn what_was_given_and_taken_outlives_the_allocator() {
-        let mut server = Server::default();
-        let mut history = server.next([], 0);
-        assert!(history.hold(&web(1), &has(1), None, at(1)));
-        assert!(!history.hold(&web(1), &has(1), None, at(2)));
-        assert!(history.hold(&web(1), &has(2), None, at(3)));
-        server.take(&mut history);
+    fn assignments_survive_restart() {
+        let mut server = FakeApiServer::default();
+        let mut history = server.start_allocator([], 0);
+
+        assert!(history.record_addresses(&service_key(1), &addresses(1), None, timestamp(1)));
+        assert!(!history.record_addresses(&service_key(1), &addresses(1), None, timestamp(2)));
+        assert!(history.record_addresses(&service_key(1), &addresses(2), None, timestamp(3)));
+        server.save(&mut history);
+
         let expected = [
             "1 10.0.0.1 given shop/web1 false",
             "3 10.0.0.1 taken shop/web1 false",
             "3 10.0.0.2 given shop/web1 false",
         ];
-        assert_eq!(shown(&history), expected);
-        // Nothing is news to the next one.
-        let mut next = server.next([(web(1), 2, 1)], 10);
-        assert_eq!(shown(&next), expected);
-        assert_eq!(next.unsaved(), []);
-        assert!(next.hold(&web(1), &[], None, at(11)));
-        assert_eq!(shown(&next).last().unwrap(), "11 10.0.0.2 taken shop/web1 false");
+        assert_eq!(lines_of(&history), expected);
+
+        // The next allocator finds no changes.
+        let mut restarted = server.start_allocator([(service_key(1), 2, 1)], 10);
+        assert_eq!(lines_of(&restarted), expected);
+        assert_eq!(restarted.take_unsaved(), []);
+        assert!(restarted.record_addresses(&service_key(1), &[], None, timestamp(11)));
+        assert_eq!(
+            lines_of(&restarted).last().unwrap(),
+            "11 10.0.0.2 taken shop/web1 false"
+        );
     }
 
     #[test]
-    fn what_nobody_lived_to_write_is_noticed() {
-        let mut server = Server::default();
-        let mut history = server.next([(web(1), 1, -50)], 0);
-        assert_eq!(shown(&history), ["-50 10.0.0.1 given shop/web1 true"]);
-        history.hold(&web(2), &has(2), None, at(5));
-        server.take(&mut history);
+    fn unwritten_changes_are_noticed_at_startup() {
+        let mut server = FakeApiServer::default();
+        let mut history = server.start_allocator([(service_key(1), 1, -50)], 0);
+        assert_eq!(lines_of(&history), ["-50 10.0.0.1 given shop/web1 true"]);
+
+        history.record_addresses(&service_key(2), &addresses(2), None, timestamp(5));
+        server.save(&mut history);
+
         // The first has lost its address meanwhile, a third has got one, and the second has another.
-        let next = server.next([(web(3), 3, 20), (web(2), 4, 5)], 30);
+        let restarted = server.start_allocator([(service_key(3), 3, 20), (service_key(2), 4, 5)], 30);
         assert_eq!(
-            shown(&next)[2..],
+            lines_of(&restarted)[2..],
             [
                 "20 10.0.0.3 given shop/web3 true",
                 "30 10.0.0.4 given shop/web2 true",
@@ -664,151 +702,179 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded_and_the_latest_is_kept() {
-        let mut server = Server::default();
-        let mut history = server.next([], 0);
+    fn full_ring_keeps_latest_entries() {
+        let mut server = FakeApiServer::default();
+        let mut history = server.start_allocator([], 0);
+
         for number in 0..20_000 {
-            history.hold(&web(number), &has(number), None, at(number.into()));
+            history.record_addresses(&service_key(number), &addresses(number), None, timestamp(number.into()));
             if number % 700 == 0 {
-                server.take(&mut history);
+                server.save(&mut history);
             }
         }
-        server.take(&mut history);
-        let bytes: usize = server.saved.values().map(|saved| saved.entries.len()).sum();
-        assert!(bytes <= SEGMENTS * MOST_BYTES, "{bytes}");
-        assert_eq!(server.saved.len(), SEGMENTS);
-        let lines = shown(&history);
+        server.save(&mut history);
+
+        let bytes: usize = server.stored.values().map(|saved| saved.entries.len()).sum();
+        assert!(bytes <= SEGMENTS_PER_RING * MAX_SEGMENT_BYTES, "{bytes}");
+        assert_eq!(server.stored.len(), SEGMENTS_PER_RING);
+        let lines = lines_of(&history);
         assert!(
-            (3 * MOST_ENTRIES..=SEGMENTS * MOST_ENTRIES).contains(&lines.len()),
+            (3 * MAX_SEGMENT_ENTRIES..=SEGMENTS_PER_RING * MAX_SEGMENT_ENTRIES).contains(&lines.len()),
             "{}",
             lines.len()
         );
         assert!(lines.last().unwrap().starts_with("19999 "), "{lines:?}");
         let sorted = history.entries().map(|entry| entry.time).collect::<Vec<_>>();
         assert!(sorted.is_sorted());
+
         // Assignments that have left the history are not recorded again.
-        let all = (0..20_000).map(|number| (web(number), number, i64::from(number)));
-        let mut next = server.next(all, 30_000);
-        assert_eq!(shown(&next), lines);
-        assert_eq!(next.unsaved(), []);
+        let held = (0..20_000).map(|number| (service_key(number), number, i64::from(number)));
+        let mut restarted = server.start_allocator(held, 30_000);
+        assert_eq!(lines_of(&restarted), lines);
+        assert_eq!(restarted.take_unsaved(), []);
     }
 
     #[test]
-    fn who_gives_and_takes_without_end_pushes_out_its_own_entries_only() {
-        let mut server = Server::default();
-        let mut history = server.next([], 0);
-        history.hold(&web(1), &has(1), None, at(0));
+    fn busy_namespace_evicts_only_own_entries() {
+        let mut server = FakeApiServer::default();
+        let mut history = server.start_allocator([], 0);
+
+        history.record_addresses(&service_key(1), &addresses(1), None, timestamp(0));
         let busy = ServiceKey::new("busy", "b".repeat(60));
         for number in 1..10_000 {
-            let addresses = if number % 2 == 0 { Vec::new() } else { has(2) };
-            history.hold(&busy, &addresses, None, at(number));
+            let addresses = if number % 2 == 0 { Vec::new() } else { addresses(2) };
+            history.record_addresses(&busy, &addresses, None, timestamp(number));
         }
-        history.hold(&web(2), &has(3), None, at(30_000));
-        server.take(&mut history);
-        let lines = shown(&history);
-        let of_shop: Vec<&String> = lines.iter().filter(|line| line.contains("shop/")).collect();
+        history.record_addresses(&service_key(2), &addresses(3), None, timestamp(30_000));
+        server.save(&mut history);
+
+        let lines = lines_of(&history);
+        let shop_lines: Vec<&String> = lines.iter().filter(|line| line.contains("shop/")).collect();
         assert_eq!(
-            of_shop,
+            shop_lines,
             [
                 "0 10.0.0.1 given shop/web1 false",
                 "30000 10.0.0.3 given shop/web2 false"
             ]
         );
-        assert!(lines.len() > 2 * MOST_ENTRIES, "{}", lines.len());
+        assert!(lines.len() > 2 * MAX_SEGMENT_ENTRIES, "{}", lines.len());
         assert!(history.entries().map(|entry| entry.time).is_sorted());
-        // The next one reads the same, and adds nothing.
-        let mut next = server.next([(web(1), 1, 0), (web(2), 3, 30_000), (busy, 2, 9_999)], 40_000);
-        assert_eq!(shown(&next), lines);
-        assert_eq!(next.unsaved(), []);
+
+        // The next allocator reads the same, and adds nothing.
+        let mut restarted = server.start_allocator(
+            [(service_key(1), 1, 0), (service_key(2), 3, 30_000), (busy, 2, 9_999)],
+            40_000,
+        );
+        assert_eq!(lines_of(&restarted), lines);
+        assert_eq!(restarted.take_unsaved(), []);
     }
 
     #[test]
-    fn a_node_that_reports_moves_without_end_pushes_out_its_own_only() {
-        let moved = |second: i64| Moved {
-            time: at(second),
+    fn busy_node_evicts_only_own_moves() {
+        let move_report = |second: i64| MoveReport {
+            time: timestamp(second),
             ip: ip(1),
             from: None,
             cause: "silent".to_owned(),
             milliseconds: None,
         };
-        let mut history = Server::default().next([], 0);
-        let quiet: Vec<Moved> = (0..50).map(moved).collect();
-        assert!(history.hear("quiet", &quiet, at(100)));
+
+        let mut history = FakeApiServer::default().start_allocator([], 0);
+        let quiet: Vec<MoveReport> = (0..50).map(move_report).collect();
+        assert!(history.record_moves("quiet", &quiet, timestamp(100)));
         for second in 100..8_000 {
-            history.hear("busy", &[moved(second)], at(second));
+            history.record_moves("busy", &[move_report(second)], timestamp(second));
         }
-        let count = |history: &History| history.entries().filter(|entry| entry.owner() == "quiet").count();
+
+        let count = |history: &AddressHistory| history.entries().filter(|entry| entry.owner() == "quiet").count();
         assert_eq!(count(&history), 50);
-        assert!(!history.hear("quiet", &quiet, at(20_000)), "it is known already");
-        assert!(!history.hear("busy", &[moved(100)], at(20_000)), "it was forgotten");
+        assert!(
+            !history.record_moves("quiet", &quiet, timestamp(20_000)),
+            "it is known already"
+        );
+        assert!(
+            !history.record_moves("busy", &[move_report(100)], timestamp(20_000)),
+            "it was forgotten"
+        );
     }
 
     #[test]
-    fn many_at_once_cost_a_few_writes() {
-        let mut server = Server::default();
-        let mut history = server.next([], 0);
+    fn burst_of_entries_needs_few_writes() {
+        let mut server = FakeApiServer::default();
+        let mut history = server.start_allocator([], 0);
         for number in 0..2_000 {
-            history.hold(&web(number), &has(number), None, at(1));
+            history.record_addresses(&service_key(number), &addresses(number), None, timestamp(1));
         }
-        server.take(&mut history);
+        server.save(&mut history);
         assert!(server.writes <= 3, "{}", server.writes);
     }
 
     #[test]
-    fn moves_are_taken_once_and_push_out_nothing_but_moves() {
-        let moved = |second: i64, number: u32| Moved {
-            time: at(second),
+    fn moves_are_unique_and_evict_only_moves() {
+        let move_report = |second: i64, number: u32| MoveReport {
+            time: timestamp(second),
             ip: ip(number),
             from: Some("a".repeat(1_000)),
             cause: "silent".repeat(100),
             milliseconds: Some(101),
         };
-        let mut server = Server::default();
-        let mut history = server.next([(web(1), 1, 0)], 0);
-        assert!(history.hear("b", &[moved(7, 1), moved(5, 2), moved(10_000, 3)], at(8)));
-        assert!(!history.hear("b", &[moved(5, 2), moved(7, 1)], at(9)));
-        let lines = shown(&history);
+
+        let mut server = FakeApiServer::default();
+        let mut history = server.start_allocator([(service_key(1), 1, 0)], 0);
+        assert!(history.record_moves(
+            "b",
+            &[move_report(7, 1), move_report(5, 2), move_report(10_000, 3)],
+            timestamp(8)
+        ));
+        assert!(!history.record_moves("b", &[move_report(5, 2), move_report(7, 1)], timestamp(9)));
+
+        let lines = lines_of(&history);
         assert!(
             lines[1].starts_with("5 10.0.0.2 ") && lines[2].starts_with("7 10.0.0.1 "),
             "{lines:?}"
         );
         assert_eq!(lines.len(), 3);
-        server.take(&mut history);
-        let mut next = server.next([(web(1), 1, 0)], 20);
+
+        server.save(&mut history);
+        let mut restarted = server.start_allocator([(service_key(1), 1, 0)], 20);
         assert!(
-            !next.hear("b", &[moved(7, 1), moved(5, 2)], at(20)),
+            !restarted.record_moves("b", &[move_report(7, 1), move_report(5, 2)], timestamp(20)),
             "it is known already"
         );
+
         for number in 0..10_000 {
-            next.hear(
+            restarted.record_moves(
                 "b",
-                &[moved(20 + i64::from(number), number)],
-                at(20 + i64::from(number)),
+                &[move_report(20 + i64::from(number), number)],
+                timestamp(20 + i64::from(number)),
             );
         }
-        server.take(&mut next);
-        assert_eq!(shown(&next)[0], lines[0]);
-        let bytes: usize = server.saved.values().map(|saved| saved.entries.len()).sum();
-        assert!(bytes <= (SEGMENTS + 1) * MOST_BYTES, "{bytes}");
-        // One that was pushed out does not come back.
-        assert!(!next.hear("b", &[moved(7, 1)], at(20_000)));
-        assert!(next.moves.len() <= SEGMENTS * MOST_ENTRIES);
+        server.save(&mut restarted);
+
+        assert_eq!(lines_of(&restarted)[0], lines[0]);
+        let bytes: usize = server.stored.values().map(|saved| saved.entries.len()).sum();
+        assert!(bytes <= (SEGMENTS_PER_RING + 1) * MAX_SEGMENT_BYTES, "{bytes}");
+        // An evicted move does not come back.
+        assert!(!restarted.record_moves("b", &[move_report(7, 1)], timestamp(20_000)));
+        assert!(restarted.seen_moves.len() <= SEGMENTS_PER_RING * MAX_SEGMENT_ENTRIES);
     }
 
     #[test]
-    fn what_failed_is_written_again_and_what_does_not_read_is_left_out() {
-        let mut history = History::default();
-        let broken = Saved {
+    fn failed_write_is_retried_bad_lines_skipped() {
+        let mut history = AddressHistory::default();
+        let broken = StoredSegment {
             entries: "nonsense\n{\"time\":\"2026-01-01T00:00:00Z\",\"ip\":\"10.0.0.1\",\"what\":\"given\",\"service\":\"a/b\"}\n{}\n".to_owned(),
-            ..Saved::default()
+            ..StoredSegment::default()
         };
-        assert!(history.know(vec![broken], at(0)), "nobody has it any more");
-        let writes = history.unsaved();
-        assert_eq!((writes.len(), writes[0].place), (1, (0, 0)));
-        assert_eq!(history.unsaved(), []);
-        history.written(writes[0].place, None);
-        assert_eq!(history.unsaved(), writes);
-        assert_eq!(names().count(), RINGS.len() * SEGMENTS);
-        assert_eq!(names().next().unwrap(), "purelb-history-given-0");
+
+        assert!(history.load(vec![broken], timestamp(0)), "nobody has it any more");
+        let writes = history.take_unsaved();
+        assert_eq!((writes.len(), writes[0].slot), (1, (0, 0)));
+        assert_eq!(history.take_unsaved(), []);
+
+        history.finish_write(writes[0].slot, None);
+        assert_eq!(history.take_unsaved(), writes);
+        assert_eq!(config_map_names().count(), RING_NAMES.len() * SEGMENTS_PER_RING);
+        assert_eq!(config_map_names().next().unwrap(), "purelb-history-given-0");
     }
 }

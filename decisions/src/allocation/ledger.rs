@@ -1,8 +1,8 @@
 //! The ledger: which Service holds which address, sharing, and free addresses.
 //!
-//! The ledger is a picture of what the Services say (their status is the truth, see docs/design.md); it
-//! decides nothing and knows nothing of Kubernetes. An address may be held without lying in any pool: its
-//! group was changed or deleted, and that never takes an address away.
+//! The ledger mirrors the status of the Services, which is the source of truth (see docs/design.md). It makes no
+//! decisions and knows nothing of Kubernetes. A held address may lie in no pool, since changing or deleting a group
+//! never releases an address.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -16,139 +16,142 @@ use crds::{Family, Pool, ServiceKey};
 use ipnet::Ipv6Net;
 use k8s_openapi::jiff::Timestamp;
 
-pub use crate::allocation::claim::{Claim, Endpoints, Port, Ports, Sharing};
-use crate::allocation::claim::{Holder, Holders, Obstacle};
+pub use crate::allocation::claim::{AddressClaim, EndpointPolicy, PortSet, ServicePort, SharingRules};
+use crate::allocation::claim::{AddressHolder, HolderList, SharingObstacle};
+use crate::allocation::foreign_hosts::{ForeignHost, ForeignHosts, QuarantineLimit};
 use crate::allocation::ipam;
-use crate::allocation::namespaces::Namespaces;
-use crate::allocation::offers::Offers;
-use crate::allocation::pool::Space;
+use crate::allocation::namespaces::NamespaceRules;
+use crate::allocation::offers::IpamOffers;
+use crate::allocation::pool::PoolSpace;
 use crate::allocation::refusal::Refusal;
-use crate::allocation::reserved::{OfService, Reserved, Why};
-use crate::allocation::sentence::Others;
-use crate::allocation::strangers::{Excess, Stranger, Strangers};
-use crate::allocation::usage::Usage;
+use crate::allocation::reserved::{ReservedAddresses, ReservedReason, ServiceAddresses};
+use crate::allocation::text::OtherServices;
+use crate::allocation::usage::PoolUsage;
 
 /// The state of a valid group's pools.
 #[derive(Debug)]
-struct Book {
+struct GroupPools {
     group: Group,
     /// One per pool of the group, in the same order.
-    spaces: Vec<Space>,
+    spaces: Vec<PoolSpace>,
     /// Reserved addresses of each pool with the reason, in the same order.
-    left_out: Vec<Vec<(AddressRange, Why)>>,
+    excluded: Vec<Vec<(AddressRange, ReservedReason)>>,
 }
 
-/// Why a Service is to give up an address that it has.
+/// Why a Service must release an address that it holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Conflict {
+pub struct HolderConflict {
     /// The reason, with the Service that keeps the address.
-    pub why: Refusal,
-    /// Whether it may stay where there is no other address: it does nobody harm.
-    pub is_bearable: bool,
+    pub refusal: Refusal,
+    /// Whether it may keep the address if there is no other: the conflict harms no traffic.
+    pub is_tolerable: bool,
 }
 
 /// An address of a prefix that its group has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Retired<'a> {
-    /// Name of the group.
+pub struct RetiredAddress<'a> {
     pub group: &'a str,
     /// The old prefix.
     pub prefix: Ipv6Net,
     /// The address with the same host part in the new prefix. No other Service gets it.
     pub successor: IpAddr,
     /// Whether Services still keep the old address.
-    pub is_kept: bool,
+    pub keeps_old: bool,
 }
 
 /// Holders of all addresses.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    books: BTreeMap<String, Book>,
-    /// Groups that are there and give out nothing, each with why.
+    groups: BTreeMap<String, GroupPools>,
+    /// Invalid groups, each with the reason.
     rejected: BTreeMap<String, String>,
-    namespaces: Namespaces,
+    namespaces: NamespaceRules,
     /// Addresses that external providers reserve for Services.
-    offers: Offers,
-    holders: BTreeMap<IpAddr, Holders>,
+    offers: IpamOffers,
+    holders: BTreeMap<IpAddr, HolderList>,
     by_service: HashMap<ServiceKey, Vec<IpAddr>>,
     /// The addresses each sharing key is in use on, by family.
-    bound: HashMap<(String, Family), BTreeSet<IpAddr>>,
+    by_sharing_key: HashMap<(String, Family), BTreeSet<IpAddr>>,
     /// Addresses that hosts outside the cluster have.
-    strangers: Strangers,
-    /// Addresses that nobody may be given.
-    reserved: Reserved,
-    /// Counts those who come to an address.
-    turn: u64,
+    foreign_hosts: ForeignHosts,
+    /// Addresses that must not be assigned.
+    reserved: ReservedAddresses,
+    /// Counts arrivals at addresses, to order their holders.
+    sequence: u64,
 }
 
 impl Ledger {
     /// Replaces the groups. Addresses that are held stay held.
     pub fn set_groups(&mut self, groups: BTreeMap<String, Group>) {
-        self.namespaces = Namespaces::new(&groups);
-        // A routed address is in no node's subnet: there all work.
-        let on_links = groups.values().filter(|group| group.announce != Announce::Remote);
-        let subnets = on_links.flat_map(Group::pools).map(|pool| pool.subnet);
+        self.namespaces = NamespaceRules::new(&groups);
+        // A routed address is in no node's subnet, so none of its pool's addresses is special.
+        let local_groups = groups.values().filter(|group| group.announce != Announce::Remote);
+        let subnets = local_groups.flat_map(Group::pools).map(|pool| pool.subnet);
         self.reserved.set_subnets(subnets.collect());
         self.reserved.refresh();
-        self.set_books(groups);
+        self.rebuild_pools(groups);
     }
 
-    fn set_books(&mut self, groups: BTreeMap<String, Group>) {
-        let book = |(name, group): (String, Group)| {
+    fn rebuild_pools(&mut self, groups: BTreeMap<String, Group>) {
+        let build_pools = |(name, group): (String, Group)| {
             let pools = group.pools().iter();
-            let left_out: Vec<Vec<(AddressRange, Why)>> = pools.map(|pool| self.left_out_of(&pool.range)).collect();
-            let space = |(pool, left_out): (&Pool, &Vec<(AddressRange, Why)>)| {
-                let mut space = Space::new(pool.range, left_out.iter().map(|(range, _)| *range));
-                let all = pool.range.first()..=pool.range.last();
-                for (ip, _) in self.strangers.all().range(all.clone()) {
-                    space.leave_out(*ip);
+            let excluded: Vec<Vec<(AddressRange, ReservedReason)>> =
+                pools.map(|pool| self.reserved_in_range(&pool.range)).collect();
+            let build_space = |(pool, excluded): (&Pool, &Vec<(AddressRange, ReservedReason)>)| {
+                let mut space = PoolSpace::new(pool.range, excluded.iter().map(|(range, _)| *range));
+                let range = pool.range.first()..=pool.range.last();
+                for (ip, _) in self.foreign_hosts.by_address().range(range.clone()) {
+                    space.exclude(*ip);
                 }
-                for (ip, _) in self.holders.range(all) {
-                    space.take(*ip);
+                for (ip, _) in self.holders.range(range) {
+                    space.mark_used(*ip);
                 }
                 space
             };
-            let spaces = group.pools().iter().zip(&left_out).map(space).collect();
-            let book = Book {
+
+            let spaces = group.pools().iter().zip(&excluded).map(build_space).collect();
+            let group_pools = GroupPools {
                 group,
                 spaces,
-                left_out,
+                excluded,
             };
-            (name, book)
+            (name, group_pools)
         };
-        self.books = groups.into_iter().map(book).collect();
-        if self.books.values().any(|book| !book.group.following.old.is_empty()) {
+
+        self.groups = groups.into_iter().map(build_pools).collect();
+
+        if self.groups.values().any(|entry| !entry.group.following.old.is_empty()) {
             for ip in self.holders.keys().copied().collect::<Vec<_>>() {
-                self.mark(ip);
+                self.update_usage(ip);
             }
         }
     }
 
     /// Marks an address as used or free in its pool. An address of an old prefix occupies its successor.
-    fn mark(&mut self, ip: IpAddr) {
-        let ip = self.retired(ip).map_or(ip, |retired| retired.successor);
+    fn update_usage(&mut self, ip: IpAddr) {
+        let ip = self.retired_address(ip).map_or(ip, |retired| retired.successor);
         let is_used = self.holders.contains_key(&ip) || self.predecessors(ip).next().is_some();
-        for space in self.books.values_mut().flat_map(|book| &mut book.spaces) {
+        for space in self.groups.values_mut().flat_map(|pools| &mut pools.spaces) {
             if is_used {
-                space.take(ip);
+                space.mark_used(ip);
             } else {
-                space.give_back(ip);
+                space.mark_free(ip);
             }
         }
     }
 
     /// The group and the successor of an address of an old prefix; `None` for other addresses.
-    pub fn retired(&self, ip: IpAddr) -> Option<Retired<'_>> {
+    pub fn retired_address(&self, ip: IpAddr) -> Option<RetiredAddress<'_>> {
         let IpAddr::V6(v6) = ip else { return None };
-        let found = self.books.iter().find_map(|(group, book)| {
-            let following = &book.group.following;
-            let &(prefix, is_kept) = following.old.iter().find(|(prefix, _)| prefix.contains(&v6))?;
+        let found = self.groups.iter().find_map(|(group, entry)| {
+            let following = &entry.group.following;
+            let &(prefix, keeps_old) = following.old.iter().find(|(prefix, _)| prefix.contains(&v6))?;
             let successor = following.current(ip)?;
-            Some(Retired {
+            Some(RetiredAddress {
                 group,
                 prefix,
                 successor,
-                is_kept,
+                keeps_old,
             })
         });
         found.filter(|_| self.pool_of(ip).is_none())
@@ -156,7 +159,7 @@ impl Ledger {
 
     /// The held addresses whose successor is `ip`.
     fn predecessors(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
-        let following = self.books.values().map(|book| &book.group.following);
+        let following = self.groups.values().map(|entry| &entry.group.following);
         let following = following.filter(move |following| following.current(ip) == Some(ip));
         let old = following.flat_map(|following| &following.old);
         old.map(move |(prefix, _)| within(*prefix, ip))
@@ -165,172 +168,170 @@ impl Ledger {
 
     /// The group with a pool that contains a host part such as `::1:7`.
     pub(crate) fn group_of_host_part(&self, host: IpAddr) -> Option<&str> {
-        let mut books = self.books.iter().filter(|_| is_host_part(host));
-        let (name, _) = books.find(|(_, book)| book.group.following.pool_of(host).is_some())?;
+        let mut groups = self.groups.iter().filter(|_| is_host_part(host));
+        let (name, _) = groups.find(|(_, entry)| entry.group.following.pool_of(host).is_some())?;
         Some(name)
     }
 
     /// The address of a host part in the prefix of its group.
-    pub fn completed(&self, host: IpAddr) -> Option<IpAddr> {
+    pub fn complete_host_part(&self, host: IpAddr) -> Option<IpAddr> {
         self.group(self.group_of_host_part(host)?)?.following.current(host)
     }
 
     /// Whether `service` may hold an address, and no foreign host has it.
-    pub(crate) fn is_available(&self, ip: IpAddr, service: &ServiceKey, claim: &Claim) -> bool {
-        self.check(ip, service, claim).is_ok() && !self.strangers.all().contains_key(&ip)
+    pub(crate) fn is_available(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> bool {
+        self.check_claim(ip, service, claim).is_ok() && !self.foreign_hosts.by_address().contains_key(&ip)
     }
 
     /// The group whose pool contains an address, in the current prefix or an old one.
     pub fn group_of(&self, ip: IpAddr) -> Option<&str> {
         let current = self.pool_of(ip).map(|(group, _)| group);
-        current.or_else(|| Some(self.retired(ip)?.group))
+        current.or_else(|| Some(self.retired_address(ip)?.group))
     }
 
-    fn left_out_of(&self, range: &AddressRange) -> Vec<(AddressRange, Why)> {
+    fn reserved_in_range(&self, range: &AddressRange) -> Vec<(AddressRange, ReservedReason)> {
         let found = self.reserved.in_range(range).into_iter();
-        found.map(|(range, why)| (range, why.clone())).collect()
+        found.map(|(range, reason)| (range, reason.clone())).collect()
     }
 
-    /// Reserved addresses, to change them. [`Ledger::reserve`] applies the changes.
-    pub const fn reserved_mut(&mut self) -> &mut Reserved {
+    /// Reserved addresses, to change them. [`Ledger::apply_reservations`] applies the changes.
+    pub const fn reserved_mut(&mut self) -> &mut ReservedAddresses {
         &mut self.reserved
     }
 
-    /// Reserved addresses.
-    pub const fn reserved(&self) -> &Reserved {
+    pub const fn reserved(&self) -> &ReservedAddresses {
         &self.reserved
     }
 
-    /// Heeds what was taken note of in [`Ledger::reserved_mut`]. Returns whether a pool has more or less to give.
-    pub fn reserve(&mut self) -> bool {
-        self.reserved.refresh() && self.leave_out()
+    /// Applies the changes made through [`Ledger::reserved_mut`]. Returns whether a pool's free addresses changed.
+    pub fn apply_reservations(&mut self) -> bool {
+        self.reserved.refresh() && self.refresh_exclusions()
     }
 
-    /// Takes note of what a Service has besides what it is given. Returns whether a pool has more or less to give.
-    pub fn reserve_for(&mut self, service: &ServiceKey, has: OfService) -> bool {
-        let changed = self.reserved.set_service(service, has);
-        changed.iter().any(|ip| self.pool_of(*ip).is_some()) && self.leave_out()
+    /// Reserves the cluster IPs and external IPs of a Service. Returns whether a pool's free addresses changed.
+    pub fn reserve_service_addresses(&mut self, service: &ServiceKey, addresses: ServiceAddresses) -> bool {
+        let changed = self.reserved.set_service(service, addresses);
+        changed.iter().any(|ip| self.pool_of(*ip).is_some()) && self.refresh_exclusions()
     }
 
-    /// Takes note of the addresses on a node's interfaces that its agent did not put there; [`Ledger::reserve`] heeds it.
-    pub fn note_interfaces(&mut self, now: Duration, node: &str, addresses: &[IpAddr]) {
+    /// Records the addresses on a node's interfaces that its agent did not add. [`Ledger::apply_reservations`] applies
+    /// them.
+    pub fn set_interface_addresses(&mut self, now: Duration, node: &str, addresses: &[IpAddr]) {
         self.reserved.set_interfaces(now, node, addresses.to_vec());
         for ip in addresses {
-            let mut holders = self.holders.get(ip).into_iter().flat_map(Holders::iter);
+            let mut holders = self.holders.get(ip).into_iter().flat_map(HolderList::iter);
             if holders.any(|holder| holder.claim.is_foreign) {
-                self.reserved.leave_to_services(*ip);
+                self.reserved.mark_foreign_vip(*ip);
             }
         }
     }
 
-    fn leave_out(&mut self) -> bool {
-        let is_same = |book: &Book| {
-            let mut pools = book.group.pools().iter().zip(&book.left_out);
-            pools.all(|(pool, known)| {
-                let now = self.reserved.in_range(&pool.range);
-                now.len() == known.len()
-                    && now
+    fn refresh_exclusions(&mut self) -> bool {
+        let is_current = |entry: &GroupPools| {
+            let mut pools = entry.group.pools().iter().zip(&entry.excluded);
+            pools.all(|(pool, cached)| {
+                let current = self.reserved.in_range(&pool.range);
+                current.len() == cached.len()
+                    && current
                         .iter()
-                        .zip(known)
-                        .all(|(now, known)| now.0 == known.0 && *now.1 == known.1)
+                        .zip(cached)
+                        .all(|(current, cached)| current.0 == cached.0 && *current.1 == cached.1)
             })
         };
-        if self.books.values().all(is_same) {
+
+        if self.groups.values().all(is_current) {
             return false;
         }
-        let books = std::mem::take(&mut self.books);
-        self.set_books(books.into_iter().map(|(name, book)| (name, book.group)).collect());
+
+        let groups = std::mem::take(&mut self.groups);
+        self.rebuild_pools(groups.into_iter().map(|(name, entry)| (name, entry.group)).collect());
         true
     }
 
-    /// The Services that have an address that nobody may have.
+    /// The Services that hold a reserved address which they must release.
     pub fn holders_of_reserved(&self) -> Vec<ServiceKey> {
         let holders = self
             .holders
             .iter()
-            .flat_map(|(ip, all)| all.iter().map(move |holder| (ip, &holder.service)));
-        let found = holders.filter(|(ip, service)| self.reserved.why_not_keep(**ip, service).is_some());
+            .flat_map(|(ip, holders)| holders.iter().map(move |holder| (ip, &holder.service)));
+        let found = holders.filter(|(ip, service)| self.reserved.reason_to_revoke(**ip, service).is_some());
         found.map(|(_, service)| service.clone()).collect()
     }
 
     /// Reserved addresses of a group's pools with the reason.
-    pub fn left_out(&self, group: &str) -> impl Iterator<Item = &(AddressRange, Why)> {
-        let books = self.books.get(group).into_iter();
-        books.flat_map(|book| &book.left_out).flatten()
+    pub fn excluded_ranges(&self, group: &str) -> impl Iterator<Item = &(AddressRange, ReservedReason)> {
+        let groups = self.groups.get(group).into_iter();
+        groups.flat_map(|entry| &entry.excluded).flatten()
     }
 
-    /// Addresses of a group's pools that nobody is given, but that Services keep which have them already; at most `limit`.
-    pub fn kept(&self, group: &str, limit: usize) -> Vec<IpAddr> {
-        let held = self.left_out(group);
+    /// Reserved addresses of a group's pools that their current holders keep; at most `limit`.
+    pub fn held_reserved_addresses(&self, group: &str, limit: usize) -> Vec<IpAddr> {
+        let held = self.excluded_ranges(group);
         let held = held.flat_map(|(range, _)| self.holders.range(range.first()..=range.last()));
-        let stays = |(ip, holders): &(&IpAddr, &Holders)| {
+        let is_retained = |(ip, holders): &(&IpAddr, &HolderList)| {
             let mut holders = holders.iter();
-            holders.any(|holder| self.reserved.why_not_keep(**ip, &holder.service).is_none())
+            holders.any(|holder| self.reserved.reason_to_revoke(**ip, &holder.service).is_none())
         };
-        held.filter(stays).map(|(ip, _)| *ip).take(limit).collect()
+        held.filter(is_retained).map(|(ip, _)| *ip).take(limit).collect()
     }
 
-    /// Replaces what is known of groups that give out nothing: their names, and why.
+    /// Replaces the invalid groups: their names and reasons.
     pub fn set_rejected(&mut self, rejected: BTreeMap<String, String>) {
         self.rejected = rejected;
     }
 
-    /// Why the group of this name gives out nothing, where there is one.
-    pub fn rejected(&self, name: &str) -> Option<&str> {
+    /// Why a group is invalid; `None` if it is valid or does not exist.
+    pub fn rejection_reason(&self, name: &str) -> Option<&str> {
         self.rejected.get(name).map(String::as_str)
     }
 
-    /// A group by name.
     pub fn group(&self, name: &str) -> Option<&Group> {
-        self.books.get(name).map(|book| &book.group)
+        self.groups.get(name).map(|entry| &entry.group)
     }
 
-    /// Rules of the groups for namespaces.
-    pub const fn namespaces(&self) -> &Namespaces {
+    pub const fn namespaces(&self) -> &NamespaceRules {
         &self.namespaces
     }
 
     /// Addresses that external providers reserve for Services.
-    pub const fn offers(&self) -> &Offers {
+    pub const fn offers(&self) -> &IpamOffers {
         &self.offers
     }
 
-    /// The same, to take note of what they answered.
-    pub const fn offers_mut(&mut self) -> &mut Offers {
+    pub const fn offers_mut(&mut self) -> &mut IpamOffers {
         &mut self.offers
     }
 
-    /// The group an address came from: whose provider reserves it for one of its holders, or whose pool has it.
-    pub fn origin(&self, ip: IpAddr) -> Option<&str> {
-        let mut holders = self.holders.get(&ip).into_iter().flat_map(Holders::iter);
-        let reserved = holders.find_map(|holder| self.offers.group_of(&holder.service, ip));
-        reserved.or_else(|| self.group_of(ip))
+    /// The group of an address: the one whose provider reserves it for a holder, or whose pool contains it.
+    pub fn source_group(&self, ip: IpAddr) -> Option<&str> {
+        let mut holders = self.holders.get(&ip).into_iter().flat_map(HolderList::iter);
+        let offered_by = holders.find_map(|holder| self.offers.group_of(&holder.service, ip));
+        offered_by.or_else(|| self.group_of(ip))
     }
 
-    /// How messages name where a group's addresses come from.
-    pub(crate) fn provider_of(&self, group: &str) -> String {
+    /// The name of a group's provider in messages.
+    pub(crate) fn provider_name(&self, group: &str) -> String {
         let source = self.group(group).map(|group| &group.source);
-        source.map_or("its provider", ipam::name).to_owned()
+        source.map_or("its provider", ipam::provider_name).to_owned()
     }
 
-    /// Names of all groups.
     pub fn group_names(&self) -> impl Iterator<Item = &str> {
-        self.books.keys().map(String::as_str)
+        self.groups.keys().map(String::as_str)
     }
 
     /// The group and pool an address lies in.
     pub fn pool_of(&self, ip: IpAddr) -> Option<(&str, &Pool)> {
-        self.books.iter().find_map(|(name, book)| {
-            let pool = book.group.pools().iter().find(|pool| pool.range.contains(ip))?;
+        self.groups.iter().find_map(|(name, entry)| {
+            let pool = entry.group.pools().iter().find(|pool| pool.range.contains(ip))?;
             Some((name.as_str(), pool))
         })
     }
 
     /// All pools of a family, each with its group's name.
     pub fn pools(&self, family: Family) -> impl Iterator<Item = (&str, &Pool)> {
-        let all = self.books.iter();
-        let all = all.flat_map(|(name, book)| book.group.pools().iter().map(move |pool| (name.as_str(), pool)));
-        all.filter(move |(_, pool)| pool.range.family() == family)
+        let pools = self.groups.iter();
+        let pools = pools.flat_map(|(name, entry)| entry.group.pools().iter().map(move |pool| (name.as_str(), pool)));
+        pools.filter(move |(_, pool)| pool.range.family() == family)
     }
 
     /// Services on a group's addresses of a family, in the addresses' order, each once; at most `limit`.
@@ -352,327 +353,365 @@ impl Ledger {
     }
 
     /// How full a group is in a family.
-    pub fn usage(&self, group: &str, family: Family) -> Usage {
+    pub fn usage(&self, group: &str, family: Family) -> PoolUsage {
         if self.group(group).is_some_and(Group::is_elsewhere) {
             return self.offers.usage(group, family);
         }
-        self.books
+        self.groups
             .get(group)
             .into_iter()
-            .flat_map(|book| &book.spaces)
+            .flat_map(|entry| &entry.spaces)
             .filter(|space| space.family() == family)
-            .fold(Usage::default(), |sum, space| Usage {
-                used: sum.used.saturating_add(space.used()),
-                free: sum.free.saturating_add(space.free()),
-                left_out: sum.left_out.saturating_add(space.left_out()),
+            .fold(PoolUsage::default(), |sum, space| PoolUsage {
+                used: sum.used.saturating_add(space.used_count()),
+                free: sum.free.saturating_add(space.free_count()),
+                excluded: sum.excluded.saturating_add(space.excluded_count()),
             })
     }
 
-    /// The address first-fit gives out next from a group in a family.
+    /// The address that first-fit assigns next from a group in a family.
     pub(crate) fn lowest_free(&self, group: &str, family: Family) -> Option<IpAddr> {
-        let book = self.books.get(group)?;
-        let mut spaces = book.spaces.iter().filter(|space| space.family() == family);
-        if book.group.balance_pools {
+        let entry = self.groups.get(group)?;
+        let mut spaces = entry.spaces.iter().filter(|space| space.family() == family);
+        if entry.group.balance_pools {
             // min_by_key keeps the first of equals: ties go by order.
             spaces
-                .filter(|space| space.free() > 0)
-                .min_by_key(|space| space.used())?
+                .filter(|space| space.free_count() > 0)
+                .min_by_key(|space| space.used_count())?
                 .lowest_free()
         } else {
-            spaces.find_map(Space::lowest_free)
+            spaces.find_map(PoolSpace::lowest_free)
         }
     }
 
-    /// The ranges of a group in a family, in order, each with the address first-fit gives out of it next.
-    pub fn ranges(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, Option<IpAddr>)> {
-        let books = self.books.get(group).into_iter();
-        let ranges = books.flat_map(|book| book.group.pools().iter().zip(&book.spaces));
+    /// The pools of a group in a family, in order, each with its lowest free address.
+    pub fn pools_with_lowest_free(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, Option<IpAddr>)> {
+        let groups = self.groups.get(group).into_iter();
+        let ranges = groups.flat_map(|entry| entry.group.pools().iter().zip(&entry.spaces));
         ranges
             .filter(move |(_, space)| space.family() == family)
             .map(|(pool, space)| (pool, space.lowest_free()))
     }
 
-    /// The address that a claim's sharing key is bound to in a family, where `service` is to go: the first that others hold who
-    /// share with it. One that it holds alone binds it to nothing, nor does one whose holders have other keys.
-    pub(crate) fn bound_by_others(&self, service: &ServiceKey, claim: &Claim, family: Family) -> Option<IpAddr> {
-        self.all_bound_by_others(service, claim, family).next()
+    /// The address that `service` must use because of its sharing key: the first in a family that a sharing partner
+    /// holds. An address that it holds alone does not count.
+    pub(crate) fn shared_address(&self, service: &ServiceKey, claim: &AddressClaim, family: Family) -> Option<IpAddr> {
+        self.shared_addresses(service, claim, family).next()
     }
 
     /// All addresses that a claim's sharing key is bound to in a family: Services with several groups have several.
-    pub(crate) fn all_bound_by_others(
+    pub(crate) fn shared_addresses(
         &self,
         service: &ServiceKey,
-        claim: &Claim,
+        claim: &AddressClaim,
         family: Family,
     ) -> impl Iterator<Item = IpAddr> {
         let key = claim.sharing_key().map(|key| (key.to_owned(), family));
-        let bound = key.and_then(|key| self.bound.get(&key)).into_iter().flatten();
-        let bound = bound.copied().filter(|ip| self.has_mates(*ip, service, claim));
+        let bound = key.and_then(|key| self.by_sharing_key.get(&key)).into_iter().flatten();
+        let bound = bound
+            .copied()
+            .filter(|ip| self.has_sharing_partners(*ip, service, claim));
+
         // The others may not have followed a new prefix yet.
-        let successors = bound.clone().filter_map(|ip| Some(self.retired(ip)?.successor));
+        let successors = bound.clone().filter_map(|ip| Some(self.retired_address(ip)?.successor));
         let successors = successors.filter(|ip| self.is_available(*ip, service, claim));
-        bound.filter(|ip| self.retired(*ip).is_none()).chain(successors)
+        bound.filter(|ip| self.retired_address(*ip).is_none()).chain(successors)
     }
 
-    /// Whether an address has another holder who shares with `service`.
-    pub(crate) fn has_mates(&self, ip: IpAddr, service: &ServiceKey, claim: &Claim) -> bool {
-        let mut holders = self.holders.get(&ip).into_iter().flat_map(Holders::iter);
-        holders.any(|holder| holder.service != *service && claim.is_mate(service, &holder.claim, &holder.service))
+    /// Whether an address has another holder that shares with `service`.
+    pub(crate) fn has_sharing_partners(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> bool {
+        let mut holders = self.holders.get(&ip).into_iter().flat_map(HolderList::iter);
+        holders.any(|holder| {
+            holder.service != *service && claim.is_sharing_partner(service, &holder.claim, &holder.service)
+        })
     }
 
-    /// Addresses a Service holds, in the order it was given them.
+    /// Addresses that a Service holds, in the order of their assignment.
     pub fn addresses_of(&self, service: &ServiceKey) -> &[IpAddr] {
         self.by_service.get(service).map_or(&[], Vec::as_slice)
     }
 
-    /// The other holders of an address with whom `service` may not share it, each with what is in the way.
-    fn obstacles(&self, ip: IpAddr, service: &ServiceKey, claim: &Claim) -> impl Iterator<Item = (&Holder, Obstacle)> {
+    /// The other holders of an address that may not share it with `service`, each with the obstacle.
+    fn sharing_obstacles(
+        &self,
+        ip: IpAddr,
+        service: &ServiceKey,
+        claim: &AddressClaim,
+    ) -> impl Iterator<Item = (&AddressHolder, SharingObstacle)> {
         let holders = self.holders.get(&ip);
-        let own = holders.and_then(|holders| holders.get(service));
-        let is_old = own.is_some_and(|own| own.is_old && own.claim.shares_like(claim));
+        let holder = holders.and_then(|holders| holders.get(service));
+        let held_at_startup =
+            holder.is_some_and(|holder| holder.held_at_startup && holder.claim.has_same_sharing(claim));
         let is_local = self.is_local(ip);
-        let others = holders.into_iter().flat_map(Holders::iter);
+        let others = holders.into_iter().flat_map(HolderList::iter);
         others.filter_map(move |other| {
-            let goes_on = is_old && other.is_old && claim.may_go_on(&other.claim);
-            if other.service == *service || goes_on {
+            let keeps_sharing = held_at_startup && other.held_at_startup && claim.may_keep_sharing(&other.claim);
+            if other.service == *service || keeps_sharing {
                 return None;
             }
-            let obstacle = claim.obstacle(service, &other.claim, &other.service, is_local)?;
+            let obstacle = claim.sharing_obstacle(service, &other.claim, &other.service, is_local)?;
             Some((other, obstacle))
         })
     }
 
     /// How many Services hold an address.
-    pub fn holders_of(&self, ip: IpAddr) -> usize {
-        self.holders.get(&ip).map_or(0, Holders::len)
+    pub fn holder_count(&self, ip: IpAddr) -> usize {
+        self.holders.get(&ip).map_or(0, HolderList::len)
     }
 
     /// The Services that hold `ip`.
-    pub fn services_of(&self, ip: IpAddr) -> impl Iterator<Item = &ServiceKey> {
+    pub fn services_holding(&self, ip: IpAddr) -> impl Iterator<Item = &ServiceKey> {
         let holders = self.holders.get(&ip).into_iter();
-        holders.flat_map(|all| all.iter().map(|holder| &holder.service))
+        holders.flat_map(|holders| holders.iter().map(|holder| &holder.service))
     }
 
     /// Whether an address is announced on one node's interface for certain.
     fn is_local(&self, ip: IpAddr) -> bool {
-        let group = self.origin(ip).and_then(|group| self.group(group));
+        let group = self.source_group(ip).and_then(|group| self.group(group));
         group.is_some_and(|group| group.announce == Announce::Local)
     }
 
     /// Whether `service` may hold `ip`: it is free, its own, or shared by the rules of sharing.
     ///
     /// # Errors
-    /// Why not, naming the Services in the way as far as the author of `service` may see them.
-    pub fn check(&self, ip: IpAddr, service: &ServiceKey, claim: &Claim) -> Result<(), Refusal> {
-        if let Some(why) = self.reserved.why(ip, service) {
-            let why = why.told_to(service);
-            return Err(Refusal::Reserved { ip, why });
+    /// The refusal. It names only Services in the namespace of `service`.
+    pub fn check_claim(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> Result<(), Refusal> {
+        if let Some(reason) = self.reserved.reason_to_refuse(ip, service) {
+            let reason = reason.message_for(service);
+            return Err(Refusal::Reserved { ip, reason });
         }
+
         let mut occupied = std::iter::once(ip).chain(self.predecessors(ip));
         occupied
-            .find_map(|ip| self.refusal(ip, service, self.obstacles(ip, service, claim)))
+            .find_map(|ip| self.refusal_for_obstacles(ip, service, self.sharing_obstacles(ip, service, claim)))
             .map_or(Ok(()), Err)
     }
 
     /// The refusal for these obstacles: the one that would remain without the others.
-    fn refusal<'a>(
+    fn refusal_for_obstacles<'a>(
         &self,
         ip: IpAddr,
         service: &ServiceKey,
-        obstacles: impl Iterator<Item = (&'a Holder, Obstacle)>,
+        obstacles: impl Iterator<Item = (&'a AddressHolder, SharingObstacle)>,
     ) -> Option<Refusal> {
-        let obstacles: Vec<(&Holder, Obstacle)> = obstacles.collect();
-        if obstacles.iter().any(|(_, obstacle)| *obstacle == Obstacle::Key) {
-            let others = self.holders.get(&ip).into_iter().flat_map(Holders::iter);
+        let obstacles: Vec<(&AddressHolder, SharingObstacle)> = obstacles.collect();
+        if obstacles.iter().any(|(_, obstacle)| *obstacle == SharingObstacle::Key) {
+            let others = self.holders.get(&ip).into_iter().flat_map(HolderList::iter);
             let others = others.map(|holder| &holder.service).filter(|holder| *holder != service);
-            let holders = Others::seen_by(service, others);
-            return Some(Refusal::SharingKey {
+            let holders = OtherServices::visible_to(service, others);
+            return Some(Refusal::NotShared {
                 service: service.clone(),
                 ip,
                 holders,
             });
         }
-        let is_namespace = |(_, obstacle): &&(&Holder, Obstacle)| *obstacle == Obstacle::Namespace;
+
+        let is_namespace = |(_, obstacle): &&(&AddressHolder, SharingObstacle)| *obstacle == SharingObstacle::Namespace;
         let (holder, obstacle) = obstacles.iter().find(is_namespace).or_else(|| obstacles.first())?;
-        let holder = Others::seen_by(service, [&holder.service]);
+        let holder = OtherServices::visible_to(service, [&holder.service]);
+
         Some(match obstacle {
-            Obstacle::Namespace | Obstacle::Key => Refusal::OtherNamespace {
+            SharingObstacle::Namespace | SharingObstacle::Key => Refusal::OtherNamespace {
                 service: service.clone(),
                 ip,
             },
-            Obstacle::Port(port) => Refusal::PortInUse {
+            SharingObstacle::Port(port) => Refusal::PortInUse {
                 port: port.clone(),
                 ip,
                 holder,
             },
-            Obstacle::Endpoints => Refusal::OtherEndpoints { ip, holder },
+            SharingObstacle::Endpoints => Refusal::OtherEndpoints { ip, holder },
         })
     }
 
     /// The Services that hold `ip` and may not share it with `service`.
-    pub fn rivals(&self, ip: IpAddr, service: &ServiceKey, claim: &Claim) -> impl Iterator<Item = &ServiceKey> {
-        self.obstacles(ip, service, claim).map(|(holder, _)| &holder.service)
+    pub fn conflicting_services(
+        &self,
+        ip: IpAddr,
+        service: &ServiceKey,
+        claim: &AddressClaim,
+    ) -> impl Iterator<Item = &ServiceKey> {
+        self.sharing_obstacles(ip, service, claim)
+            .map(|(holder, _)| &holder.service)
     }
 
-    /// The addresses of `service` that it is to give up, each with why: nobody may have it, a host outside the cluster has it,
-    /// or another Service that may not share it was there first with a claim that was right, or is not ours to move.
+    /// The addresses that `service` must release, each with the reason: it is reserved, a foreign host has it, or a
+    /// conflicting Service was there first or belongs to another controller.
     ///
-    /// We never give an address twice, so the last comes from outside (a status restored or written by hand), or from a
-    /// claim that changed: then who changed it gives way, whatever their ages.
-    pub fn contested(&self, service: &ServiceKey, claim: &Claim) -> BTreeMap<IpAddr, Conflict> {
+    /// The allocator never assigns an address twice. Such a conflict comes from a status that was restored or written
+    /// by hand, or from a changed claim. In the latter case the Service that changed gives way, whatever its age.
+    pub fn contested_addresses(&self, service: &ServiceKey, claim: &AddressClaim) -> BTreeMap<IpAddr, HolderConflict> {
         let mut contested = BTreeMap::new();
         for &ip in self.addresses_of(service) {
-            if let Some(why) = self.reserved.why_not_keep(ip, service) {
-                let why = why.told_to(service);
-                let why = Refusal::Reserved { ip, why };
-                let is_bearable = false;
-                contested.insert(ip, Conflict { why, is_bearable });
+            if let Some(reason) = self.reserved.reason_to_revoke(ip, service) {
+                let reason = reason.message_for(service);
+                let refusal = Refusal::Reserved { ip, reason };
+                let is_tolerable = false;
+                contested.insert(ip, HolderConflict { refusal, is_tolerable });
                 continue;
             }
-            let own = self.holders.get(&ip).and_then(|holders| holders.get(service));
-            let Some(turn) = own.map(|own| own.turn) else { continue };
-            let goes_first = |other: &Holder| other.claim.is_foreign || other.turn < turn;
-            let obstacles = || {
-                let all = self.obstacles(ip, service, claim);
-                all.filter(|(other, _)| goes_first(other))
+
+            let holder = self.holders.get(&ip).and_then(|holders| holders.get(service));
+            let Some(sequence) = holder.map(|holder| holder.sequence) else {
+                continue;
             };
-            if let Some(why) = self.refusal(ip, service, obstacles()) {
-                let is_bearable = obstacles().all(|(other, _)| other.claim.ports.is_disjoint(&claim.ports));
-                contested.insert(ip, Conflict { why, is_bearable });
-            } else if let Some(stranger) = self.strangers.all().get(&ip) {
-                let why = Refusal::Stranger {
+            let has_priority = |other: &AddressHolder| other.claim.is_foreign || other.sequence < sequence;
+            let obstacles = || {
+                let obstacles = self.sharing_obstacles(ip, service, claim);
+                obstacles.filter(|(other, _)| has_priority(other))
+            };
+
+            if let Some(refusal) = self.refusal_for_obstacles(ip, service, obstacles()) {
+                let is_tolerable = obstacles().all(|(other, _)| other.claim.ports.is_disjoint(&claim.ports));
+                contested.insert(ip, HolderConflict { refusal, is_tolerable });
+            } else if let Some(host) = self.foreign_hosts.by_address().get(&ip) {
+                let refusal = Refusal::ForeignHost { ip, host: host.clone() };
+                contested.insert(
                     ip,
-                    stranger: stranger.clone(),
-                };
-                contested.insert(ip, Conflict { why, is_bearable: true });
+                    HolderConflict {
+                        refusal,
+                        is_tolerable: true,
+                    },
+                );
             }
         }
         contested
     }
 
-    /// Services that share an address at the start go on to do so: earlier releases allowed more.
-    pub fn begin(&mut self) {
-        for holder in self.holders.values_mut().flat_map(Holders::iter_mut) {
-            holder.is_old = true;
+    /// Lets Services that share an address at startup continue to do so: earlier releases allowed more sharing.
+    pub fn finish_initial_sync(&mut self) {
+        for holder in self.holders.values_mut().flat_map(HolderList::iter_mut) {
+            holder.held_at_startup = true;
         }
     }
 
-    /// Makes `service` hold exactly `addresses`, in this order, and gives back what it held besides.
-    /// Returns whether a waiting Service may fit now: an address became free, its ports changed, or a sharing key came to
-    /// an address, where others with that key may join.
-    pub fn hold(&mut self, service: &ServiceKey, addresses: &[IpAddr], claim: &Claim) -> bool {
+    /// Makes `service` hold exactly `addresses`, in this order, and releases its others. Returns whether a waiting
+    /// Service may fit now: an address became free, its ports changed, or it got a sharing key.
+    pub fn hold(&mut self, service: &ServiceKey, addresses: &[IpAddr], claim: &AddressClaim) -> bool {
         let before = self.by_service.remove(service).unwrap_or_default();
         let mut made_room = false;
         for ip in before.iter().filter(|ip| !addresses.contains(ip)) {
             made_room = true;
-            self.leave(*ip, service);
+            self.remove_holder(*ip, service);
         }
+
         for &ip in addresses {
-            self.turn += 1;
+            self.sequence += 1;
             // A new holder has the address probed again.
             if !before.contains(&ip) {
-                self.forget_stranger(ip);
+                self.end_quarantine(ip);
             }
             if claim.is_foreign {
-                self.reserved.leave_to_services(ip);
+                self.reserved.mark_foreign_vip(ip);
             }
+
             let is_local = claim.sharing.is_some() && self.is_local(ip);
             let holders = self.holders.entry(ip).or_default();
-            let old = holders.insert(service, claim.clone(), self.turn, is_local);
+            let old = holders.insert(service, claim.clone(), self.sequence, is_local);
             if let Some(old) = old.filter(|old| old != claim) {
                 made_room = true;
-                self.unbind(ip, &old);
+                self.unbind_sharing_key(ip, &old);
             }
+
             if let Some(key) = claim.sharing_key() {
-                let slot = (key.to_owned(), Family::of(ip));
-                made_room |= self.bound.entry(slot).or_default().insert(ip);
+                let map_key = (key.to_owned(), Family::of(ip));
+                made_room |= self.by_sharing_key.entry(map_key).or_default().insert(ip);
             }
-            self.mark(ip);
+            self.update_usage(ip);
         }
+
         if !addresses.is_empty() {
             self.by_service.insert(service.clone(), addresses.to_vec());
         }
         made_room
     }
 
-    /// Takes note of a host that `node` found to have an address of `service`, within the budget for such.
+    /// Quarantines an address of `service` that `node` found on a foreign host.
     ///
     /// # Errors
-    /// Why it is not heeded.
-    pub fn heed_stranger(
+    /// The limit that prevents the quarantine.
+    pub fn quarantine(
         &mut self,
         service: &ServiceKey,
         (ip, mac, node): (IpAddr, Mac, &str),
         now: Timestamp,
-    ) -> Result<(), Excess> {
+    ) -> Result<(), QuarantineLimit> {
         let pool = self.pool_of(ip).map(|(_, pool)| pool.clone());
-        self.strangers.heed((service, ip, mac, node), pool.as_ref(), now)?;
-        for space in self.books.values_mut().flat_map(|book| &mut book.spaces) {
-            space.leave_out(ip);
+        self.foreign_hosts
+            .quarantine((service, ip, mac, node), pool.as_ref(), now)?;
+        for space in self.groups.values_mut().flat_map(|entry| &mut entry.spaces) {
+            space.exclude(ip);
         }
         Ok(())
     }
 
-    /// Makes an address available again that a host had. Returns whether it was not.
-    pub fn forget_stranger(&mut self, ip: IpAddr) -> bool {
-        if !self.strangers.forget(ip) {
+    /// Ends the quarantine of an address. Returns whether there was one.
+    pub fn end_quarantine(&mut self, ip: IpAddr) -> bool {
+        if !self.foreign_hosts.release(ip) {
             return false;
         }
-        for book in self.books.values_mut() {
-            for (space, left_out) in book.spaces.iter_mut().zip(&book.left_out) {
-                if !left_out.iter().any(|(range, _)| range.contains(ip)) {
-                    space.take_in(ip);
+
+        for entry in self.groups.values_mut() {
+            for (space, excluded) in entry.spaces.iter_mut().zip(&entry.excluded) {
+                if !excluded.iter().any(|(range, _)| range.contains(ip)) {
+                    space.include(ip);
                 }
             }
         }
         true
     }
 
-    /// The hosts outside the cluster that have addresses.
-    pub const fn strangers(&self) -> &Strangers {
-        &self.strangers
+    /// Quarantined addresses with their hosts.
+    pub const fn foreign_hosts(&self) -> &ForeignHosts {
+        &self.foreign_hosts
     }
 
-    /// The hosts outside the cluster that have addresses of a group in a family, at most `limit`.
-    pub(crate) fn strangers_in(&self, group: &str, family: Family, limit: usize) -> Vec<(IpAddr, Stranger)> {
+    /// Quarantined addresses of a group in a family, at most `limit`.
+    pub(crate) fn foreign_hosts_in(&self, group: &str, family: Family, limit: usize) -> Vec<(IpAddr, ForeignHost)> {
         let pools = self.group(group).map(Group::pools).unwrap_or_default().iter();
         let pools = pools.filter(|pool| pool.range.family() == family);
-        let of_pool = |pool: &Pool| self.strangers.all().range(pool.range.first()..=pool.range.last());
-        let found = pools.flat_map(of_pool).take(limit);
-        found.map(|(ip, stranger)| (*ip, stranger.clone())).collect()
+        let hosts_in_pool = |pool: &Pool| {
+            self.foreign_hosts
+                .by_address()
+                .range(pool.range.first()..=pool.range.last())
+        };
+        let found = pools.flat_map(hosts_in_pool).take(limit);
+        found.map(|(ip, host)| (*ip, host.clone())).collect()
     }
 
-    /// Gives back all addresses of a Service. Returns whether it held any.
+    /// Releases all addresses of a Service. Returns whether it held any.
     pub fn release(&mut self, service: &ServiceKey) -> bool {
-        self.hold(service, &[], &Claim::default())
+        self.hold(service, &[], &AddressClaim::default())
     }
 
-    fn leave(&mut self, ip: IpAddr, service: &ServiceKey) {
+    fn remove_holder(&mut self, ip: IpAddr, service: &ServiceKey) {
         let Some(holders) = self.holders.get_mut(&ip) else {
             return;
         };
         let claim = holders.remove(service);
         if holders.is_empty() {
             self.holders.remove(&ip);
-            self.mark(ip);
+            self.update_usage(ip);
         }
+
         if let Some(claim) = claim {
-            self.unbind(ip, &claim);
+            self.unbind_sharing_key(ip, &claim);
         }
     }
 
     /// Forgets that the claim's sharing key is in use on `ip`, unless another holder still has it.
-    fn unbind(&mut self, ip: IpAddr, gone: &Claim) {
-        let Some(key) = gone.sharing_key() else { return };
+    fn unbind_sharing_key(&mut self, ip: IpAddr, removed: &AddressClaim) {
+        let Some(key) = removed.sharing_key() else { return };
         let others = self.holders.get(&ip);
-        if others.is_some_and(|all| all.iter().any(|holder| holder.claim.sharing_key() == Some(key))) {
+        if others.is_some_and(|holders| holders.iter().any(|holder| holder.claim.sharing_key() == Some(key))) {
             return;
         }
-        let slot = (key.to_owned(), Family::of(ip));
-        if let Some(addresses) = self.bound.get_mut(&slot) {
+
+        let map_key = (key.to_owned(), Family::of(ip));
+        if let Some(addresses) = self.by_sharing_key.get_mut(&map_key) {
             addresses.remove(&ip);
             if addresses.is_empty() {
-                self.bound.remove(&slot);
+                self.by_sharing_key.remove(&map_key);
             }
         }
     }
@@ -702,14 +741,14 @@ pub(crate) mod tests {
         ServiceKey::new("default", name)
     }
 
-    pub(crate) fn claim(key: &str, port: i32) -> Claim {
-        let sharing = Sharing {
+    pub(crate) fn claim(key: &str, port: i32) -> AddressClaim {
+        let sharing = SharingRules {
             key: key.to_owned(),
-            ..Sharing::default()
+            ..SharingRules::default()
         };
-        Claim {
+        AddressClaim {
             sharing: (!key.is_empty()).then(|| sharing.into()),
-            ports: Ports::from_iter([Port {
+            ports: PortSet::from_iter([ServicePort {
                 protocol: "TCP".into(),
                 number: port,
             }]),
@@ -717,14 +756,15 @@ pub(crate) mod tests {
         }
     }
 
-    const NOT_SHARED: &str = "can't change sharing key for \"default/b\", address also in use by default/a (request another address; to share 10.0.0.1, use \
+    const NOT_SHARED_MESSAGE: &str = "can't change sharing key for \"default/b\", address also in use by default/a (request another address; to share 10.0.0.1, use \
      the same purelb.io/allow-shared-ip and different ports)";
 
     #[test]
-    fn an_address_is_shared_only_with_an_equal_key_and_other_ports() {
+    fn sharing_needs_same_key_and_distinct_ports() {
         let mut ledger = Ledger::default();
         ledger.hold(&service("a"), &[ip("10.0.0.1")], &claim("k", 80));
-        for (name, asked, expected) in [
+
+        for (name, req, expected) in [
             ("itself again", ("a", claim("k", 80)), None),
             ("same key, other port", ("b", claim("k", 81)), None),
             (
@@ -734,23 +774,23 @@ pub(crate) mod tests {
                     "port TCP/80 on \"10.0.0.1\" is already in use by default/a: use another port, or another key in purelb.io/allow-shared-ip",
                 ),
             ),
-            ("other key", ("b", claim("x", 81)), Some(NOT_SHARED)),
-            ("no key", ("b", claim("", 81)), Some(NOT_SHARED)),
+            ("other key", ("b", claim("x", 81)), Some(NOT_SHARED_MESSAGE)),
+            ("no key", ("b", claim("", 81)), Some(NOT_SHARED_MESSAGE)),
         ] {
-            let refusal = ledger.check(ip("10.0.0.1"), &service(asked.0), &asked.1).err();
-            assert_eq!(refusal.map(|r| r.to_string()).as_deref(), expected, "{name}");
+            let refusal = ledger.check_claim(ip("10.0.0.1"), &service(req.0), &req.1).err();
+            assert_eq!(refusal.map(|error| error.to_string()).as_deref(), expected, "{name}");
         }
     }
 
-    fn in_namespace(namespace: &str, names: &[&str]) -> (ServiceKey, Claim) {
+    fn in_namespace(namespace: &str, names: &[&str]) -> (ServiceKey, AddressClaim) {
         let mut claim = claim("k", if namespace == "a" { 80 } else { 81 });
         claim.sharing.as_mut().unwrap().namespaces = names.iter().map(|name| (*name).into()).collect();
         (ServiceKey::new(namespace, "web"), claim)
     }
 
     #[test]
-    fn a_key_holds_within_a_namespace_and_beyond_only_where_both_name_the_other() {
-        for (name, of_a, of_b, may) in [
+    fn cross_namespace_sharing_needs_both_sides() {
+        for (name, allowed_by_a, allowed_by_b, may_share) in [
             ("neither names the other", &[][..], &[][..], false),
             ("only one does", &["b"], &[], false),
             ("the other does", &[], &["a"], false),
@@ -759,63 +799,73 @@ pub(crate) mod tests {
             ("one with the world", &["*"], &["x", "a"], true),
             ("a name that begins alike is another", &["bb"], &["a"], false),
         ] {
-            let ((a, with_a), (b, with_b)) = (in_namespace("a", of_a), in_namespace("b", of_b));
+            let ((a, claim_a), (b, claim_b)) = (in_namespace("a", allowed_by_a), in_namespace("b", allowed_by_b));
             let mut ledger = Ledger::default();
-            ledger.hold(&a, &[ip("10.0.0.1")], &with_a);
-            let refusal = ledger.check(ip("10.0.0.1"), &b, &with_b).err();
-            assert_eq!(refusal.is_none(), may, "{name}");
+            ledger.hold(&a, &[ip("10.0.0.1")], &claim_a);
+
+            let refusal = ledger.check_claim(ip("10.0.0.1"), &b, &claim_b).err();
+            assert_eq!(refusal.is_none(), may_share, "{name}");
             if let Some(refusal) = refusal {
-                let sentence = "can't change sharing key for \"b/web\", address also in use by a Service of another namespace (to share 10.0.0.1, each of the two has to name the other's namespace in purelb.io/allow-shared-ip-namespaces)";
-                assert_eq!(refusal.to_string(), sentence, "{name}");
+                let message = "can't change sharing key for \"b/web\", address also in use by a Service of another namespace (to share 10.0.0.1, each of the two has to name the other's namespace in purelb.io/allow-shared-ip-namespaces)";
+                assert_eq!(refusal.to_string(), message, "{name}");
             }
-            let bound = ledger.bound_by_others(&b, &with_b, Family::V4);
-            assert_eq!(bound, may.then(|| ip("10.0.0.1")), "{name}");
+
+            let bound = ledger.shared_address(&b, &claim_b, Family::V4);
+            assert_eq!(bound, may_share.then(|| ip("10.0.0.1")), "{name}");
         }
     }
 
     #[test]
-    fn what_is_shared_at_the_start_goes_on_and_nothing_new_comes_to_it() {
+    fn sharing_at_startup_continues_without_newcomers() {
         let mut ledger = Ledger::default();
-        let ((a, with_a), (b, with_b)) = (in_namespace("a", &[]), in_namespace("b", &[]));
-        ledger.hold(&a, &[ip("10.0.0.1")], &with_a);
-        ledger.hold(&b, &[ip("10.0.0.1")], &with_b);
-        assert_eq!(ledger.contested(&b, &with_b).len(), 1, "before the start");
-        ledger.begin();
-        let contested =
-            |ledger: &Ledger, claim: &Claim| (ledger.contested(&a, &with_a).len(), ledger.contested(&b, claim).len());
-        assert_eq!(contested(&ledger, &with_b), (0, 0));
-        // One more port is no other way of sharing; a port of the other's is.
+        let ((a, claim_a), (b, claim_b)) = (in_namespace("a", &[]), in_namespace("b", &[]));
+        ledger.hold(&a, &[ip("10.0.0.1")], &claim_a);
+        ledger.hold(&b, &[ip("10.0.0.1")], &claim_b);
+        assert_eq!(ledger.contested_addresses(&b, &claim_b).len(), 1, "before the start");
+
+        ledger.finish_initial_sync();
+        let contested = |ledger: &Ledger, claim: &AddressClaim| {
+            (
+                ledger.contested_addresses(&a, &claim_a).len(),
+                ledger.contested_addresses(&b, claim).len(),
+            )
+        };
+        assert_eq!(contested(&ledger, &claim_b), (0, 0));
+
+        // A new port does not end the sharing, but a port of the other Service does.
         for (port, expected) in [(82, (0, 0)), (80, (0, 1)), (83, (0, 0))] {
-            let more = Claim {
+            let changed = AddressClaim {
                 ports: claim("k", port).ports,
-                ..with_b.clone()
+                ..claim_b.clone()
             };
-            ledger.hold(&b, &[ip("10.0.0.1")], &more);
-            assert_eq!(contested(&ledger, &more), expected, "{port}");
+            ledger.hold(&b, &[ip("10.0.0.1")], &changed);
+            assert_eq!(contested(&ledger, &changed), expected, "{port}");
         }
-        let (c, with_c) = in_namespace("c", &[]);
-        assert!(ledger.check(ip("10.0.0.1"), &c, &with_c).is_err());
+
+        let (c, claim_c) = in_namespace("c", &[]);
+        assert!(ledger.check_claim(ip("10.0.0.1"), &c, &claim_c).is_err());
         // A Service that left does not return.
         ledger.release(&b);
-        assert!(ledger.check(ip("10.0.0.1"), &b, &with_b).is_err());
+        assert!(ledger.check_claim(ip("10.0.0.1"), &b, &claim_b).is_err());
     }
 
     #[test]
-    fn services_whose_traffic_stays_on_the_node_share_only_with_the_same_pods() {
+    fn local_policy_shares_only_with_same_pods() {
         let endpoints = |selector: Option<&str>| {
             let labels = |text: &str| text.split_once('=').map(|(key, value)| (key.into(), value.into()));
-            selector.map_or(Endpoints::Everywhere, |text| {
-                Endpoints::OnTheNode(labels(text).into_iter().collect())
+            selector.map_or(EndpointPolicy::Cluster, |text| {
+                EndpointPolicy::Local(labels(text).into_iter().collect())
             })
         };
-        let with = |namespace: &str, port, selector: Option<&str>| {
+        let service_with = |namespace: &str, port, selector: Option<&str>| {
             let mut claim = claim("k", port);
             let sharing = claim.sharing.as_mut().unwrap();
             (sharing.endpoints, sharing.namespaces) = (endpoints(selector), vec!["*".into()]);
             (ServiceKey::new(namespace, port.to_string()), claim)
         };
+
         // All may share a local address, since the node that has it forwards connections to nodes with Pods.
-        for (name, one, other, on_remote) in [
+        for (name, selector, other, on_remote) in [
             ("neither", None, ("default", None), true),
             ("one", Some("app=a"), ("default", None), false),
             ("the same Pods", Some("app=a"), ("default", Some("app=a")), true),
@@ -828,40 +878,42 @@ pub(crate) mod tests {
             ),
             ("endpoints written by hand", Some(""), ("default", Some("")), false),
         ] {
-            for (kind, may) in [("local", true), ("remote", on_remote)] {
+            for (kind, may_share) in [("local", true), ("remote", on_remote)] {
                 let mut ledger = Ledger::default();
                 let spec = format!("{kind}: {{v4pool: {{pool: 10.0.0.1-10.0.0.2, subnet: 10.0.0.0/24}}}}");
                 ledger.set_groups(groups(&[("g", &spec)]));
-                let (a, with_a) = with("default", 80, one);
-                let (b, with_b) = with(other.0, 81, other.1);
-                ledger.hold(&a, &[ip("10.0.0.1")], &with_a);
-                let refusal = ledger.check(ip("10.0.0.1"), &b, &with_b).err();
-                assert_eq!(refusal.is_none(), may, "{name}, {kind}: {refusal:?}");
+                let (a, claim_a) = service_with("default", 80, selector);
+                let (b, claim_b) = service_with(other.0, 81, other.1);
+                ledger.hold(&a, &[ip("10.0.0.1")], &claim_a);
+
+                let refusal = ledger.check_claim(ip("10.0.0.1"), &b, &claim_b).err();
+                assert_eq!(refusal.is_none(), may_share, "{name}, {kind}: {refusal:?}");
                 assert!(refusal.is_none_or(|refusal| refusal.to_string().contains("select the same Pods")));
             }
         }
     }
 
     #[test]
-    fn a_key_is_bound_only_where_a_holder_has_it() {
+    fn sharing_key_binds_only_while_held() {
         let mut ledger = Ledger::default();
         let (a, b) = (service("a"), service("b"));
         ledger.hold(&a, &[ip("10.0.0.1")], &claim("k", 80));
         ledger.hold(&b, &[ip("10.0.0.1")], &claim("k", 81));
         ledger.hold(&a, &[ip("10.0.0.1")], &claim("", 80));
-        for (who, key, expected) in [
+
+        for (name, key, expected) in [
             ("b", "k", None),
             ("a", "k", Some("10.0.0.1")),
             ("new", "k", Some("10.0.0.1")),
             ("new", "x", None),
         ] {
-            let bound = ledger.bound_by_others(&service(who), &claim(key, 99), Family::V4);
-            assert_eq!(bound, expected.map(ip), "{who} {key}");
+            let bound = ledger.shared_address(&service(name), &claim(key, 99), Family::V4);
+            assert_eq!(bound, expected.map(ip), "{name} {key}");
         }
     }
 
     #[test]
-    fn who_changes_gives_way_whoever_was_first() {
+    fn changed_claim_loses_the_conflict() {
         for (name, changed, expected) in [
             ("another port", claim("k", 82), &[][..]),
             ("a port of the other's", claim("k", 81), &[false]),
@@ -872,33 +924,41 @@ pub(crate) mod tests {
             for first in ["a", "b"] {
                 let second = if first == "a" { "b" } else { "a" };
                 let mut ledger = Ledger::default();
-                let own = |who: &str| claim("k", if who == "a" { 80 } else { 81 });
-                for who in [first, second] {
-                    ledger.hold(&service(who), &[ip("10.0.0.1")], &own(who));
+                let original_claim = |holder: &str| claim("k", if holder == "a" { 80 } else { 81 });
+                for holder in [first, second] {
+                    ledger.hold(&service(holder), &[ip("10.0.0.1")], &original_claim(holder));
                 }
                 ledger.hold(&service("a"), &[ip("10.0.0.1")], &changed);
+
                 let conflicts: Vec<bool> = ledger
-                    .contested(&service("a"), &changed)
+                    .contested_addresses(&service("a"), &changed)
                     .values()
-                    .map(|c| c.is_bearable)
+                    .map(|conflict| conflict.is_tolerable)
                     .collect();
                 assert_eq!(conflicts, expected, "{name}, {first} first");
                 assert!(
-                    ledger.contested(&service("b"), &own("b")).is_empty(),
+                    ledger
+                        .contested_addresses(&service("b"), &original_claim("b"))
+                        .is_empty(),
                     "{name}, {first} first"
                 );
-                // Whatever b does that makes it no worse does not turn that round; what makes it worse does.
+
+                // The result changes only if b makes the conflict worse.
                 if name == "another key" {
                     ledger.hold(&service("b"), &[ip("10.0.0.1")], &claim("k", 83));
-                    assert!(ledger.contested(&service("b"), &claim("k", 83)).is_empty());
+                    assert!(ledger.contested_addresses(&service("b"), &claim("k", 83)).is_empty());
                     ledger.hold(&service("b"), &[ip("10.0.0.1")], &claim("k", 80));
-                    assert_eq!(ledger.contested(&service("b"), &claim("k", 80)).len(), 1);
-                    assert!(ledger.contested(&service("a"), &changed).is_empty());
+                    assert_eq!(ledger.contested_addresses(&service("b"), &claim("k", 80)).len(), 1);
+                    assert!(ledger.contested_addresses(&service("a"), &changed).is_empty());
                 }
-                // Back to what it was, all is well.
-                ledger.hold(&service("a"), &[ip("10.0.0.1")], &own("a"));
+
+                // The original claim ends the conflict.
+                ledger.hold(&service("a"), &[ip("10.0.0.1")], &original_claim("a"));
                 assert!(
-                    ledger.contested(&service("a"), &own("a")).is_empty() || name == "another key",
+                    ledger
+                        .contested_addresses(&service("a"), &original_claim("a"))
+                        .is_empty()
+                        || name == "another key",
                     "{name}"
                 );
             }
@@ -906,103 +966,121 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn who_is_not_ours_to_move_goes_first() {
+    fn foreign_service_wins_the_conflict() {
         let mut ledger = Ledger::default();
         ledger.hold(&service("a"), &[ip("10.0.0.1")], &claim("", 80));
-        let foreign = Claim {
+        let foreign = AddressClaim {
             is_foreign: true,
             ..claim("", 80)
         };
         ledger.hold(&service("b"), &[ip("10.0.0.1")], &foreign);
-        assert_eq!(ledger.contested(&service("a"), &claim("", 80)).len(), 1);
+        assert_eq!(ledger.contested_addresses(&service("a"), &claim("", 80)).len(), 1);
     }
 
     #[test]
-    fn what_the_cluster_has_for_other_ends_is_given_to_nobody_and_taken_from_who_has_it() {
-        use crate::allocation::reserved::Node;
+    fn node_address_is_refused_and_revoked() {
+        use crate::allocation::reserved::NodeAddresses;
         let mut ledger = Ledger::default();
         ledger.set_groups(groups(&[(
             "g",
             "local: {v4pool: {pool: 10.0.0.252/30, subnet: 10.0.0.0/24}}",
         )]));
-        let all = |ledger: &Ledger| ledger.usage("g", Family::V4);
-        let usage = |used, free, left_out| Usage { used, free, left_out };
-        assert_eq!(all(&ledger), usage(0, 3, 1), "the broadcast address");
+
+        let current_usage = |ledger: &Ledger| ledger.usage("g", Family::V4);
+        let usage = |used, free, excluded| PoolUsage { used, free, excluded };
+        assert_eq!(current_usage(&ledger), usage(0, 3, 1), "the broadcast address");
+
         ledger.hold(&service("a"), &[ip("10.0.0.252")], &claim("", 80));
         ledger.reserved_mut().set_node(
             "n",
-            Some(Node {
+            Some(NodeAddresses {
                 addresses: vec![ip("10.0.0.252"), ip("10.0.0.253")],
-                ..Node::default()
+                ..NodeAddresses::default()
             }),
         );
-        assert!(ledger.reserve());
-        assert_eq!(all(&ledger), usage(1, 1, 2));
+
+        assert!(ledger.apply_reservations());
+        assert_eq!(current_usage(&ledger), usage(1, 1, 2));
         assert_eq!(ledger.lowest_free("g", Family::V4), Some(ip("10.0.0.254")));
         assert_eq!(
             ledger
-                .check(ip("10.0.0.253"), &service("b"), &claim("", 80))
+                .check_claim(ip("10.0.0.253"), &service("b"), &claim("", 80))
                 .unwrap_err()
                 .to_string(),
             "10.0.0.253 is an address of Node n and cannot be assigned: request another address"
         );
-        let contested = ledger.contested(&service("a"), &claim("", 80));
-        assert!(contested.values().all(|conflict| !conflict.is_bearable) && contested.len() == 1);
+
+        let contested = ledger.contested_addresses(&service("a"), &claim("", 80));
+        assert!(contested.values().all(|conflict| !conflict.is_tolerable) && contested.len() == 1);
         assert_eq!(ledger.holders_of_reserved(), [service("a")]);
+
         ledger.release(&service("a"));
-        assert_eq!(all(&ledger), usage(0, 1, 3));
+        assert_eq!(current_usage(&ledger), usage(0, 1, 3));
         ledger.reserved_mut().set_node("n", None);
-        assert!(ledger.reserve());
-        assert_eq!(all(&ledger), usage(0, 3, 1));
+        assert!(ledger.apply_reservations());
+        assert_eq!(current_usage(&ledger), usage(0, 3, 1));
     }
 
     #[test]
-    fn the_address_of_a_host_outside_is_neither_in_use_nor_free_and_comes_back() {
+    fn quarantined_address_is_excluded_until_pinned() {
         let mut ledger = Ledger::default();
         ledger.set_groups(groups(&[(
             "g",
             "local: {v4pool: {pool: 10.0.0.0-10.0.0.29, subnet: 10.0.0.0/24}}",
         )]));
+
         let (a, mac) = (service("a"), Mac([2, 0, 0, 0, 0, 1]));
         ledger.hold(&a, &[ip("10.0.0.0")], &claim("", 80));
         assert_eq!(
-            ledger.heed_stranger(&a, (ip("10.0.0.0"), mac, "n"), Timestamp::UNIX_EPOCH),
+            ledger.quarantine(&a, (ip("10.0.0.0"), mac, "n"), Timestamp::UNIX_EPOCH),
             Ok(())
         );
-        let contested = ledger.contested(&a, &claim("", 80));
+
+        let contested = ledger.contested_addresses(&a, &claim("", 80));
         let (_, conflict) = contested.first_key_value().unwrap();
-        assert!(conflict.is_bearable, "nobody else has it");
+        assert!(conflict.is_tolerable, "nobody else has it");
         assert_eq!(
-            conflict.why.to_string(),
+            conflict.refusal.to_string(),
             "10.0.0.0 is in use by a host outside the cluster, MAC 02:00:00:00:00:01, until 00:10 UTC: remove it from that host, or \
              request another address"
         );
+
         ledger.hold(&a, &[ip("10.0.0.1")], &claim("", 80));
-        let usage = |used, free, left_out| Usage { used, free, left_out };
+        let usage = |used, free, excluded| PoolUsage { used, free, excluded };
         assert_eq!(ledger.usage("g", Family::V4), usage(1, 28, 1));
         assert_eq!(ledger.lowest_free("g", Family::V4), Some(ip("10.0.0.2")));
+
         // A Service that pins the address gets it, and it is probed again.
-        assert!(ledger.check(ip("10.0.0.0"), &service("b"), &claim("", 80)).is_ok());
+        assert!(
+            ledger
+                .check_claim(ip("10.0.0.0"), &service("b"), &claim("", 80))
+                .is_ok()
+        );
         ledger.hold(&service("b"), &[ip("10.0.0.0")], &claim("", 80));
-        assert!(ledger.strangers().all().is_empty());
-        assert!(ledger.contested(&service("b"), &claim("", 80)).is_empty());
+        assert!(ledger.foreign_hosts().by_address().is_empty());
+        assert!(ledger.contested_addresses(&service("b"), &claim("", 80)).is_empty());
         assert_eq!(ledger.usage("g", Family::V4), usage(2, 28, 0));
     }
 
     #[test]
-    fn two_services_without_a_key_never_share() {
+    fn services_without_key_never_share() {
         let mut ledger = Ledger::default();
         ledger.hold(&service("a"), &[ip("10.0.0.1")], &claim("", 80));
-        assert!(ledger.check(ip("10.0.0.1"), &service("b"), &claim("", 81)).is_err());
+        assert!(
+            ledger
+                .check_claim(ip("10.0.0.1"), &service("b"), &claim("", 81))
+                .is_err()
+        );
     }
 
     #[test]
-    fn a_shared_address_is_free_only_when_its_last_user_leaves() {
+    fn shared_address_is_freed_by_last_holder() {
         let mut ledger = Ledger::default();
         ledger.set_groups(groups(&[(
             "g",
             "local: {v4pool: {pool: 10.0.0.1, subnet: 10.0.0.0/24}}",
         )]));
+
         let (a, b) = (service("a"), service("b"));
         assert!(
             ledger.hold(&a, &[ip("10.0.0.1")], &claim("k", 80)),
@@ -1012,22 +1090,24 @@ pub(crate) mod tests {
             !ledger.hold(&b, &[ip("10.0.0.1")], &claim("k", 81)),
             "as they might before"
         );
+
         assert!(ledger.release(&service("a")));
         assert_eq!(ledger.lowest_free("g", Family::V4), None);
         assert_eq!(
-            ledger.bound_by_others(&service("another"), &claim("k", 99), Family::V4),
+            ledger.shared_address(&service("another"), &claim("k", 99), Family::V4),
             Some(ip("10.0.0.1"))
         );
+
         ledger.release(&service("b"));
         assert_eq!(ledger.lowest_free("g", Family::V4), Some(ip("10.0.0.1")));
         assert_eq!(
-            ledger.bound_by_others(&service("another"), &claim("k", 99), Family::V4),
+            ledger.shared_address(&service("another"), &claim("k", 99), Family::V4),
             None
         );
     }
 
     #[test]
-    fn changing_groups_takes_no_address_away() {
+    fn group_change_releases_no_address() {
         let mut ledger = Ledger::default();
         let pool = "local: {v4pool: {pool: 10.0.0.1-10.0.0.2, subnet: 10.0.0.0/24}}";
         ledger.set_groups(groups(&[("g", pool)]));
@@ -1039,18 +1119,20 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn balancing_takes_the_emptiest_pool_and_the_first_of_equals() {
+    fn balancing_picks_first_least_used_pool() {
         let mut ledger = Ledger::default();
         ledger.set_groups(groups(&[(
             "g",
             "remote: {balancePools: true, v4pools: [{pool: 10.0.0.0/31, subnet: 10.0.0.0/24}, {pool: 10.1.0.0/24, subnet: 10.1.0.0/24}]}",
         )]));
+
         let mut order = Vec::new();
         for n in 0..6 {
             let ip = ledger.lowest_free("g", Family::V4).unwrap();
             ledger.hold(&service(&n.to_string()), &[ip], &claim("", 80));
             order.push(ip.to_string());
         }
+
         assert_eq!(
             order,
             ["10.0.0.0", "10.1.0.0", "10.0.0.1", "10.1.0.1", "10.1.0.2", "10.1.0.3"]
@@ -1060,23 +1142,25 @@ pub(crate) mod tests {
     proptest! {
         /// Whatever happens, the spaces agree with the holders, and holders with services.
         #[test]
-        fn the_books_always_balance(steps in prop::collection::vec((0u8..6, 0u8..8, 0u8..4), 0..120)) {
+        fn usage_always_matches_holders(steps in prop::collection::vec((0u8..6, 0u8..8, 0u8..4), 0..120)) {
             let mut ledger = Ledger::default();
             let pool = "local: {v4pool: {pool: 10.0.0.0-10.0.0.5, subnet: 10.0.0.0/24}}";
             ledger.set_groups(groups(&[("g", pool)]));
-            for (who, what, act) in steps {
-                let who = service(&who.to_string());
-                match act {
-                    0 => { ledger.release(&who); }
+
+            for (name, host, action) in steps {
+                let name = service(&name.to_string());
+                match action {
+                    0 => { ledger.release(&name); }
                     1 => ledger.set_groups(groups(&[("g", pool)])),
-                    _ => { ledger.hold(&who, &[IpAddr::from([10, 0, 0, what])], &claim("k", 80)); }
+                    _ => { ledger.hold(&name, &[IpAddr::from([10, 0, 0, host])], &claim("k", 80)); }
                 }
+
                 let held: BTreeSet<IpAddr> = ledger.by_service.values().flatten().copied().collect();
                 prop_assert_eq!(&held, &ledger.holders.keys().copied().collect::<BTreeSet<_>>());
                 let inside = held.iter().filter(|ip| **ip <= IpAddr::from([10, 0, 0, 5])).count() as u64;
                 let usage = ledger.usage("g", Family::V4);
                 prop_assert_eq!((usage.used, usage.free), (inside, 6 - inside));
-                let bound = ledger.bound_by_others(&service("another"), &claim("k", 99), Family::V4);
+                let bound = ledger.shared_address(&service("another"), &claim("k", 99), Family::V4);
                 prop_assert_eq!(bound.is_some(), !held.is_empty());
                 prop_assert!(bound.is_none_or(|ip| held.contains(&ip)));
             }

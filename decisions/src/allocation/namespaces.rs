@@ -2,7 +2,7 @@
 //!
 //! A group *serves* the namespaces it lists. Where one of the groups that serve a namespace enforces that,
 //! the namespace is *confined*: it may use only groups that serve it; and these are *closed* to namespaces
-//! they do not serve. None of this touches addresses that are given already.
+//! they do not serve. These rules do not affect addresses that are assigned already.
 //!
 //! A Service that names no group gets its address from the first of these that can serve it:
 //!
@@ -11,8 +11,8 @@
 //! 3. groups that are open to all, as they have an `order`,
 //! 4. the group `default`.
 //!
-//! Within each of these the lowest `order` is first. A group without one is the last that is tried: whoever says nothing of an order
-//! wants no other group to stand in.
+//! Within each of these the lowest `order` is first. A group without an `order` is the last that is tried: it has no
+//! fallback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,30 +20,29 @@ use std::net::IpAddr;
 use crds::servicegroup::{Group, Serves};
 use kube::core::SelectorExt;
 
-use crate::allocation::refusal::{Ambiguity, Refusal};
-use crate::allocation::request::{DEFAULT_GROUP, Request};
-use crate::allocation::sentence::list;
+use crate::allocation::refusal::{AmbiguousDefault, Refusal};
+use crate::allocation::request::{AddressRequest, DEFAULT_GROUP};
+use crate::allocation::text::join_limited;
 
-/// Rules of the groups for namespaces.
 #[derive(Debug, Default)]
-pub struct Namespaces {
-    by_name: BTreeMap<String, Namespace>,
+pub struct NamespaceRules {
+    by_name: BTreeMap<String, NamespaceBinding>,
     /// Groups closed to namespaces they do not serve.
-    closed: BTreeSet<String>,
-    /// Groups that Services use which name none.
-    offers: Vec<GroupRule>,
-    /// The group `default` is for some Services only, as it has a selector.
+    closed_groups: BTreeSet<String>,
+    /// Candidates for Services that name no group.
+    rules: Vec<GroupRule>,
+    /// Whether the group `default` has a selector, and so serves only some Services.
     is_default_selective: bool,
 }
 
 /// A namespace that at least one group serves.
 #[derive(Debug, Default)]
-struct Namespace {
+struct NamespaceBinding {
     groups: Vec<String>,
     is_confined: bool,
 }
 
-/// A group that Services use which name none.
+/// A candidate for Services that name no group.
 #[derive(Debug)]
 struct GroupRule {
     group: String,
@@ -53,7 +52,7 @@ struct GroupRule {
 
 /// Why a Service that names no group uses a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChosenBy {
+pub enum SelectionRule {
     /// Its `serviceSelector` selects the Service.
     Selector,
     /// The group serves the namespace.
@@ -66,20 +65,20 @@ pub enum ChosenBy {
 
 /// The groups of a Service that names none, in the order in which they are tried.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Choice<'a> {
+pub struct GroupCandidates<'a> {
     /// Their names, at least one.
-    pub groups: Vec<(&'a str, ChosenBy)>,
+    pub groups: Vec<(&'a str, SelectionRule)>,
     /// Set where the namespace should have had a group of its own.
-    pub ambiguity: Option<Ambiguity>,
+    pub ambiguity: Option<AmbiguousDefault>,
 }
 
-impl<'a> Choice<'a> {
-    /// Adds offers by their order. Disabled ones count only if there is no other. Returns whether no more groups are to be tried.
-    fn add(&mut self, mut offers: Vec<&'a GroupRule>, why: fn(&Serves) -> ChosenBy) -> bool {
-        offers.sort_by_key(|offer| (offer.serves.order.is_none(), offer.serves.order));
-        for offer in offers {
-            self.groups.push((&offer.group, why(&offer.serves)));
-            if offer.serves.order.is_none() {
+impl<'a> GroupCandidates<'a> {
+    /// Adds groups by their order. Returns whether no further groups may be tried.
+    fn add_in_order(&mut self, mut rules: Vec<&'a GroupRule>, selected_by: fn(&Serves) -> SelectionRule) -> bool {
+        rules.sort_by_key(|rule| (rule.serves.order.is_none(), rule.serves.order));
+        for rule in rules {
+            self.groups.push((&rule.group, selected_by(&rule.serves)));
+            if rule.serves.order.is_none() {
                 return true;
             }
         }
@@ -88,18 +87,17 @@ impl<'a> Choice<'a> {
 }
 
 /// Leaves out disabled groups, unless there is no other.
-fn enabled(offers: Vec<&GroupRule>) -> Vec<&GroupRule> {
-    let is_any = offers.iter().any(|offer| !offer.is_disabled);
-    offers
+fn without_disabled(rules: Vec<&GroupRule>) -> Vec<&GroupRule> {
+    let has_enabled = rules.iter().any(|rule| !rule.is_disabled);
+    rules
         .into_iter()
-        .filter(|offer| !(is_any && offer.is_disabled))
+        .filter(|rule| !(has_enabled && rule.is_disabled))
         .collect()
 }
 
-impl Namespaces {
-    /// Reads what the groups say.
+impl NamespaceRules {
     pub fn new(groups: &BTreeMap<String, Group>) -> Self {
-        let mut by_name: BTreeMap<String, Namespace> = BTreeMap::new();
+        let mut by_name: BTreeMap<String, NamespaceBinding> = BTreeMap::new();
         for (name, group) in groups {
             for served in &group.serves.namespaces {
                 let namespace = by_name.entry(served.clone()).or_default();
@@ -107,163 +105,188 @@ impl Namespaces {
                 namespace.is_confined |= group.serves.is_enforced;
             }
         }
+
         let confined = by_name.values().filter(|namespace| namespace.is_confined);
-        let closed = confined
+        let closed_groups = confined
             .flat_map(|namespace| namespace.groups.iter().cloned())
             .collect();
-        let offers = groups.iter().filter(|(_, group)| {
+
+        let rules = groups.iter().filter(|(_, group)| {
             let serves = &group.serves;
             serves.selector.is_some() || serves.order.is_some() || !serves.namespaces.is_empty()
         });
-        let offers = offers.map(|(name, group)| GroupRule {
+        let rules = rules.map(|(name, group)| GroupRule {
             group: name.clone(),
             serves: group.serves.clone(),
             is_disabled: group.is_disabled,
         });
+
         let default = groups.get(DEFAULT_GROUP);
         Self {
-            offers: offers.collect(),
+            rules: rules.collect(),
             is_default_selective: default.is_some_and(|group| group.serves.selector.is_some()),
             by_name,
-            closed,
+            closed_groups,
         }
     }
 
     /// The groups of a Service that names none, by its namespace and its labels.
     ///
     /// # Errors
-    /// If it is not said which of several, and the namespace is confined to them; or if no group is open to the Service.
-    pub fn choose(&self, name: &str, labels: &BTreeMap<String, String>) -> Result<Choice<'_>, Refusal> {
-        let mut choice = Choice::default();
-        let is_confined = self.by_name.get(name).is_some_and(|namespace| namespace.is_confined);
-        let is_served = |offer: &&GroupRule| offer.serves.namespaces.contains(name);
-        let is_open = |offer: &&GroupRule| offer.serves.namespaces.is_empty() && !is_confined;
+    /// If the namespace is confined to several groups and has no single default, or if no group is open to the Service.
+    pub fn candidate_groups(
+        &self,
+        namespace_name: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<GroupCandidates<'_>, Refusal> {
+        let mut candidates = GroupCandidates::default();
+        let is_confined = self
+            .by_name
+            .get(namespace_name)
+            .is_some_and(|namespace| namespace.is_confined);
+        let is_served = |rule: &&GroupRule| rule.serves.namespaces.contains(namespace_name);
+        let is_open = |rule: &&GroupRule| rule.serves.namespaces.is_empty() && !is_confined;
 
-        let selective = self.offers.iter().filter(|offer| is_served(offer) || is_open(offer));
-        let selective = selective.filter(|offer| {
-            let selector = offer.serves.selector.as_ref();
+        let selective = self.rules.iter().filter(|rule| is_served(rule) || is_open(rule));
+        let selective = selective.filter(|rule| {
+            let selector = rule.serves.selector.as_ref();
             selector.is_some_and(|selector| selector.matches(labels))
         });
-        if choice.add(enabled(selective.collect()), |_| ChosenBy::Selector) {
-            return Ok(choice);
+        if candidates.add_in_order(without_disabled(selective.collect()), |_| SelectionRule::Selector) {
+            return Ok(candidates);
         }
 
-        let general = || self.offers.iter().filter(|offer| offer.serves.selector.is_none());
-        let mut own = enabled(general().filter(is_served).collect());
-        let defaults: Vec<&GroupRule> = own.iter().copied().filter(|offer| offer.serves.is_default).collect();
-        if let ([default], [_, _, ..]) = (defaults.as_slice(), own.as_slice()) {
-            own.retain(|offer| offer.group != default.group);
-            if choice.add(vec![default], |_| ChosenBy::Namespace) {
-                return Ok(choice);
+        let without_selector = || self.rules.iter().filter(|rule| rule.serves.selector.is_none());
+        let mut serving = without_disabled(without_selector().filter(is_served).collect());
+        let defaults: Vec<&GroupRule> = serving.iter().copied().filter(|rule| rule.serves.is_default).collect();
+        if let ([default], [_, _, ..]) = (defaults.as_slice(), serving.as_slice()) {
+            serving.retain(|rule| rule.group != default.group);
+            if candidates.add_in_order(vec![default], |_| SelectionRule::Namespace) {
+                return Ok(candidates);
             }
         }
-        let (ordered, others): (Vec<&GroupRule>, Vec<&GroupRule>) =
-            own.into_iter().partition(|offer| offer.serves.order.is_some());
-        choice.add(ordered, |_| ChosenBy::Namespace);
-        if others.len() > 1 {
-            let names = |offers: &[&GroupRule]| offers.iter().map(|offer| offer.group.clone()).collect();
-            let namespace = name.to_owned();
+
+        let (ordered, unordered): (Vec<&GroupRule>, Vec<&GroupRule>) =
+            serving.into_iter().partition(|rule| rule.serves.order.is_some());
+        candidates.add_in_order(ordered, |_| SelectionRule::Namespace);
+        if unordered.len() > 1 {
+            let names = |rules: &[&GroupRule]| rules.iter().map(|rule| rule.group.clone()).collect();
+            let namespace = namespace_name.to_owned();
             let ambiguity = match defaults.as_slice() {
-                [] => Some(Ambiguity::None {
+                [] => Some(AmbiguousDefault::NoDefault {
                     namespace,
-                    groups: names(&others),
+                    groups: names(&unordered),
                 }),
                 [_] => None,
-                several => Some(Ambiguity::Several {
+                several => Some(AmbiguousDefault::SeveralDefaults {
                     namespace,
                     groups: names(several),
                 }),
             };
+
             match ambiguity {
-                Some(ambiguity) if is_confined && choice.groups.is_empty() => {
+                Some(ambiguity) if is_confined && candidates.groups.is_empty() => {
                     return Err(Refusal::Ambiguous(ambiguity));
                 }
-                ambiguity => choice.ambiguity = ambiguity.filter(|_| !is_confined),
+                ambiguity => candidates.ambiguity = ambiguity.filter(|_| !is_confined),
             }
-        } else if choice.add(others, |_| ChosenBy::Namespace) {
-            return Ok(choice);
-        }
-        if is_confined && !choice.groups.is_empty() {
-            return Ok(choice);
+        } else if candidates.add_in_order(unordered, |_| SelectionRule::Namespace) {
+            return Ok(candidates);
         }
 
-        let open = enabled(
-            general()
+        if is_confined && !candidates.groups.is_empty() {
+            return Ok(candidates);
+        }
+
+        let open = without_disabled(
+            without_selector()
                 .filter(is_open)
-                .filter(|offer| offer.serves.order.is_some())
+                .filter(|rule| rule.serves.order.is_some())
                 .collect(),
         );
-        choice.add(open, |serves| serves.order.map_or(ChosenBy::Default, ChosenBy::Order));
-        let has_default = choice.groups.iter().any(|(group, _)| *group == DEFAULT_GROUP);
+        candidates.add_in_order(open, |serves| {
+            serves.order.map_or(SelectionRule::Default, SelectionRule::Order)
+        });
+
+        let has_default = candidates.groups.iter().any(|(group, _)| *group == DEFAULT_GROUP);
         if !has_default && !self.is_default_selective {
-            choice.groups.push((DEFAULT_GROUP, ChosenBy::Default));
+            candidates.groups.push((DEFAULT_GROUP, SelectionRule::Default));
         }
-        if choice.groups.is_empty() {
+
+        if candidates.groups.is_empty() {
             return Err(Refusal::NotSelected(DEFAULT_GROUP.to_owned()));
         }
-        Ok(choice)
+        Ok(candidates)
     }
 
     /// The groups of a Service: those that it names, else those that are tried.
-    pub fn groups_of(&self, request: &Request) -> Vec<String> {
+    pub fn group_names_for(&self, request: &AddressRequest) -> Vec<String> {
         if !request.groups.is_empty() {
             return request.groups.clone();
         }
-        let choice = self.choose(&request.service.namespace, &request.labels);
-        let groups = choice.map(|choice| choice.groups).unwrap_or_default();
+        let candidates = self.candidate_groups(&request.service.namespace, &request.labels);
+        let groups = candidates.map(|candidates| candidates.groups).unwrap_or_default();
         groups.into_iter().map(|(group, _)| group.to_owned()).collect()
     }
 
     /// Explains in a few words which groups a Service uses, and why.
-    pub fn explain(&self, request: &Request) -> String {
+    pub fn explain(&self, request: &AddressRequest) -> String {
         if !request.pinned.is_empty() {
-            return format!("for {}", list(&request.pinned, ", "));
+            return format!("for {}", join_limited(&request.pinned, ", "));
         }
         if !request.groups.is_empty() {
-            return format!("group {}, by its annotation", list(&request.groups, " and "));
+            return format!("group {}, by its annotation", join_limited(&request.groups, " and "));
         }
+
         let namespace = &request.service.namespace;
-        let choice = match self.choose(namespace, &request.labels) {
-            Ok(choice) => choice,
+        let candidates = match self.candidate_groups(namespace, &request.labels) {
+            Ok(candidates) => candidates,
             Err(refusal) => return refusal.to_string(),
         };
-        match choice.groups.as_slice() {
-            [(group, ChosenBy::Selector)] => format!("no group named, group {group} selects its labels"),
-            [(group, ChosenBy::Namespace)] => {
+
+        match candidates.groups.as_slice() {
+            [(group, SelectionRule::Selector)] => format!("no group named, group {group} selects its labels"),
+            [(group, SelectionRule::Namespace)] => {
                 format!("no group named, namespace {namespace} is bound to group {group}")
             }
             [(group, _)] => format!("no group named → group {group}"),
             several => {
                 let names: Vec<&str> = several.iter().map(|(group, _)| *group).collect();
-                format!("no group named → the first that can serve it of {}", list(&names, ", "))
+                format!(
+                    "no group named → the first that can serve it of {}",
+                    join_limited(&names, ", ")
+                )
             }
         }
     }
 
-    /// Whether a namespace may use a group. `pinned` is the address that made it this group, for the refusal.
+    /// Checks that a namespace may use a group. `pinned` is the address that selected the group, for the refusal.
     ///
     /// # Errors
-    /// Which of the two is confined.
-    pub fn permit(&self, name: &str, group: &str, pinned: Option<IpAddr>) -> Result<(), Refusal> {
-        let namespace = self.by_name.get(name);
-        if namespace.is_some_and(|namespace| namespace.groups.iter().any(|serving| serving == group)) {
+    /// If the namespace is confined to other groups, or the group is closed to it.
+    pub fn check_access(&self, namespace_name: &str, group: &str, pinned: Option<IpAddr>) -> Result<(), Refusal> {
+        let namespace = self.by_name.get(namespace_name);
+        if namespace.is_some_and(|namespace| namespace.groups.iter().any(|name| name == group)) {
             return Ok(());
         }
+
         if let Some(namespace) = namespace.filter(|namespace| namespace.is_confined) {
             return Err(Refusal::NamespaceConfined {
-                namespace: name.to_owned(),
-                may_use: namespace.groups.clone(),
+                namespace: namespace_name.to_owned(),
+                allowed_groups: namespace.groups.clone(),
                 group: group.to_owned(),
                 pinned,
             });
         }
-        if self.closed.contains(group) {
+
+        if self.closed_groups.contains(group) {
             return Err(Refusal::GroupClosed {
                 group: group.to_owned(),
-                namespace: name.to_owned(),
+                namespace: namespace_name.to_owned(),
                 pinned,
             });
         }
+
         Ok(())
     }
 }
@@ -274,7 +297,7 @@ mod tests {
     use crate::allocation::ledger::tests::groups;
 
     /// Groups by name, each with the rest of its spec.
-    fn namespaces(rules: &[(&str, &str)]) -> Namespaces {
+    fn namespaces(rules: &[(&str, &str)]) -> NamespaceRules {
         let specs: Vec<(&str, String)> = rules
             .iter()
             .enumerate()
@@ -284,11 +307,11 @@ mod tests {
             })
             .collect();
         let specs: Vec<(&str, &str)> = specs.iter().map(|(name, spec)| (*name, spec.as_str())).collect();
-        Namespaces::new(&groups(&specs))
+        NamespaceRules::new(&groups(&specs))
     }
 
     #[test]
-    fn a_namespace_uses_the_group_that_serves_it() {
+    fn namespace_uses_its_bound_group() {
         for (name, rules, expected) in [
             ("nobody serves it", vec![("g", "namespaces: [other]")], Ok("default")),
             ("one does", vec![("g", "namespaces: [ns]")], Ok("g")),
@@ -329,17 +352,19 @@ mod tests {
                 .map(|(group, rule)| (*group, rule.trim_matches(['{', '}'])))
                 .collect();
             let namespaces = namespaces(&rules);
-            let got = namespaces.choose("ns", &BTreeMap::new());
-            let got = got.map_err(|refusal| refusal.to_string()).map(|choice| {
-                let names: Vec<&str> = choice.groups.iter().map(|(group, _)| *group).collect();
+
+            let result = namespaces.candidate_groups("ns", &BTreeMap::new());
+            let result = result.map_err(|refusal| refusal.to_string()).map(|candidates| {
+                let names: Vec<&str> = candidates.groups.iter().map(|(group, _)| *group).collect();
                 let names = names.join(" then ");
-                match choice.ambiguity {
+                match candidates.ambiguity {
                     Some(ambiguity) => format!("{names}, as {ambiguity}"),
                     None => names,
                 }
             });
+
             assert_eq!(
-                got,
+                result,
                 expected.map(ToOwned::to_owned).map_err(ToOwned::to_owned),
                 "{name}"
             );
@@ -347,23 +372,23 @@ mod tests {
     }
 
     /// Groups that a Service tries in the namespace `ns`, with and without the label.
-    fn tried(rules: &[(&str, &str)]) -> [String; 2] {
+    fn tried_groups(rules: &[(&str, &str)]) -> [String; 2] {
         let namespaces = namespaces(rules);
         let web = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
-        [web, BTreeMap::new()].map(|labels| match namespaces.choose("ns", &labels) {
-            Ok(choice) => {
-                assert_eq!(choice.ambiguity, None, "{rules:?}");
-                let names: Vec<&str> = choice.groups.iter().map(|(group, _)| *group).collect();
+        [web, BTreeMap::new()].map(|labels| match namespaces.candidate_groups("ns", &labels) {
+            Ok(candidates) => {
+                assert_eq!(candidates.ambiguity, None, "{rules:?}");
+                let names: Vec<&str> = candidates.groups.iter().map(|(group, _)| *group).collect();
                 names.join(" ")
             }
-            Err(refusal) => refusal.word().to_owned(),
+            Err(refusal) => refusal.condition_reason().to_owned(),
         })
     }
 
     #[test]
-    fn a_service_that_names_no_group_uses_the_one_that_selects_its_labels() {
-        const WEB: &str = "serviceSelector: {matchLabels: {app: web}}";
-        let web = |rest: &str| format!("{WEB}, {rest}");
+    fn service_selector_chooses_the_group() {
+        const WEB_SELECTOR: &str = "serviceSelector: {matchLabels: {app: web}}";
+        let web = |rest: &str| format!("{WEB_SELECTOR}, {rest}");
         let [in_order, here, elsewhere, enforced, disabled] = [
             "order: 1",
             "namespaces: [ns]",
@@ -372,28 +397,30 @@ mod tests {
             "disabled: true",
         ]
         .map(web);
+
         for (rules, expected) in [
-            (vec![("g", WEB)], ["g", "default"]),
-            (vec![("h", WEB), ("g", WEB)], ["g", "default"]),
-            (vec![("h", WEB), ("g", &disabled)], ["h", "default"]),
+            (vec![("g", WEB_SELECTOR)], ["g", "default"]),
+            (vec![("h", WEB_SELECTOR), ("g", WEB_SELECTOR)], ["g", "default"]),
+            (vec![("h", WEB_SELECTOR), ("g", &disabled)], ["h", "default"]),
             (vec![("g", &disabled)], ["g", "default"]),
-            (vec![("g", WEB), ("h", &in_order)], ["h g", "default"]),
+            (vec![("g", WEB_SELECTOR), ("h", &in_order)], ["h g", "default"]),
             (vec![("g", &in_order)], ["g default", "default"]),
             (vec![("g", &here)], ["g", "default"]),
             (vec![("g", &elsewhere)], ["default", "default"]),
-            (vec![("g", WEB), ("h", "namespaces: [ns]")], ["g", "h"]),
+            (vec![("g", WEB_SELECTOR), ("h", "namespaces: [ns]")], ["g", "h"]),
             (vec![("g", &enforced)], ["g", "default"]),
-            (vec![("default", WEB)], ["default", "NoUsablePool"]),
+            (vec![("default", WEB_SELECTOR)], ["default", "NoUsablePool"]),
         ] {
-            assert_eq!(tried(&rules), expected, "{rules:?}");
+            assert_eq!(tried_groups(&rules), expected, "{rules:?}");
         }
     }
 
     #[test]
-    fn groups_are_tried_by_their_order_up_to_the_first_without() {
+    fn groups_are_tried_until_first_unordered() {
         let ordered = |order: u8| format!("namespaces: [ns], order: {order}");
         let (first, second) = (ordered(1), ordered(2));
         let (enforced, disabled) = (format!("{second}, enforceNamespaces: true"), "order: 0, disabled: true");
+
         for (rules, expected) in [
             (
                 vec![("a", "order: 7"), ("b", "order: 0"), ("c", "order: 7")],
@@ -408,17 +435,18 @@ mod tests {
             (vec![("g", &second), ("h", &first), ("i", "order: 0")], "h g i default"),
             (vec![("g", &enforced), ("h", &first), ("i", "order: 0")], "h g"),
         ] {
-            assert_eq!(tried(&rules), [expected; 2], "{rules:?}");
+            assert_eq!(tried_groups(&rules), [expected; 2], "{rules:?}");
         }
     }
 
     #[test]
-    fn enforcement_confines_a_namespace_and_closes_its_groups() {
+    fn enforcement_confines_namespace_closes_groups() {
         let namespaces = namespaces(&[
             ("closed", "namespaces: [ns], enforceNamespaces: true"),
             ("also", "namespaces: [ns, guest]"),
             ("free", "namespaces: [guest]"),
         ]);
+
         for (namespace, group, expected) in [
             ("ns", "closed", None),
             ("ns", "also", None),
@@ -450,15 +478,16 @@ mod tests {
                 ),
             ),
         ] {
-            let got = namespaces.permit(namespace, group, None).err();
+            let result = namespaces.check_access(namespace, group, None).err();
             assert_eq!(
-                got.map(|r| r.to_string()).as_deref(),
+                result.map(|refusal| refusal.to_string()).as_deref(),
                 expected,
                 "{namespace} and {group}"
             );
         }
+
         let pinned = namespaces
-            .permit("ns", "free", Some("10.0.0.1".parse().unwrap()))
+            .check_access("ns", "free", Some("10.0.0.1".parse().unwrap()))
             .unwrap_err();
         assert!(pinned.to_string().starts_with("10.0.0.1: namespace denied: "));
     }

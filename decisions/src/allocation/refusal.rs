@@ -1,83 +1,68 @@
-//! Why a Service gets no address, in words for its author.
+//! Why a Service gets no address, with messages for its author.
 //!
-//! An author may see the Services of one namespace, so that others' are never named here: see [`Others`].
+//! An author may see only the Services of one namespace, so those of others are never named: see [`OtherServices`].
 
 use std::net::IpAddr;
 
 use crds::event::cut;
 use crds::{Family, ServiceKey};
 
-use crate::allocation::claim::Port;
-use crate::allocation::ipam::Problem;
-use crate::allocation::sentence::{LISTED, Others, list};
-use crate::allocation::strangers::Stranger;
+use crate::allocation::claim::ServicePort;
+use crate::allocation::foreign_hosts::ForeignHost;
+use crate::allocation::ipam::IpamError;
+use crate::allocation::text::{MAX_LISTED, OtherServices, join_limited};
 
-/// A reason to refuse, naming the object and, where there is one, the way out.
+/// A reason to refuse. Its message names the object and, if there is one, the fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The group asked for does not exist or was rejected.
-    #[error("unknown pool \"{group}\"{}", hint(known))]
+    #[error("unknown pool \"{group}\"{}", existing_groups_hint(existing))]
     UnknownGroup {
         /// The name asked for.
         group: String,
         /// The names that exist.
-        known: Vec<String>,
+        existing: Vec<String>,
     },
     /// The group asked for is there, but was rejected.
-    #[error("no usable pool: ServiceGroup \"{group}\" assigns no addresses: {why}")]
-    Rejected {
-        /// The group.
-        group: String,
-        /// Why it was rejected.
-        why: String,
-    },
-    /// The group's addresses come from a provider, which has been asked or is about to be.
+    #[error("no usable pool: ServiceGroup \"{group}\" assigns no addresses: {reason}")]
+    Rejected { group: String, reason: String },
+    /// The group's addresses come from a provider, which has not answered yet.
     #[error("waiting for an address from the provider of pool \"{group}\"")]
-    Awaited {
-        /// The group.
-        group: String,
-    },
-    /// The group's addresses come from a provider, which gives none.
-    #[error("pool \"{group}\": its provider \"{provider}\" {problem}")]
+    Awaited { group: String },
+    /// The group's provider failed to assign an address.
+    #[error("pool \"{group}\": its provider \"{provider}\" {error}")]
     Provider {
-        /// The group.
         group: String,
-        /// How the provider is called.
         provider: String,
-        /// Problem of the provider.
-        problem: Problem,
+        error: IpamError,
     },
     /// Every address is in use.
     #[error(
         "pool \"{group}\" exhausted: no available addresses for {service} ({}; add a range to the ServiceGroup or delete a Service)",
-        fullness(group, *family, *used, holders, *left_out, strangers)
+        describe_usage(group, *family, *used, holders, *excluded, foreign_hosts)
     )]
     Exhausted {
-        /// The group.
         group: String,
         /// The family asked for.
         family: Family,
-        /// The Service that asked.
         service: ServiceKey,
         /// How many are in use.
         used: u64,
         /// Holders of the first of them.
-        holders: Box<Others>,
-        /// How many nobody is given: left out, or of hosts outside the cluster.
-        left_out: u64,
-        /// The first of such hosts, as many as are listed, and one more where there are more.
-        strangers: Box<[(IpAddr, Stranger)]>,
+        holders: Box<OtherServices>,
+        /// How many are reserved or quarantined.
+        excluded: u64,
+        /// The first quarantined addresses: as many as are listed, and one more if there are more.
+        foreign_hosts: Box<[(IpAddr, ForeignHost)]>,
     },
     /// The group has no range of a family.
     #[error(
         "pool \"{group}\" has no {family} range for {service}: add one to the ServiceGroup, or change spec.ipFamilyPolicy or spec.ipFamilies"
     )]
     NoFamily {
-        /// The group.
         group: String,
         /// The family asked for.
         family: Family,
-        /// The Service that asked.
         service: ServiceKey,
     },
     /// The group has pools of host parts, and no prefix for them.
@@ -94,18 +79,16 @@ pub enum Refusal {
     /// None of the groups of a Service that names none can serve it.
     #[error(
         "no ServiceGroup can serve {service}: {}; name another one in purelb.io/service-group, or add a range to one of these",
-        brief(refusals)
+        summarize(refusals)
     )]
-    NoneOf {
-        /// The Service that asked.
+    AllGroupsFailed {
         service: ServiceKey,
         /// The reason of each group, two at least.
         refusals: Vec<Self>,
     },
     /// The address asked for is in no group.
-    #[error("\"{ip}\" does not belong to any group{}", ranges(pools, Family::of(*ip)))]
+    #[error("\"{ip}\" does not belong to any group{}", ranges_hint(pools, Family::of(*ip)))]
     NotInAnyGroup {
-        /// The address.
         ip: IpAddr,
         /// Ranges of its family, each with its group.
         pools: Vec<String>,
@@ -121,117 +104,91 @@ pub enum Refusal {
         "\"{ip}\" is an {} address, but spec.ipFamilies has no {0}: request another address, or add the family",
         Family::of(*ip)
     )]
-    FamilyNotAsked {
-        /// The address.
-        ip: IpAddr,
-    },
+    FamilyNotRequested { ip: IpAddr },
     /// Others hold the address without sharing it.
     #[error(
         "can't change sharing key for \"{service}\", address also in use by {} (request another address; to share {ip}, use the same \
          purelb.io/allow-shared-ip and different ports)",
-        holders.joined(",")
+        holders.join(",")
     )]
-    SharingKey {
-        /// The Service that asked.
+    NotShared {
         service: ServiceKey,
-        /// The address.
         ip: IpAddr,
-        /// The holders.
-        holders: Others,
+        holders: OtherServices,
     },
     /// A host outside the cluster has the address.
-    #[error("{ip} is in use by {stranger}: remove it from that host, or request another address")]
-    Stranger {
-        /// The address.
-        ip: IpAddr,
-        /// The host.
-        stranger: Stranger,
-    },
-    /// Nobody may be given the address.
-    #[error("{ip} {why} and cannot be assigned: request another address")]
+    #[error("{ip} is in use by {host}: remove it from that host, or request another address")]
+    ForeignHost { ip: IpAddr, host: ForeignHost },
+    /// The address must not be assigned.
+    #[error("{ip} {reason} and cannot be assigned: request another address")]
     Reserved {
-        /// The address.
         ip: IpAddr,
         /// Reason, to be read after the address.
-        why: String,
+        reason: String,
     },
     /// The address is shared in another namespace.
     #[error(
         "can't change sharing key for \"{service}\", address also in use by a Service of another namespace (to share {ip}, each of the two has to name the other's namespace in purelb.io/allow-shared-ip-namespaces)"
     )]
-    OtherNamespace {
-        /// The Service that asked.
-        service: ServiceKey,
-        /// The address.
-        ip: IpAddr,
-    },
+    OtherNamespace { service: ServiceKey, ip: IpAddr },
     /// The address is shared, and one of the two takes traffic on the nodes of its own endpoints only.
     #[error(
         "{ip} cannot be shared with {holder}: if one Service has externalTrafficPolicy Local, all must have it and select the same \
          Pods. Use Cluster, or another key in purelb.io/allow-shared-ip"
     )]
-    OtherEndpoints {
-        /// The address.
-        ip: IpAddr,
-        /// The holders.
-        holder: Others,
-    },
+    OtherEndpoints { ip: IpAddr, holder: OtherServices },
     /// The address is shared, but the port is not free.
     #[error(
         "port {port} on \"{ip}\" is already in use by {holder}: use another port, or another key in purelb.io/allow-shared-ip"
     )]
     PortInUse {
-        /// The port.
-        port: Port,
-        /// The address.
+        port: ServicePort,
         ip: IpAddr,
         /// The Service with this port.
-        holder: Others,
+        holder: OtherServices,
     },
     /// A sharing key already has another address.
-    #[error("sharing key \"{key}\" is bound to {bound}, cannot use {asked}: request {bound}, or use another key")]
-    BoundElsewhere {
-        /// The key.
+    #[error("sharing key \"{key}\" is bound to {bound}, cannot use {requested}: request {bound}, or use another key")]
+    KeyBoundElsewhere {
         key: String,
         /// Its address.
         bound: IpAddr,
         /// The address asked for.
-        asked: IpAddr,
+        requested: IpAddr,
     },
     /// The group serves a confined namespace, and not the Service's.
-    #[error("{}namespace denied: ServiceGroup \"{group}\" serves a confined namespace and does not serve \"{namespace}\": add it to the group's spec.namespaces, or use another group", pin(*pinned))]
+    #[error("{}namespace denied: ServiceGroup \"{group}\" serves a confined namespace and does not serve \"{namespace}\": add it to the group's spec.namespaces, or use another group", pinned_prefix(*pinned))]
     GroupClosed {
-        /// The group.
         group: String,
         /// The Service's namespace.
         namespace: String,
-        /// The address that made it this group.
+        /// The pinned address that selected this group.
         pinned: Option<IpAddr>,
     },
     /// The Service's namespace is confined to other groups.
     #[error(
         "{}namespace denied: namespace \"{namespace}\" may only use [{}], not ServiceGroup \"{group}\"",
-        pin(*pinned), may_use.join(" ")
+        pinned_prefix(*pinned), allowed_groups.join(" ")
     )]
     NamespaceConfined {
         /// The Service's namespace.
         namespace: String,
         /// The groups that serve it.
-        may_use: Vec<String>,
+        allowed_groups: Vec<String>,
         /// The group asked for.
         group: String,
-        /// The address that made it this group.
+        /// The pinned address that selected this group.
         pinned: Option<IpAddr>,
     },
-    /// Several groups serve the namespace, one of them enforces that, and it is not said which to use.
+    /// The namespace is confined to several groups, and has no single default.
     #[error("ambiguous namespace default: {0}")]
-    Ambiguous(Ambiguity),
-    /// Two ways of choosing the range at once.
+    Ambiguous(AmbiguousDefault),
+    /// Multi-pool and `balancePools` are both set.
     #[error(
         "multi-pool and balancePools allocation are mutually exclusive for pool {0}: unset balancePools there, or purelb.io/multi-pool here"
     )]
     MultiPoolBalanced(String),
-    /// Services of one sharing key are on one address.
+    /// Multi-pool and a sharing key are both set.
     #[error(
         "multi-pool allocation cannot be combined with IP sharing (annotation purelb.io/allow-shared-ip): remove it, or set purelb.io/multi-pool to \"false\""
     )]
@@ -239,7 +196,6 @@ pub enum Refusal {
     /// Multi-pool, and some of the ranges have no free address.
     #[error("no free address in {} of pool \"{group}\"; add a range to the ServiceGroup or delete a Service", ranges.join(", "))]
     RangesFull {
-        /// The group.
         group: String,
         /// The ranges as written.
         ranges: Vec<String>,
@@ -248,53 +204,50 @@ pub enum Refusal {
 
 /// Why a namespace has no group of its own: several serve it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Ambiguity {
-    /// None says that it is the default.
+pub enum AmbiguousDefault {
+    /// None sets `namespaceDefault`.
     #[error("namespace \"{namespace}\" is served by [{}] and none sets namespaceDefault; exactly one must", groups.join(" "))]
-    None {
-        /// The namespace.
+    NoDefault {
         namespace: String,
         /// The groups that serve it.
         groups: Vec<String>,
     },
-    /// Several say so.
+    /// Several set `namespaceDefault`.
     #[error("namespace \"{namespace}\": [{}] all set namespaceDefault; exactly one must", groups.join(" "))]
-    Several {
-        /// The namespace.
-        namespace: String,
-        /// The groups.
-        groups: Vec<String>,
-    },
+    SeveralDefaults { namespace: String, groups: Vec<String> },
 }
 
 impl Refusal {
-    /// The word for this reason in `status.conditions`.
-    pub fn word(&self) -> &'static str {
+    /// The reason in `status.conditions`.
+    pub fn condition_reason(&self) -> &'static str {
         match self {
             Self::UnknownGroup { .. } => "UnknownPool",
             Self::Rejected { .. } | Self::Disabled(_) | Self::NoPrefix(_) | Self::NotSelected(_) => "NoUsablePool",
-            Self::NoneOf { refusals, .. } => Self::foremost(refusals).map_or("NoUsablePool", Self::word),
+            Self::AllGroupsFailed { refusals, .. } => {
+                Self::most_relevant(refusals).map_or("NoUsablePool", Self::condition_reason)
+            }
             Self::Awaited { .. } => "Awaited",
-            Self::Provider { problem, .. } => match problem {
-                Problem::Exhausted(_) => "PoolExhausted",
-                Problem::Lacks(_) => "NoPoolOfFamily",
-                Problem::Unreachable { .. } | Problem::Untrusted { .. } | Problem::Slow | Problem::Changed(_) => {
-                    "ProviderUnavailable"
-                }
-                Problem::Refused(_) => "ProviderRefused",
+            Self::Provider { error, .. } => match error {
+                IpamError::Exhausted(_) => "PoolExhausted",
+                IpamError::MissingFamily(_) => "NoPoolOfFamily",
+                IpamError::Unreachable { .. }
+                | IpamError::Untrusted { .. }
+                | IpamError::Timeout
+                | IpamError::ConcurrentChange(_) => "ProviderUnavailable",
+                IpamError::Refused(_) => "ProviderRefused",
                 _ => "ProviderMistaken",
             },
             Self::Exhausted { .. } | Self::RangesFull { .. } => "PoolExhausted",
             Self::NoFamily { .. } => "NoPoolOfFamily",
             Self::NotInAnyGroup { .. } => "AddressNotInPool",
-            Self::InvalidAddress(_) | Self::InvalidLoadBalancerIp(_) | Self::FamilyNotAsked { .. } => {
+            Self::InvalidAddress(_) | Self::InvalidLoadBalancerIp(_) | Self::FamilyNotRequested { .. } => {
                 "InvalidAddresses"
             }
-            Self::SharingKey { .. }
-            | Self::BoundElsewhere { .. }
+            Self::NotShared { .. }
+            | Self::KeyBoundElsewhere { .. }
             | Self::OtherNamespace { .. }
             | Self::OtherEndpoints { .. } => "SharingKeyConflict",
-            Self::Stranger { .. } => "AddressConflict",
+            Self::ForeignHost { .. } => "AddressConflict",
             Self::Reserved { .. } => "AddressReserved",
             Self::PortInUse { .. } => "PortConflict",
             Self::GroupClosed { .. } | Self::NamespaceConfined { .. } => "NamespaceDenied",
@@ -303,27 +256,26 @@ impl Refusal {
         }
     }
 
-    /// How the sentence begins that tells this cause from another. What follows (how many addresses are in
-    /// use, which groups there are) may change without being news.
-    pub fn cause(&self) -> String {
+    /// The stable beginning of the message, which identifies the cause. The rest, such as the number of used addresses,
+    /// may change without a new event.
+    pub fn message_prefix(&self) -> String {
         match self {
             Self::UnknownGroup { group, .. } => format!("unknown pool \"{group}\""),
             Self::Exhausted { group, service, .. } => {
                 format!("pool \"{group}\" exhausted: no available addresses for {service} (")
             }
             Self::NotInAnyGroup { ip, .. } => format!("\"{ip}\" does not belong to any group"),
-            Self::SharingKey { service, .. } => {
+            Self::NotShared { service, .. } => {
                 format!("can't change sharing key for \"{service}\", address also in use by ")
             }
-            Self::Stranger { ip, stranger } => {
-                format!("{ip} is in use by a host outside the cluster, MAC {}", stranger.mac)
+            Self::ForeignHost { ip, host } => {
+                format!("{ip} is in use by a host outside the cluster, MAC {}", host.mac)
             }
             Self::RangesFull { .. } => "no free address in ".into(),
-            Self::Provider {
-                group,
-                provider,
-                problem,
-            } => format!("pool \"{group}\": its provider \"{provider}\" {}", problem.cause()),
+            Self::Provider { group, provider, error } => format!(
+                "pool \"{group}\": its provider \"{provider}\" {}",
+                error.message_prefix()
+            ),
             other => other.to_string(),
         }
     }
@@ -344,67 +296,69 @@ impl Refusal {
             | Self::NotSelected(group)
             | Self::MultiPoolBalanced(group)
             | Self::RangesFull { group, .. } => Some(group),
-            Self::NoneOf { refusals, .. } => Self::foremost(refusals)?.group(),
+            Self::AllGroupsFailed { refusals, .. } => Self::most_relevant(refusals)?.group(),
             Self::NotInAnyGroup { .. }
             | Self::InvalidAddress(_)
             | Self::InvalidLoadBalancerIp(_)
-            | Self::FamilyNotAsked { .. }
-            | Self::SharingKey { .. }
+            | Self::FamilyNotRequested { .. }
+            | Self::NotShared { .. }
             | Self::OtherNamespace { .. }
             | Self::OtherEndpoints { .. }
-            | Self::Stranger { .. }
+            | Self::ForeignHost { .. }
             | Self::Reserved { .. }
             | Self::PortInUse { .. }
-            | Self::BoundElsewhere { .. }
+            | Self::KeyBoundElsewhere { .. }
             | Self::Ambiguous(_)
             | Self::MultiPoolShared => None,
         }
     }
 
     /// The group's own reason in a few words, to be listed with those of others.
-    pub fn brief(&self) -> String {
+    pub fn summary(&self) -> String {
         match self {
             Self::Exhausted { group, .. } => format!("\"{group}\" is full"),
             Self::NoFamily { group, family, .. } => format!("\"{group}\" has no {family} range"),
             Self::Disabled(group) => format!("\"{group}\" is disabled"),
             Self::UnknownGroup { group, .. } => format!("\"{group}\" does not exist"),
-            other => cut(&other.to_string(), BRIEF),
+            other => cut(&other.to_string(), MAX_SUMMARY_LEN),
         }
     }
 
     /// The groups with a provider that a Service waits for.
-    pub fn awaited(&self) -> Vec<&str> {
+    pub fn awaited_groups(&self) -> Vec<&str> {
         match self {
             Self::Awaited { group } | Self::Provider { group, .. } => vec![group],
-            Self::NoneOf { refusals, .. } => refusals.iter().flat_map(Self::awaited).collect(),
+            Self::AllGroupsFailed { refusals, .. } => refusals.iter().flat_map(Self::awaited_groups).collect(),
             _ => Vec::new(),
         }
     }
 
-    /// The reason that counts where each group has its own: a full group before others.
-    fn foremost(refusals: &[Self]) -> Option<&Self> {
-        let mut full = refusals.iter().filter(|refusal| refusal.word() == "PoolExhausted");
+    /// The refusal that represents several: that of a full group, or else the first.
+    fn most_relevant(refusals: &[Self]) -> Option<&Self> {
+        let mut full = refusals
+            .iter()
+            .filter(|refusal| refusal.condition_reason() == "PoolExhausted");
         full.next().or_else(|| refusals.first())
     }
 
-    /// The word for this reason in `purelb_address_pool_allocation_rejected_total`.
-    pub fn reason(&self) -> &'static str {
+    /// The label `reason` of `purelb_address_pool_allocation_rejected_total`.
+    pub fn metric_label(&self) -> &'static str {
         match self {
             Self::UnknownGroup { .. } => "unknown_pool",
             Self::Exhausted { .. }
             | Self::RangesFull { .. }
             | Self::Provider {
-                problem: Problem::Exhausted(_),
+                error: IpamError::Exhausted(_),
                 ..
             } => "exhausted",
-            Self::NoneOf { refusals, .. } => Self::foremost(refusals).map_or("other", Self::reason),
+            Self::AllGroupsFailed { refusals, .. } => Self::most_relevant(refusals).map_or("other", Self::metric_label),
             Self::NoFamily { .. }
             | Self::Rejected { .. }
             | Self::Disabled(_)
             | Self::NoPrefix(_)
             | Self::NotSelected(_) => "no_usable_pool",
-            Self::SharingKey { .. }
-            | Self::BoundElsewhere { .. }
+            Self::NotShared { .. }
+            | Self::KeyBoundElsewhere { .. }
             | Self::OtherNamespace { .. }
             | Self::OtherEndpoints { .. } => "sharing_key_conflict",
             Self::PortInUse { .. } => "port_conflict",
@@ -414,58 +368,61 @@ impl Refusal {
             Self::Awaited { .. }
             | Self::Provider { .. }
             | Self::NotInAnyGroup { .. }
-            | Self::Stranger { .. }
+            | Self::ForeignHost { .. }
             | Self::Reserved { .. }
             | Self::InvalidAddress(_)
             | Self::InvalidLoadBalancerIp(_)
-            | Self::FamilyNotAsked { .. } => "other",
+            | Self::FamilyNotRequested { .. } => "other",
         }
     }
 }
 
 /// Longest reason of one group among several.
-const BRIEF: usize = 160;
+const MAX_SUMMARY_LEN: usize = 160;
 
 /// The reasons of several groups.
-pub fn brief(refusals: &[Refusal]) -> String {
-    let all: Vec<String> = refusals.iter().map(Refusal::brief).collect();
-    list(&all, ", ")
+pub fn summarize(refusals: &[Refusal]) -> String {
+    let summaries: Vec<String> = refusals.iter().map(Refusal::summary).collect();
+    join_limited(&summaries, ", ")
 }
 
-fn hint(known: &[String]) -> String {
-    if known.is_empty() {
+fn existing_groups_hint(existing: &[String]) -> String {
+    if existing.is_empty() {
         return ": there is no ServiceGroup yet".into();
     }
-    let more = if known.len() > LISTED { ", …" } else { "" };
-    let names: Vec<&str> = known.iter().take(LISTED).map(String::as_str).collect();
+    let more = if existing.len() > MAX_LISTED { ", …" } else { "" };
+    let names: Vec<&str> = existing.iter().take(MAX_LISTED).map(String::as_str).collect();
     format!(": the ServiceGroups are {}{more}", names.join(", "))
 }
 
-fn pin(ip: Option<IpAddr>) -> String {
+fn pinned_prefix(ip: Option<IpAddr>) -> String {
     ip.map(|ip| format!("{ip}: ")).unwrap_or_default()
 }
 
-/// Where a group's addresses of a family are.
-fn fullness(
+/// Describes what uses a group's addresses of a family.
+fn describe_usage(
     group: &str,
     family: Family,
     used: u64,
-    holders: &Others,
-    left_out: u64,
-    strangers: &[(IpAddr, Stranger)],
+    holders: &OtherServices,
+    excluded: u64,
+    foreign_hosts: &[(IpAddr, ForeignHost)],
 ) -> String {
-    if left_out == 0 {
+    if excluded == 0 {
         return format!("all {used} {family} addresses are in use, by {holders}");
     }
+
     let mut parts = vec![match used {
         0 => format!("no Service has one of its {family} addresses"),
         1 => format!("1 {family} address is in use, by {holders}"),
         _ => format!("{used} {family} addresses are in use, by {holders}"),
     }];
-    let of_host = |(ip, stranger): &(IpAddr, Stranger)| format!("{ip} is in use by {stranger}");
-    let hosts: Vec<String> = strangers.iter().map(of_host).collect();
-    parts.extend((!hosts.is_empty()).then(|| list(&hosts, ", ")));
-    let rest = left_out.saturating_sub(u64::try_from(strangers.len()).unwrap_or(u64::MAX));
+
+    let describe_host = |(ip, host): &(IpAddr, ForeignHost)| format!("{ip} is in use by {host}");
+    let hosts: Vec<String> = foreign_hosts.iter().map(describe_host).collect();
+    parts.extend((!hosts.is_empty()).then(|| join_limited(&hosts, ", ")));
+
+    let rest = excluded.saturating_sub(u64::try_from(foreign_hosts.len()).unwrap_or(u64::MAX));
     if rest > 0 {
         parts.push(format!(
             "{rest} are never assigned: see the status of ServiceGroup \"{group}\""
@@ -474,12 +431,12 @@ fn fullness(
     parts.join("; ")
 }
 
-fn ranges(pools: &[String], family: Family) -> String {
+fn ranges_hint(pools: &[String], family: Family) -> String {
     if pools.is_empty() {
         return format!(": there is no {family} range yet");
     }
-    let more = if pools.len() > LISTED { ", …" } else { "" };
-    let pools: Vec<&str> = pools.iter().take(LISTED).map(String::as_str).collect();
+    let more = if pools.len() > MAX_LISTED { ", …" } else { "" };
+    let pools: Vec<&str> = pools.iter().take(MAX_LISTED).map(String::as_str).collect();
     format!(": request one of {}{more}", pools.join(", "))
 }
 
@@ -491,15 +448,15 @@ mod tests {
     use k8s_openapi::jiff::Timestamp;
 
     use super::*;
-    use crate::allocation::claim::{Claim, Endpoints};
-    use crate::allocation::condition::{self, Saying};
-    use crate::allocation::decide::decide;
+    use crate::allocation::claim::{AddressClaim, EndpointPolicy};
+    use crate::allocation::condition::{self, ConditionText};
+    use crate::allocation::decide::decide_addresses;
     use crate::allocation::decide::tests::request;
+    use crate::allocation::events;
     use crate::allocation::ledger::Ledger;
     use crate::allocation::ledger::tests::{claim, groups, ip};
-    use crate::allocation::notices;
-    use crate::allocation::request::Request;
-    use crate::allocation::reserved::OfService;
+    use crate::allocation::request::AddressRequest;
+    use crate::allocation::reserved::ServiceAddresses;
 
     const GROUPS: [(&str, &str); 3] = [
         ("pool", "remote: {v4pool: {pool: 10.0.0.0/24, subnet: 10.0.0.0/24}}"),
@@ -508,21 +465,21 @@ mod tests {
     ];
 
     /// Request, address and holders.
-    type Case<'a> = (Request, &'a str, Vec<(&'a ServiceKey, Claim)>);
+    type TestCase<'a> = (AddressRequest, &'a str, Vec<(&'a ServiceKey, AddressClaim)>);
 
-    /// Text of a refusal about other Services, or `None` if it names none. The match has no wildcard: each new
-    /// variant has to say here whether it can.
-    const fn of_others(refusal: &Refusal) -> Option<&'static str> {
+    /// The kind of a refusal that mentions other Services; `None` for all others. The match has no wildcard, so each
+    /// new variant must be classified.
+    const fn kind_naming_others(refusal: &Refusal) -> Option<&'static str> {
         match refusal {
             Refusal::Exhausted { .. } => Some("full"),
-            Refusal::SharingKey { .. } => Some("key"),
+            Refusal::NotShared { .. } => Some("key"),
             Refusal::OtherNamespace { .. } => Some("namespace"),
             Refusal::OtherEndpoints { .. } => Some("endpoints"),
             Refusal::PortInUse { .. } => Some("port"),
             Refusal::Reserved { .. } => Some("reserved"),
             Refusal::Provider { .. } => Some("provider"),
             // The reason of each group is a refusal itself.
-            Refusal::NoneOf { .. }
+            Refusal::AllGroupsFailed { .. }
             | Refusal::Disabled(_)
             | Refusal::NoPrefix(_)
             | Refusal::NotSelected(_)
@@ -533,9 +490,9 @@ mod tests {
             | Refusal::NotInAnyGroup { .. }
             | Refusal::InvalidAddress(_)
             | Refusal::InvalidLoadBalancerIp(_)
-            | Refusal::FamilyNotAsked { .. }
-            | Refusal::Stranger { .. }
-            | Refusal::BoundElsewhere { .. }
+            | Refusal::FamilyNotRequested { .. }
+            | Refusal::ForeignHost { .. }
+            | Refusal::KeyBoundElsewhere { .. }
             | Refusal::GroupClosed { .. }
             | Refusal::NamespaceConfined { .. }
             | Refusal::Ambiguous(_)
@@ -545,60 +502,70 @@ mod tests {
         }
     }
 
-    /// All that is refused to `default/web`, or taken from it, since Services of `namespace` are in the way.
-    fn refusals(namespace: &str) -> Vec<Refusal> {
+    /// All refusals that `default/web` gets because of Services in `namespace`.
+    fn provoke_refusals(namespace: &str) -> Vec<Refusal> {
         let others: Vec<ServiceKey> = (0..12)
             .map(|n| ServiceKey::new(namespace, format!("hidden-{n}")))
             .collect();
         let (other, many) = (&others[0], &others);
-        let shared = |key: &str, port, of: &str| {
+        let shared = |key: &str, port, allowed: &str| {
             let mut claim = claim(key, port);
-            claim.sharing.as_mut().unwrap().namespaces = vec![of.into()];
+            claim.sharing.as_mut().unwrap().namespaces = vec![allowed.into()];
             claim
         };
-        let on_the_node = |mut claim: Claim| {
-            claim.sharing.as_mut().unwrap().endpoints = Endpoints::OnTheNode([("app".into(), "a".into())].into());
+        let with_local_policy = |mut claim: AddressClaim| {
+            claim.sharing.as_mut().unwrap().endpoints = EndpointPolicy::Local([("app".into(), "a".into())].into());
             claim
         };
-        let alone = || claim("", 80);
-        let asks = |address: Option<&str>, group: &str, claim: Claim| Request {
+        let unshared = || claim("", 80);
+        let request_with = |address: Option<&str>, group: &str, claim: AddressClaim| AddressRequest {
             pinned: address.map(ip).into_iter().collect(),
             claim,
             ..request("web", group, &[Family::V4])
         };
-        let pins = |claim| asks(Some("10.0.0.1"), "pool", claim);
-        let cases: Vec<Case> = vec![
-            (pins(alone()), "10.0.0.1", vec![(other, alone())]),
+        let pinning = |claim| request_with(Some("10.0.0.1"), "pool", claim);
+
+        let cases: Vec<TestCase> = vec![
+            (pinning(unshared()), "10.0.0.1", vec![(other, unshared())]),
             (
-                pins(alone()),
+                pinning(unshared()),
                 "10.0.0.1",
                 many.iter()
                     .zip(80..)
                     .map(|(key, port)| (key, claim("k", port)))
                     .collect(),
             ),
-            (pins(claim("k", 80)), "10.0.0.1", vec![(other, claim("k", 81))]),
+            (pinning(claim("k", 80)), "10.0.0.1", vec![(other, claim("k", 81))]),
             (
-                pins(shared("k", 80, "*")),
+                pinning(shared("k", 80, "*")),
                 "10.0.0.1",
                 vec![(other, shared("k", 80, "*"))],
             ),
             (
-                pins(on_the_node(shared("k", 80, "*"))),
+                pinning(with_local_policy(shared("k", 80, "*"))),
                 "10.0.0.1",
                 vec![(other, shared("k", 81, "*"))],
             ),
-            (asks(None, "full", alone()), "10.1.0.0", vec![(other, alone())]),
             (
-                asks(None, "full", alone()),
+                request_with(None, "full", unshared()),
+                "10.1.0.0",
+                vec![(other, unshared())],
+            ),
+            (
+                request_with(None, "full", unshared()),
                 "10.1.0.0",
                 many.iter()
                     .zip(80..)
                     .map(|(key, port)| (key, claim("k", port)))
                     .collect(),
             ),
-            (asks(None, "ext", alone()), "10.9.0.1", vec![(other, alone())]),
+            (
+                request_with(None, "ext", unshared()),
+                "10.9.0.1",
+                vec![(other, unshared())],
+            ),
         ];
+
         let mut found = Vec::new();
         for (request, address, holders) in cases {
             let mut ledger = Ledger::default();
@@ -606,86 +573,103 @@ mod tests {
             for (holder, claim) in &holders {
                 ledger.hold(holder, &[ip(address)], claim);
             }
-            let own = &request.service;
-            ledger.offers_mut().account_mut(own, "ext").addresses = vec![ip("10.9.0.1")];
-            found.extend(decide(&ledger, &request, &[]).err());
-            ledger.hold(own, &[ip(address)], &request.claim);
-            let contested = ledger.contested(own, &request.claim);
-            found.extend(contested.into_values().map(|conflict| conflict.why));
+
+            let key = &request.service;
+            ledger.offers_mut().account_mut(key, "ext").addresses = vec![ip("10.9.0.1")];
+            found.extend(decide_addresses(&ledger, &request, &[]).err());
+            ledger.hold(key, &[ip(address)], &request.claim);
+            let contested = ledger.contested_addresses(key, &request.claim);
+            found.extend(contested.into_values().map(|conflict| conflict.refusal));
         }
-        for has in [
-            OfService {
+
+        for addresses in [
+            ServiceAddresses {
                 cluster_ips: vec![ip("10.0.0.1")],
-                ..OfService::default()
+                ..ServiceAddresses::default()
             },
-            OfService {
+            ServiceAddresses {
                 external_ips: vec![ip("10.0.0.1")],
-                ..OfService::default()
+                ..ServiceAddresses::default()
             },
         ] {
             let mut ledger = Ledger::default();
             ledger.set_groups(groups(&GROUPS));
-            ledger.reserve_for(other, has);
-            let request = pins(alone());
-            found.extend(decide(&ledger, &request, &[]).err());
+            ledger.reserve_service_addresses(other, addresses);
+
+            let request = pinning(unshared());
+            found.extend(decide_addresses(&ledger, &request, &[]).err());
             ledger.hold(&request.service, &[ip("10.0.0.1")], &request.claim);
-            let contested = ledger.contested(&request.service, &request.claim);
-            found.extend(contested.into_values().map(|conflict| conflict.why));
+            let contested = ledger.contested_addresses(&request.service, &request.claim);
+            found.extend(contested.into_values().map(|conflict| conflict.refusal));
         }
+
         found
     }
 
     /// Everything that an author reads of a refusal.
-    fn told(refusal: &Refusal) -> String {
+    fn user_messages(refusal: &Refusal) -> String {
         let service: Service =
             serde_json::from_str(r#"{"metadata": {"namespace": "default", "name": "web"}}"#).unwrap();
-        let notices = [
-            notices::refused(&service, refusal),
-            notices::incomplete(refusal),
-            notices::conflict(ip("10.0.0.1"), refusal, &[]),
-            notices::conflict(ip("10.0.0.1"), refusal, &[ip("10.0.0.2")]),
-            notices::not_released(refusal, true),
+        let warnings = [
+            events::allocation_failed(&service, refusal),
+            events::allocation_incomplete(refusal),
+            events::address_conflict(ip("10.0.0.1"), refusal, &[]),
+            events::address_conflict(ip("10.0.0.1"), refusal, &[ip("10.0.0.2")]),
+            events::release_failed(refusal, true),
         ];
-        let conditions = [Saying::refused(refusal), Saying::incomplete(refusal)]
-            .map(|saying| saying.condition(&service, Timestamp::now()));
-        assert!(conditions.iter().all(|condition| condition.type_ == condition::TYPE));
-        let events = notices.into_iter().map(|notice| notice.message);
-        let all: Vec<String> = events.chain(conditions.map(|condition| condition.message)).collect();
-        all.join("\n")
+
+        let conditions = [ConditionText::refused(refusal), ConditionText::incomplete(refusal)]
+            .map(|text| text.to_condition(&service, Timestamp::now()));
+        assert!(
+            conditions
+                .iter()
+                .all(|condition| condition.type_ == condition::CONDITION_TYPE)
+        );
+
+        let events = warnings.into_iter().map(|event| event.message);
+        let messages: Vec<String> = events.chain(conditions.map(|condition| condition.message)).collect();
+        messages.join("\n")
     }
 
     #[test]
-    fn no_author_is_told_the_name_of_a_service_of_another_namespace() {
-        let all = ["full", "key", "namespace", "endpoints", "port", "reserved", "provider"];
+    fn refusals_hide_names_of_other_namespaces() {
+        let kinds = ["full", "key", "namespace", "endpoints", "port", "reserved", "provider"];
         let mut seen = BTreeSet::new();
-        for refusal in refusals("secret") {
-            let told = told(&refusal);
-            assert!(!told.contains("secret") && !told.contains("hidden"), "{told}");
+
+        for refusal in provoke_refusals("secret") {
+            let messages = user_messages(&refusal);
             assert!(
-                told.contains("of another namespace") || told.contains("of other namespaces"),
-                "{told}"
+                !messages.contains("secret") && !messages.contains("hidden"),
+                "{messages}"
             );
-            seen.extend(of_others(&refusal));
-        }
-        assert_eq!(seen, BTreeSet::from(all), "not all were tried");
-        // Of its own it is: each but that about namespaces.
-        let named = refusals("default");
-        assert!(named.len() > all.len());
-        for refusal in named {
-            let told = told(&refusal);
             assert!(
-                told.contains("default/hidden-0") && !told.contains("namespaces,"),
-                "{told}"
+                messages.contains("of another namespace") || messages.contains("of other namespaces"),
+                "{messages}"
+            );
+            seen.extend(kind_naming_others(&refusal));
+        }
+
+        assert_eq!(seen, BTreeSet::from(kinds), "not all were tried");
+
+        // Services of its own namespace are named.
+        let named = provoke_refusals("default");
+        assert!(named.len() > kinds.len());
+        for refusal in named {
+            let messages = user_messages(&refusal);
+            assert!(
+                messages.contains("default/hidden-0") && !messages.contains("namespaces,"),
+                "{messages}"
             );
         }
     }
 
     #[test]
-    fn services_of_other_namespaces_are_counted_behind_those_of_ones_own() {
+    fn other_namespaces_are_counted_not_named() {
         let key = |text: &str| {
             let (namespace, name) = text.split_once('/').unwrap();
             ServiceKey::new(namespace, name)
         };
+
         for (others, expected) in [
             (&["default/a"][..], "default/a"),
             (&["default/a", "default/b"], "default/a, default/b"),
@@ -708,7 +692,10 @@ mod tests {
             ),
         ] {
             let others: Vec<ServiceKey> = others.iter().map(|text| key(text)).collect();
-            assert_eq!(Others::seen_by(&key("default/web"), &others).to_string(), expected);
+            assert_eq!(
+                OtherServices::visible_to(&key("default/web"), &others).to_string(),
+                expected
+            );
         }
     }
 }

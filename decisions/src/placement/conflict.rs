@@ -1,259 +1,278 @@
 //! Addresses that hosts outside the cluster have: when to probe for them, and what the answers mean.
 //!
-//! An address is probed for (`probe`) before it is announced for the first time in the cluster. The Service's record shows
-//! whether it was announced before, so a take-over never waits for an answer. An address that a foreign host has is
-//! not announced; the node that would announce it reports the host in its LBNode, the allocator gives the Service another address, and
-//! the node probes again from time to time. If a foreign host claims an address that is announced, the node defends it and reports the
-//! conflict. Pure: time is given.
+//! An address is probed before its first announcement in the cluster. The Service's record shows whether it was
+//! announced before, so a takeover never waits for a probe. An address that a foreign host has is not announced: the
+//! owner reports the host in its LBNode and probes again from time to time, and the allocator assigns another address.
+//! If a foreign host claims an announced address, the node defends it and reports the conflict. This module is pure:
+//! the caller passes the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::placement::neighbor::frame::Mac;
-use crate::placement::scope::{Place, Scope};
+use crate::placement::scope::{LinkAddress, ReconcileScope};
 
-/// Wait before an address that a stranger has is asked about again; also the least time between two defences of one that
-/// is announced (`DEFEND_INTERVAL` of RFC 5227).
-const ASK_AGAIN: Duration = Duration::from_secs(10);
+/// Time between probes of an address that a foreign host has. It is also the least time between two defenses of an
+/// announced address (`DEFEND_INTERVAL` of RFC 5227).
+const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Wait before an address that was taken over or adopted, about which nobody here has asked, is asked about. A take-over
-/// is done by then.
-const FIRST_CHECK: Duration = Duration::from_secs(5);
-/// Wait between two questions about an address that is announced.
-const CHECK: Duration = Duration::from_mins(10);
+/// Delay before the first probe of an address that was taken over or adopted. A takeover is done by then.
+const FIRST_PROBE_DELAY: Duration = Duration::from_secs(5);
+/// Time between probes of an announced address.
+const RECHECK_INTERVAL: Duration = Duration::from_mins(10);
 
-/// Wait between two questions about an address that a Service may get next. What was heard of it counts until the next answer.
-const AHEAD: Duration = Duration::from_mins(2);
+/// Time between probes of an address that a Service may get next.
+const UPCOMING_PROBE_INTERVAL: Duration = Duration::from_mins(2);
 /// How long a claim of a foreign host counts though the host does not answer probes.
-const CLAIM_COUNTS: Duration = Duration::from_mins(1);
-/// How long what was heard of it counts if no further answer comes.
-const AHEAD_COUNTS: Duration = Duration::from_mins(3);
+const CLAIM_TTL: Duration = Duration::from_mins(1);
+/// How long the result of such a probe is valid.
+const UPCOMING_RESULT_TTL: Duration = Duration::from_mins(3);
 
-/// Time between two questions: what comes up in between is asked about together, so that a thousand new Services are a
-/// few questions and not a thousand.
-const TOGETHER: Duration = Duration::from_millis(250);
+/// Least time between two batches of probes, so that a thousand new Services cause a few batches.
+const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Knowledge about an address on the segment of a link.
+/// Result of probing an address on a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Finding {
+pub enum ProbeResult {
     /// Nobody answered.
     Free,
-    /// A host that is no node has it.
+    /// A foreign host has it.
     Taken(Mac),
 }
 
-/// Findings about the addresses that this node would announce. Each is forgotten when another node is to announce it,
-/// so that who gets it next asks anew.
+/// Probe results for the addresses that this node would announce. A result is dropped when another node becomes the
+/// owner, so each new owner probes again.
 #[derive(Debug, Default)]
-pub struct Findings {
+pub struct ConflictDetector {
     /// By address and link.
-    known: BTreeMap<(IpAddr, u32), Known>,
-    /// Of the same for those that no Service has yet.
-    ahead: BTreeMap<(IpAddr, u32), Known>,
-    /// When something was asked about last.
-    asked: Option<Duration>,
+    owned: BTreeMap<(IpAddr, u32), ProbeState>,
+    /// The same for addresses that no Service has yet.
+    upcoming: BTreeMap<(IpAddr, u32), ProbeState>,
+    /// When the last batch of probes was sent.
+    last_batch_at: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
-    finding: Option<Finding>,
-    /// When it was found.
-    at: Duration,
-    is_asking: bool,
-    standing: Standing,
-    /// When a host last claimed it without having been asked, and when that last led to a question.
-    claimed: Option<Duration>,
-    checked: Option<Duration>,
+struct ProbeState {
+    result: Option<ProbeResult>,
+    probed_at: Duration,
+    is_probing: bool,
+    confidence: Confidence,
+    /// When a host last claimed it unsolicited, and when that last caused a probe.
+    claimed_at: Option<Duration>,
+    claim_checked_at: Option<Duration>,
 }
 
-/// Reliability of a finding.
+/// Reliability of a probe result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Standing {
-    /// The address was asked about when this node was to announce it.
+enum Confidence {
+    /// Probed when this node was about to announce it.
     #[default]
-    Asked,
+    Confirmed,
     /// Probed before a Service had the address: it is announced at once, and probed once more.
-    Early,
-    /// Somebody answered that time: it should not have been announced.
+    Provisional,
+    /// The second probe found a host: the address should not have been announced.
     Refuted,
 }
 
-impl Findings {
-    /// The finding about an address on a link; `None` before the first answer.
-    pub fn of(&self, link: u32, ip: IpAddr) -> Option<Finding> {
-        let known = self.known.get(&(ip, link)).or_else(|| self.ahead.get(&(ip, link)));
-        known.and_then(|known| known.finding)
+impl ConflictDetector {
+    /// The result for an address on a link; `None` before the first probe ends.
+    pub fn result_for(&self, link: u32, ip: IpAddr) -> Option<ProbeResult> {
+        let state = self.owned.get(&(ip, link)).or_else(|| self.upcoming.get(&(ip, link)));
+        state.and_then(|state| state.result)
     }
 
     /// The host that has an address which was announced because an earlier probe found it free.
-    pub(crate) fn refuted(&self, link: u32, ip: IpAddr) -> Option<Mac> {
-        let known = self.known.get(&(ip, link));
-        match known.filter(|known| known.standing == Standing::Refuted)?.finding? {
-            Finding::Taken(mac) => Some(mac),
-            Finding::Free => None,
+    pub(crate) fn refuting_host(&self, link: u32, ip: IpAddr) -> Option<Mac> {
+        let state = self.owned.get(&(ip, link));
+        match state.filter(|state| state.confidence == Confidence::Refuted)?.result? {
+            ProbeResult::Taken(mac) => Some(mac),
+            ProbeResult::Free => None,
         }
     }
 
-    /// Forgets what was found about addresses that no Service had, and was not found again in time.
+    /// Drops outdated results for addresses that no Service has.
     pub fn expire(&mut self, now: Duration) {
-        for known in self.ahead.values_mut() {
-            if now.saturating_sub(known.at) >= AHEAD_COUNTS {
-                known.finding = None;
+        for state in self.upcoming.values_mut() {
+            if now.saturating_sub(state.probed_at) >= UPCOMING_RESULT_TTL {
+                state.result = None;
             }
         }
     }
 
-    /// Which of the addresses that Services may get next have to be asked about now, and when to look at them again.
-    pub fn ahead(&mut self, now: Duration, upcoming: &BTreeSet<Place>) -> (Vec<Place>, Option<Duration>) {
-        self.ahead
-            .retain(|(ip, link), known| known.is_asking || upcoming.contains(&(*link, *ip)));
-        let pause = self.pause(now);
-        let mut due = Vec::new();
-        let mut look_again = None;
-        for place in upcoming {
-            let key = (place.1, place.0);
-            if self.known.contains_key(&key) {
-                continue;
-            }
-            let known = self.ahead.entry(key).or_default();
-            if known.is_asking {
-                continue;
-            }
-            let left = match known.finding {
-                Some(_) => (known.at + AHEAD).saturating_sub(now),
-                None => Duration::ZERO,
-            };
-            if left.is_zero() && pause.is_zero() {
-                known.is_asking = true;
-                due.push(*place);
-            } else {
-                let left = left.max(pause);
-                look_again = Some(look_again.map_or(left, |known: Duration| known.min(left)));
-            }
-        }
-        if !due.is_empty() {
-            self.asked = Some(now);
-        }
-        (due, look_again)
-    }
-
-    /// How long the next question has to wait.
-    fn pause(&self, now: Duration) -> Duration {
-        self.asked
-            .map_or(Duration::ZERO, |asked| (asked + TOGETHER).saturating_sub(now))
-    }
-
-    /// Which of the addresses that are looked at have to be asked about now, and when to look at the others again. `here`: those that
-    /// this node would announce; `unclear`: those of them that wait for an answer, the others are announced already.
-    pub fn due(
+    /// Returns the upcoming addresses that must be probed now, and the time until the next are due.
+    pub fn due_upcoming_probes(
         &mut self,
         now: Duration,
-        scope: &Scope,
-        here: &BTreeSet<Place>,
-        unclear: &BTreeSet<Place>,
-    ) -> (Vec<Place>, Vec<(IpAddr, Duration)>) {
-        self.forget(scope, here);
-        let pause = self.pause(now);
+        upcoming: &BTreeSet<LinkAddress>,
+    ) -> (Vec<LinkAddress>, Option<Duration>) {
+        self.upcoming
+            .retain(|(ip, link), state| state.is_probing || upcoming.contains(&(*link, *ip)));
+
+        let delay = self.batch_delay(now);
         let mut due = Vec::new();
-        let mut look_again = Vec::new();
-        for key in here {
-            let is_announced = !unclear.contains(key);
-            let slot = (key.1, key.0);
-            let known = self.known.entry(slot).or_insert_with(|| {
-                let ahead = self.ahead.remove(&slot).unwrap_or_default();
-                let standing = ahead.finding.map_or(Standing::Asked, |_| Standing::Early);
-                Known {
-                    at: now,
-                    standing,
-                    ..ahead
-                }
-            });
-            let wait = match known.finding {
-                Some(Finding::Free) if known.standing == Standing::Early => Duration::ZERO,
-                Some(Finding::Free) if is_announced => CHECK,
-                None if is_announced => FIRST_CHECK,
-                Some(_) => ASK_AGAIN,
-                None => Duration::ZERO,
-            };
-            let left = (known.at + wait).saturating_sub(now).max(pause);
-            if known.is_asking {
+        let mut next_due = None;
+        for address in upcoming {
+            let key = (address.1, address.0);
+            if self.owned.contains_key(&key) {
                 continue;
             }
-            if left.is_zero() {
-                known.is_asking = true;
-                due.push(*key);
+            let state = self.upcoming.entry(key).or_default();
+            if state.is_probing {
+                continue;
+            }
+
+            let remaining = match state.result {
+                Some(_) => (state.probed_at + UPCOMING_PROBE_INTERVAL).saturating_sub(now),
+                None => Duration::ZERO,
+            };
+
+            if remaining.is_zero() && delay.is_zero() {
+                state.is_probing = true;
+                due.push(*address);
             } else {
-                look_again.push((key.1, left));
+                let remaining = remaining.max(delay);
+                next_due = Some(next_due.map_or(remaining, |earliest: Duration| earliest.min(remaining)));
             }
         }
+
         if !due.is_empty() {
-            self.asked = Some(now);
+            self.last_batch_at = Some(now);
         }
-        (due, look_again)
+        (due, next_due)
     }
 
-    /// Forgets addresses that this node is to announce no more.
-    fn forget(&mut self, scope: &Scope, here: &BTreeSet<Place>) {
-        let is_over = |(ip, link): &(IpAddr, u32), known: &mut Known| !here.contains(&(*link, *ip)) && !known.is_asking;
+    /// How long the next batch must wait.
+    fn batch_delay(&self, now: Duration) -> Duration {
+        self.last_batch_at
+            .map_or(Duration::ZERO, |sent_at| (sent_at + BATCH_INTERVAL).saturating_sub(now))
+    }
+
+    /// Returns the addresses in `scope` that must be probed now, and the time until each other one is due. This node
+    /// would announce the `owned` addresses. Of these the `pending` ones wait for a result, and the others are
+    /// announced already.
+    pub fn due_probes(
+        &mut self,
+        now: Duration,
+        scope: &ReconcileScope,
+        owned: &BTreeSet<LinkAddress>,
+        pending: &BTreeSet<LinkAddress>,
+    ) -> (Vec<LinkAddress>, Vec<(IpAddr, Duration)>) {
+        self.drop_unowned(scope, owned);
+        let delay = self.batch_delay(now);
+        let mut due = Vec::new();
+        let mut waits = Vec::new();
+
+        for address in owned {
+            let is_announced = !pending.contains(address);
+            let key = (address.1, address.0);
+            let state = self.owned.entry(key).or_insert_with(|| {
+                let early = self.upcoming.remove(&key).unwrap_or_default();
+                let confidence = early.result.map_or(Confidence::Confirmed, |_| Confidence::Provisional);
+                ProbeState {
+                    probed_at: now,
+                    confidence,
+                    ..early
+                }
+            });
+
+            let wait = match state.result {
+                Some(ProbeResult::Free) if state.confidence == Confidence::Provisional => Duration::ZERO,
+                Some(ProbeResult::Free) if is_announced => RECHECK_INTERVAL,
+                None if is_announced => FIRST_PROBE_DELAY,
+                Some(_) => DEFEND_INTERVAL,
+                None => Duration::ZERO,
+            };
+
+            let remaining = (state.probed_at + wait).saturating_sub(now).max(delay);
+            if state.is_probing {
+                continue;
+            }
+            if remaining.is_zero() {
+                state.is_probing = true;
+                due.push(*address);
+            } else {
+                waits.push((address.1, remaining));
+            }
+        }
+
+        if !due.is_empty() {
+            self.last_batch_at = Some(now);
+        }
+        (due, waits)
+    }
+
+    /// Drops the results for addresses that this node does not own.
+    fn drop_unowned(&mut self, scope: &ReconcileScope, owned: &BTreeSet<LinkAddress>) {
+        let is_obsolete =
+            |(ip, link): &(IpAddr, u32), state: &mut ProbeState| !owned.contains(&(*link, *ip)) && !state.is_probing;
         match scope {
-            Scope::All => self.known.retain(|place, known| !is_over(place, known)),
-            Scope::Vips(vips) => {
+            ReconcileScope::All => self.owned.retain(|key, state| !is_obsolete(key, state)),
+            ReconcileScope::Vips(vips) => {
                 for vip in vips {
                     let on_all_links = (*vip, u32::MIN)..=(*vip, u32::MAX);
-                    self.known.extract_if(on_all_links, is_over).for_each(drop);
+                    self.owned.extract_if(on_all_links, is_obsolete).for_each(drop);
                 }
             }
         }
     }
 
-    /// Takes in that a host claims an address that this node announces. Returns whether to find out now if that host is a node: an address
-    /// is checked, and defended, once in [`ASK_AGAIN`] at most (RFC 5227 section 2.4 (c)), so that two hosts do not shout each other down.
-    pub fn claimed(&mut self, now: Duration, (link, ip): Place) -> bool {
-        let Some(known) = self.known.get_mut(&(ip, link)) else {
+    /// Records that a host claims an address that this node announces. Returns whether to check now if that host is a
+    /// node. An address is checked and defended at most once in [`DEFEND_INTERVAL`] (RFC 5227 section 2.4 (c)), so that
+    /// two hosts do not flood the link.
+    pub fn record_claim(&mut self, now: Duration, (link, ip): LinkAddress) -> bool {
+        let Some(state) = self.owned.get_mut(&(ip, link)) else {
             return false;
         };
-        known.claimed = Some(now);
-        let is_late = known.checked.is_none_or(|at| now.saturating_sub(at) >= ASK_AGAIN);
-        let is_due = is_late && !known.is_asking;
+
+        state.claimed_at = Some(now);
+        let is_interval_over = state
+            .claim_checked_at
+            .is_none_or(|time| now.saturating_sub(time) >= DEFEND_INTERVAL);
+        let is_due = is_interval_over && !state.is_probing;
         if is_due {
-            known.is_asking = true;
-            known.checked = Some(now);
+            state.is_probing = true;
+            state.claim_checked_at = Some(now);
         }
         is_due
     }
 
     /// The addresses among these that foreign hosts have.
-    pub fn taken(&self, places: &[Place]) -> Vec<IpAddr> {
-        let is_taken = |(link, ip): &&Place| matches!(self.of(*link, *ip), Some(Finding::Taken(_)));
-        places.iter().filter(is_taken).map(|(_, ip)| *ip).collect()
+    pub fn taken_addresses(&self, addresses: &[LinkAddress]) -> Vec<IpAddr> {
+        let is_taken = |(link, ip): &&LinkAddress| matches!(self.result_for(*link, *ip), Some(ProbeResult::Taken(_)));
+        addresses.iter().filter(is_taken).map(|(_, ip)| *ip).collect()
     }
 
-    /// Takes in an answer: of the addresses that were asked about, those that strangers have.
-    pub fn answered(&mut self, now: Duration, asked: &[Place], taken: &BTreeMap<IpAddr, Mac>) {
-        for key in asked {
-            let slot = (key.1, key.0);
-            let before = self.known.get(&slot).copied().unwrap_or_default();
-            let goes_on = before.claimed.is_some_and(|at| now.saturating_sub(at) < CLAIM_COUNTS);
-            let finding = match (taken.get(&key.1), before.finding) {
-                (Some(mac), _) => Finding::Taken(*mac),
+    /// Records the result of a batch: `taken` are those of the `probed` addresses that foreign hosts have.
+    pub fn record_results(&mut self, now: Duration, probed: &[LinkAddress], taken: &BTreeMap<IpAddr, Mac>) {
+        for address in probed {
+            let key = (address.1, address.0);
+            let before = self.owned.get(&key).copied().unwrap_or_default();
+            let is_still_claimed = before
+                .claimed_at
+                .is_some_and(|time| now.saturating_sub(time) < CLAIM_TTL);
+            let result = match (taken.get(&address.1), before.result) {
+                (Some(mac), _) => ProbeResult::Taken(*mac),
                 // The host still claims the address, and answers no probe.
-                (None, Some(Finding::Taken(mac))) if goes_on => Finding::Taken(mac),
-                (None, _) => Finding::Free,
+                (None, Some(ProbeResult::Taken(mac))) if is_still_claimed => ProbeResult::Taken(mac),
+                (None, _) => ProbeResult::Free,
             };
-            let known = Known {
-                finding: Some(finding),
-                at: now,
-                is_asking: false,
-                standing: match (before.standing, finding) {
-                    (Standing::Early | Standing::Refuted, Finding::Taken(_)) => Standing::Refuted,
-                    _ => Standing::Asked,
+
+            let state = ProbeState {
+                result: Some(result),
+                probed_at: now,
+                is_probing: false,
+                confidence: match (before.confidence, result) {
+                    (Confidence::Provisional | Confidence::Refuted, ProbeResult::Taken(_)) => Confidence::Refuted,
+                    _ => Confidence::Confirmed,
                 },
                 ..before
             };
-            match self.ahead.get_mut(&slot) {
-                Some(ahead) => *ahead = known,
-                None => _ = self.known.insert(slot, known),
+
+            match self.upcoming.get_mut(&key) {
+                Some(early) => *early = state,
+                None => _ = self.owned.insert(key, state),
             }
         }
     }
@@ -266,204 +285,280 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
     const MAC: Mac = [2; 6];
 
-    /// The probes that are due, and when to look again.
-    fn due_of(
-        findings: &mut Findings,
+    /// The probes that are due, and the time until the next.
+    fn due_now(
+        detector: &mut ConflictDetector,
         now: Duration,
-        here: &BTreeSet<Place>,
-        unclear: &BTreeSet<Place>,
-    ) -> (Vec<Place>, Option<Duration>) {
-        let (due, look_again) = findings.due(now, &Scope::All, here, unclear);
-        (due, look_again.into_iter().map(|(_, wait)| wait).min())
+        owned: &BTreeSet<LinkAddress>,
+        pending: &BTreeSet<LinkAddress>,
+    ) -> (Vec<LinkAddress>, Option<Duration>) {
+        let (due, next_due) = detector.due_probes(now, &ReconcileScope::All, owned, pending);
+        (due, next_due.into_iter().map(|(_, wait)| wait).min())
     }
 
-    fn keys(hosts: &[u8]) -> BTreeSet<Place> {
+    fn link_addresses(hosts: &[u8]) -> BTreeSet<LinkAddress> {
         hosts.iter().map(|host| (2, IpAddr::from([10, 0, 0, *host]))).collect()
     }
 
     #[test]
-    fn an_address_is_asked_about_once_and_again_only_while_a_stranger_has_it() {
-        let mut findings = Findings::default();
-        let both = keys(&[1, 2]);
-        let (due, _) = due_of(&mut findings, SECOND, &both, &both);
+    fn probe_repeats_only_while_address_is_taken() {
+        let mut detector = ConflictDetector::default();
+        let both = link_addresses(&[1, 2]);
+        let (due, _) = due_now(&mut detector, SECOND, &both, &both);
         assert_eq!(due.len(), 2);
         assert_eq!(
-            due_of(&mut findings, SECOND, &both, &both),
+            due_now(&mut detector, SECOND, &both, &both),
             (vec![], None),
             "the question is under way"
         );
-        findings.answered(2 * SECOND, &due, &BTreeMap::from([(IpAddr::from([10, 0, 0, 2]), MAC)]));
-        assert_eq!(findings.of(2, IpAddr::from([10, 0, 0, 1])), Some(Finding::Free));
-        assert_eq!(findings.of(2, IpAddr::from([10, 0, 0, 2])), Some(Finding::Taken(MAC)));
-        let (due, look_again) = due_of(&mut findings, 7 * SECOND, &both, &keys(&[2]));
-        assert_eq!((due.len(), look_again), (0, Some(ASK_AGAIN.saturating_sub(5 * SECOND))));
-        let (due, _) = due_of(&mut findings, 2 * SECOND + ASK_AGAIN, &both, &keys(&[2]));
+
+        detector.record_results(2 * SECOND, &due, &BTreeMap::from([(IpAddr::from([10, 0, 0, 2]), MAC)]));
+        assert_eq!(
+            detector.result_for(2, IpAddr::from([10, 0, 0, 1])),
+            Some(ProbeResult::Free)
+        );
+        assert_eq!(
+            detector.result_for(2, IpAddr::from([10, 0, 0, 2])),
+            Some(ProbeResult::Taken(MAC))
+        );
+
+        let (due, next_due) = due_now(&mut detector, 7 * SECOND, &both, &link_addresses(&[2]));
+        assert_eq!(
+            (due.len(), next_due),
+            (0, Some(DEFEND_INTERVAL.saturating_sub(5 * SECOND)))
+        );
+        let (due, _) = due_now(
+            &mut detector,
+            2 * SECOND + DEFEND_INTERVAL,
+            &both,
+            &link_addresses(&[2]),
+        );
         assert_eq!(due.len(), 1);
         let ip = IpAddr::from([10, 0, 0, 2]);
-        assert_eq!(findings.of(2, ip), Some(Finding::Taken(MAC)), "until it is answered");
-        findings.answered(60 * SECOND, &due, &BTreeMap::new());
-        assert_eq!(findings.of(2, ip), Some(Finding::Free));
+        assert_eq!(
+            detector.result_for(2, ip),
+            Some(ProbeResult::Taken(MAC)),
+            "until it is answered"
+        );
+
+        detector.record_results(60 * SECOND, &due, &BTreeMap::new());
+        assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
     }
 
     #[test]
-    fn what_is_announced_is_asked_about_now_and_then_and_often_while_a_stranger_has_it_too() {
-        let mut findings = Findings::default();
-        let (one, none) = (keys(&[1]), keys(&[]));
+    fn announced_address_is_rechecked_periodically() {
+        let mut detector = ConflictDetector::default();
+        let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
         let ip = IpAddr::from([10, 0, 0, 1]);
         let mut now = SECOND;
-        assert_eq!(due_of(&mut findings, now, &one, &none), (vec![], Some(FIRST_CHECK)));
+        assert_eq!(
+            due_now(&mut detector, now, &single, &none),
+            (vec![], Some(FIRST_PROBE_DELAY))
+        );
+
         for (wait, is_taken) in [
-            (FIRST_CHECK, false),
-            (CHECK, true),
-            (ASK_AGAIN, true),
-            (ASK_AGAIN, false),
-            (CHECK, false),
+            (FIRST_PROBE_DELAY, false),
+            (RECHECK_INTERVAL, true),
+            (DEFEND_INTERVAL, true),
+            (DEFEND_INTERVAL, false),
+            (RECHECK_INTERVAL, false),
         ] {
-            let (due, look_again) = due_of(&mut findings, now, &one, &none);
-            assert_eq!((due.len(), look_again), (0, Some(wait)));
+            let (due, next_due) = due_now(&mut detector, now, &single, &none);
+            assert_eq!((due.len(), next_due), (0, Some(wait)));
+
             now += wait;
-            let (due, _) = due_of(&mut findings, now, &one, &none);
+            let (due, _) = due_now(&mut detector, now, &single, &none);
             assert_eq!(due.len(), 1, "after {wait:?}");
             let taken = is_taken.then_some((ip, MAC));
-            findings.answered(now, &due, &taken.into_iter().collect());
-            assert_eq!(findings.taken(&due), if is_taken { vec![ip] } else { vec![] });
+            detector.record_results(now, &due, &taken.into_iter().collect());
+            assert_eq!(detector.taken_addresses(&due), if is_taken { vec![ip] } else { vec![] });
         }
     }
 
     #[test]
-    fn a_claim_to_an_address_that_is_announced_is_checked_at_once_and_then_once_in_ten_seconds() {
-        let mut findings = Findings::default();
-        let (one, none) = (keys(&[1]), keys(&[]));
-        let (place, ip) = ((2, IpAddr::from([10, 0, 0, 1])), IpAddr::from([10, 0, 0, 1]));
-        assert!(!findings.claimed(SECOND, place), "this node does not announce it");
-        due_of(&mut findings, SECOND, &one, &none);
+    fn claims_are_checked_once_per_defend_interval() {
+        let mut detector = ConflictDetector::default();
+        let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
+        let (address, ip) = ((2, IpAddr::from([10, 0, 0, 1])), IpAddr::from([10, 0, 0, 1]));
+        assert!(
+            !detector.record_claim(SECOND, address),
+            "this node does not announce it"
+        );
+        due_now(&mut detector, SECOND, &single, &none);
+
         let mut checks = Vec::new();
         for now in (2..=32).step_by(3) {
-            if findings.claimed(now * SECOND, place) {
+            if detector.record_claim(now * SECOND, address) {
                 checks.push(now);
-                assert!(!findings.claimed(now * SECOND, place), "the question is under way");
-                findings.answered(now * SECOND, &[place], &BTreeMap::from([(ip, MAC)]));
-                assert_eq!(findings.taken(&[place]), [ip]);
+                assert!(
+                    !detector.record_claim(now * SECOND, address),
+                    "the question is under way"
+                );
+                detector.record_results(now * SECOND, &[address], &BTreeMap::from([(ip, MAC)]));
+                assert_eq!(detector.taken_addresses(&[address]), [ip]);
             }
         }
         assert_eq!(checks, [2, 14, 26]);
+
         // The host answers no probe.
-        findings.answered(40 * SECOND, &[place], &BTreeMap::new());
+        detector.record_results(40 * SECOND, &[address], &BTreeMap::new());
         assert_eq!(
-            findings.taken(&[place]),
+            detector.taken_addresses(&[address]),
             [ip],
             "it claimed the address eight seconds ago"
         );
-        findings.answered(32 * SECOND + CLAIM_COUNTS, &[place], &BTreeMap::new());
-        assert_eq!(findings.of(2, ip), Some(Finding::Free));
+        detector.record_results(32 * SECOND + CLAIM_TTL, &[address], &BTreeMap::new());
+        assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
+
         // A node took the address over.
-        assert!(findings.claimed(200 * SECOND, place));
-        findings.answered(201 * SECOND, &[place], &BTreeMap::new());
-        assert_eq!(findings.taken(&[place]), [] as [IpAddr; 0]);
+        assert!(detector.record_claim(200 * SECOND, address));
+        detector.record_results(201 * SECOND, &[address], &BTreeMap::new());
+        assert_eq!(detector.taken_addresses(&[address]), [] as [IpAddr; 0]);
     }
 
     #[test]
-    fn what_comes_up_a_moment_later_waits_to_be_asked_about_together() {
-        let mut findings = Findings::default();
-        let (one, all) = (keys(&[1]), keys(&[1, 2, 3]));
-        assert_eq!(due_of(&mut findings, SECOND, &one, &one).0.len(), 1);
+    fn probes_are_batched() {
+        let mut detector = ConflictDetector::default();
+        let (single, three) = (link_addresses(&[1]), link_addresses(&[1, 2, 3]));
+        assert_eq!(due_now(&mut detector, SECOND, &single, &single).0.len(), 1);
         let later = SECOND + Duration::from_millis(100);
         assert_eq!(
-            due_of(&mut findings, later, &all, &all),
+            due_now(&mut detector, later, &three, &three),
             (vec![], Some(Duration::from_millis(150)))
         );
-        assert_eq!(due_of(&mut findings, SECOND + TOGETHER, &all, &all).0.len(), 2);
+        assert_eq!(
+            due_now(&mut detector, SECOND + BATCH_INTERVAL, &three, &three).0.len(),
+            2
+        );
     }
 
     #[test]
-    fn an_address_that_was_asked_about_before_a_service_had_it_is_not_waited_for_and_asked_about_once_more() {
-        let mut findings = Findings::default();
-        let (one, none) = (keys(&[1]), keys(&[]));
+    fn early_result_is_used_and_rechecked() {
+        let mut detector = ConflictDetector::default();
+        let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
         let ip = IpAddr::from([10, 0, 0, 1]);
-        let (due, _) = findings.ahead(SECOND, &one);
+        let (due, _) = detector.due_upcoming_probes(SECOND, &single);
         assert_eq!(due.len(), 1);
         assert_eq!(
-            findings.ahead(SECOND, &one),
+            detector.due_upcoming_probes(SECOND, &single),
             (vec![], None),
             "the question is under way"
         );
-        findings.answered(2 * SECOND, &due, &BTreeMap::new());
-        assert_eq!(findings.of(2, ip), Some(Finding::Free));
+
+        detector.record_results(2 * SECOND, &due, &BTreeMap::new());
+        assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
         assert_eq!(
-            findings.ahead(3 * SECOND, &one),
-            (vec![], Some(AHEAD.saturating_sub(SECOND)))
+            detector.due_upcoming_probes(3 * SECOND, &single),
+            (vec![], Some(UPCOMING_PROBE_INTERVAL.saturating_sub(SECOND)))
         );
-        assert_eq!(findings.ahead(2 * SECOND + AHEAD, &one).0.len(), 1);
-        findings.answered(2 * SECOND + AHEAD, &due, &BTreeMap::new());
+        assert_eq!(
+            detector
+                .due_upcoming_probes(2 * SECOND + UPCOMING_PROBE_INTERVAL, &single)
+                .0
+                .len(),
+            1
+        );
+        detector.record_results(2 * SECOND + UPCOMING_PROBE_INTERVAL, &due, &BTreeMap::new());
 
-        let now = 60 * SECOND + AHEAD;
-        assert_eq!(due_of(&mut findings, now, &one, &none).0.len(), 1);
-        assert_eq!(findings.of(2, ip), Some(Finding::Free), "meanwhile");
-        assert_eq!(findings.ahead(now, &one), (vec![], None), "a Service has it");
-        let mut refuted = Findings {
-            known: findings.known.clone(),
-            ..Findings::default()
+        let now = 60 * SECOND + UPCOMING_PROBE_INTERVAL;
+        assert_eq!(due_now(&mut detector, now, &single, &none).0.len(), 1);
+        assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free), "meanwhile");
+        assert_eq!(
+            detector.due_upcoming_probes(now, &single),
+            (vec![], None),
+            "a Service has it"
+        );
+        let mut refuted = ConflictDetector {
+            owned: detector.owned.clone(),
+            ..ConflictDetector::default()
         };
-        findings.answered(now, &due, &BTreeMap::new());
-        assert_eq!(due_of(&mut findings, now, &one, &none), (vec![], Some(CHECK)));
-        assert_eq!(findings.refuted(2, ip), None);
 
-        // Somebody came between.
-        for now in [now, now + ASK_AGAIN] {
-            refuted.answered(now, &due, &BTreeMap::from([(ip, MAC)]));
-            assert_eq!(refuted.refuted(2, ip), Some(MAC));
-            assert_eq!(due_of(&mut refuted, now, &one, &one), (vec![], Some(ASK_AGAIN)));
+        detector.record_results(now, &due, &BTreeMap::new());
+        assert_eq!(
+            due_now(&mut detector, now, &single, &none),
+            (vec![], Some(RECHECK_INTERVAL))
+        );
+        assert_eq!(detector.refuting_host(2, ip), None);
+
+        // A host took the address between the two probes.
+        for now in [now, now + DEFEND_INTERVAL] {
+            refuted.record_results(now, &due, &BTreeMap::from([(ip, MAC)]));
+            assert_eq!(refuted.refuting_host(2, ip), Some(MAC));
+            assert_eq!(
+                due_now(&mut refuted, now, &single, &single),
+                (vec![], Some(DEFEND_INTERVAL))
+            );
         }
-        refuted.answered(now, &due, &BTreeMap::new());
-        assert_eq!((refuted.refuted(2, ip), refuted.of(2, ip)), (None, Some(Finding::Free)));
+        refuted.record_results(now, &due, &BTreeMap::new());
+        assert_eq!(
+            (refuted.refuting_host(2, ip), refuted.result_for(2, ip)),
+            (None, Some(ProbeResult::Free))
+        );
+
         // An answer about an address that was probed in advance does not end its announcement.
-        refuted.answered(now, &due, &BTreeMap::from([(ip, MAC)]));
-        assert_eq!(refuted.refuted(2, ip), None);
+        refuted.record_results(now, &due, &BTreeMap::from([(ip, MAC)]));
+        assert_eq!(refuted.refuting_host(2, ip), None);
     }
 
     #[test]
-    fn a_service_that_gets_an_address_while_it_is_asked_about_waits_for_that_answer() {
-        let mut findings = Findings::default();
-        let one = keys(&[1]);
-        let (due, _) = findings.ahead(SECOND, &one);
-        assert_eq!(due_of(&mut findings, 2 * SECOND, &one, &one), (vec![], None));
-        findings.answered(2 * SECOND, &due, &BTreeMap::from([(IpAddr::from([10, 0, 0, 1]), MAC)]));
-        assert_eq!(findings.of(2, IpAddr::from([10, 0, 0, 1])), Some(Finding::Taken(MAC)));
-        assert_eq!(due_of(&mut findings, 2 * SECOND, &one, &one), (vec![], Some(ASK_AGAIN)));
+    fn assignment_waits_for_running_early_probe() {
+        let mut detector = ConflictDetector::default();
+        let single = link_addresses(&[1]);
+        let (due, _) = detector.due_upcoming_probes(SECOND, &single);
+        assert_eq!(due_now(&mut detector, 2 * SECOND, &single, &single), (vec![], None));
+        detector.record_results(2 * SECOND, &due, &BTreeMap::from([(IpAddr::from([10, 0, 0, 1]), MAC)]));
+        assert_eq!(
+            detector.result_for(2, IpAddr::from([10, 0, 0, 1])),
+            Some(ProbeResult::Taken(MAC))
+        );
+        assert_eq!(
+            due_now(&mut detector, 2 * SECOND, &single, &single),
+            (vec![], Some(DEFEND_INTERVAL))
+        );
     }
 
     #[test]
-    fn what_was_heard_before_a_service_had_an_address_counts_for_minutes() {
-        let mut findings = Findings::default();
-        let (one, ip) = (keys(&[1]), IpAddr::from([10, 0, 0, 1]));
-        let (due, _) = findings.ahead(SECOND, &one);
-        findings.answered(SECOND, &due, &BTreeMap::new());
-        findings.expire(AHEAD_COUNTS);
-        assert_eq!(findings.of(2, ip), Some(Finding::Free));
-        findings.expire(SECOND + AHEAD_COUNTS);
-        assert_eq!(findings.of(2, ip), None);
-        assert_eq!(findings.ahead(SECOND + AHEAD_COUNTS, &one).0.len(), 1);
-        findings.answered(SECOND + AHEAD_COUNTS, &due, &BTreeMap::new());
-        findings.ahead(SECOND + AHEAD_COUNTS, &keys(&[2]));
-        assert_eq!(findings.of(2, ip), None, "it is not next any more");
+    fn early_result_expires() {
+        let mut detector = ConflictDetector::default();
+        let (single, ip) = (link_addresses(&[1]), IpAddr::from([10, 0, 0, 1]));
+        let (due, _) = detector.due_upcoming_probes(SECOND, &single);
+        detector.record_results(SECOND, &due, &BTreeMap::new());
+
+        detector.expire(UPCOMING_RESULT_TTL);
+        assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
+        detector.expire(SECOND + UPCOMING_RESULT_TTL);
+        assert_eq!(detector.result_for(2, ip), None);
+
+        assert_eq!(
+            detector
+                .due_upcoming_probes(SECOND + UPCOMING_RESULT_TTL, &single)
+                .0
+                .len(),
+            1
+        );
+        detector.record_results(SECOND + UPCOMING_RESULT_TTL, &due, &BTreeMap::new());
+        detector.due_upcoming_probes(SECOND + UPCOMING_RESULT_TTL, &link_addresses(&[2]));
+        assert_eq!(detector.result_for(2, ip), None, "it is not next any more");
     }
 
     #[test]
-    fn what_another_node_is_to_announce_is_forgotten() {
-        let mut findings = Findings::default();
-        let one = keys(&[1]);
-        let (due, _) = due_of(&mut findings, SECOND, &one, &one);
-        findings.answered(SECOND, &due, &BTreeMap::new());
+    fn result_is_dropped_when_owner_changes() {
+        let mut detector = ConflictDetector::default();
+        let single = link_addresses(&[1]);
+        let (due, _) = due_now(&mut detector, SECOND, &single, &single);
+        detector.record_results(SECOND, &due, &BTreeMap::new());
+
         let (ip, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
-        for (scope, is_known) in [
-            (Scope::Vips(BTreeSet::from([other])), true),
-            (Scope::Vips(BTreeSet::from([ip])), false),
+        for (scope, has_result) in [
+            (ReconcileScope::Vips(BTreeSet::from([other])), true),
+            (ReconcileScope::Vips(BTreeSet::from([ip])), false),
         ] {
-            findings.due(SECOND, &scope, &keys(&[]), &keys(&[]));
-            assert_eq!(findings.of(2, ip).is_some(), is_known, "{scope:?}");
+            detector.due_probes(SECOND, &scope, &link_addresses(&[]), &link_addresses(&[]));
+            assert_eq!(detector.result_for(2, ip).is_some(), has_result, "{scope:?}");
         }
-        findings.answered(SECOND, &due, &BTreeMap::new());
-        findings.due(SECOND, &Scope::All, &keys(&[]), &keys(&[]));
-        assert_eq!(findings.of(2, ip), None);
+
+        detector.record_results(SECOND, &due, &BTreeMap::new());
+        detector.due_probes(SECOND, &ReconcileScope::All, &link_addresses(&[]), &link_addresses(&[]));
+        assert_eq!(detector.result_for(2, ip), None);
     }
 }

@@ -12,79 +12,79 @@ use sha2::{Digest, Sha256};
 /// The candidates in the order of their claim to a VIP: the first owns it, the second stands by.
 ///
 /// The order is that of the SHA-256 digests of `<node>#<ip>`, smallest first, as `PureLB` has it.
-pub fn order<'a>(candidates: impl IntoIterator<Item = &'a str>, ip: IpAddr) -> Vec<&'a str> {
+pub fn rank_nodes<'a>(candidates: impl IntoIterator<Item = &'a str>, ip: IpAddr) -> Vec<&'a str> {
     let mut nodes: Vec<&str> = candidates.into_iter().collect();
-    sort(&mut nodes, |node| node, ip);
+    sort_by_rank(&mut nodes, |node| node, ip);
     nodes
 }
 
-/// Puts candidates into [`order`].
-pub fn sort<T>(candidates: &mut [T], name: impl Fn(&T) -> &str, ip: IpAddr) {
-    sort_by_key(candidates, name, &ip.to_string());
+/// Puts candidates into [`rank_nodes`].
+pub fn sort_by_rank<T>(candidates: &mut [T], name: impl Fn(&T) -> &str, ip: IpAddr) {
+    sort_by_digest(candidates, name, &ip.to_string());
 }
 
-/// How many of each order are remembered: beyond, all of these nodes are out of the question.
-const FIRSTS: usize = 8;
-/// For how many VIPs, in some 40 bytes each. Beyond, all is forgotten and computed anew.
-const MOST: usize = 1 << 16;
+/// How many nodes of each ranking are cached. The others matter only if none of these is eligible.
+const CACHED_RANKS: usize = 8;
+/// Each takes about 40 bytes. A full cache is cleared.
+const MAX_CACHED_VIPS: usize = 1 << 16;
 
-/// The [`order`] of some nodes for any VIP, whose beginning is remembered: to compute it takes a digest for each node.
+/// Caches the first nodes of [`rank_nodes`] for each VIP, since a ranking costs one digest per node.
 #[derive(Debug, Default)]
-pub struct Orders {
+pub struct ElectionCache {
     nodes: Vec<String>,
-    /// The first ones, as places in `nodes`; what is none stands for nobody.
-    firsts: RefCell<HashMap<IpAddr, [u16; FIRSTS]>>,
+    /// Indexes into `nodes`. Unused slots are out of range.
+    top_ranks: RefCell<HashMap<IpAddr, [u16; CACHED_RANKS]>>,
 }
 
-impl Orders {
-    /// Orders of these nodes.
-    pub fn among<'a>(nodes: impl Iterator<Item = &'a String>) -> Self {
+impl ElectionCache {
+    pub fn for_nodes<'a>(nodes: impl Iterator<Item = &'a String>) -> Self {
         Self {
             nodes: nodes.cloned().collect(),
-            firsts: RefCell::default(),
+            top_ranks: RefCell::default(),
         }
     }
 
-    /// Forgets what is remembered, unless it is of these nodes.
-    pub fn keep<'a>(&mut self, nodes: impl Iterator<Item = &'a String> + Clone) {
+    /// Clears the cache if the nodes have changed.
+    pub fn set_nodes<'a>(&mut self, nodes: impl Iterator<Item = &'a String> + Clone) {
         if !nodes.clone().eq(&self.nodes) {
-            *self = Self::among(nodes);
+            *self = Self::for_nodes(nodes);
         }
     }
 
-    /// The nodes in their order for a VIP. Whoever reads on after the first ones has all digests computed.
-    pub fn of(&self, ip: IpAddr) -> impl Iterator<Item = &str> {
-        let firsts = self.firsts(ip).into_iter();
-        let firsts = firsts.filter_map(|place| self.nodes.get(usize::from(place)));
-        let rest = (self.nodes.len() > FIRSTS).then_some(ip).into_iter();
-        let rest = rest.flat_map(|ip| order(self.nodes.iter().map(String::as_str), ip));
-        firsts.map(String::as_str).chain(rest.skip(FIRSTS))
+    /// The nodes in their order for a VIP. Reading beyond the cached ones computes all digests.
+    pub fn ranked_nodes(&self, ip: IpAddr) -> impl Iterator<Item = &str> {
+        let top = self.cached_top(ip).into_iter();
+        let top = top.filter_map(|index| self.nodes.get(usize::from(index)));
+        let rest = (self.nodes.len() > CACHED_RANKS).then_some(ip).into_iter();
+        let rest = rest.flat_map(|ip| rank_nodes(self.nodes.iter().map(String::as_str), ip));
+        top.map(String::as_str).chain(rest.skip(CACHED_RANKS))
     }
 
-    fn firsts(&self, ip: IpAddr) -> [u16; FIRSTS] {
-        let mut known = self.firsts.borrow_mut();
-        if known.len() >= MOST && !known.contains_key(&ip) {
-            known.clear();
+    fn cached_top(&self, ip: IpAddr) -> [u16; CACHED_RANKS] {
+        let mut cache = self.top_ranks.borrow_mut();
+        if cache.len() >= MAX_CACHED_VIPS && !cache.contains_key(&ip) {
+            cache.clear();
         }
-        *known.entry(ip).or_insert_with(|| {
-            let mut all: Vec<(u16, &String)> = (0..u16::MAX).zip(&self.nodes).collect();
-            sort(&mut all, |(_, node)| node, ip);
-            let mut firsts = [u16::MAX; FIRSTS];
-            for (first, (place, _)) in firsts.iter_mut().zip(all) {
-                *first = place;
+
+        *cache.entry(ip).or_insert_with(|| {
+            let mut indexed: Vec<(u16, &String)> = (0..u16::MAX).zip(&self.nodes).collect();
+            sort_by_rank(&mut indexed, |(_, node)| node, ip);
+            let mut top = [u16::MAX; CACHED_RANKS];
+            for (slot, (index, _)) in top.iter_mut().zip(indexed) {
+                *slot = index;
             }
-            firsts
+            top
         })
     }
 }
 
-/// The first of [`order`].
-pub fn owner<'a>(candidates: impl IntoIterator<Item = &'a str>, ip: IpAddr) -> Option<&'a str> {
+/// The first of [`rank_nodes`].
+pub fn elect_owner<'a>(candidates: impl IntoIterator<Item = &'a str>, ip: IpAddr) -> Option<&'a str> {
     let key = ip.to_string();
     candidates.into_iter().min_by_key(|node| (digest(node, &key), *node))
 }
 
-fn sort_by_key<T>(candidates: &mut [T], name: impl Fn(&T) -> &str, key: &str) {
+fn sort_by_digest<T>(candidates: &mut [T], name: impl Fn(&T) -> &str, key: &str) {
     // No two digests are equal.
     candidates.sort_by_cached_key(|candidate| digest(name(candidate), key));
 }
@@ -107,19 +107,19 @@ mod tests {
     const W12: &str = "tiny-cilium-worker-188-12.k8s.tcinternal";
 
     #[test]
-    fn the_order_is_that_of_a_known_cluster() {
+    fn ranking_matches_known_cluster() {
         for (ip, expected) in [
             ("10.31.188.64", [W11, W12, MASTER]),
             ("10.31.188.65", [MASTER, W12, W11]),
             ("10.31.188.66", [W11, MASTER, W12]),
             ("10.31.188.100", [W12, W11, MASTER]),
         ] {
-            assert_eq!(order([MASTER, W11, W12], ip.parse().unwrap()), expected, "{ip}");
+            assert_eq!(rank_nodes([MASTER, W11, W12], ip.parse().unwrap()), expected, "{ip}");
         }
     }
 
     #[test]
-    fn the_order_meets_the_vectors_of_the_upstream_project() {
+    fn ranking_matches_purelb_test_vectors() {
         let nodes = ["test-node0", "test-node1", "test-node2"];
         for (key, winner) in [
             ("test-key", "test-node0"),
@@ -127,36 +127,36 @@ mod tests {
             ("test-key-foo", "test-node2"),
         ] {
             let mut nodes = nodes;
-            sort_by_key(&mut nodes, |node| node, key);
+            sort_by_digest(&mut nodes, |node| node, key);
             assert_eq!(nodes.first(), Some(&winner), "{key}");
         }
     }
 
     proptest! {
         #[test]
-        fn what_is_remembered_is_the_order(
+        fn cached_ranking_equals_computed(
             ips in prop::collection::vec(any::<std::net::Ipv4Addr>(), 1..4),
             rounds in prop::collection::vec(prop::collection::btree_set("[a-z]{1,4}", 0..20), 1..4),
         ) {
-            let mut orders = Orders::default();
+            let mut cache = ElectionCache::default();
             for nodes in &rounds {
-                orders.keep(nodes.iter());
+                cache.set_nodes(nodes.iter());
                 for ip in ips.iter().chain(&ips) {
-                    let remembered: Vec<&str> = orders.of((*ip).into()).collect();
-                    prop_assert_eq!(remembered, order(nodes.iter().map(String::as_str), (*ip).into()));
+                    let cached: Vec<&str> = cache.ranked_nodes((*ip).into()).collect();
+                    prop_assert_eq!(cached, rank_nodes(nodes.iter().map(String::as_str), (*ip).into()));
                 }
             }
         }
 
         /// A node that leaves moves only the VIPs it owned, and each to its standby.
         #[test]
-        fn only_the_vips_of_a_lost_node_move(ip: std::net::Ipv4Addr, nodes in prop::collection::btree_set("[a-z]{1,8}", 2..9)) {
+        fn only_vips_of_lost_node_move(ip: std::net::Ipv4Addr, nodes in prop::collection::btree_set("[a-z]{1,8}", 2..9)) {
             let ip = IpAddr::V4(ip);
-            let all: Vec<&str> = nodes.iter().map(String::as_str).collect();
-            let before = order(all.clone(), ip);
-            prop_assert_eq!(owner(all.clone(), ip), before.first().copied());
-            for lost in &all {
-                let after = owner(all.iter().copied().filter(|node| node != lost), ip);
+            let names: Vec<&str> = nodes.iter().map(String::as_str).collect();
+            let before = rank_nodes(names.clone(), ip);
+            prop_assert_eq!(elect_owner(names.clone(), ip), before.first().copied());
+            for lost in &names {
+                let after = elect_owner(names.iter().copied().filter(|node| node != lost), ip);
                 let expected = before.iter().copied().find(|node| node != lost);
                 prop_assert_eq!(after, expected);
             }

@@ -1,7 +1,9 @@
 //! Links and addresses of a node, and the changes that give it the wanted VIPs.
 
-mod difference;
+mod diff;
 mod snapshot;
 
-pub use difference::{Change, Lifetime, VipAddress, difference, refresh_in};
-pub use snapshot::{ADDRESS_METRIC, ADDRESS_PROTOCOL, Address, DefaultRoute, IPVS_INTERFACE, Link, Snapshot};
+pub use diff::{AddressChange, AddressLifetime, VipAddress, diff_addresses, next_refresh_in};
+pub use snapshot::{
+    ADDRESS_METRIC, ADDRESS_PROTOCOL, DefaultRoute, IPVS_INTERFACE, KernelAddress, KernelSnapshot, Link,
+};

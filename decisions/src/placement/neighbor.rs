@@ -5,29 +5,27 @@ pub mod frame;
 use std::net::IpAddr;
 use std::time::Duration;
 
-pub use self::frame::{Mac, gratuitous_arp_reply, gratuitous_arp_request, shown, unsolicited_na};
+pub use self::frame::{Mac, format_mac, gratuitous_arp_reply, gratuitous_arp_request, unsolicited_na};
 use crate::placement::kernel::Link;
 
-/// A VIP and the link whose neighbours are told about it.
+/// A VIP and the link on which it is announced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Target {
-    /// Index of the link.
+pub struct AnnounceTarget {
     pub link: u32,
     /// The link's Ethernet address, where the VIP lives.
     pub mac: Mac,
-    /// The VIP.
     pub ip: IpAddr,
     /// Sets the Router flag of neighbour advertisements.
     pub is_router: bool,
 }
 
-impl Target {
-    /// The announcement of a VIP on a link; `None` where there is nobody to announce to: a link without ARP, without an
-    /// Ethernet address, or loopback.
+impl AnnounceTarget {
+    /// The announcement of a VIP on a link; `None` for loopback, and for a link without ARP or without an Ethernet
+    /// address.
     pub fn new(link: &Link, ip: IpAddr) -> Option<Self> {
         let mac = link.mac?;
-        let is_deaf = link.is_noarp || link.is_loopback;
-        (!is_deaf).then_some(Self {
+        let has_no_neighbors = link.is_noarp || link.is_loopback;
+        (!has_no_neighbors).then_some(Self {
             link: link.index,
             mac,
             ip,
@@ -49,7 +47,7 @@ impl Target {
 
 /// When the rounds of an announcement are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Repetition {
+pub struct AnnounceSchedule {
     /// Wait before the first round; zero sends it at once.
     pub initial_delay: Duration,
     /// Rounds in all.
@@ -58,9 +56,9 @@ pub struct Repetition {
     pub interval: Duration,
 }
 
-impl Repetition {
+impl AnnounceSchedule {
     /// The waits, one before each round.
-    pub fn waits(self) -> impl Iterator<Item = Duration> {
+    pub fn delays(self) -> impl Iterator<Item = Duration> {
         let first = (self.count > 0).then_some(self.initial_delay);
         let others = self.count.saturating_sub(1);
         first.into_iter().chain((0..others).map(move |_| self.interval))
@@ -76,7 +74,7 @@ mod tests {
     const MAC: Mac = [0x02, 0x42, 0xac, 0x11, 0x00, 0x02];
 
     #[test]
-    fn a_link_without_neighbours_is_not_announced_on() {
+    fn link_without_neighbors_has_no_target() {
         let ip = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 5));
         let ethernet = Link {
             index: 2,
@@ -85,6 +83,7 @@ mod tests {
             has_carrier: true,
             ..Link::default()
         };
+
         let rows = [
             ("Ethernet", ethernet.clone(), true),
             (
@@ -105,18 +104,19 @@ mod tests {
             ),
             ("no Ethernet address", Link { mac: None, ..ethernet }, false),
         ];
+
         for (name, link, expected) in rows {
-            assert_eq!(Target::new(&link, ip).is_some(), expected, "{name}");
+            assert_eq!(AnnounceTarget::new(&link, ip).is_some(), expected, "{name}");
         }
     }
 
     #[test]
-    fn the_first_round_comes_at_once_and_the_others_an_interval_apart() {
+    fn rounds_follow_delay_and_interval() {
         let second = Duration::from_secs(1);
-        let rows: [(&str, Repetition, Vec<Duration>); 4] = [
+        let rows: [(&str, AnnounceSchedule, Vec<Duration>); 4] = [
             (
                 "none",
-                Repetition {
+                AnnounceSchedule {
                     initial_delay: second,
                     count: 0,
                     interval: second,
@@ -125,7 +125,7 @@ mod tests {
             ),
             (
                 "once",
-                Repetition {
+                AnnounceSchedule {
                     initial_delay: Duration::ZERO,
                     count: 1,
                     interval: second,
@@ -134,7 +134,7 @@ mod tests {
             ),
             (
                 "three",
-                Repetition {
+                AnnounceSchedule {
                     initial_delay: Duration::ZERO,
                     count: 3,
                     interval: second,
@@ -143,7 +143,7 @@ mod tests {
             ),
             (
                 "later",
-                Repetition {
+                AnnounceSchedule {
                     initial_delay: 3 * second,
                     count: 2,
                     interval: second,
@@ -151,8 +151,9 @@ mod tests {
                 vec![3 * second, second],
             ),
         ];
-        for (name, repetition, expected) in rows {
-            assert_eq!(repetition.waits().collect::<Vec<_>>(), expected, "{name}");
+
+        for (name, schedule, expected) in rows {
+            assert_eq!(schedule.delays().collect::<Vec<_>>(), expected, "{name}");
         }
     }
 }

@@ -2,16 +2,16 @@
 
 use std::fmt::Display;
 
-/// Words that identify [`Problem::ClosedPort`] in an LBNode.
-pub const CLOSED_PORT: &str = "answer this node on UDP port 7935";
-/// Words that identify [`Problem::OpenPorts`] in an LBNode.
-pub const OPEN_PORTS: &str = "all ports of this node are open";
-/// Words that identify [`Problem::KubeProxy`] in an LBNode.
-pub const KUBE_PROXY: &str = "kube-proxy of this node";
+/// Text that identifies [`NodeProblem::ClosedPort`] in an LBNode.
+pub const CLOSED_PORT_MARKER: &str = "answer this node on UDP port 7935";
+/// Text that identifies [`NodeProblem::OpenPorts`] in an LBNode.
+pub const OPEN_PORTS_MARKER: &str = "all ports of this node are open";
+/// Text that identifies [`NodeProblem::KubeProxy`] in an LBNode.
+pub const KUBE_PROXY_MARKER: &str = "kube-proxy of this node";
 
 /// Kinds of problems of a node, in the order in which its LBNode lists them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Problem {
+pub enum NodeProblem {
     /// The LBNodeAgent that is to apply, or the interfaces that it names.
     Configuration,
     /// kube-proxy in IPVS mode has the node answer for all addresses.
@@ -26,9 +26,9 @@ pub enum Problem {
     OpenPorts,
 }
 
-impl Problem {
-    /// As a label's value.
-    pub const fn name(self) -> &'static str {
+impl NodeProblem {
+    /// The value of the metric's label.
+    pub const fn metric_label(self) -> &'static str {
         match self {
             Self::Configuration => "configuration",
             Self::Ipvs => "ipvs",
@@ -40,45 +40,46 @@ impl Problem {
     }
 }
 
-/// The first few of a list, or that there are none.
-pub fn listed(items: &[impl Display]) -> String {
-    const SHOWN: usize = 8;
+/// Joins the first few items, or returns `none`.
+pub fn join_or_none(items: &[impl Display]) -> String {
+    const MAX_LISTED: usize = 8;
     if items.is_empty() {
         return "none".to_owned();
     }
-    let shown: Vec<String> = items.iter().take(SHOWN).map(ToString::to_string).collect();
-    let more = if items.len() > SHOWN { ", …" } else { "" };
-    format!("{}{more}", shown.join(", "))
+    let listed: Vec<String> = items.iter().take(MAX_LISTED).map(ToString::to_string).collect();
+    let more = if items.len() > MAX_LISTED { ", …" } else { "" };
+    format!("{}{more}", listed.join(", "))
 }
 
 /// Problem of kube-proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ailment {
+pub enum KubeProxyFault {
     /// No longer answers.
-    Silent,
+    StoppedAnswering,
     /// Its rules are in the kernel, and it has not answered since the agent's start.
-    Absent,
+    NeverAnswered,
     /// Reports that it does not work.
-    Ill,
+    Unhealthy,
 }
 
-impl Ailment {
-    /// The consequence, and the way out.
-    pub fn sentence(self, node: &str, port: u16) -> String {
-        let what = match self {
-            Self::Silent => format!("no longer answers on port {port}"),
-            Self::Absent => format!("has left its rules in the kernel, but does not answer on port {port}"),
-            Self::Ill => format!("reports on port {port} that it does not work (503)"),
+impl KubeProxyFault {
+    /// The message, with the consequence and the fix.
+    pub fn message(self, node: &str, port: u16) -> String {
+        let symptom = match self {
+            Self::StoppedAnswering => format!("no longer answers on port {port}"),
+            Self::NeverAnswered => format!("has left its rules in the kernel, but does not answer on port {port}"),
+            Self::Unhealthy => format!("reports on port {port} that it does not work (503)"),
         };
-        let port_elsewhere = match self {
-            Self::Absent => {
+        let port_advice = match self {
+            Self::NeverAnswered => {
                 ". If it has another health port, set kubeProxyHealthPort of the chart to that port; if it has none, to 0"
             }
-            Self::Silent | Self::Ill => "",
+            Self::StoppedAnswering | Self::Unhealthy => "",
         };
+
         format!(
-            "{KUBE_PROXY} {what}: connections to addresses that this node announces may fail. Check its Pod and its log: kubectl get pods \
-             -n kube-system -o wide --field-selector spec.nodeName={node}{port_elsewhere}"
+            "{KUBE_PROXY_MARKER} {symptom}: connections to addresses that this node announces may fail. Check its Pod and its log: kubectl get pods \
+             -n kube-system -o wide --field-selector spec.nodeName={node}{port_advice}"
         )
     }
 }

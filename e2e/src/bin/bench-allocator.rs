@@ -1,7 +1,7 @@
-//! How fast the allocator is, beside how fast the API server alone takes the same requests from a plain client.
+//! Measures the allocator's throughput, and that of a baseline client that only sends the same requests.
 //!
-//! Everything runs on one machine, in one lab, one after the other, and both write to the same Services: the plain client
-//! first, which then takes off again what it wrote. So the ratio means more than the rates.
+//! Both run in one lab, one after the other, and write to the same Services. The baseline client runs first and then
+//! removes what it wrote. The ratio means more than the rates.
 //! `make bench` builds both optimised and runs it; `make bench SERVICES=10000` with as many Services.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use crds::event::{ALLOCATOR, Notice, Reason};
 use crds::lbnode::{Interface, LBNodeSpec, LBNodeStatus};
 use crds::service::ingress;
 use crds::{LBNode, annotations};
-use e2e::{Lab, Options, audit, wait_until};
+use e2e::{Lab, LabOptions, check_allocations, wait_until};
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use k8s_openapi::api::events::v1::Event;
@@ -25,10 +25,10 @@ use kube::{Client, Resource, ResourceExt};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-/// There are no nodes that announce anything, and nobody is to be told that.
+/// The benchmark runs no agents, and the allocator must not warn about that.
 const WITHOUT_AGENTS: (&str, &str) = ("PURELB_AGENTS", "false");
 const POOL: &str = "10.200.0.0-10.203.255.255";
-const OBJECTS: &str = "
+const MANIFESTS: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: default, namespace: purelb}
@@ -39,9 +39,9 @@ apiVersion: v1
 kind: Namespace
 metadata: {name: bench}
 ";
-/// Nodes that speak while the plugin is timed.
-const NODES: u32 = 50;
-/// Requests of the plain client under way at once, as many as the allocator has.
+/// Nodes that report while the plugin is timed.
+const LBNODE_COUNT: u32 = 50;
+/// Concurrent requests of the baseline client, the same as the allocator's.
 const CONCURRENCY: usize = 64;
 
 #[derive(Parser)]
@@ -56,150 +56,180 @@ struct Flags {
 
 fn main() -> Result<()> {
     let flags = Flags::parse();
-    let options = Options {
+    let options = LabOptions {
         name: Some("bench-allocator".into()),
-        is_api_server_its_own: true,
-        ..Options::one_node()
+        dedicated_api_server: true,
+        ..LabOptions::one_node()
     };
-    Lab::run(options, async |lab| bench(&lab, &flags).await)
+    Lab::run(options, async |lab| run_benchmark(&lab, &flags).await)
 }
 
 #[allow(clippy::cast_precision_loss, reason = "rates for people")]
-fn rate(n: usize, took: Duration) -> f64 {
-    n as f64 / took.as_secs_f64()
+fn rate(count: usize, elapsed: Duration) -> f64 {
+    count as f64 / elapsed.as_secs_f64()
 }
 
 #[allow(clippy::too_many_lines, reason = "one run from the first line to the last")]
-async fn bench(lab: &Lab, flags: &Flags) -> Result<()> {
-    let n = flags.services;
+async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
+    let count = flags.services;
     lab.install().await?;
-    lab.apply(OBJECTS).await?;
-    let begun = Instant::now();
-    create_all(lab, n).await?;
-    println!("{n} Services created in {:.0} s", begun.elapsed().as_secs_f64());
-    let plain = lab.service_account_client("purelb", "allocator").await?;
-    let patches = plain_patches(&plain, Plain::Patch).await?;
-    let both = plain_patches(&plain, Plain::PatchAndEvent).await?;
-    println!("a plain client, {CONCURRENCY} requests at once:");
-    println!("  PATCH services/status          {:8.0} /s", rate(n, patches));
-    println!("  the same and an event each     {:8.0} /s", rate(n, both));
-    plain_patches(&plain, Plain::Clear).await?;
+    lab.apply(MANIFESTS).await?;
 
-    let before = requests(lab).await?;
-    let mut arrivals = arrivals(lab);
+    let create_started = Instant::now();
+    create_services(lab, count).await?;
+    println!(
+        "{count} Services created in {:.0} s",
+        create_started.elapsed().as_secs_f64()
+    );
+
+    let baseline_client = lab.service_account_client("purelb", "allocator").await?;
+    let patch_time = run_baseline(&baseline_client, BaselineWrite::Patch).await?;
+    let patch_and_event_time = run_baseline(&baseline_client, BaselineWrite::PatchAndEvent).await?;
+    println!("a plain client, {CONCURRENCY} requests at once:");
+    println!("  PATCH services/status          {:8.0} /s", rate(count, patch_time));
+    println!(
+        "  the same and an event each     {:8.0} /s",
+        rate(count, patch_and_event_time)
+    );
+    run_baseline(&baseline_client, BaselineWrite::Clear).await?;
+
+    let requests_before = request_counts(lab).await?;
+    let mut arrivals = watch_assignments(lab);
     let started = Instant::now();
-    let allocator = lab.start_replica("allocator", &[WITHOUT_AGENTS]).await?;
-    let mut seen = Vec::new();
-    while seen.len() < n {
+    let allocator = lab.start_allocator_replica("allocator", &[WITHOUT_AGENTS]).await?;
+    let mut arrival_times = Vec::new();
+    while arrival_times.len() < count {
         let next = tokio::time::timeout(Duration::from_mins(5), arrivals.recv()).await;
-        seen.push(
+        arrival_times.push(
             next.context("not all Services got an address")?
                 .context("the watch ended")?
                 .1,
         );
     }
-    let (first, last) = (seen.first().context("none")?, seen.last().context("none")?);
-    let steady = rate(n, *last - *first);
-    println!("the allocator, {n} Services waiting:");
+
+    let (first, last) = (
+        arrival_times.first().context("none")?,
+        arrival_times.last().context("none")?,
+    );
+    let steady_rate = rate(count, *last - *first);
+    println!("the allocator, {count} Services waiting:");
     println!(
         "  first address after            {:8.0} ms",
         (*first - started).as_secs_f64() * 1e3
     );
-    println!("  from the first to the last     {steady:8.0} /s");
-    println!("  with its start                 {:8.0} /s", rate(n, *last - started));
+    println!("  from the first to the last     {steady_rate:8.0} /s");
+    println!(
+        "  with its start                 {:8.0} /s",
+        rate(count, *last - started)
+    );
     println!(
         "  of the plain client's rate     {:8.2} (with events), {:.2} (without)",
-        steady / rate(n, both),
-        steady / rate(n, patches)
+        steady_rate / rate(count, patch_and_event_time),
+        steady_rate / rate(count, patch_time)
     );
-    settle(lab, n).await?;
+
+    wait_for_writes(lab, count).await?;
     println!("  requests per Service:");
-    for (what, count) in requests(lab).await? {
-        let count = count - before.get(&what).copied().unwrap_or_default();
-        let is_a_write = ["PATCH", "POST", "PUT", "APPLY"]
+    for (request_kind, request_count) in request_counts(lab).await? {
+        let request_count = request_count - requests_before.get(&request_kind).copied().unwrap_or_default();
+        let is_write = ["PATCH", "POST", "PUT", "APPLY"]
             .iter()
-            .any(|verb| what.starts_with(verb));
-        let is_ours = ["services/", "events/", "servicegroups/"]
+            .any(|verb| request_kind.starts_with(verb));
+        let is_relevant = ["services/", "events/", "servicegroups/"]
             .iter()
-            .any(|kind| what.contains(kind));
-        if count > 0.0 && is_a_write && is_ours {
-            println!("    {what:45} {:8.3}", count / rate(n, Duration::from_secs(1)));
+            .any(|kind| request_kind.contains(kind));
+        if request_count > 0.0 && is_write && is_relevant {
+            println!(
+                "    {request_kind:45} {:8.3}",
+                request_count / rate(count, Duration::from_secs(1))
+            );
         }
     }
-    println!("  peak resident memory           {:8.1} MiB", allocator.peak()?);
+    println!(
+        "  peak resident memory           {:8.1} MiB",
+        allocator.peak_memory_mib()?
+    );
 
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     for i in 0..flags.singles {
         let name = format!("single-{i}");
-        let begun = Instant::now();
-        create(lab.client(), &name).await?;
+        let created_at = Instant::now();
+        create_service(lab.client(), &name).await?;
         loop {
-            let (arrived, when) = arrivals.recv().await.context("the watch ended")?;
+            let (arrived, arrived_at) = arrivals.recv().await.context("the watch ended")?;
             if arrived == name {
-                took.push(when - begun);
+                latencies.push(arrived_at - created_at);
                 break;
             }
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    took.sort_unstable();
-    if let (Some(median), Some(worst)) = (took.get(took.len() / 2), took.last()) {
+
+    latencies.sort_unstable();
+    if let (Some(median), Some(worst)) = (latencies.get(latencies.len() / 2), latencies.last()) {
         println!("one Service on an idle cluster, from before its creation until a watch shows its address:");
         println!(
             "  median {:.1} ms, worst of {} {:.1} ms",
             median.as_secs_f64() * 1e3,
-            took.len(),
+            latencies.len(),
             worst.as_secs_f64() * 1e3
         );
     }
 
     allocator.kill().await?;
     let restarted = Instant::now();
-    let again = lab
-        .start_replica("allocator-again", &[("PURELB_POD_NAME", "allocator"), WITHOUT_AGENTS])
+    let restarted_allocator = lab
+        .start_allocator_replica("allocator-again", &[("PURELB_POD_NAME", "allocator"), WITHOUT_AGENTS])
         .await?;
-    while !again.log().contains("ready") {
-        again.check()?;
+    while !restarted_allocator.log().contains("ready") {
+        restarted_allocator.ensure_running()?;
         ensure!(
             restarted.elapsed() < Duration::from_mins(1),
             "not ready again:\n{}",
-            again.log()
+            restarted_allocator.log()
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    println!("killed and started again with {} Services:", n + flags.singles);
+
+    println!("killed and started again with {} Services:", count + flags.singles);
     println!(
         "  ready after                    {:8.0} ms",
         restarted.elapsed().as_secs_f64() * 1e3
     );
-    create(lab.client(), "afterwards").await?;
+
+    create_service(lab.client(), "afterwards").await?;
     while arrivals.recv().await.context("the watch ended")?.0 != "afterwards" {}
     println!(
         "  an address after               {:8.0} ms",
         restarted.elapsed().as_secs_f64() * 1e3
     );
-    println!("  peak resident memory           {:8.1} MiB", again.peak()?);
-    plugin(lab).await?;
-    let all = Api::<Service>::namespaced(lab.client(), "bench")
+    println!(
+        "  peak resident memory           {:8.1} MiB",
+        restarted_allocator.peak_memory_mib()?
+    );
+
+    bench_plugin(lab).await?;
+    let services = Api::<Service>::namespaced(lab.client(), "bench")
         .list(&ListParams::default())
         .await?;
-    let used = audit(&all.items, &[POOL])?;
+    let used = check_allocations(&services.items, &[POOL])?;
     ensure!(
-        used.len() == all.items.len(),
+        used.len() == services.items.len(),
         "{} addresses for {} Services",
         used.len(),
-        all.items.len()
+        services.items.len()
     );
     Ok(())
 }
 
-/// How long `kubectl purelb` takes for all of them, with as many nodes' words as a large cluster has.
-async fn plugin(lab: &Lab) -> Result<()> {
+/// Measures `kubectl purelb` with all Services, and the LBNodes of a large cluster.
+async fn bench_plugin(lab: &Lab) -> Result<()> {
     let nodes: Api<LBNode> = Api::namespaced(lab.client(), "purelb");
-    for number in 0..NODES {
+    for number in 0..LBNODE_COUNT {
         let name = format!("n{number}");
         let mut node = LBNode::new(&name, LBNodeSpec {});
         nodes.create(&PostParams::default(), &node).await?;
+
         let interface = Interface {
             name: "eth0".to_owned(),
             subnets: vec![format!("10.250.0.{number}/24")],
@@ -207,7 +237,7 @@ async fn plugin(lab: &Lab) -> Result<()> {
         node.status = Some(LBNodeStatus {
             version: "0.1.0".to_owned(),
             renewed: Some(Time(Timestamp::now())),
-            members: NODES,
+            members: LBNODE_COUNT,
             interfaces: vec![interface],
             routed: 1,
             ..LBNodeStatus::default()
@@ -217,20 +247,24 @@ async fn plugin(lab: &Lab) -> Result<()> {
             .patch_status(&name, &PatchParams::default(), &Patch::Merge(status))
             .await?;
     }
-    println!("kubectl purelb, with {NODES} nodes:");
+
+    println!("kubectl purelb, with {LBNODE_COUNT} nodes:");
     for verb in ["status", "vips", "check"] {
-        let begun = Instant::now();
-        let output = lab.purelb([verb]).await?;
-        let took = begun.elapsed();
+        let started = Instant::now();
+        let output = lab.run_plugin([verb]).await?;
+        let elapsed = started.elapsed();
         ensure!(output.status.code().is_some_and(|code| code < 2), "{output:?}");
-        println!("  {verb:6}                         {:8.0} ms", took.as_secs_f64() * 1e3);
+        println!(
+            "  {verb:6}                         {:8.0} ms",
+            elapsed.as_secs_f64() * 1e3
+        );
     }
     Ok(())
 }
 
 /// Creates a Service. It has no selector: the controllers that write endpoints would be busy with it for longer than both
 /// clients.
-async fn create(client: Client, name: &str) -> Result<()> {
+async fn create_service(client: Client, name: &str) -> Result<()> {
     let object = json!({
         "metadata": {"name": name},
         "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 80}]},
@@ -241,38 +275,40 @@ async fn create(client: Client, name: &str) -> Result<()> {
     Ok(())
 }
 
-async fn create_all(lab: &Lab, n: usize) -> Result<()> {
-    stream::iter(0..n)
-        .map(|i| async move { create(lab.client(), &format!("s{i}")).await })
+async fn create_services(lab: &Lab, count: usize) -> Result<()> {
+    stream::iter(0..count)
+        .map(|i| async move { create_service(lab.client(), &format!("s{i}")).await })
         .buffer_unordered(CONCURRENCY)
         .try_collect::<()>()
         .await
 }
 
-/// Action of the plain client on each Service.
+/// What the baseline client writes to each Service.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Plain {
+enum BaselineWrite {
     /// Writes what the allocator writes.
     Patch,
     /// The same, and an event.
     PatchAndEvent,
-    /// Makes it what it was.
+    /// Removes what it wrote.
     Clear,
 }
 
 /// Does this to all Services, and returns how long it took.
-async fn plain_patches(client: &Client, what: Plain) -> Result<Duration> {
+async fn run_baseline(client: &Client, mode: BaselineWrite) -> Result<Duration> {
     let api: Api<Service> = Api::namespaced(client.clone(), "bench");
     let services = api.list(&ListParams::default()).await?.items;
+
     let started = Instant::now();
     let (api, client) = (&api, &client);
     stream::iter(services.iter().enumerate())
         .map(|(i, service)| async move {
             let ip = format!("10.200.{}.{}", i / 256 % 256, i % 256);
             let name = service.name_any();
-            let patch = Patch::Merge(plain_patch(service, &ip, what));
+            let patch = Patch::Merge(baseline_patch(service, &ip, mode));
             api.patch_status(&name, &PatchParams::default(), &patch).await?;
-            if what == Plain::PatchAndEvent {
+
+            if mode == BaselineWrite::PatchAndEvent {
                 let message = format!("Assigned {{Ingress:[{{IP:{ip} Hostname: Ports:[]}}]}} from pool default");
                 let regarding: ObjectReference = service.object_ref(&());
                 let event = Notice::normal(Reason::AddressAssigned, message).event(regarding, ALLOCATOR, "plain");
@@ -287,10 +323,14 @@ async fn plain_patches(client: &Client, what: Plain) -> Result<Duration> {
     Ok(started.elapsed())
 }
 
-fn plain_patch(service: &Service, ip: &str, what: Plain) -> Value {
+fn baseline_patch(service: &Service, ip: &str, mode: BaselineWrite) -> Value {
     // Something new each time: a patch that changes nothing is not written.
-    let from = if what == Plain::Patch { "other" } else { "default" };
-    let (annotations, status) = if what == Plain::Clear {
+    let group = if mode == BaselineWrite::Patch {
+        "other"
+    } else {
+        "default"
+    };
+    let (annotations, status) = if mode == BaselineWrite::Clear {
         (
             Value::Null,
             json!({"loadBalancer": {"ingress": null}, "conditions": null}),
@@ -298,18 +338,19 @@ fn plain_patch(service: &Service, ip: &str, what: Plain) -> Value {
     } else {
         (
             json!({
-                annotations::ALLOCATED_BY: annotations::BRAND, annotations::ALLOCATED_FROM: from,
+                annotations::ALLOCATED_BY: annotations::BRAND, annotations::ALLOCATED_FROM: group,
                 annotations::POOL_TYPE: "remote",
             }),
             json!({
                 "loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]},
                 "conditions": [{
                     "type": "purelb.io/Allocated", "status": "True", "reason": "Assigned",
-                    "message": format!("from pool {from}"), "lastTransitionTime": "2026-01-01T00:00:00Z",
+                    "message": format!("from pool {group}"), "lastTransitionTime": "2026-01-01T00:00:00Z",
                 }],
             }),
         )
     };
+
     json!({
         "metadata": {"resourceVersion": service.resource_version(), "annotations": annotations},
         "status": status,
@@ -317,14 +358,14 @@ fn plain_patch(service: &Service, ip: &str, what: Plain) -> Value {
 }
 
 /// When a watch of the namespace `bench` first shows a Service's address.
-fn arrivals(lab: &Lab) -> mpsc::UnboundedReceiver<(String, Instant)> {
+fn watch_assignments(lab: &Lab) -> mpsc::UnboundedReceiver<(String, Instant)> {
     let (sender, receiver) = mpsc::unbounded_channel();
     let api: Api<Service> = Api::namespaced(lab.client(), "bench");
     tokio::spawn(async move {
-        let mut known = std::collections::BTreeSet::new();
+        let mut assigned = std::collections::BTreeSet::new();
         let mut services = watcher(api, watcher::Config::default()).applied_objects().boxed();
         while let Some(Ok(service)) = services.next().await {
-            let is_new = !ingress(&service).is_empty() && known.insert(service.name_any());
+            let is_new = !ingress(&service).is_empty() && assigned.insert(service.name_any());
             if is_new && sender.send((service.name_any(), Instant::now())).is_err() {
                 return;
             }
@@ -333,36 +374,37 @@ fn arrivals(lab: &Lab) -> mpsc::UnboundedReceiver<(String, Instant)> {
     receiver
 }
 
-/// Waits until the group's status shows that all have theirs, and each was told.
-async fn settle(lab: &Lab, n: usize) -> Result<()> {
+/// Waits until all events and the group's status are written.
+async fn wait_for_writes(lab: &Lab, count: usize) -> Result<()> {
     wait_until("the events are written", Duration::from_mins(1), async || {
-        let told = |what: &str| what.starts_with("POST events/");
-        let posted: f64 = requests(lab)
+        let is_event_post = |request_kind: &str| request_kind.starts_with("POST events/");
+        let posted: f64 = request_counts(lab)
             .await?
             .iter()
-            .filter(|(what, _)| told(what))
-            .map(|(_, n)| n)
+            .filter(|(request_kind, _)| is_event_post(request_kind))
+            .map(|(_, value)| value)
             .sum();
         // The plain client's, and as many again.
-        ensure!(posted >= rate(2 * n, Duration::from_secs(1)), "{posted} events");
+        ensure!(posted >= rate(2 * count, Duration::from_secs(1)), "{posted} events");
         Ok(())
     })
     .await?;
+
     wait_until("the group's status is written", Duration::from_secs(30), async || {
         let path = "jsonpath={.status.allocatedIPv4}";
-        let counted = lab
+        let allocated = lab
             .kubectl(["get", "sg", "default", "-n", "purelb", "-o", path])
             .await?;
-        ensure!(counted == n.to_string(), "{counted}");
+        ensure!(allocated == count.to_string(), "{allocated}");
         Ok(())
     })
     .await
 }
 
 /// Requests by their kind, from the API server's own metrics.
-async fn requests(lab: &Lab) -> Result<BTreeMap<String, f64>> {
+async fn request_counts(lab: &Lab) -> Result<BTreeMap<String, f64>> {
     let text = lab.kubectl(["get", "--raw", "/metrics"]).await?;
-    let mut counted = BTreeMap::new();
+    let mut counts = BTreeMap::new();
     for line in text
         .lines()
         .filter_map(|line| line.strip_prefix("apiserver_request_total{"))
@@ -370,19 +412,20 @@ async fn requests(lab: &Lab) -> Result<BTreeMap<String, f64>> {
         let Some((labels, value)) = line.split_once("} ") else {
             continue;
         };
+
         let label = |name: &str| {
             let (_, rest) = labels.split_once(&format!("{name}=\""))?;
             Some(rest.split('"').next().unwrap_or_default().to_owned())
         };
         let part = |name| label(name).unwrap_or_default();
-        let what = format!(
+        let request_kind = format!(
             "{} {}/{} {}",
             part("verb"),
             part("resource"),
             part("subresource"),
             part("code")
         );
-        *counted.entry(what).or_insert(0.0) += value.trim().parse::<f64>()?;
+        *counts.entry(request_kind).or_insert(0.0) += value.trim().parse::<f64>()?;
     }
-    Ok(counted)
+    Ok(counts)
 }

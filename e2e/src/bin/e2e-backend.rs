@@ -17,12 +17,10 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, UdpSocket};
 
-/// The largest answer.
-const MOST_MEGABYTES: usize = 64;
+const MAX_RESPONSE_MEGABYTES: usize = 64;
 
-/// Identity of the Pod.
 #[derive(Clone)]
-struct Name {
+struct PodIdentity {
     pod: String,
     node: String,
 }
@@ -31,32 +29,37 @@ struct Name {
 async fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1);
     let mut next = || arguments.next().context("usage: e2e-backend NAMESPACE/POD NODE PORT…");
-    let name = Name {
+    let identity = PodIdentity {
         pod: next()?,
         node: next()?,
     };
+
     let mut servers = tokio::task::JoinSet::new();
     for port in arguments {
         let port: u16 = port.parse().with_context(|| format!("the port {port:?}"))?;
         let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await?;
-        let datagrams = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).await?;
-        e2e::widen(&datagrams);
-        servers.spawn(serve_http(listener, name.clone()));
-        servers.spawn(serve_udp(datagrams, name.clone()));
+        let udp_socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).await?;
+        e2e::enlarge_receive_buffer(&udp_socket);
+        servers.spawn(serve_http(listener, identity.clone()));
+        servers.spawn(serve_udp(udp_socket, identity.clone()));
     }
-    // None of them ends but by an error.
+
+    // A server ends only with an error.
     servers.join_next().await.context("no port to serve")??
 }
 
-async fn serve_http(listener: TcpListener, name: Name) -> Result<()> {
+async fn serve_http(listener: TcpListener, identity: PodIdentity) -> Result<()> {
     loop {
         let (stream, client) = listener.accept().await?;
-        let client = canonical(client);
-        let name = name.clone();
+        let client = unmap_address(client);
+        let identity = identity.clone();
         tokio::spawn(async move {
-            let name = &name;
-            let service = service_fn(|request| async move { Ok::<_, Infallible>(answer(request, client, name).await) });
-            // A client that hangs up is none of the server's business.
+            let identity = &identity;
+            let service =
+                service_fn(
+                    |request| async move { Ok::<_, Infallible>(handle_request(request, client, identity).await) },
+                );
+            // Ignore clients that disconnect.
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service)
                 .await;
@@ -64,7 +67,11 @@ async fn serve_http(listener: TcpListener, name: Name) -> Result<()> {
     }
 }
 
-async fn answer(request: Request<Incoming>, client: SocketAddr, name: &Name) -> Response<Full<Bytes>> {
+async fn handle_request(
+    request: Request<Incoming>,
+    client: SocketAddr,
+    identity: &PodIdentity,
+) -> Response<Full<Bytes>> {
     let body = if request.uri().path() == "/headers" {
         let lines = request
             .headers()
@@ -73,34 +80,35 @@ async fn answer(request: Request<Incoming>, client: SocketAddr, name: &Name) -> 
         lines.collect()
     } else if let Some(count) = request.uri().path().strip_prefix("/megabytes/") {
         let count = count.parse().unwrap_or_default();
-        "x".repeat(usize::min(count, MOST_MEGABYTES) << 20)
+        "x".repeat(usize::min(count, MAX_RESPONSE_MEGABYTES) << 20)
     } else if request.uri().path() == "/length" {
         let body = request.into_body().collect().await;
         body.map_or_else(|error| error.to_string(), |body| body.to_bytes().len().to_string())
     } else {
         format!("{client}\n")
     };
+
     Response::builder()
         .header("content-type", "text/plain")
         .header("x-client", client.to_string())
-        .header("x-pod", &name.pod)
-        .header("x-node", &name.node)
+        .header("x-pod", &identity.pod)
+        .header("x-node", &identity.node)
         .body(Full::new(body.clone().into()))
         .unwrap_or_else(|_| Response::new(Full::new(body.into())))
 }
 
-async fn serve_udp(socket: UdpSocket, name: Name) -> Result<()> {
+async fn serve_udp(socket: UdpSocket, identity: PodIdentity) -> Result<()> {
     let mut buffer = vec![0; 65536];
     loop {
         let (length, client) = socket.recv_from(&mut buffer).await?;
-        let mut reply = format!("{} {} {} ", canonical(client), name.pod, name.node).into_bytes();
+        let mut reply = format!("{} {} {} ", unmap_address(client), identity.pod, identity.node).into_bytes();
         reply.extend_from_slice(buffer.get(..length).unwrap_or_default());
-        // A client that has gone is none of the server's business.
+        // Ignore clients that are gone.
         let _ = socket.send_to(&reply, client).await;
     }
 }
 
 /// IPv4 clients of a socket for both families have mapped addresses.
-fn canonical(client: SocketAddr) -> SocketAddr {
+fn unmap_address(client: SocketAddr) -> SocketAddr {
     SocketAddr::new(client.ip().to_canonical(), client.port())
 }

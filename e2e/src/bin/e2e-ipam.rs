@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use clap::Parser;
 use crds::AddressRange;
-use e2e::ipam::{Reference, serve};
+use e2e::ipam::{ReferenceProvider, serve};
 
 /// Gives out addresses over purelb.ipam.v1.
 #[derive(Parser)]
@@ -36,6 +36,7 @@ async fn main() -> Result<()> {
             .collect::<Result<Vec<AddressRange>, _>>()?;
         pools.insert(name.to_owned(), ranges);
     }
+
     println!("listening on {}", flags.socket.display());
-    serve(Reference::new(pools, &flags.ledger)?, &flags.socket).await
+    serve(ReferenceProvider::new(pools, &flags.ledger)?, &flags.socket).await
 }

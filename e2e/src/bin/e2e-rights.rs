@@ -1,7 +1,7 @@
-//! Holds the rights of the product's `ServiceAccounts` against what the tests saw them use: `make e2e` ends with it.
+//! Finds permissions of the product's `ServiceAccounts` that no test used. `make e2e` runs it last.
 //!
-//! The program fails for every verb on a resource that `install.yaml` or the chart grants and nobody used in any lab. Requests are what the
-//! API servers' audit logs had (see [`e2e::rights`]), so it means something after all tests only.
+//! It fails for every verb on a resource that `install.yaml` or the chart grants and that no lab's audit log has (see
+//! [`e2e::rbac`]). The result is only meaningful after all tests.
 #![allow(clippy::indexing_slicing, reason = "an index of a JSON value does not panic")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,12 +9,12 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use e2e::rights::{Request, kept};
+use e2e::rbac::{ApiRequest, load_requests};
 use serde_json::Value;
 
-/// A right that a role gives its `ServiceAccount`.
+/// A permission that a role grants to a `ServiceAccount`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Right {
+struct Permission {
     account: String,
     role: String,
     is_namespaced: bool,
@@ -27,34 +27,37 @@ struct Right {
 
 /// Account, verb and resource of rights that no test uses. The allocator reads a Service anew only after a race with another writer, and only
 /// allocators before 0.2 list Leases.
-const RARE: [(&str, &str, &str); 2] = [("allocator", "get", "services"), ("allocator", "list", "leases")];
+const ALLOWED_UNUSED: [(&str, &str, &str); 2] = [("allocator", "get", "services"), ("allocator", "list", "leases")];
 
 fn main() -> Result<ExitCode> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let mut rights = BTreeSet::new();
+    let mut permissions = BTreeSet::new();
     for file in ["install.yaml", "charts/golden/defaults.yaml"] {
         let text = std::fs::read_to_string(root.join(file)).with_context(|| format!("reading {file}"))?;
         let objects: Vec<Value> = serde_saphyr::from_multiple(&text).with_context(|| format!("reading {file}"))?;
-        rights.extend(granted(&objects));
+        permissions.extend(granted_permissions(&objects));
     }
-    let requests = kept().context("run the tests first")?;
-    let unused: Vec<_> = rights
+
+    let requests = load_requests().context("run the tests first")?;
+    let unused: Vec<_> = permissions
         .iter()
-        .filter(|right| !requests.iter().any(|request| right.covers(request)))
-        .filter(|right| !RARE.contains(&(&right.account, &right.verb, &right.resource)))
+        .filter(|permission| !requests.iter().any(|request| permission.covers(request)))
+        .filter(|permission| !ALLOWED_UNUSED.contains(&(&permission.account, &permission.verb, &permission.resource)))
         .collect();
-    for right in &unused {
+
+    for permission in &unused {
         println!(
-            "ServiceAccount {} may {right} by {}, and nothing did",
-            right.account, right.role
+            "ServiceAccount {} may {permission} by {}, and nothing did",
+            permission.account, permission.role
         );
     }
     println!(
         "{} rights, {} of them unused, {} kinds of requests",
-        rights.len(),
+        permissions.len(),
         unused.len(),
         requests.len()
     );
+
     Ok(if unused.is_empty() {
         ExitCode::SUCCESS
     } else {
@@ -62,77 +65,93 @@ fn main() -> Result<ExitCode> {
     })
 }
 
-impl std::fmt::Display for Right {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "{} {}", self.verb, self.resource)?;
+impl std::fmt::Display for Permission {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", self.verb, self.resource)?;
         if !self.group.is_empty() {
-            write!(out, ".{}", self.group)?;
+            write!(f, ".{}", self.group)?;
         }
         if !self.name.is_empty() {
-            write!(out, " {}", self.name)?;
+            write!(f, " {}", self.name)?;
         }
         Ok(())
     }
 }
 
-impl Right {
-    fn covers(&self, request: &Request) -> bool {
-        let same = |a: &Self| {
-            (&a.account, &a.verb, &a.group, &a.resource)
-                == (&request.account, &request.verb, &request.group, &request.resource)
+impl Permission {
+    fn covers(&self, request: &ApiRequest) -> bool {
+        let is_same_action = |permission: &Self| {
+            (
+                &permission.account,
+                &permission.verb,
+                &permission.group,
+                &permission.resource,
+            ) == (&request.account, &request.verb, &request.group, &request.resource)
         };
-        // Objects that are numbered are one: which of them is written is a matter of how much there is.
+        // Numbered objects count as one: the amount of data decides which of them are written.
         let unnumbered = |name: &str| name.trim_end_matches(|letter: char| letter.is_ascii_digit()).to_owned();
-        same(self)
+        is_same_action(self)
             && (self.name.is_empty() || unnumbered(&self.name) == unnumbered(&request.name))
             && (!self.is_namespaced || !request.namespace.is_empty())
     }
 }
 
-/// Rights that the roles among these objects give.
-fn granted(objects: &[Value]) -> Vec<Right> {
-    let mut holders: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
+/// The permissions that the roles among these objects grant.
+fn granted_permissions(objects: &[Value]) -> Vec<Permission> {
+    let mut subjects_by_role: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
     for binding in objects
         .iter()
         .filter(|object| is_kind(object, &["RoleBinding", "ClusterRoleBinding"]))
     {
-        let role = (text(&binding["roleRef"]["kind"]), text(&binding["roleRef"]["name"]));
+        let role = (
+            str_or_empty(&binding["roleRef"]["kind"]),
+            str_or_empty(&binding["roleRef"]["name"]),
+        );
         let subjects = binding["subjects"].as_array().into_iter().flatten();
-        holders
+        subjects_by_role
             .entry(role)
             .or_default()
-            .extend(subjects.map(|subject| text(&subject["name"])));
+            .extend(subjects.map(|subject| str_or_empty(&subject["name"])));
     }
-    let mut rights = Vec::new();
+
+    let mut permissions = Vec::new();
     for role in objects
         .iter()
         .filter(|object| is_kind(object, &["Role", "ClusterRole"]))
     {
-        let key = (text(&role["kind"]), text(&role["metadata"]["name"]));
-        for account in holders.get(&key).into_iter().flatten() {
+        let key = (str_or_empty(&role["kind"]), str_or_empty(&role["metadata"]["name"]));
+        for account in subjects_by_role.get(&key).into_iter().flatten() {
             for rule in role["rules"].as_array().into_iter().flatten() {
-                rights.extend(of_rule(rule, key, account));
+                permissions.extend(expand_rule(rule, key, account));
             }
         }
     }
-    rights
+    permissions
 }
 
-/// One right for each combination of a rule's words.
-fn of_rule(rule: &Value, (kind, holder): (&str, &str), account: &str) -> Vec<Right> {
-    let list = |key: &str| rule[key].as_array().into_iter().flatten().map(text).collect::<Vec<_>>();
+/// One permission for each combination of a rule's groups, resources, verbs and names.
+fn expand_rule(rule: &Value, (kind, role_name): (&str, &str), account: &str) -> Vec<Permission> {
+    let list = |key: &str| {
+        rule[key]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(str_or_empty)
+            .collect::<Vec<_>>()
+    };
     let mut names = list("resourceNames");
     if names.is_empty() {
         names.push("");
     }
-    let mut rights = Vec::new();
+
+    let mut permissions = Vec::new();
     for group in list("apiGroups") {
         for resource in list("resources") {
             for verb in list("verbs") {
                 for name in &names {
-                    rights.push(Right {
+                    permissions.push(Permission {
                         account: account.to_owned(),
-                        role: format!("{kind} {holder}"),
+                        role: format!("{kind} {role_name}"),
                         is_namespaced: kind == "Role",
                         verb: verb.to_owned(),
                         group: group.to_owned(),
@@ -143,13 +162,13 @@ fn of_rule(rule: &Value, (kind, holder): (&str, &str), account: &str) -> Vec<Rig
             }
         }
     }
-    rights
+    permissions
 }
 
 fn is_kind(object: &Value, kinds: &[&str]) -> bool {
-    kinds.contains(&text(&object["kind"]))
+    kinds.contains(&str_or_empty(&object["kind"]))
 }
 
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

@@ -11,18 +11,18 @@
 //!       m .1  w11 .11  client .200     w21 .21  w22 .22
 //! ```
 //!
-//! The subnets are routed statically, and so are the pods' networks, as if an overlay or the network plugin did it: what BGP carries
-//! in this lab is VIPs alone. With Calico's network for Pods the switches know nothing of these.
+//! The subnets and the Pod networks are routed statically, as if by an overlay or the network plugin. BGP carries only
+//! VIPs. With Calico's Pod network, the switches have no routes to Pods.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use anyhow::Result;
 
 use super::{
-    ADMIN_IPV4, ADMIN_IPV6, CLIENT_IPV4, CLIENT_IPV6, Host, Node, PodNetwork, addresses, default_routes, ip, mac_of,
-    make_namespaces, sysctl, wire_outside,
+    ADMIN_IPV4, ADMIN_IPV6, CLIENT_IPV4, CLIENT_IPV6, LabNode, LanHost, PodNetwork, address_commands, connect_outside,
+    create_namespaces, default_route_commands, mac_for, run_ip_batch, set_sysctls,
 };
-use crate::anchor::{Anchor, ROOT};
+use crate::sandbox::{ROOT, Sandbox};
 
 /// A rack: its switch, the subnets of its nodes, and its link to the spine.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub struct Rack {
 }
 
 /// Source, destination, protocol, source port and destination port, for `fib_multipath_hash_fields` (the kernel's ip-sysctl).
-const ADDRESSES_AND_PORTS: &str = "0x37";
+const FIVE_TUPLE_HASH_FIELDS: &str = "0x37";
 
 /// The two racks.
 pub const RACKS: [Rack; 2] = [
@@ -74,59 +74,66 @@ pub const RACKS: [Rack; 2] = [
 
 impl Rack {
     /// The switch's addresses on the link to the spine.
-    fn uplink(&self) -> (Ipv4Addr, Ipv6Addr) {
+    fn uplink_addresses(&self) -> (Ipv4Addr, Ipv6Addr) {
         let next = |address: u128| address + 1;
         let ipv4 = Ipv4Addr::from(u32::from(self.spine_ipv4) + 1);
         (ipv4, Ipv6Addr::from(next(self.spine_ipv6.into())))
     }
 
-    /// Is this the rack of the node?
-    pub fn has(&self, node: &Node) -> bool {
+    pub fn contains(&self, node: &LabNode) -> bool {
         self.ipv4.octets()[..3] == node.ipv4.octets()[..3]
     }
 }
 
 /// `m` and `w11` in the first rack, `w21` and `w22` in the second.
-pub(crate) fn nodes() -> Vec<Node> {
-    let second = |number: u8| {
+pub(crate) fn nodes() -> Vec<LabNode> {
+    let second_rack_node = |number: u8| {
         let digits = u16::from_str_radix(&number.to_string(), 16).unwrap_or_default();
-        Node {
+        LabNode {
             name: format!("tiny-cilium-worker-189-{number}.k8s.tcinternal"),
             ipv4: Ipv4Addr::new(10, 31, 189, number),
             ipv6: Ipv6Addr::new(0xfd00, 0x10, 0x31, 1, 0, 0, 0x189, digits),
-            ..Node::numbered(number)
+            ..LabNode::from_number(number)
         }
     };
-    vec![Node::numbered(1), Node::numbered(11), second(21), second(22)]
+    vec![
+        LabNode::from_number(1),
+        LabNode::from_number(11),
+        second_rack_node(21),
+        second_rack_node(22),
+    ]
 }
 
-/// Wires it all up.
-pub(super) fn build(anchor: &Anchor, pods: PodNetwork, nodes: &[Node]) -> Result<()> {
-    let node = |node: &'_ Node| -> (Ipv4Addr, Ipv6Addr) { (node.ipv4, node.ipv6) };
-    let mut hosts: Vec<Host<'_>> = Vec::new();
-    for (ns, (ipv4, ipv6)) in nodes.iter().map(|n| (n.ns.as_str(), node(n))) {
-        hosts.push(Host { ns, ipv4, ipv6 });
+pub(super) fn build(anchor: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
+    let node_addresses =
+        |node_addresses: &'_ LabNode| -> (Ipv4Addr, Ipv6Addr) { (node_addresses.ipv4, node_addresses.ipv6) };
+    let mut hosts: Vec<LanHost<'_>> = Vec::new();
+    for (ns, (ipv4, ipv6)) in nodes.iter().map(|node| (node.ns.as_str(), node_addresses(node))) {
+        hosts.push(LanHost { ns, ipv4, ipv6 });
     }
-    hosts.push(Host {
+    hosts.push(LanHost {
         ns: "client",
         ipv4: CLIENT_IPV4,
         ipv6: CLIENT_IPV6,
     });
     for rack in &RACKS {
         let (ns, ipv4, ipv6) = (rack.tor, rack.ipv4, rack.ipv6);
-        hosts.push(Host { ns, ipv4, ipv6 });
+        hosts.push(LanHost { ns, ipv4, ipv6 });
     }
-    let spine = Host {
+
+    let spine = LanHost {
         ns: "router",
         ipv4: RACKS[0].spine_ipv4,
         ipv6: RACKS[0].spine_ipv6,
     };
+
     let routers = ["tor1", "tor2", "router"];
-    make_namespaces(anchor, nodes, hosts.iter().chain([&spine]), &routers)?;
+    create_namespaces(anchor, nodes, hosts.iter().chain([&spine]), &routers)?;
+
     for (number, router) in (1..).zip(routers) {
-        // Switches that hash alike would send all that comes by one of the spine's two ways to one of a rack's nodes. A seed of
-        // its own helps where the hash is computed, as it is by policy 3; by policy 1 a packet keeps the hash that the client's
-        // kernel gave it, as long as it has only crossed veth pairs.
+        // If all switches hashed alike, the traffic of one spine link would all reach one node of a rack. A seed per
+        // switch helps only with policy 3, which computes the hash. With policy 1, a packet that has only crossed veth
+        // pairs keeps the hash from the client's kernel.
         let seed: u32 = number;
         let mut values = vec![("ipv4/fib_multipath_hash_seed", seed.to_string())];
         for (policy, fields) in [
@@ -134,10 +141,10 @@ pub(super) fn build(anchor: &Anchor, pods: PodNetwork, nodes: &[Node]) -> Result
             ("ipv6/fib_multipath_hash_policy", "ipv6/fib_multipath_hash_fields"),
         ] {
             values.push((policy, "3".to_owned()));
-            values.push((fields, ADDRESSES_AND_PORTS.to_owned()));
+            values.push((fields, FIVE_TUPLE_HASH_FIELDS.to_owned()));
         }
         let values: Vec<_> = values.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        sysctl(anchor, router, &values)?;
+        set_sysctls(anchor, router, &values)?;
     }
 
     let mut commands = Vec::new();
@@ -147,57 +154,62 @@ pub(super) fn build(anchor: &Anchor, pods: PodNetwork, nodes: &[Node]) -> Result
         ));
         commands.push(format!("link set dev {lan} up"));
     }
-    commands.extend(addresses("lan1", (ADMIN_IPV4, 24), ADMIN_IPV6));
-    for Host { ns, ipv4, .. } in &hosts {
-        let (mac, lan) = (mac_of(*ipv4), lan_of(*ipv4));
+    commands.extend(address_commands("lan1", (ADMIN_IPV4, 24), ADMIN_IPV6));
+
+    for LanHost { ns, ipv4, .. } in &hosts {
+        let (mac, lan) = (mac_for(*ipv4), bridge_for(*ipv4));
         commands.push(format!(
             "link add name {ns} type veth peer name eth0 address {mac} netns {ns}"
         ));
         commands.push(format!("link set dev {ns} master {lan} up"));
     }
-    commands.extend(default_routes(RACKS[0].ipv4.into(), RACKS[0].ipv6.into()));
-    ip(anchor, ROOT, commands)?;
+    commands.extend(default_route_commands(RACKS[0].ipv4.into(), RACKS[0].ipv6.into()));
+    run_ip_batch(anchor, ROOT, commands)?;
 
-    wire_outside(anchor, "router")?;
+    connect_outside(anchor, "router")?;
     for rack in &RACKS {
-        wire_rack(anchor, rack, pods, nodes)?;
+        connect_rack(anchor, rack, pods, nodes)?;
     }
+
     for host in hosts.iter().filter(|host| !routers.contains(&host.ns)) {
-        let rack = &RACKS[usize::from(lan_of(host.ipv4) == "lan2")];
-        let mut commands = addresses("eth0", (host.ipv4, 24), host.ipv6).to_vec();
-        commands.extend(default_routes(rack.ipv4.into(), rack.ipv6.into()));
-        ip(anchor, host.ns, commands)?;
+        let rack = &RACKS[usize::from(bridge_for(host.ipv4) == "lan2")];
+        let mut commands = address_commands("eth0", (host.ipv4, 24), host.ipv6).to_vec();
+        commands.extend(default_route_commands(rack.ipv4.into(), rack.ipv6.into()));
+        run_ip_batch(anchor, host.ns, commands)?;
     }
     Ok(())
 }
 
-/// The switch's two sides, and who is behind them.
-fn wire_rack(anchor: &Anchor, rack: &Rack, pods: PodNetwork, nodes: &[Node]) -> Result<()> {
+/// Configures both sides of a rack's switch, and the routes through it.
+fn connect_rack(anchor: &Sandbox, rack: &Rack, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
     let tor = rack.tor;
-    let (ipv4, ipv6) = rack.uplink();
-    let mut spine = vec![format!(
+    let (ipv4, ipv6) = rack.uplink_addresses();
+    let mut spine_commands = vec![format!(
         "link add name {tor} address {} type veth peer name spine address {} netns {tor}",
-        mac_of(rack.spine_ipv4),
-        mac_of(ipv4)
+        mac_for(rack.spine_ipv4),
+        mac_for(ipv4)
     )];
-    spine.extend(addresses(tor, (rack.spine_ipv4, 24), rack.spine_ipv6));
-    let mut below = addresses("eth0", (rack.ipv4, 24), rack.ipv6).to_vec();
-    below.extend(addresses("spine", (ipv4, 24), ipv6));
-    below.extend(default_routes(rack.spine_ipv4.into(), rack.spine_ipv6.into()));
-    spine.push(format!("route add {} via {ipv4}", rack.subnet_ipv4));
-    spine.push(format!("route add {} via {ipv6}", rack.subnet_ipv6));
-    let is_known = pods == PodNetwork::Static;
-    for node in nodes.iter().filter(|node| is_known && rack.has(node)) {
+    spine_commands.extend(address_commands(tor, (rack.spine_ipv4, 24), rack.spine_ipv6));
+
+    let mut tor_commands = address_commands("eth0", (rack.ipv4, 24), rack.ipv6).to_vec();
+    tor_commands.extend(address_commands("spine", (ipv4, 24), ipv6));
+    tor_commands.extend(default_route_commands(rack.spine_ipv4.into(), rack.spine_ipv6.into()));
+    spine_commands.push(format!("route add {} via {ipv4}", rack.subnet_ipv4));
+    spine_commands.push(format!("route add {} via {ipv6}", rack.subnet_ipv6));
+
+    let has_static_routes = pods == PodNetwork::Static;
+    for node in nodes.iter().filter(|node| has_static_routes && rack.contains(node)) {
         let [pods_ipv4, pods_ipv6] = node.pod_networks();
-        spine.push(format!("route add {pods_ipv4} via {ipv4}"));
-        spine.push(format!("route add {pods_ipv6} via {ipv6}"));
-        below.push(format!("route add {pods_ipv4} via {}", node.ipv4));
-        below.push(format!("route add {pods_ipv6} via {}", node.ipv6));
+        spine_commands.push(format!("route add {pods_ipv4} via {ipv4}"));
+        spine_commands.push(format!("route add {pods_ipv6} via {ipv6}"));
+        tor_commands.push(format!("route add {pods_ipv4} via {}", node.ipv4));
+        tor_commands.push(format!("route add {pods_ipv6} via {}", node.ipv6));
     }
-    ip(anchor, "router", spine)?;
-    ip(anchor, tor, below)
+
+    run_ip_batch(anchor, "router", spine_commands)?;
+    run_ip_batch(anchor, tor, tor_commands)
 }
 
-fn lan_of(address: Ipv4Addr) -> &'static str {
+fn bridge_for(address: Ipv4Addr) -> &'static str {
     if address.octets()[2] == 189 { "lan2" } else { "lan1" }
 }

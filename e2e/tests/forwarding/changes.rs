@@ -5,18 +5,18 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, Options, Session, wait_until};
+use e2e::{HttpSession, Lab, LabOptions, wait_until};
 use serde_json::json;
 
-use super::SOON;
-use super::site::{BURST, Site, both_protocols, go_on, pods_of};
+use super::WAIT_TIMEOUT;
+use super::fixture::{BURST_SIZE, ForwardingSite, answering_pods, check_alive, tcp_and_udp_ports};
 
-const LAN: [&str; 2] = ["10.31.200.", "fd00:10:31::200:"];
+const LAN_PREFIXES: [&str; 2] = ["10.31.200.", "fd00:10:31::200:"];
 
 /// The Pod of each of many clients.
-async fn pods_of_clients(lab: &Lab, server: SocketAddr) -> Result<Vec<String>> {
+async fn pod_per_client(lab: &Lab, server: SocketAddr) -> Result<Vec<String>> {
     let script = format!(
-        "for host in $(seq {BURST}); do
+        "for host in $(seq {BURST_SIZE}); do
            ip address replace 10.31.77.$host/16 dev eth0
            curl -sSI --noproxy '*' --max-time 10 --interface 10.31.77.$host http://{server}/ | grep x-pod
          done"
@@ -26,76 +26,80 @@ async fn pods_of_clients(lab: &Lab, server: SocketAddr) -> Result<Vec<String>> {
 }
 
 #[test]
-fn flows_and_sticky_clients_keep_their_pod_with_each_setting() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn flows_and_sticky_clients_keep_their_pod() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         let mut agents = lab.start_product().await?.agents;
-        let site = Site {
+        let site = ForwardingSite {
             lab: &lab,
-            clients: "client",
+            client_ns: "client",
         };
-        site.group(LAN, None).await?;
+
+        site.apply_group(LAN_PREFIXES, None).await?;
         for (pod, app, node) in [("a", "web", "w11"), ("b", "web", "w12"), ("green", "green", "m")] {
-            site.pod(pod, app, node).await?;
+            site.start_pod(pod, app, node).await?;
         }
         let web = site
-            .service("web", "10.31.200.21", json!({"ports": both_protocols()}))
+            .create_service("web", "10.31.200.21", json!({"ports": tcp_and_udp_ports()}))
             .await?;
         let sticky = site
-            .service("sticky", "10.31.200.22", json!({"sessionAffinity": "ClientIP"}))
+            .create_service("sticky", "10.31.200.22", json!({"sessionAffinity": "ClientIP"}))
             .await?;
 
         for (setting, state) in [(Some(true), "On"), (Some(false), "Disabled"), (None, "On")] {
-            site.group(LAN, setting).await?;
-            site.reports(state).await?;
-            let mut open = site.reaches(web, &["a", "b"]).await?;
-            let sockets = site.sockets(web)?;
-            let (sessions, clients) = (pods_of(&sockets)?, pods_of_clients(&lab, sticky).await?);
-            let mut are_kept = |when: &str| {
+            site.apply_group(LAN_PREFIXES, setting).await?;
+            site.wait_for_state(state).await?;
+            let mut open_sessions = site.wait_for_pods(web, &["a", "b"]).await?;
+            let sockets = site.open_udp_sockets(web)?;
+            let (sessions, clients) = (answering_pods(&sockets)?, pod_per_client(&lab, sticky).await?);
+            let mut check_flows_kept = |when: &str| {
                 ensure!(
-                    pods_of(&sockets)? == sessions,
+                    answering_pods(&sockets)? == sessions,
                     "{setting:?}, {when}: UDP sessions have another Pod"
                 );
-                go_on(&mut open, &format!("{setting:?}, {when}"))
+                check_alive(&mut open_sessions, &format!("{setting:?}, {when}"))
             };
 
-            site.pod("c", "web", "m").await?;
-            site.reaches(web, &["a", "b", "c"]).await?;
-            are_kept("a Pod was added")?;
+            site.start_pod("c", "web", "m").await?;
+            site.wait_for_pods(web, &["a", "b", "c"]).await?;
+            check_flows_kept("a Pod was added")?;
+
             // The address moves to another node and back with the agent of w11.
             for (node, owners) in [("w12", &["w11"][..]), ("w11", &["m", "w12"])] {
                 agents.get(node).context("no agent")?.stop().await?;
-                let holders = lab.holders("10.31.200.21", None).await?;
+                let holders = lab.nodes_with_address("10.31.200.21", None).await?;
                 ensure!(
                     holders.iter().all(|holder| owners.contains(&holder.as_str())),
                     "{holders:?}"
                 );
-                are_kept(&format!("the agent of {node} has stopped"))?;
+                check_flows_kept(&format!("the agent of {node} has stopped"))?;
                 if node == "w12" {
                     ensure!(
-                        pods_of_clients(&lab, sticky).await? == clients,
+                        pod_per_client(&lab, sticky).await? == clients,
                         "{setting:?}: sticky clients have another Pod"
                     );
                 }
                 agents.insert(node.to_owned(), lab.start_agent(node).await?);
-                lab.held_by("10.31.200.21", None, &["w11"], SOON).await?;
-                are_kept(&format!("the agent of {node} runs again"))?;
+                lab.wait_for_holders("10.31.200.21", None, &["w11"], WAIT_TIMEOUT)
+                    .await?;
+                check_flows_kept(&format!("the agent of {node} runs again"))?;
             }
 
             // kube-proxy itself ends UDP sessions with Pods that have left the Service.
             for (app, pods) in [("green", &["green"][..]), ("web", &["a", "b", "c"])] {
                 let selector = json!({"spec": {"selector": {"app": app}}}).to_string();
                 lab.kubectl(["patch", "service", "web", "-p", &selector]).await?;
-                site.reaches(web, pods).await?;
-                go_on(&mut open, &format!("{setting:?}, the selector is {app}"))?;
+                site.wait_for_pods(web, pods).await?;
+                check_alive(&mut open_sessions, &format!("{setting:?}, the selector is {app}"))?;
             }
+
             lab.kubectl(["delete", "pod", "c"]).await?;
-            site.reaches(web, &["a", "b"]).await?;
+            site.wait_for_pods(web, &["a", "b"]).await?;
             // kube-proxy on each node remembers the clients that it has served.
             lab.kubectl(["delete", "service", "sticky"]).await?;
-            site.service("sticky", "10.31.200.22", json!({"sessionAffinity": "ClientIP"}))
+            site.create_service("sticky", "10.31.200.22", json!({"sessionAffinity": "ClientIP"}))
                 .await?;
-            wait_until("it answers", SOON, async || site.burst(sticky).map(drop)).await?;
+            wait_until("it answers", WAIT_TIMEOUT, async || site.open_burst(sticky).map(drop)).await?;
         }
 
         // w11 and its Pod are in a zone of their own.
@@ -105,41 +109,42 @@ fn flows_and_sticky_clients_keep_their_pod_with_each_setting() -> Result<()> {
                 .await?;
         }
         let near = site
-            .service("near", "10.31.200.23", json!({"trafficDistribution": "PreferClose"}))
+            .create_service("near", "10.31.200.23", json!({"trafficDistribution": "PreferClose"}))
             .await?;
-        site.reaches(near, &["a"]).await.map(drop)
+        site.wait_for_pods(near, &["a"]).await.map(drop)
     })
 }
 
 /// Services of the Pods `web`, each with an address.
-pub(super) fn many_services(count: usize) -> String {
-    (0..count).fold(String::new(), |mut all, number| {
+pub(super) fn many_services_yaml(count: usize) -> String {
+    (0..count).fold(String::new(), |mut yaml, number| {
         let _ = writeln!(
-            all,
+            yaml,
             "---\n{{apiVersion: v1, kind: Service, metadata: {{name: many{number}}}, spec: {{type: LoadBalancer, \
              allocateLoadBalancerNodePorts: false, selector: {{app: web}}, ports: [{{port: 80}}]}}}}"
         );
-        all
+        yaml
     })
 }
 
 #[test]
-fn connections_outlive_the_owner_with_many_services_and_after_a_syn_flood() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn owner_death_after_syn_flood_keeps_connections() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         lab.start_product().await?;
-        let site = Site {
+        let site = ForwardingSite {
             lab: &lab,
-            clients: "client",
+            client_ns: "client",
         };
-        site.group(LAN, None).await?;
+
+        site.apply_group(LAN_PREFIXES, None).await?;
         for node in ["m", "w11", "w12"] {
-            site.pod(node, "web", node).await?;
+            site.start_pod(node, "web", node).await?;
         }
-        lab.apply(&many_services(120)).await?;
-        let last = site.service("web", "10.31.200.199", json!({})).await?;
-        site.reports("On").await?;
-        site.reaches(last, &["m", "w11", "w12"]).await?;
+        lab.apply(&many_services_yaml(120)).await?;
+        let last = site.create_service("web", "10.31.200.199", json!({})).await?;
+        site.wait_for_state("On").await?;
+        site.wait_for_pods(last, &["m", "w11", "w12"]).await?;
 
         // The flood's handshakes never complete, since its host drops all answers.
         lab.exec(
@@ -151,19 +156,23 @@ fn connections_outlive_the_owner_with_many_services_and_after_a_syn_flood() -> R
         )
         .await?;
         let flood = || (0..5_000).for_each(|_| _ = TcpStream::connect_timeout(&last, Duration::from_micros(100)));
-        tokio::task::block_in_place(|| lab.in_network("outside", flood))?;
-        site.reaches(last, &["m", "w11", "w12"]).await?;
-        site.reports("On").await?;
+        tokio::task::block_in_place(|| lab.in_netns("outside", flood))?;
+        site.wait_for_pods(last, &["m", "w11", "w12"]).await?;
+        site.wait_for_state("On").await?;
 
         let open = || {
-            (0..2 * BURST)
-                .map(|_| Session::open(last, SOON))
+            (0..2 * BURST_SIZE)
+                .map(|_| HttpSession::open(last, WAIT_TIMEOUT))
                 .collect::<Result<Vec<_>, _>>()
         };
-        let mut living = lab.in_network("client", open)??;
+        let mut living = lab.in_netns("client", open)??;
         living.retain(|session| session.pod != "default/w11");
-        ensure!(living.len() > BURST / 2, "{} connections to other nodes", living.len());
-        lab.cut("w11").await?;
-        go_on(&mut living, "w11 is dead")
+        ensure!(
+            living.len() > BURST_SIZE / 2,
+            "{} connections to other nodes",
+            living.len()
+        );
+        lab.unplug("w11").await?;
+        check_alive(&mut living, "w11 is dead")
     })
 }

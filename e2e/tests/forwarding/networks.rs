@@ -3,138 +3,151 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, Options, ROOT, wait_until};
+use e2e::{Lab, LabOptions, ROOT, wait_until};
 use serde_json::json;
 
-use super::SOON;
-use super::site::{Site, both_protocols, go_on, pods_of};
+use super::WAIT_TIMEOUT;
+use super::fixture::{ForwardingSite, answering_pods, check_alive, tcp_and_udp_ports};
 
-const LAN: [&str; 2] = ["10.31.200.", "fd00:10:31::200:"];
+const LAN_PREFIXES: [&str; 2] = ["10.31.200.", "fd00:10:31::200:"];
 const PODS: [&str; 3] = ["m", "w11", "w12"];
 
-/// Services of all kinds.
-struct Services {
+struct TestServices {
     /// The policy Cluster, TCP and UDP, by IPv4 and IPv6.
     cluster: [SocketAddr; 2],
     /// The policy Local, with its only Pod on w12.
     local: SocketAddr,
 }
 
-impl Services {
+impl TestServices {
     /// Starts the product with a Pod on each node, and waits until it forwards.
-    async fn start(site: &Site<'_>, prefixes @ [v4, v6]: [&str; 2]) -> Result<Self> {
-        site.group(prefixes, None).await?;
+    async fn start(site: &ForwardingSite<'_>, prefixes @ [v4, v6]: [&str; 2]) -> Result<Self> {
+        site.apply_group(prefixes, None).await?;
         for node in PODS {
-            site.pod(node, "web", node).await?;
+            site.start_pod(node, "web", node).await?;
         }
 
-        let (ports, on_w12) = (json!({"ports": both_protocols()}), json!({"name": "w12"}));
+        let (ports, on_w12) = (json!({"ports": tcp_and_udp_ports()}), json!({"name": "w12"}));
         let local = json!({"externalTrafficPolicy": "Local", "selector": on_w12});
         let services = Self {
             cluster: [
-                site.service("four", &format!("{v4}21"), ports.clone()).await?,
-                site.service("six", &format!("{v6}21"), ports).await?,
+                site.create_service("four", &format!("{v4}21"), ports.clone()).await?,
+                site.create_service("six", &format!("{v6}21"), ports).await?,
             ],
-            local: site.service("local", &format!("{v4}22"), local).await?,
+            local: site.create_service("local", &format!("{v4}22"), local).await?,
         };
 
-        site.reports("On").await?;
+        site.wait_for_state("On").await?;
         for server in services.cluster {
-            site.reaches(server, &PODS).await?;
+            site.wait_for_pods(server, &PODS).await?;
         }
-        site.reaches(services.local, &["w12"]).await?;
+        site.wait_for_pods(services.local, &["w12"]).await?;
         Ok(services)
     }
 
     /// Every connection and datagram is answered.
-    fn are_served(&self, site: &Site<'_>) -> Result<()> {
+    fn check_served(&self, site: &ForwardingSite<'_>) -> Result<()> {
         for server in self.cluster {
-            site.burst(server)?;
-            pods_of(&site.sockets(server)?)?;
+            site.open_burst(server)?;
+            answering_pods(&site.open_udp_sockets(server)?)?;
         }
-        site.burst(self.local).map(drop)
+        site.open_burst(self.local).map(drop)
     }
 
     /// w11 reports the reason, the address with the policy Local is with its Pod, and nothing is lost.
-    async fn fall_back(&self, site: &Site<'_>, reason: &str) -> Result<()> {
-        site.reports(reason).await?;
+    async fn check_fallback(&self, site: &ForwardingSite<'_>, reason: &str) -> Result<()> {
+        site.wait_for_state(reason).await?;
         site.lab
-            .held_by(&self.local.ip().to_string(), None, &["w12"], SOON)
+            .wait_for_holders(&self.local.ip().to_string(), None, &["w12"], WAIT_TIMEOUT)
             .await?;
-        self.are_served(site).context(reason.to_owned())
+        self.check_served(site).context(reason.to_owned())
     }
 }
 
-async fn start(lab: &Lab) -> Result<(Site<'_>, Services)> {
+async fn start_site(lab: &Lab) -> Result<(ForwardingSite<'_>, TestServices)> {
     lab.install().await?;
     lab.start_product().await?;
-    let site = Site { lab, clients: "client" };
-    let services = Services::start(&site, LAN).await?;
+    let site = ForwardingSite {
+        lab,
+        client_ns: "client",
+    };
+    let services = TestServices::start(&site, LAN_PREFIXES).await?;
     Ok((site, services))
 }
 
 /// A script that replaces the table `test` of a family by one with a filter.
-fn filter(family: &str, hook: &str, rules: &str) -> String {
+fn filter_script(family: &str, hook: &str, rules: &str) -> String {
     let table = format!("table {family} test");
     format!("nft '{table}; delete {table}; {table} {{ chain test {{ type filter hook {hook}; {rules} }}; }}'")
 }
 
 #[test]
-fn probes_find_filters_between_nodes_and_the_default_falls_back() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let (site, services) = start(&lab).await?;
-        let switch = async |rules: &str| {
-            lab.exec(ROOT, ["sh", "-c", &filter("bridge", "forward priority 0", rules)])
-                .await
+fn filter_between_nodes_causes_fallback() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let (site, services) = start_site(&lab).await?;
+        let filter_on_switch = async |rules: &str| {
+            lab.exec(
+                ROOT,
+                ["sh", "-c", &filter_script("bridge", "forward priority 0", rules)],
+            )
+            .await
         };
 
         // An eBPF proxy drops the packets of a Service without a local Pod before netfilter sees them.
         let ebpf = format!("ip daddr {} drop;", services.local.ip());
         lab.exec(
             "w11",
-            ["sh", "-c", &filter("netdev", "ingress device eth0 priority 0", &ebpf)],
+            [
+                "sh",
+                "-c",
+                &filter_script("netdev", "ingress device eth0 priority 0", &ebpf),
+            ],
         )
         .await?;
-        services.fall_back(&site, "PacketsDropped").await?;
+        services.check_fallback(&site, "PacketsDropped").await?;
         lab.exec("w11", ["nft", "delete table netdev test"]).await?;
-        site.reports("On").await?;
+        site.wait_for_state("On").await?;
 
         // Connections that were forwarded go on when the node stops to forward new ones.
-        let mut open = site.reaches(services.cluster[0], &PODS).await?;
-        switch(r#"iifname { "m", "w11", "w12" } ip protocol tcp tcp dport 80 ip dscp set af21;"#).await?;
-        services.fall_back(&site, "DscpRewritten").await?;
-        go_on(&mut open, "the switch rewrites the DSCP")?;
+        let mut open = site.wait_for_pods(services.cluster[0], &PODS).await?;
+        filter_on_switch(r#"iifname { "m", "w11", "w12" } ip protocol tcp tcp dport 80 ip dscp set af21;"#).await?;
+        services.check_fallback(&site, "DscpRewritten").await?;
+        check_alive(&mut open, "the switch rewrites the DSCP")?;
 
-        let own = "{ 10.31.188.1, 10.31.188.11, 10.31.188.12, 10.31.200.0/24, 10.244.0.0/16 }";
-        switch(&format!(r#"iifname {{ "m", "w11", "w12" }} ip saddr != {own} drop;"#)).await?;
-        services.fall_back(&site, "PacketsDropped").await?;
-        is_explained(&lab).await?;
-        switch("").await?;
-        site.reports("On").await?;
+        let cluster_sources = "{ 10.31.188.1, 10.31.188.11, 10.31.188.12, 10.31.200.0/24, 10.244.0.0/16 }";
+        filter_on_switch(&format!(
+            r#"iifname {{ "m", "w11", "w12" }} ip saddr != {cluster_sources} drop;"#
+        ))
+        .await?;
+        services.check_fallback(&site, "PacketsDropped").await?;
+        check_fallback_explained(&lab).await?;
+        filter_on_switch("").await?;
+        site.wait_for_state("On").await?;
 
         // The CIS benchmarks let a host send only packets that it tracks.
         let by_state =
             "policy drop; oif lo accept; meta l4proto icmpv6 accept; ct state new,related,established accept;";
-        site.on_nodes(&filter("inet", "output priority 0", by_state)).await?;
-        services.fall_back(&site, "PacketsDropped").await?;
-        site.on_nodes("nft delete table inet test").await?;
-        site.reports("On").await?;
+        site.run_on_nodes(&filter_script("inet", "output priority 0", by_state))
+            .await?;
+        services.check_fallback(&site, "PacketsDropped").await?;
+        site.run_on_nodes("nft delete table inet test").await?;
+        site.wait_for_state("On").await?;
 
-        behind_hypervisor(&lab, "w11").await?;
-        services.fall_back(&site, "StatefulFirewall").await
+        move_behind_hypervisor(&lab, "w11").await?;
+        services.check_fallback(&site, "StatefulFirewall").await
     })
 }
 
 /// The metric, the plugin and an event say that forwarding is off, and what to change.
-async fn is_explained(lab: &Lab) -> Result<()> {
-    let metrics = lab.get("client", "http://10.31.188.11:7472/metrics").await?;
+async fn check_fallback_explained(lab: &Lab) -> Result<()> {
+    let metrics = lab.http_get("client", "http://10.31.188.11:7472/metrics").await?;
     ensure!(metrics.body.contains("\npurelb_lbnodeagent_forwarding 0\n"));
 
     for verb in [&["status"][..], &["check"], &["explain", "four"]] {
-        let text = lab.purelb(verb).await?.stdout;
+        let text = lab.run_plugin(verb).await?.stdout;
         ensure!(text.contains("accept any source address"), "{verb:?}: {text}");
     }
-    wait_until("an event names the cause", SOON, async || {
+    wait_until("an event names the cause", WAIT_TIMEOUT, async || {
         let events = lab
             .kubectl(["get", "events", "-n", "purelb", "--field-selector=reason=ForwardingOff"])
             .await?;
@@ -145,7 +158,7 @@ async fn is_explained(lab: &Lab) -> Result<()> {
 }
 
 /// Puts a bridge with Proxmox's firewall between a node and the switch.
-async fn behind_hypervisor(lab: &Lab, node: &str) -> Result<()> {
+async fn move_behind_hypervisor(lab: &Lab, node: &str) -> Result<()> {
     let script = format!(
         "ip netns add hypervisor
         ip link add uplink type veth peer name up0 netns hypervisor
@@ -160,94 +173,94 @@ async fn behind_hypervisor(lab: &Lab, node: &str) -> Result<()> {
         ip -n hypervisor link set dev {node} master vmbr0 up"
     );
     lab.exec(ROOT, ["sh", "-ec", &script]).await?;
-    lab.held_by("10.31.200.21", None, &[node], SOON).await
+    lab.wait_for_holders("10.31.200.21", None, &[node], WAIT_TIMEOUT).await
 }
 
 #[test]
-fn forwarding_outlasts_host_firewalls_and_ends_when_real_connections_fail() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let (mut site, services) = start(&lab).await?;
-        let mut open = site.reaches(services.cluster[0], &PODS).await?;
+fn survives_host_firewall_and_stops_on_failures() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let (mut site, services) = start_site(&lab).await?;
+        let mut open = site.wait_for_pods(services.cluster[0], &PODS).await?;
 
         let against_floods = "ct state invalid drop; ct state new tcp flags ! syn drop;";
-        site.on_nodes(&filter("inet", "prerouting priority mangle - 1", against_floods))
+        site.run_on_nodes(&filter_script("inet", "prerouting priority mangle - 1", against_floods))
             .await?;
         services
-            .are_served(&site)
+            .check_served(&site)
             .context("invalid packets are dropped early")?;
-        go_on(&mut open, "invalid packets are dropped early")?;
-        site.on_nodes("nft delete table inet test").await?;
+        check_alive(&mut open, "invalid packets are dropped early")?;
+        site.run_on_nodes("nft delete table inet test").await?;
 
-        site.on_nodes("nft delete table ip purelb-flows; nft flush table ip6 purelb-flows")
+        site.run_on_nodes("nft delete table ip purelb-flows; nft flush table ip6 purelb-flows")
             .await?;
-        wait_until("the tables are back", SOON, async || {
-            site.on_nodes(
+        wait_until("the tables are back", WAIT_TIMEOUT, async || {
+            site.run_on_nodes(
                 "for family in ip ip6; do nft list chain $family purelb-flows prerouting | grep -q services; done",
             )
             .await
         })
         .await?;
-        go_on(&mut open, "the tables were lost")?;
-        services.are_served(&site).context("the tables were lost")?;
-        site.reports("On").await?;
+        check_alive(&mut open, "the tables were lost")?;
+        services.check_served(&site).context("the tables were lost")?;
+        site.wait_for_state("On").await?;
 
         // w12 cannot answer the clients outside, which no probe shows. They repeat their SYNs.
-        site.clients = "outside";
+        site.client_ns = "outside";
         lab.exec("w12", ["ip", "route", "add", "blackhole", "172.31.0.0/24"])
             .await?;
-        wait_until("w11 has seen enough", SOON, async || {
-            site.burst(services.cluster[0])?;
-            let metrics = lab.get("client", "http://10.31.188.11:7472/metrics").await?;
+        wait_until("w11 has seen enough", WAIT_TIMEOUT, async || {
+            site.open_burst(services.cluster[0])?;
+            let metrics = lab.http_get("client", "http://10.31.188.11:7472/metrics").await?;
             ensure!(metrics.body.contains("\npurelb_lbnodeagent_forwarding 0\n"));
             Ok(())
         })
         .await?;
-        site.reports("ConnectionsFail").await?;
-        site.burst(services.cluster[0])?;
-        pods_of(&site.sockets(services.cluster[0])?)?;
-        go_on(&mut open, "forwarding has ended")
+        site.wait_for_state("ConnectionsFail").await?;
+        site.open_burst(services.cluster[0])?;
+        answering_pods(&site.open_udp_sockets(services.cluster[0])?)?;
+        check_alive(&mut open, "forwarding has ended")
     })
 }
 
 #[test]
-fn addresses_on_a_second_card_are_forwarded_over_it_to_nodes_that_have_it() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let wire = "ip link add dmz up type bridge mcast_snooping 0; ip netns add guest
+fn second_nic_forwards_to_nodes_that_have_it() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let wiring_script = "ip link add dmz up type bridge mcast_snooping 0; ip netns add guest
             for host in m:1 w11:11 w12:12 guest:200; do
               ns=${host%:*}; ip link add ${ns}d type veth peer name eth1 netns $ns; ip link set ${ns}d master dmz up
               ip -n $ns link set eth1 up
               ip -n $ns address add 192.168.56.${host#*:}/24 dev eth1; ip -n $ns address add fd00:56::${host#*:}/64 dev eth1 nodad
             done";
-        lab.exec(ROOT, ["sh", "-ec", wire]).await?;
+        lab.exec(ROOT, ["sh", "-ec", wiring_script]).await?;
         lab.install().await?;
         lab.apply("{apiVersion: purelb.io/v2, kind: LBNodeAgent, metadata: {name: default, namespace: purelb}, spec: {local: {interfaces: [eth1]}}}")
             .await?;
         lab.start_product().await?;
 
-        let site = Site {
+        let site = ForwardingSite {
             lab: &lab,
-            clients: "guest",
+            client_ns: "guest",
         };
-        site.on_nodes("sysctl -qw net.ipv4.conf.all.rp_filter=1").await?;
-        site.on_nodes(&filter(
+        site.run_on_nodes("sysctl -qw net.ipv4.conf.all.rp_filter=1").await?;
+        site.run_on_nodes(&filter_script(
             "inet",
             "forward priority 0",
             r#"iifname "eth0" ip6 saddr fd00:56::/64 drop;"#,
         ))
         .await?;
-        let services = Services::start(&site, ["192.168.56.", "fd00:56::"]).await?;
-        services.are_served(&site)?;
-        let repeated = lab
+        let services = TestServices::start(&site, ["192.168.56.", "fd00:56::"]).await?;
+        services.check_served(&site)?;
+        let rescued_counter = lab
             .exec("w11", ["nft", "list", "counter", "ip", "purelb-flows", "rescued"])
             .await?;
-        ensure!(repeated.contains("packets 0 "), "{repeated}");
+        ensure!(rescued_counter.contains("packets 0 "), "{rescued_counter}");
 
         // kube-proxy reaches the Pod of a node without the card.
         lab.exec(ROOT, ["ip", "link", "delete", "w12d"]).await?;
         for server in services.cluster {
-            site.reaches(server, &PODS).await?;
-            pods_of(&site.sockets(server)?)?;
+            site.wait_for_pods(server, &PODS).await?;
+            answering_pods(&site.open_udp_sockets(server)?)?;
         }
-        site.reports("On").await
+        site.wait_for_state("On").await
     })
 }

@@ -3,44 +3,54 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::{CHART, NAMESPACE};
-use e2e::{Lab, Probe, Protocol, ROOT};
+use e2e::product::{CHART_DIR, NAMESPACE};
+use e2e::{Lab, ProbeProtocol, ROOT, TrafficProbe};
 
-use super::cluster::{address, answers, manifest, with_kubelets};
+use super::cluster::{manifest_path, wait_for_address, wait_for_http, with_kubelets};
 
-const INTERVAL: Duration = Duration::from_millis(5);
-/// Where the UDP port is on every node.
-const NODE_PORT: &str = "jsonpath={.spec.ports[?(@.protocol=='UDP')].nodePort}";
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const UDP_NODE_PORT_PATH: &str = "jsonpath={.spec.ports[?(@.protocol=='UDP')].nodePort}";
 
 #[test]
-fn the_chart_is_installed_upgraded_rolled_back_and_removed_and_nothing_is_lost() -> Result<()> {
+fn chart_lifecycle_loses_no_traffic() -> Result<()> {
     Lab::run(with_kubelets(), async |lab| {
         let previous = install_previous(&lab).await.context("install")?;
-        lab.kubectl(["apply", "-f", &manifest("web.yaml")]).await?;
-        let local = address(&lab, "local").await?;
-        let routed = address(&lab, "routed").await?;
-        answers(&lab, "client", &local).await?;
-        answers(&lab, "outside", &local).await?;
+        lab.kubectl(["apply", "-f", &manifest_path("web.yaml")]).await?;
+        let local = wait_for_address(&lab, "local").await?;
+        let routed = wait_for_address(&lab, "routed").await?;
+        wait_for_http(&lab, "client", &local).await?;
+        wait_for_http(&lab, "outside", &local).await?;
+
         let key = gossip_key(&lab).await?;
-        restricted_is_for_the_agent_only(&lab).await.context("Pod Security")?;
-        a_second_release_is_refused(&lab).await.context("a second release")?;
+        check_only_agent_is_unrestricted(&lab).await.context("Pod Security")?;
+        check_second_release_refused(&lab).await.context("a second release")?;
         lab.helm(["test", "purelb", "--namespace", NAMESPACE])
             .await
             .context("helm test")?;
 
-        // Beside them what is lost on the way to an address that stays, since the machine may be too busy for any.
+        // As a baseline, probe an address that never moves: a busy machine may lose packets anyway.
         let node_port = lab
-            .kubectl(["get", "service", "local", "-n", "web", "-o", NODE_PORT])
+            .kubectl(["get", "service", "local", "-n", "web", "-o", UDP_NODE_PORT_PATH])
             .await?;
         let node = lab.node("m")?.ipv4.into();
-        let stays = Probe::start(&lab, "client", Protocol::Udp, node, node_port.parse()?, INTERVAL)?;
+        let baseline = TrafficProbe::start(
+            &lab,
+            "client",
+            ProbeProtocol::Udp,
+            node,
+            node_port.parse()?,
+            PROBE_INTERVAL,
+        )?;
+
         // Two hundred datagrams a second and a hundred requests over open connections, while every Pod is replaced twice.
-        let start = |protocol, interval| Probe::start(&lab, "client", protocol, local.parse()?, 80, interval);
+        let start_probe =
+            |protocol, interval| TrafficProbe::start(&lab, "client", protocol, local.parse()?, 80, interval);
         let probes = [
-            start(Protocol::Udp, INTERVAL)?,
-            start(Protocol::Sessions, 2 * INTERVAL)?,
+            start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?,
+            start_probe(ProbeProtocol::Sessions, 2 * PROBE_INTERVAL)?,
         ];
-        upgrade(&lab).await.context("upgrade")?;
+
+        upgrade_release(&lab).await.context("upgrade")?;
         lab.helm([
             "rollback",
             "purelb",
@@ -53,42 +63,45 @@ fn the_chart_is_installed_upgraded_rolled_back_and_removed_and_nothing_is_lost()
         ])
         .await
         .context("rollback")?;
-        let stays = stays.stop().await?;
-        // A node that nobody hears for a second is taken for dead, and its connections are given up.
-        let is_starved = stays.longest_silence > Duration::from_millis(500);
+
+        let baseline = baseline.stop().await?;
+        // A node that is silent for a second is considered dead, and its connections are dropped.
+        let is_starved = baseline.longest_outage > Duration::from_millis(500);
         for probe in probes {
             let report = probe.stop().await?;
-            println!("upgrade and rollback: {report}; at an address that stays: {stays}");
+            println!("upgrade and rollback: {report}; at an address that stays: {baseline}");
             ensure!(
-                report.lost <= 2 * stays.lost || is_starved,
-                "{report}; at an address that stays: {stays}"
+                report.lost <= 2 * baseline.lost || is_starved,
+                "{report}; at an address that stays: {baseline}"
             );
         }
 
         ensure!(gossip_key(&lab).await? == key, "the gossip key is another");
-        ensure!(address(&lab, "local").await? == local && address(&lab, "routed").await? == routed);
+        ensure!(wait_for_address(&lab, "local").await? == local && wait_for_address(&lab, "routed").await? == routed);
         let history = lab.helm(["history", "purelb", "--namespace", NAMESPACE]).await?;
         ensure!(
             history.contains(&previous) && history.contains("Rollback to 1"),
             "{history}"
         );
-        uninstall(&lab).await.context("uninstall")?;
+
+        uninstall_release(&lab).await.context("uninstall")?;
         lab.check_processes()
     })
 }
 
-/// Installs the chart as if it were a version before, and returns that.
+/// Installs the chart under an older version number, and returns the chart's name with that version.
 async fn install_previous(lab: &Lab) -> Result<String> {
     let version = "0.0.9";
     lab.helm([
         "package",
-        CHART,
+        CHART_DIR,
         "--version",
         version,
         "--destination",
         "/run/lab/charts",
     ])
     .await?;
+
     let package = format!("/run/lab/charts/purelb-{version}.tgz");
     let arguments = [
         "install",
@@ -100,6 +113,7 @@ async fn install_previous(lab: &Lab) -> Result<String> {
     ];
     lab.helm(arguments.into_iter().chain(["--wait", "--timeout", "3m"]))
         .await?;
+
     let agent = lab
         .kubectl(["get", "lbnodeagent", "-n", NAMESPACE, "-o", "name"])
         .await?;
@@ -108,24 +122,36 @@ async fn install_previous(lab: &Lab) -> Result<String> {
 }
 
 /// An upgrade brings the definitions to the chart's version, too.
-async fn upgrade(lab: &Lab) -> Result<()> {
+async fn upgrade_release(lab: &Lab) -> Result<()> {
     let columns = "jsonpath={.spec.versions[?(@.name=='v2')].additionalPrinterColumns[*].name}";
-    let shown = async || {
+    let printer_columns = async || {
         lab.kubectl(["get", "crd", "servicegroups.purelb.io", "-o", columns])
             .await
     };
-    let expected = shown().await?;
+    let expected = printer_columns().await?;
     ensure!(expected.contains("IPAM"), "{expected}");
-    let without = r#"[{"op": "remove", "path": "/spec/versions/1/additionalPrinterColumns"}]"#;
-    lab.kubectl(["patch", "crd", "servicegroups.purelb.io", "--type=json", "-p", without])
-        .await?;
-    ensure!(shown().await?.is_empty(), "the definition of before has no columns");
-    // One that the version of before did not have.
+
+    let remove_columns = r#"[{"op": "remove", "path": "/spec/versions/1/additionalPrinterColumns"}]"#;
+    lab.kubectl([
+        "patch",
+        "crd",
+        "servicegroups.purelb.io",
+        "--type=json",
+        "-p",
+        remove_columns,
+    ])
+    .await?;
+    ensure!(
+        printer_columns().await?.is_empty(),
+        "the definition of before has no columns"
+    );
+    // A definition that the previous version did not have.
     lab.kubectl(["delete", "crd", "lbnodes.purelb.io"]).await?;
+
     let arguments = [
         "upgrade",
         "purelb",
-        CHART,
+        CHART_DIR,
         "--namespace",
         NAMESPACE,
         "--set",
@@ -133,18 +159,20 @@ async fn upgrade(lab: &Lab) -> Result<()> {
     ];
     lab.helm(arguments.into_iter().chain(["--wait", "--timeout", "3m"]))
         .await?;
+
     ensure!(
-        shown().await? == expected,
+        printer_columns().await? == expected,
         "the definition was not upgraded: {}",
-        shown().await?
+        printer_columns().await?
     );
     lab.kubectl(["get", "crd", "lbnodes.purelb.io"])
         .await
         .context("the definition that is new was not made")?;
-    let left = lab.kubectl(["get", "job,clusterrole", "-A", "-o", "name"]).await?;
+
+    let leftovers = lab.kubectl(["get", "job,clusterrole", "-A", "-o", "name"]).await?;
     ensure!(
-        !left.contains("crds"),
-        "what upgraded the definitions is gone again: {left}"
+        !leftovers.contains("crds"),
+        "what upgraded the definitions is gone again: {leftovers}"
     );
     Ok(())
 }
@@ -159,13 +187,14 @@ async fn gossip_key(lab: &Lab) -> Result<String> {
 }
 
 /// The API server says which Pods the level `restricted` would refuse.
-async fn restricted_is_for_the_agent_only(lab: &Lab) -> Result<()> {
+async fn check_only_agent_is_unrestricted(lab: &Lab) -> Result<()> {
     let label = "pod-security.kubernetes.io/enforce=restricted";
     let kubectl = format!(
         "KUBECONFIG={} kubectl label --dry-run=server --overwrite namespace {NAMESPACE} {label} 2>&1",
         lab.admin_kubeconfig()
     );
     let warnings = lab.exec(ROOT, ["sh", "-c", &kubectl]).await?;
+
     ensure!(
         warnings.contains("lbnodeagent-") && !warnings.contains("allocator-"),
         "{warnings}"
@@ -177,15 +206,16 @@ async fn restricted_is_for_the_agent_only(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-async fn a_second_release_is_refused(lab: &Lab) -> Result<()> {
+async fn check_second_release_refused(lab: &Lab) -> Result<()> {
     let arguments = [
         "install",
         "another",
-        CHART,
+        CHART_DIR,
         "--namespace",
         "elsewhere",
         "--create-namespace",
     ];
+
     let refused = lab.try_helm(arguments).await?;
     ensure!(
         !refused.status.success()
@@ -198,20 +228,22 @@ async fn a_second_release_is_refused(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-async fn uninstall(lab: &Lab) -> Result<()> {
+async fn uninstall_release(lab: &Lab) -> Result<()> {
     lab.helm(["uninstall", "purelb", "--namespace", NAMESPACE, "--wait"])
         .await?;
+
     let kinds = "deploy,ds,sa,role,rolebinding,pdb,job,lbnodeagent";
-    let left = lab.kubectl(["get", kinds, "-n", NAMESPACE, "-o", "name"]).await?;
-    ensure!(left.trim() == "serviceaccount/default", "{left}");
+    let leftovers = lab.kubectl(["get", kinds, "-n", NAMESPACE, "-o", "name"]).await?;
+    ensure!(leftovers.trim() == "serviceaccount/default", "{leftovers}");
     for service in ["local", "routed"] {
-        let ip = address(lab, service).await?;
-        lab.held_by(&ip, None, &[], Duration::from_mins(1)).await?;
+        let ip = wait_for_address(lab, service).await?;
+        lab.wait_for_holders(&ip, None, &[], Duration::from_mins(1)).await?;
     }
+
     // The users' objects stay, and so do the addresses of their Services.
     let groups = lab
         .kubectl(["get", "servicegroups", "-n", NAMESPACE, "-o", "name"])
         .await?;
     ensure!(groups.contains("servicegroup.purelb.io/default"), "{groups}");
-    address(lab, "local").await.map(drop)
+    wait_for_address(lab, "local").await.map(drop)
 }

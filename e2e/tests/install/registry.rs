@@ -1,30 +1,32 @@
-//! Installed from a registry, as whoever has no sources does it: one command, and kubelets that pull by digest.
+//! Installation from a registry, without sources: one command, and kubelets that pull by digest.
 //!
-//! `images/test-release` makes the release and pushes it; what it started for that serves here on every node's loopback, where
-//! containerd and Helm do without TLS.
+//! `images/test-release` builds and pushes the release. Its registry runs here on every node's loopback, where
+//! containerd and Helm need no TLS.
 
 use anyhow::{Context, Result, ensure};
 use e2e::product::NAMESPACE;
 use e2e::{Lab, ROOT, wait_until};
 
-use super::cluster::{SOON, address, answers, manifest, with_kubelets};
+use super::cluster::{WAIT_TIMEOUT, manifest_path, wait_for_address, wait_for_http, with_kubelets};
 
 #[test]
 #[ignore = "images/test-release runs it, with a release that it has pushed to a registry"]
-fn a_release_is_installed_from_a_registry() -> Result<()> {
-    let set = |name| std::env::var(name).with_context(|| format!("{name}: images/test-release sets it"));
-    // A configuration of docker-registry, the directory of the release, and where it says that it is pulled from.
+fn release_installs_from_registry() -> Result<()> {
+    let required_env = |name| std::env::var(name).with_context(|| format!("{name}: images/test-release sets it"));
+    // The configuration of docker-registry, the directory of the release, and the registry that the release names.
     let (config, release, registry) = (
-        set("PURELB_REGISTRY_CONFIG")?,
-        set("PURELB_RELEASE")?,
-        set("PURELB_REGISTRY")?,
+        required_env("PURELB_REGISTRY_CONFIG")?,
+        required_env("PURELB_RELEASE")?,
+        required_env("PURELB_REGISTRY")?,
     );
+
     Lab::run(with_kubelets(), async |lab| {
         let hosts = lab.nodes().iter().map(|node| node.ns.as_str()).chain([ROOT]);
         for ns in hosts {
             let serve = "docker-registry serve \"$0\" >/dev/null 2>&1 </dev/null &";
             lab.exec(ns, ["sh", "-c", serve, &config]).await?;
         }
+
         let chart = format!("oci://{registry}/charts/purelb");
         let install = [
             "install",
@@ -34,16 +36,19 @@ fn a_release_is_installed_from_a_registry() -> Result<()> {
             NAMESPACE,
             "--create-namespace",
         ];
-        wait_until("Helm pulls the chart", SOON, async || {
+        wait_until("Helm pulls the chart", WAIT_TIMEOUT, async || {
             lab.helm(["show", "chart", &chart, "--plain-http"]).await
         })
         .await?;
         lab.helm(install.into_iter().chain(["--plain-http", "--wait", "--timeout", "3m"]))
             .await?;
-        pulled_by_digest(&lab, &release, &registry).await.context("by Helm")?;
-        lab.kubectl(["apply", "-f", &manifest("web.yaml")]).await?;
-        let local = address(&lab, "local").await?;
-        answers(&lab, "client", &local).await?;
+        check_pulled_by_digest(&lab, &release, &registry)
+            .await
+            .context("by Helm")?;
+
+        lab.kubectl(["apply", "-f", &manifest_path("web.yaml")]).await?;
+        let local = wait_for_address(&lab, "local").await?;
+        wait_for_http(&lab, "client", &local).await?;
 
         lab.helm(["uninstall", "purelb", "--namespace", NAMESPACE, "--wait"])
             .await?;
@@ -52,22 +57,25 @@ fn a_release_is_installed_from_a_registry() -> Result<()> {
             lab.kubectl(["rollout", "status", "-n", NAMESPACE, workload, "--timeout=3m"])
                 .await?;
         }
-        pulled_by_digest(&lab, &release, &registry)
+        check_pulled_by_digest(&lab, &release, &registry)
             .await
             .context("by kubectl")?;
-        answers(&lab, "client", &local).await?;
+        wait_for_http(&lab, "client", &local).await?;
         lab.check_processes()
     })
 }
 
 /// Every container runs an image that the release's notes list, by its digest. Helm waits for most of the agents, not for all.
-async fn pulled_by_digest(lab: &Lab, release: &str, registry: &str) -> Result<()> {
+async fn check_pulled_by_digest(lab: &Lab, release: &str, registry: &str) -> Result<()> {
     let notes = std::fs::read_to_string(format!("{release}/NOTES.md"))?;
     let path = "jsonpath={range .items[*].status.containerStatuses[*]}{.imageID}{\"\\n\"}{end}";
-    wait_until("every Pod runs an image of the release", SOON, async || {
-        let shown = lab.kubectl(["get", "pods", "-n", NAMESPACE, "-o", path]).await?;
-        ensure!(shown.lines().count() == 5, "two allocators and three agents: {shown}");
-        for image in shown.lines() {
+    wait_until("every Pod runs an image of the release", WAIT_TIMEOUT, async || {
+        let image_ids = lab.kubectl(["get", "pods", "-n", NAMESPACE, "-o", path]).await?;
+        ensure!(
+            image_ids.lines().count() == 5,
+            "two allocators and three agents: {image_ids}"
+        );
+        for image in image_ids.lines() {
             let (name, digest) = image
                 .rsplit_once('@')
                 .with_context(|| format!("a digest in {image:?}"))?;

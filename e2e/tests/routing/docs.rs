@@ -4,31 +4,33 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-/// In the document a comment with a file's path stands before each block. `UPDATE_DOCS=1` writes the blocks anew.
+/// In the document, a comment with a file's path precedes each block. `UPDATE_DOCS=1` rewrites the blocks.
 #[test]
-fn the_docs_show_what_is_tested() -> Result<()> {
+fn docs_show_the_tested_configurations() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("no root")?;
     let document = root.join("docs/routing.md");
-    let shown = std::fs::read_to_string(&document)?;
-    let mut fresh = String::new();
-    let mut lines = shown.lines();
+    let current = std::fs::read_to_string(&document)?;
+
+    let mut expected = String::new();
+    let mut lines = current.lines();
     while let Some(line) = lines.next() {
-        fresh.push_str(line);
-        fresh.push('\n');
+        expected.push_str(line);
+        expected.push('\n');
         let path = line.strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->"));
         if let Some(path) = path.filter(|path| path.starts_with("e2e/topologies/")) {
             let text = std::fs::read_to_string(root.join(path)).with_context(|| format!("reading {path}"))?;
             let fence = lines.next().with_context(|| format!("no block after {path}"))?;
-            fresh.push_str(&[fence, "\n", &text, "```\n"].concat());
+            expected.push_str(&[fence, "\n", &text, "```\n"].concat());
             // Skip the present text.
             lines.by_ref().take_while(|line| *line != "```").for_each(drop);
         }
     }
+
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(&document, &fresh)?;
+        std::fs::write(&document, &expected)?;
     }
     ensure!(
-        fresh == shown || std::env::var_os("UPDATE_DOCS").is_some(),
+        expected == current || std::env::var_os("UPDATE_DOCS").is_some(),
         "docs/routing.md shows other configurations: UPDATE_DOCS=1 e2e/labs routing::docs"
     );
     Ok(())

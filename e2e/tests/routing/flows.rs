@@ -1,4 +1,4 @@
-//! Next hops come and go, and connections through nodes that live go on: by TCP and by what looks like QUIC, by IPv4 and IPv6.
+//! Next hops come and go, and connections through live nodes continue: TCP and QUIC-like flows, over IPv4 and IPv6.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,48 +8,46 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::scene::{self, IPV6_SERVICE};
-use e2e::{Config, Daemon, Lab, NODES, Options, Process, Session, Speaker, wait_until};
+use e2e::fixture::{self, IPV6_SERVICE};
+use e2e::{BgpSpeaker, HttpSession, Lab, LabOptions, NODES, Process, SpeakerConfig, SpeakerKind, wait_until};
 
-use super::stage::{SOON, Stage, VIP, VIP6, apply_services, router};
+use super::cluster::{RoutedCluster, VIP, VIP6, WAIT_TIMEOUT, adjacent_router, apply_services};
 
 /// The port whose name says that it is QUIC's.
-pub(crate) const QUIC: u16 = 8443;
+pub(crate) const QUIC_PORT: u16 = 8443;
 /// Connections of each family and protocol that are kept open.
-const COUNT: usize = 60;
-/// Connections go on after this at the latest: the machine may be busy with other labs.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CONNECTIONS_PER_KIND: usize = 60;
+/// Long, because the machine may be busy with other labs.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Seconds until clients of a dead node get a reset. The node may come back earlier.
-const RESET_AFTER: &str = "4";
-/// A datagram that is not answered for so long is sent again, and later each time, as QUIC does (RFC 9002 section 6.2).
-const REPEATED: Duration = Duration::from_millis(300);
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// By addresses and ports, computed on the router: a packet that has only crossed veth pairs may bring a hash from its sender, who
-/// changes it when no answer comes.
-pub(crate) const HASH: &str = "for family in ipv4 ipv6; do
+const RESET_AFTER_SECONDS: &str = "4";
+/// An unanswered datagram is sent again after this time, with backoff, as QUIC does (RFC 9002 section 6.2).
+const INITIAL_RETRANSMIT_DELAY: Duration = Duration::from_millis(300);
+const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// Makes the router hash addresses and ports itself. A packet that has only crossed veth pairs may carry its sender's
+/// hash, which the sender changes when no answer comes.
+pub(crate) const MULTIPATH_HASH_SCRIPT: &str = "for family in ipv4 ipv6; do
     echo 3 >/proc/sys/net/$family/fib_multipath_hash_policy
     echo 0x37 >/proc/sys/net/$family/fib_multipath_hash_fields
 done";
 
-/// Outcome of some connections.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Outcome {
+pub(crate) struct FlowOutcome {
     pub(crate) alive: usize,
-    /// Their clients were told.
     pub(crate) reset: usize,
     /// No answer came.
     pub(crate) silent: usize,
-    /// Another Pod answers: of datagrams.
+    /// UDP flows that another Pod answers.
     pub(crate) moved: usize,
 }
 
-impl Outcome {
+impl FlowOutcome {
     pub(crate) const fn broken(&self) -> usize {
         self.reset + self.silent + self.moved
     }
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for FlowOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             alive,
@@ -64,43 +62,43 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// Datagrams of the outside from one socket, and the Pod that answered the first.
-struct Datagrams {
+/// A UDP socket of the host `outside`, and the Pod that answered its first datagram.
+struct UdpFlow {
     socket: UdpSocket,
     pod: String,
 }
 
-/// Connections of the outside to an address, each kept open.
-pub(crate) struct Flows {
-    streams: Vec<Session>,
-    datagrams: Vec<Datagrams>,
+/// Open connections from the host `outside` to an address.
+pub(crate) struct OpenFlows {
+    streams: Vec<HttpSession>,
+    datagrams: Vec<UdpFlow>,
 }
 
-impl Flows {
+impl OpenFlows {
     pub(crate) fn open(lab: &Lab, vip: &str, streams: usize, datagrams: usize) -> Result<Self> {
-        let mut flows = Self::open_streams(lab, vip, streams, PATIENCE)?;
-        let server = (vip.parse::<IpAddr>()?, QUIC).into();
-        let open = || (0..datagrams).map(|_| open_datagrams(server)).collect::<Result<_>>();
-        flows.datagrams = lab.in_network("outside", open)??;
+        let mut flows = Self::open_streams(lab, vip, streams, RESPONSE_TIMEOUT)?;
+        let server = (vip.parse::<IpAddr>()?, QUIC_PORT).into();
+        let open = || (0..datagrams).map(|_| open_udp_flow(server)).collect::<Result<_>>();
+        flows.datagrams = lab.in_netns("outside", open)??;
         Ok(flows)
     }
 
-    /// Of TCP alone, where an answer may take as long as `patience`.
-    pub(crate) fn open_streams(lab: &Lab, vip: &str, count: usize, patience: Duration) -> Result<Self> {
+    /// Opens TCP connections only. A response may take as long as `timeout`.
+    pub(crate) fn open_streams(lab: &Lab, vip: &str, count: usize, timeout: Duration) -> Result<Self> {
         let server = (vip.parse::<IpAddr>()?, 80).into();
         let open = || {
             (0..count)
-                .map(|_| Session::open(server, patience))
+                .map(|_| HttpSession::open(server, timeout))
                 .collect::<Result<_, _>>()
         };
         Ok(Self {
-            streams: lab.in_network("outside", open)??,
+            streams: lab.in_netns("outside", open)??,
             datagrams: Vec::new(),
         })
     }
 
     /// Splits the connections into those of this Pod and the others.
-    fn split(self, pod: &str) -> (Self, Self) {
+    fn split_by_pod(self, pod: &str) -> (Self, Self) {
         let (streams, other_streams) = self.streams.into_iter().partition(|flow| flow.pod == pod);
         let (datagrams, other_datagrams) = self.datagrams.into_iter().partition(|flow| flow.pod == pod);
         let others = Self {
@@ -114,24 +112,25 @@ impl Flows {
         self.streams.len() + self.datagrams.len()
     }
 
-    /// Asks over each of them, and says what became of it.
-    pub(crate) fn ask(&mut self) -> Outcome {
-        let mut outcome = Outcome::default();
+    /// Sends a request over each connection, and counts the results.
+    pub(crate) fn request_all(&mut self) -> FlowOutcome {
+        let mut outcome = FlowOutcome::default();
         for flow in &mut self.streams {
-            match flow.ask() {
+            match flow.round_trip() {
                 Ok(()) => outcome.alive += 1,
-                Err(error) if is_silence(&error) => outcome.silent += 1,
+                Err(error) if is_timeout(&error) => outcome.silent += 1,
                 Err(error) => {
-                    println!("{:?}, to {}: {error}", flow.address(), flow.node);
+                    println!("{:?}, to {}: {error}", flow.local_addr(), flow.node);
                     outcome.reset += 1;
                 }
             }
         }
+
         for flow in &self.datagrams {
-            match ask_datagram(&flow.socket, SHORT_HEADER) {
+            match exchange_datagram(&flow.socket, SHORT_HEADER) {
                 Ok(pod) if pod == flow.pod => outcome.alive += 1,
                 Ok(_) => outcome.moved += 1,
-                Err(error) if is_silence(&error) => outcome.silent += 1,
+                Err(error) if is_timeout(&error) => outcome.silent += 1,
                 Err(_) => outcome.reset += 1,
             }
         }
@@ -139,7 +138,7 @@ impl Flows {
     }
 }
 
-fn is_silence(error: &io::Error) -> bool {
+fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
@@ -147,61 +146,64 @@ fn is_silence(error: &io::Error) -> bool {
 const LONG_HEADER: u8 = 0xc3;
 const SHORT_HEADER: u8 = 0x43;
 
-fn open_datagrams(server: SocketAddr) -> Result<Datagrams> {
-    let any: SocketAddr = if server.is_ipv4() {
+fn open_udp_flow(server: SocketAddr) -> Result<UdpFlow> {
+    let unspecified: SocketAddr = if server.is_ipv4() {
         ([0; 4], 0).into()
     } else {
         ([0; 16], 0).into()
     };
-    let socket = UdpSocket::bind(any)?;
+    let socket = UdpSocket::bind(unspecified)?;
     socket.connect(server)?;
-    let pod = ask_datagram(&socket, LONG_HEADER)?;
-    Ok(Datagrams { socket, pod })
+    let pod = exchange_datagram(&socket, LONG_HEADER)?;
+    Ok(UdpFlow { socket, pod })
 }
 
-fn ask_datagram(socket: &UdpSocket, first: u8) -> io::Result<String> {
-    static NUMBER: AtomicU32 = AtomicU32::new(0);
-    let number = NUMBER.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-    let question = [&[first], &number[..]].concat();
-    let end = Instant::now() + PATIENCE;
-    let mut wait = REPEATED;
+fn exchange_datagram(socket: &UdpSocket, header_byte: u8) -> io::Result<String> {
+    static SEQUENCE: AtomicU32 = AtomicU32::new(0);
+    let number = SEQUENCE.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+    let request = [&[header_byte], &number[..]].concat();
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let mut delay = INITIAL_RETRANSMIT_DELAY;
+
     loop {
-        socket.send(&question)?;
-        socket.set_read_timeout(Some(wait))?;
+        socket.send(&request)?;
+        socket.set_read_timeout(Some(delay))?;
         let mut answer = [0; 512];
         loop {
             match socket.recv(&mut answer) {
                 Ok(length) => {
                     let answer = answer.get(..length).unwrap_or_default();
-                    // Others are about what was sent before.
-                    if answer.ends_with(&question) {
+                    // Other answers belong to earlier requests.
+                    if answer.ends_with(&request) {
                         let text = String::from_utf8_lossy(answer);
                         return Ok(text.split(' ').nth(1).unwrap_or_default().to_owned());
                     }
                 }
-                Err(error) if is_silence(&error) && Instant::now() < end => break,
+                Err(error) if is_timeout(&error) && Instant::now() < deadline => break,
                 Err(error) => return Err(error),
             }
         }
-        wait *= 2;
+        delay *= 2;
     }
 }
 
-/// Connections of both families.
-struct Clients(Vec<(&'static str, Flows)>);
+struct DualStackFlows(Vec<(&'static str, OpenFlows)>);
 
-impl Clients {
+impl DualStackFlows {
     fn open(lab: &Lab) -> Result<Self> {
-        let of = |vip| Flows::open(lab, vip, COUNT, COUNT).with_context(|| format!("connections to {vip}"));
-        Ok(Self(vec![("IPv4", of(VIP)?), ("IPv6", of(VIP6)?)]))
+        let open_flows = |vip| {
+            OpenFlows::open(lab, vip, CONNECTIONS_PER_KIND, CONNECTIONS_PER_KIND)
+                .with_context(|| format!("connections to {vip}"))
+        };
+        Ok(Self(vec![("IPv4", open_flows(VIP)?), ("IPv6", open_flows(VIP6)?)]))
     }
 
-    fn ask(&mut self, what: &str) -> usize {
+    fn count_broken(&mut self, stage: &str) -> usize {
         tokio::task::block_in_place(|| {
             let mut broken = 0;
             for (family, flows) in &mut self.0 {
-                let outcome = flows.ask();
-                println!("{what}, {family}: of {} connections {outcome}", flows.len());
+                let outcome = flows.request_all();
+                println!("{stage}, {family}: of {} connections {outcome}", flows.len());
                 broken += outcome.broken();
             }
             broken
@@ -209,92 +211,93 @@ impl Clients {
     }
 
     /// Splits them into those of this Pod and the others.
-    fn split(self, pod: &str) -> (Self, Self) {
-        let split = |(family, flows): (_, Flows)| {
-            let (of, others) = flows.split(pod);
-            ((family, of), (family, others))
+    fn split_by_pod(self, pod: &str) -> (Self, Self) {
+        let split = |(family, flows): (_, OpenFlows)| {
+            let (on_pod, others) = flows.split_by_pod(pod);
+            ((family, on_pod), (family, others))
         };
-        let (of, others) = self.0.into_iter().map(split).unzip();
-        (Self(of), Self(others))
+        let (on_pod, others) = self.0.into_iter().map(split).unzip();
+        (Self(on_pod), Self(others))
     }
 
     fn is_empty(&self) -> bool {
         self.0.iter().any(|(_, flows)| flows.streams.is_empty())
     }
 
-    /// Asks, and says how many clients were told that their connection is gone.
-    fn reset(&mut self, what: &str) -> usize {
+    /// Sends a request over each TCP connection, and returns how many were reset.
+    fn count_resets(&mut self, stage: &str) -> usize {
         tokio::task::block_in_place(|| {
             let mut reset = 0;
             for (family, flows) in &mut self.0 {
                 flows.datagrams.clear();
-                let outcome = flows.ask();
-                println!("{what}, {family}: of {} connections {outcome}", flows.len());
+                let outcome = flows.request_all();
+                println!("{stage}, {family}: of {} connections {outcome}", flows.len());
                 reset += outcome.reset;
             }
             reset
         })
     }
 
-    fn go_on(&mut self, what: &str) -> Result<()> {
-        let broken = self.ask(what);
-        ensure!(broken == 0, "{what}: {broken} connections are broken");
+    fn check_alive(&mut self, stage: &str) -> Result<()> {
+        let broken = self.count_broken(stage);
+        ensure!(broken == 0, "{stage}: {broken} connections are broken");
         Ok(())
     }
 }
 
-/// Nodes that announce addresses, and their neighbours.
+/// The routing daemon of the nodes, and their routers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Network {
+enum RoutingSetup {
     /// BIRD on the nodes, one router.
     Bird,
     /// FRR on the nodes, two routers, of which each has a hash of its own.
     Frr,
 }
 
-/// The fourth node, which is added later.
-const FOURTH: &str = "w13";
+const FOURTH_NODE: &str = "w13";
 
-/// A cluster on such a network.
-struct Scene {
-    stage: Stage,
-    network: Network,
+struct EcmpScene {
+    cluster: RoutedCluster,
+    network: RoutingSetup,
     agents: BTreeMap<&'static str, Process>,
-    speakers: BTreeMap<&'static str, Speaker>,
+    speakers: BTreeMap<&'static str, BgpSpeaker>,
 }
 
-impl Scene {
-    async fn start(lab: &Lab, network: Network, policy: &str) -> Result<Self> {
+impl EcmpScene {
+    async fn start(lab: &Lab, network: RoutingSetup, policy: &str) -> Result<Self> {
         lab.install().await?;
         lab.start_allocator().await?;
         apply_services(lab).await?;
+
         let port = format!(
-            r#"[{{"op":"add","path":"/spec/ports/-","value":{{"name":"quic","protocol":"UDP","port":{QUIC},"targetPort":80}}}},
+            r#"[{{"op":"add","path":"/spec/ports/-","value":{{"name":"quic","protocol":"UDP","port":{QUIC_PORT},"targetPort":80}}}},
                 {{"op":"replace","path":"/spec/externalTrafficPolicy","value":"{policy}"}}]"#
         );
         lab.kubectl(["patch", "service", "exact", "-n", "web", "--type=json", "-p", &port])
             .await?;
-        lab.exec("router", ["sh", "-c", HASH]).await?;
-        let stage = match network {
-            Network::Bird => {
-                let config = Config::read("ebgp/router.conf")?.with_nodes(lab.nodes());
-                lab.start_speaker(Daemon::Frr, "router", &config).await?;
-                Stage::new(lab, &NODES, vec![router("router")], &[]).await?
+
+        lab.exec("router", ["sh", "-c", MULTIPATH_HASH_SCRIPT]).await?;
+        let cluster = match network {
+            RoutingSetup::Bird => {
+                let config = SpeakerConfig::from_file("ebgp/router.conf")?.with_nodes(lab.nodes());
+                lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;
+                RoutedCluster::new(lab, &NODES, vec![adjacent_router("router")], &[]).await?
             }
-            Network::Frr => {
+            RoutingSetup::Frr => {
                 lab.add_router().await?;
-                let other = HASH.replace("0x37", "0x36");
-                lab.exec("router2", ["sh", "-c", &other]).await?;
+                let other_hash = MULTIPATH_HASH_SCRIPT.replace("0x37", "0x36");
+                lab.exec("router2", ["sh", "-c", &other_hash]).await?;
                 for (ns, address) in [("router", "10.31.254.251"), ("router2", "10.31.254.252")] {
-                    let config = without_bfd("frr-bfd/router.conf")?.with("IPV4", address);
-                    lab.start_speaker(Daemon::Frr, ns, &config).await?;
+                    let config = config_without_bfd("frr-bfd/router.conf")?.with("IPV4", address);
+                    lab.start_speaker(SpeakerKind::Frr, ns, &config).await?;
                 }
-                let routers = vec![router("router"), router("router2")];
-                Stage::new(lab, &NODES, routers, &["router2"]).await?
+                let routers = vec![adjacent_router("router"), adjacent_router("router2")];
+                RoutedCluster::new(lab, &NODES, routers, &["router2"]).await?
             }
         };
+
         let mut scene = Self {
-            stage,
+            cluster,
             network,
             agents: BTreeMap::new(),
             speakers: BTreeMap::new(),
@@ -306,12 +309,14 @@ impl Scene {
     }
 
     async fn start_speaker(&mut self, node: &'static str) -> Result<()> {
-        let lab = &self.stage.lab;
+        let lab = &self.cluster.lab;
         let (daemon, config) = match self.network {
-            Network::Bird => (Daemon::Bird, Config::read("ebgp/node-bird.conf")?),
-            Network::Frr => (Daemon::Frr, without_bfd("frr-bfd/node.conf")?),
+            RoutingSetup::Bird => (SpeakerKind::Bird, SpeakerConfig::from_file("ebgp/node-bird.conf")?),
+            RoutingSetup::Frr => (SpeakerKind::Frr, config_without_bfd("frr-bfd/node.conf")?),
         };
-        let speaker = lab.start_speaker(daemon, node, &config.of(lab.node(node)?)).await?;
+        let speaker = lab
+            .start_speaker(daemon, node, &config.for_node(lab.node(node)?))
+            .await?;
         self.speakers.insert(node, speaker);
         Ok(())
     }
@@ -320,41 +325,43 @@ impl Scene {
         self.speakers.remove(node).context("no daemon there")?.stop().await
     }
 
-    async fn start_agent(&mut self, node: &'static str, sends_on: bool) -> Result<()> {
+    async fn start_agent(&mut self, node: &'static str, forwards: bool) -> Result<()> {
         let environment = [
-            ("PURELB_SEND_FLOWS_ON", if sends_on { "true" } else { "false" }),
-            ("PURELB_RESET_AFTER_SECONDS", RESET_AFTER),
+            ("PURELB_SEND_FLOWS_ON", if forwards { "true" } else { "false" }),
+            ("PURELB_RESET_AFTER_SECONDS", RESET_AFTER_SECONDS),
         ];
-        let agent = self.stage.lab.start_agent_with(node, &environment).await?;
+        let agent = self.cluster.lab.start_agent_with_env(node, &environment).await?;
         self.agents.insert(node, agent);
         Ok(())
     }
 
-    /// Starts all agents, and waits until all nodes are next hops, and each knows the others, or has no table.
-    async fn start_agents(&mut self, sends_on: bool) -> Result<()> {
+    /// Restarts all agents. Waits until all nodes are next hops, and each has all peers in its table, or has no table.
+    async fn start_agents(&mut self, forwards: bool) -> Result<()> {
         for node in NODES {
             if let Some(agent) = self.agents.remove(node) {
                 agent.stop().await?;
             }
         }
+
         for node in NODES {
-            self.start_agent(node, sends_on).await?;
+            self.start_agent(node, forwards).await?;
         }
-        self.stage.next_hops_are(&NODES).await?;
+
+        self.cluster.wait_for_next_hops(&NODES).await?;
         for vip in [VIP, VIP6] {
-            self.stage.answers(vip).await?;
+            self.cluster.wait_for_outside_http(vip).await?;
         }
-        self.is_sending_on(sends_on).await
+        self.wait_for_peer_maps(forwards).await
     }
 
-    async fn is_sending_on(&self, sends_on: bool) -> Result<()> {
-        let lab = &self.stage.lab;
-        let peers = if sends_on { self.agents.len() - 1 } else { 0 };
-        wait_until("every node knows its peers", SOON, async || {
+    async fn wait_for_peer_maps(&self, forwards: bool) -> Result<()> {
+        let lab = &self.cluster.lab;
+        let peers = if forwards { self.agents.len() - 1 } else { 0 };
+        wait_until("every node knows its peers", WAIT_TIMEOUT, async || {
             for node in self.agents.keys() {
                 for family in ["ip", "ip6"] {
-                    let known = peers_of(lab, node, family).await?;
-                    ensure!(known == peers, "{node} has {known} peers by {family}");
+                    let count = count_peers(lab, node, family).await?;
+                    ensure!(count == peers, "{node} has {count} peers by {family}");
                 }
             }
             Ok(())
@@ -363,11 +370,11 @@ impl Scene {
     }
 
     /// The kernel's counters become metrics.
-    async fn is_counted(&self) -> Result<()> {
-        let lab = &self.stage.lab;
-        wait_until("what the kernel does is counted", SOON, async || {
+    async fn wait_for_flow_metrics(&self) -> Result<()> {
+        let lab = &self.cluster.lab;
+        wait_until("what the kernel does is counted", WAIT_TIMEOUT, async || {
             let host = lab.node("w11")?.ipv4;
-            let text = lab.get("w11", &format!("http://{host}:7472/metrics")).await?.body;
+            let text = lab.http_get("w11", &format!("http://{host}:7472/metrics")).await?.body;
             for kind in ["asked", "answered", "learned", "sent"] {
                 let series = format!("purelb_lbnodeagent_flow_segments_total{{kind=\"{kind}\"}} ");
                 let value = text
@@ -380,68 +387,79 @@ impl Scene {
         .await
     }
 
-    /// One after the other, each back before the next one.
-    async fn routing_daemons_are_upgraded(&mut self, clients: &mut Clients) -> Result<()> {
+    /// Restarts the daemons one after the other.
+    async fn upgrade_routing_daemons(&mut self, clients: &mut DualStackFlows) -> Result<()> {
         for node in NODES {
             self.stop_speaker(node).await?;
             self.start_speaker(node).await?;
-            clients.go_on(&format!("the routing daemon of {node} was upgraded"))?;
-            self.stage.next_hops_are(&NODES).await?;
+            clients.check_alive(&format!("the routing daemon of {node} was upgraded"))?;
+            self.cluster.wait_for_next_hops(&NODES).await?;
         }
-        clients.go_on("all routing daemons were upgraded")
+        clients.check_alive("all routing daemons were upgraded")
     }
 
-    /// Its own Pods end; what comes in by it for others goes on, and so does that when it is no next hop any more.
-    async fn is_drained(&mut self, node: &'static str, clients: Clients, later: Clients) -> Result<(Clients, Clients)> {
-        let pod = format!("web/{}", self.stage.pod_on(node).await?);
-        let ((ended, mut clients), (ended_later, later)) = (clients.split(&pod), later.split(&pod));
+    /// The node's own Pods end. Connections that enter by it for other Pods continue, also once it is no next hop.
+    async fn drain_node(
+        &mut self,
+        node: &'static str,
+        clients: DualStackFlows,
+        later: DualStackFlows,
+    ) -> Result<(DualStackFlows, DualStackFlows)> {
+        let pod = format!("web/{}", self.cluster.pod_on_node(node).await?);
+        let ((ended, mut clients), (ended_later, later)) = (clients.split_by_pod(&pod), later.split_by_pod(&pod));
         drop((ended, ended_later));
-        let name = &self.stage.lab.node(node)?.name;
+        let name = &self.cluster.lab.node(node)?.name;
         let argv = ["drain", name, "--ignore-daemonsets", "--timeout=60s"];
-        self.stage.lab.kubectl(argv).await?;
-        clients.go_on(&format!("{node} is drained"))?;
+        self.cluster.lab.kubectl(argv).await?;
+        clients.check_alive(&format!("{node} is drained"))?;
+
         self.stop_speaker(node).await?;
-        self.stage.next_hops_are(&["m", "w12"]).await?;
-        clients.go_on(&format!("{node} is no next hop any more"))?;
+        self.cluster.wait_for_next_hops(&["m", "w12"]).await?;
+        clients.check_alive(&format!("{node} is no next hop any more"))?;
+
         self.start_speaker(node).await?;
-        self.stage.next_hops_are(&NODES).await?;
+        self.cluster.wait_for_next_hops(&NODES).await?;
         Ok((clients, later))
     }
 
-    async fn is_added(&mut self, node: &'static str, clients: &mut Clients) -> Result<()> {
+    async fn add_node(&mut self, node: &'static str, clients: &mut DualStackFlows) -> Result<()> {
         self.start_speaker(node).await?;
         self.start_agent(node, true).await?;
-        let all: Vec<&str> = NODES.into_iter().chain([node]).collect();
-        self.stage.next_hops_are(&all).await?;
-        clients.go_on(&format!("{node} is a next hop, too"))?;
-        self.is_sending_on(true).await
+        let all_nodes: Vec<&str> = NODES.into_iter().chain([node]).collect();
+        self.cluster.wait_for_next_hops(&all_nodes).await?;
+        clients.check_alive(&format!("{node} is a next hop, too"))?;
+        self.wait_for_peer_maps(true).await
     }
 
     /// The outside sends everything by the first router, whose hash is another one.
-    async fn second_router_is_left(&self, clients: &mut Clients) -> Result<()> {
+    async fn remove_second_router(&self, clients: &mut DualStackFlows) -> Result<()> {
         let script = "ip route replace default via 172.31.0.1; ip -6 route del default via fd00:172:31:2::1";
-        self.stage.lab.exec("outside", ["sh", "-ec", script]).await?;
-        clients.go_on("there is one router left")
+        self.cluster.lab.exec("outside", ["sh", "-ec", script]).await?;
+        clients.check_alive("there is one router left")
     }
 
-    async fn exclude(&self, node: &str, suffix: &str) -> Result<()> {
-        let node = &self.stage.lab.node(node)?.name;
-        let label = format!("{EXCLUDED}{suffix}");
-        self.stage.lab.kubectl(["label", "node", node, &label]).await.map(drop)
+    async fn set_exclude_label(&self, node: &str, suffix: &str) -> Result<()> {
+        let node = &self.cluster.lab.node(node)?.name;
+        let label = format!("{EXCLUDE_LABEL}{suffix}");
+        self.cluster
+            .lab
+            .kubectl(["label", "node", node, &label])
+            .await
+            .map(drop)
     }
 }
 
-/// A busy machine is late by more than BFD has patience for.
-fn without_bfd(file: &str) -> Result<Config> {
-    let config = Config::read(file)?;
+/// A busy machine would exceed BFD's detection time.
+fn config_without_bfd(file: &str) -> Result<SpeakerConfig> {
+    let config = SpeakerConfig::from_file(file)?;
     Ok(config
-        .edited(" neighbor ROUTERS bfd profile fast\n", "")
-        .edited(" neighbor NODES bfd profile fast\n", ""))
+        .with_replacement(" neighbor ROUTERS bfd profile fast\n", "")
+        .with_replacement(" neighbor NODES bfd profile fast\n", ""))
 }
 
-/// Has all nodes forget connections, after some have broken: a node that believes to have one may be asked for another by the same
-/// ports.
-pub(crate) async fn forget_connections(lab: &Lab) -> Result<()> {
+/// Flushes conntrack on all nodes after connections have broken. A stale entry could match a new connection with the
+/// same ports.
+pub(crate) async fn flush_conntrack(lab: &Lab) -> Result<()> {
     for node in lab.nodes() {
         lab.exec(&node.ns, ["conntrack", "--flush"]).await?;
     }
@@ -449,144 +467,157 @@ pub(crate) async fn forget_connections(lab: &Lab) -> Result<()> {
 }
 
 /// How many peers a node's kernel exchanges packets with.
-pub(crate) async fn peers_of(lab: &Lab, node: &str, family: &str) -> Result<usize> {
-    let shown = lab
+pub(crate) async fn count_peers(lab: &Lab, node: &str, family: &str) -> Result<usize> {
+    let output = lab
         .try_exec(node, ["nft", "list", "map", family, "purelb-flows", "peers"])
         .await?;
-    Ok(shown.stdout.matches("02:00:").count())
+    Ok(output.stdout.matches("02:00:").count())
 }
 
-fn everybody_goes_on(network: Network, policy: &str) -> Result<()> {
-    let options = Options {
-        nodes: if network == Network::Frr { 4 } else { 3 },
-        ..Options::default()
+fn check_next_hop_changes(network: RoutingSetup, policy: &str) -> Result<()> {
+    let options = LabOptions {
+        nodes: if network == RoutingSetup::Frr { 4 } else { 3 },
+        ..LabOptions::default()
     };
     Lab::run(options, async |lab| {
-        let mut scene = Scene::start(&lab, network, policy).await?;
+        let mut scene = EcmpScene::start(&lab, network, policy).await?;
         scene.start_agents(false).await?;
-        let mut clients = Clients::open(&lab)?;
-        clients.go_on("without, opened")?;
+        let mut clients = DualStackFlows::open(&lab)?;
+        clients.check_alive("without, opened")?;
+
         scene.stop_speaker("w12").await?;
-        scene.stage.next_hops_are(&["m", "w11"]).await?;
-        let without = clients.ask("without, w12 is no next hop any more");
-        ensure!(without > 0, "nothing breaks as it is: there is nothing to compare with");
+        scene.cluster.wait_for_next_hops(&["m", "w11"]).await?;
+        let broken_without_forwarding = clients.count_broken("without, w12 is no next hop any more");
+        ensure!(
+            broken_without_forwarding > 0,
+            "nothing breaks as it is: there is nothing to compare with"
+        );
         drop(clients);
-        forget_connections(&lab).await?;
+        flush_conntrack(&lab).await?;
 
         scene.start_speaker("w12").await?;
         scene.start_agents(true).await?;
-        let mut clients = Clients::open(&lab)?;
-        clients.go_on("opened")?;
-        scene.stop_speaker("w12").await?;
-        scene.stage.next_hops_are(&["m", "w11"]).await?;
-        clients.go_on("w12 is no next hop any more")?;
-        clients.go_on("the same again")?;
-        let mut later = Clients::open(&lab)?;
-        scene.start_speaker("w12").await?;
-        scene.stage.next_hops_are(&NODES).await?;
-        clients.go_on("w12 is a next hop again")?;
-        later.go_on("those opened while it was not")?;
+        let mut clients = DualStackFlows::open(&lab)?;
+        clients.check_alive("opened")?;
 
-        scene.exclude("w11", "=").await?;
-        scene.stage.next_hops_are(&["m", "w12"]).await?;
-        clients.go_on("w11 is excluded")?;
-        later.go_on("w11 is excluded, those opened later")?;
-        scene.exclude("w11", "-").await?;
-        scene.stage.next_hops_are(&NODES).await?;
-        clients.go_on("w11 is no longer excluded")?;
+        scene.stop_speaker("w12").await?;
+        scene.cluster.wait_for_next_hops(&["m", "w11"]).await?;
+        clients.check_alive("w12 is no next hop any more")?;
+        clients.check_alive("the same again")?;
+
+        let mut later = DualStackFlows::open(&lab)?;
+        scene.start_speaker("w12").await?;
+        scene.cluster.wait_for_next_hops(&NODES).await?;
+        clients.check_alive("w12 is a next hop again")?;
+        later.check_alive("those opened while it was not")?;
+
+        scene.set_exclude_label("w11", "=").await?;
+        scene.cluster.wait_for_next_hops(&["m", "w12"]).await?;
+        clients.check_alive("w11 is excluded")?;
+        later.check_alive("w11 is excluded, those opened later")?;
+
+        scene.set_exclude_label("w11", "-").await?;
+        scene.cluster.wait_for_next_hops(&NODES).await?;
+        clients.check_alive("w11 is no longer excluded")?;
 
         scene.agents.remove("m").context("no agent")?.stop().await?;
-        scene.stage.next_hops_are(&["w11", "w12"]).await?;
-        clients.go_on("the agent of m has stopped")?;
+        scene.cluster.wait_for_next_hops(&["w11", "w12"]).await?;
+        clients.check_alive("the agent of m has stopped")?;
+
         scene.start_agent("m", true).await?;
-        scene.stage.next_hops_are(&NODES).await?;
-        clients.go_on("it is back")?;
-        later.go_on("it is back, those opened later")?;
-        scene.is_sending_on(true).await?;
-        scene.is_counted().await?;
+        scene.cluster.wait_for_next_hops(&NODES).await?;
+        clients.check_alive("it is back")?;
+        later.check_alive("it is back, those opened later")?;
+
+        scene.wait_for_peer_maps(true).await?;
+        scene.wait_for_flow_metrics().await?;
 
         let (mut clients, mut later) = match network {
-            Network::Bird => {
-                scene.routing_daemons_are_upgraded(&mut clients).await?;
-                scene.is_drained("w11", clients, later).await?
+            RoutingSetup::Bird => {
+                scene.upgrade_routing_daemons(&mut clients).await?;
+                scene.drain_node("w11", clients, later).await?
             }
-            Network::Frr => {
-                scene.is_added(FOURTH, &mut clients).await?;
-                scene.second_router_is_left(&mut clients).await?;
-                scene.stop_speaker(FOURTH).await?;
+            RoutingSetup::Frr => {
+                scene.add_node(FOURTH_NODE, &mut clients).await?;
+                scene.remove_second_router(&mut clients).await?;
+                scene.stop_speaker(FOURTH_NODE).await?;
                 (clients, later)
             }
         };
 
-        // Kernels do it, whatever becomes of the agents.
+        // Forwarding runs in the kernels, so it continues without agents.
         for agent in scene.agents.values() {
             agent.kill().await?;
         }
         scene.stop_speaker("m").await?;
-        scene.stage.next_hops_are(&["w11", "w12"]).await?;
-        clients.go_on("all agents were killed, and m is no next hop any more")?;
-        later.go_on("all agents were killed, those opened later")
+        scene.cluster.wait_for_next_hops(&["w11", "w12"]).await?;
+        clients.check_alive("all agents were killed, and m is no next hop any more")?;
+        later.check_alive("all agents were killed, those opened later")
     })
 }
 
 #[test]
-fn connections_go_on_when_next_hops_come_and_go() -> Result<()> {
-    everybody_goes_on(Network::Bird, "Cluster")
+fn connections_survive_next_hop_changes() -> Result<()> {
+    check_next_hop_changes(RoutingSetup::Bird, "Cluster")
 }
 
 #[test]
-fn they_do_so_with_two_routers_and_the_traffic_policy_local_too() -> Result<()> {
-    everybody_goes_on(Network::Frr, "Local")
+fn connections_survive_with_two_routers_local() -> Result<()> {
+    check_next_hop_changes(RoutingSetup::Frr, "Local")
 }
 
 /// With the traffic policy Local a connection is with the node that its Pod is on.
 #[test]
-fn when_a_node_dies_its_clients_are_told_and_the_others_go_on() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let mut scene = Scene::start(&lab, Network::Bird, "Local").await?;
+fn dead_node_resets_only_its_connections() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let mut scene = EcmpScene::start(&lab, RoutingSetup::Bird, "Local").await?;
         scene.start_agents(true).await?;
-        let pod = format!("web/{}", scene.stage.pod_on("w12").await?);
-        let mut clients = Clients::open(&lab)?;
-        // Some of w12's come in by others when it dies, and some of these are known to have been its own.
+        let pod = format!("web/{}", scene.cluster.pod_on_node("w12").await?);
+        let mut clients = DualStackFlows::open(&lab)?;
+
+        // When w12 dies, some of its connections enter by other nodes, which know that they are w12's.
         scene.stop_speaker("w12").await?;
-        scene.stage.next_hops_are(&["m", "w11"]).await?;
-        clients.go_on("w12 is no next hop any more")?;
-        let (mut lost, mut living) = clients.split(&pod);
+        scene.cluster.wait_for_next_hops(&["m", "w11"]).await?;
+        clients.check_alive("w12 is no next hop any more")?;
+
+        let (mut lost, mut living) = clients.split_by_pod(&pod);
         ensure!(!lost.is_empty() && !living.is_empty(), "all have the same Pod");
-        lab.cut("w12").await?;
-        wait_until("it is no peer any more", SOON, async || {
+        lab.unplug("w12").await?;
+        wait_until("it is no peer any more", WAIT_TIMEOUT, async || {
             for node in ["m", "w11"] {
-                let known = peers_of(&lab, node, "ip").await?;
-                ensure!(known == 1, "{node} has {known}");
+                let count = count_peers(&lab, node, "ip").await?;
+                ensure!(count == 1, "{node} has {count}");
             }
             Ok(())
         })
         .await?;
-        living.go_on("w12 is dead, those through others")?;
+
+        living.check_alive("w12 is dead, those through others")?;
         let streams = lost.0.iter().map(|(_, flows)| flows.streams.len()).sum::<usize>();
-        let told = lost.reset("w12 is dead, its own");
-        ensure!(told == streams, "{told} of {streams} clients were told");
+        let resets = lost.count_resets("w12 is dead, its own");
+        ensure!(resets == streams, "{resets} of {streams} clients were told");
         drop((lost, living));
 
         // These connections were never forwarded before: they arrive at other nodes only now.
-        lab.uncut("w12").await?;
+        lab.plug_in("w12").await?;
         scene.start_speaker("w12").await?;
-        scene.stage.next_hops_are(&NODES).await?;
-        scene.is_sending_on(true).await?;
-        forget_connections(&lab).await?;
-        let (mut lost, mut living) = Clients::open(&lab)?.split(&pod);
-        lab.cut("w12").await?;
-        scene.stage.next_hops_are(&["m", "w11"]).await?;
-        living.go_on("w12 is dead again, those through others")?;
+        scene.cluster.wait_for_next_hops(&NODES).await?;
+        scene.wait_for_peer_maps(true).await?;
+        flush_conntrack(&lab).await?;
+
+        let (mut lost, mut living) = DualStackFlows::open(&lab)?.split_by_pod(&pod);
+        lab.unplug("w12").await?;
+        scene.cluster.wait_for_next_hops(&["m", "w11"]).await?;
+        living.check_alive("w12 is dead again, those through others")?;
         let streams = lost.0.iter().map(|(_, flows)| flows.streams.len()).sum::<usize>();
-        let told = lost.reset("w12 is dead again, its own");
-        ensure!(told == streams, "{told} of {streams} clients were told");
+        let resets = lost.count_resets("w12 is dead again, its own");
+        ensure!(resets == streams, "{resets} of {streams} clients were told");
         Ok(())
     })
 }
 
 /// How long a large answer may take.
-const DOWNLOAD: Duration = Duration::from_secs(20);
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Requests a path over an open connection, and reads the whole answer. Returns its length.
 fn download(stream: &mut TcpStream, path: &str) -> Result<usize> {
@@ -603,48 +634,52 @@ fn download(stream: &mut TcpStream, path: &str) -> Result<usize> {
             break;
         }
     }
+
     let mut body = vec![0; length];
     reader.read_exact(&mut body).context("the answer is incomplete")?;
     Ok(length)
 }
 
-/// The router in front of the client reports to the address that answers are too large for its link, when the address has moved. The Pod has
-/// to hear of it.
+/// After the address has moved, the client's router sends "packet too big" to it. That message must reach the Pod.
 #[test]
-fn large_answers_arrive_over_a_smaller_link_after_the_address_has_moved() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        let scene = e2e::Scene::start(&lab).await?;
+fn path_mtu_discovery_works_after_vip_move() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = e2e::FailoverFixture::start(&lab).await?;
         lab.apply(IPV6_SERVICE).await?;
         lab.exec("router", ["ip", "link", "set", "outside", "mtu", "1400"])
             .await?;
-        for vip in [IpAddr::from(scene::VIP), scene::VIP6.into()] {
+
+        for vip in [IpAddr::from(fixture::VIP), fixture::VIP6.into()] {
             let text = vip.to_string();
-            let owner = wait_until(&format!("{vip} answers"), SOON, async || {
-                let holders = lab.holders(&text, Some("eth0")).await?;
+            let owner = wait_until(&format!("{vip} answers"), WAIT_TIMEOUT, async || {
+                let holders = lab.nodes_with_address(&text, Some("eth0")).await?;
                 ensure!(holders.len() == 1, "{holders:?}");
-                lab.in_network("outside", || TcpStream::connect((vip, 80)))??;
+                lab.in_netns("outside", || TcpStream::connect((vip, 80)))??;
                 Ok(holders[0].clone())
             })
             .await?;
+
             let open = || -> Result<TcpStream> {
                 let mut stream = TcpStream::connect((vip, 80))?;
-                stream.set_read_timeout(Some(DOWNLOAD))?;
+                stream.set_read_timeout(Some(DOWNLOAD_TIMEOUT))?;
                 download(&mut stream, "/")?;
                 Ok(stream)
             };
-            let streams = lab.in_network("outside", || (0..5).map(|_| open()).collect::<Result<Vec<_>>>())??;
+            let streams = lab.in_netns("outside", || (0..5).map(|_| open()).collect::<Result<Vec<_>>>())??;
+
             scene.agent(&owner)?.stop().await?;
-            wait_until(&format!("{vip} has moved"), SOON, async || {
-                let holders = lab.holders(&text, Some("eth0")).await?;
+            wait_until(&format!("{vip} has moved"), WAIT_TIMEOUT, async || {
+                let holders = lab.nodes_with_address(&text, Some("eth0")).await?;
                 ensure!(holders.len() == 1 && holders[0] != owner, "{holders:?}");
                 Ok(())
             })
             .await?;
+
             tokio::task::block_in_place(|| {
                 for mut stream in streams {
-                    let began = Instant::now();
+                    let started = Instant::now();
                     let length = download(&mut stream, "/megabytes/2").with_context(|| format!("from {vip}"))?;
-                    println!("{vip}, moved from {owner}: {length} bytes in {:?}", began.elapsed());
+                    println!("{vip}, moved from {owner}: {length} bytes in {:?}", started.elapsed());
                     ensure!(length == 2 << 20, "{length} bytes");
                 }
                 anyhow::Ok(())

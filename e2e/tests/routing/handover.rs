@@ -6,19 +6,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Config, Daemon, Lab, NODES, Node, Options, Probe, Protocol, Speaker, scene, wait_until};
+use e2e::{
+    BgpSpeaker, Lab, LabNode, LabOptions, NODES, ProbeProtocol, SpeakerConfig, SpeakerKind, TrafficProbe, fixture,
+    wait_until,
+};
 use serde_json::json;
 
-use super::flows::{Flows, HASH};
-use super::stage::{SOON, Stage, VIP, VIP6, router};
+use super::cluster::{RoutedCluster, VIP, VIP6, WAIT_TIMEOUT, adjacent_router};
+use super::flows::{MULTIPATH_HASH_SCRIPT, OpenFlows};
 
-/// The address of the Service with the traffic policy Local.
-const NEAR: &str = "10.200.0.2";
-/// Connections to each address that are open all the time.
-const OPEN: usize = 40;
+const POLICY_LOCAL_VIP: &str = "10.200.0.2";
+const CONNECTIONS_PER_VIP: usize = 40;
 
 /// The settings that `import` reads.
-const METALLB: &str = "
+const METALLB_OBJECTS: &str = "
 {apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: routed}, spec: {addresses: [10.200.0.0/28, 'fd00:200::/124']}}
 ---
 {apiVersion: metallb.io/v1beta1, kind: BGPAdvertisement, metadata: {name: routed}}
@@ -50,105 +51,127 @@ spec:
   ports: [{port: 80}]
 ";
 
-/// Starts the speaker of the other load balancer on a node.
-async fn start_other(lab: &Lab, node: &Node) -> Result<Speaker> {
+async fn start_foreign_speaker(lab: &Lab, node: &LabNode) -> Result<BgpSpeaker> {
     if node.ns == "w12" {
-        let config = Config::read("ebgp/node-gobgp.conf")?.of(node);
-        let speaker = lab.start_speaker(Daemon::GoBgp, &node.ns, &config).await?;
-        for (family, prefix) in [("ipv4", VIP), ("ipv4", NEAR), ("ipv6", VIP6)] {
+        let config = SpeakerConfig::from_file("ebgp/node-gobgp.conf")?.for_node(node);
+        let speaker = lab.start_speaker(SpeakerKind::GoBgp, &node.ns, &config).await?;
+        for (family, prefix) in [("ipv4", VIP), ("ipv4", POLICY_LOCAL_VIP), ("ipv6", VIP6)] {
             let length = if family == "ipv4" { 32 } else { 128 };
             speaker
-                .shell(&format!("global rib -a {family} add {prefix}/{length} origin igp"))
+                .run_cli(&format!("global rib -a {family} add {prefix}/{length} origin igp"))
                 .await?;
         }
         return Ok(speaker);
     }
+
     let addresses = format!(
-        "protocol static {{ ipv4; route {VIP}/32 blackhole; route {NEAR}/32 blackhole; }}
+        "protocol static {{ ipv4; route {VIP}/32 blackhole; route {POLICY_LOCAL_VIP}/32 blackhole; }}
 protocol static {{ ipv6; route {VIP6}/128 blackhole; }}"
     );
-    let config = Config::read("ebgp/node-bird.conf")?
-        .of(node)
-        .edited(r#"protocol direct { ipv4; ipv6; interface "kube-lb0"; }"#, &addresses)
-        .edited("export where source = RTS_DEVICE", "export all");
-    lab.start_speaker(Daemon::Bird, &node.ns, &config).await
+    let config = SpeakerConfig::from_file("ebgp/node-bird.conf")?
+        .for_node(node)
+        .with_replacement(r#"protocol direct { ipv4; ipv6; interface "kube-lb0"; }"#, &addresses)
+        .with_replacement("export where source = RTS_DEVICE", "export all");
+    lab.start_speaker(SpeakerKind::Bird, &node.ns, &config).await
 }
 
-/// Has `import` read the other's settings and the Services, and applies the result.
-async fn import(lab: &Lab) -> Result<()> {
+/// Runs `import` on MetalLB's settings and the Services, and applies the result.
+async fn apply_import(lab: &Lab) -> Result<()> {
     let services = lab.kubectl(["get", "services", "-n", "web", "-o", "yaml"]).await?;
     let path = "/run/lab/others.yaml";
-    std::fs::write(lab.outside(path), format!("{METALLB}{services}"))?;
-    let imported = lab.purelb(["import", "-f", path]).await?.success()?;
-    let commands = lab.purelb(["import", "--commands", "-f", path]).await?.success()?;
+    std::fs::write(lab.host_path(path), format!("{METALLB_OBJECTS}{services}"))?;
+    let imported = lab.run_plugin(["import", "-f", path]).await?.into_stdout()?;
+    let commands = lab
+        .run_plugin(["import", "--commands", "-f", path])
+        .await?
+        .into_stdout()?;
+
     let path = "/run/lab/imported.yaml";
-    std::fs::write(lab.outside(path), imported)?;
+    std::fs::write(lab.host_path(path), imported)?;
     let apply = ["apply", "--server-side", "--field-manager", "purelb-import", "-f", path];
-    wait_until("what import prints is applied", SOON, async || lab.kubectl(apply).await).await?;
+    wait_until("what import prints is applied", WAIT_TIMEOUT, async || {
+        lab.kubectl(apply).await
+    })
+    .await?;
     lab.kubectl_script(&commands).await.map(drop)
 }
 
 #[test]
-fn sessions_move_node_by_node_and_no_connection_breaks() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
-        lab.exec("router", ["sh", "-c", HASH]).await?;
-        let config = Config::read("ebgp/router.conf")?.with_nodes(lab.nodes());
-        lab.start_speaker(Daemon::Frr, "router", &config).await?;
-        let mut others = BTreeMap::new();
+fn session_handover_breaks_no_connection() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        lab.exec("router", ["sh", "-c", MULTIPATH_HASH_SCRIPT]).await?;
+        let config = SpeakerConfig::from_file("ebgp/router.conf")?.with_nodes(lab.nodes());
+        lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;
+        let mut foreign_speakers = BTreeMap::new();
         for node in lab.nodes() {
-            others.insert(node.ns.as_str(), start_other(&lab, node).await?);
+            foreign_speakers.insert(node.ns.as_str(), start_foreign_speaker(&lab, node).await?);
         }
+
         lab.kubectl(["create", "namespace", "web"]).await?;
-        lab.apply(&format!("{}---{SERVICES}", scene::web("web", 3))).await?;
-        for (name, addresses) in [("both", &[VIP, VIP6][..]), ("near", &[NEAR])] {
+        lab.apply(&format!("{}---{SERVICES}", fixture::web_deployment("web", 3)))
+            .await?;
+        for (name, addresses) in [("both", &[VIP, VIP6][..]), ("near", &[POLICY_LOCAL_VIP])] {
             let ingress: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
             let status = json!({"loadBalancer": {"ingress": ingress}});
             lab.patch_status("service", "web", name, status).await?;
         }
-        lab.ready_pods("web", "app=web", 3).await?;
-        let stage = Stage::new(&lab, &NODES, vec![router("router")], &[]).await?;
-        let prefixes = [format!("{VIP}/32"), format!("{NEAR}/32"), format!("{VIP6}/128")];
-        let all: BTreeMap<_, _> = prefixes.map(|prefix| (prefix, stage.all_nodes())).into();
-        stage.routes_are("the other load balancer announces", &all).await?;
+        lab.wait_for_ready_pods("web", "app=web", 3).await?;
+
+        let cluster = RoutedCluster::new(&lab, &NODES, vec![adjacent_router("router")], &[]).await?;
+        let prefixes = [
+            format!("{VIP}/32"),
+            format!("{POLICY_LOCAL_VIP}/32"),
+            format!("{VIP6}/128"),
+        ];
+        let routes: BTreeMap<_, _> = prefixes.map(|prefix| (prefix, cluster.all_nodes())).into();
+        cluster
+            .wait_for_routes("the other load balancer announces", &routes)
+            .await?;
+
         let mut flows = Vec::new();
-        for vip in [VIP, VIP6, NEAR] {
-            stage.answers(vip).await?;
-            let opened = tokio::task::block_in_place(|| Flows::open_streams(&lab, vip, OPEN, SOON));
+        for vip in [VIP, VIP6, POLICY_LOCAL_VIP] {
+            cluster.wait_for_outside_http(vip).await?;
+            let opened =
+                tokio::task::block_in_place(|| OpenFlows::open_streams(&lab, vip, CONNECTIONS_PER_VIP, WAIT_TIMEOUT));
             flows.push((vip, opened?));
         }
-        let mut go_on = |when: &str| -> Result<()> {
+
+        let mut check_alive = |when: &str| -> Result<()> {
             tokio::task::block_in_place(|| {
                 for (vip, flows) in &mut flows {
-                    let outcome = flows.ask();
+                    let outcome = flows.request_all();
                     println!("{when}: {vip}: {outcome}");
                     ensure!(outcome.broken() == 0, "{when}: of those to {vip} {outcome}");
                 }
                 Ok(())
             })
         };
-        let every = Duration::from_millis(20);
-        let probe = Probe::start(&lab, "outside", Protocol::Http, VIP.parse()?, 80, every)?;
+        let interval = Duration::from_millis(20);
+        let probe = TrafficProbe::start(&lab, "outside", ProbeProtocol::Http, VIP.parse()?, 80, interval)?;
 
         lab.install().await?;
         let product = lab.start_product().await?;
-        import(&lab).await?;
-        for vip in [VIP, VIP6, NEAR] {
-            lab.held_by(vip, Some("kube-lb0"), &NODES, SOON).await?;
+        apply_import(&lab).await?;
+        for vip in [VIP, VIP6, POLICY_LOCAL_VIP] {
+            lab.wait_for_holders(vip, Some("kube-lb0"), &NODES, WAIT_TIMEOUT)
+                .await?;
         }
-        go_on("with both load balancers")?;
+        check_alive("with both load balancers")?;
+
         for node in ["w11", "w12", "m"] {
             let name = &lab.node(node)?.name;
             lab.kubectl(["label", "node", name, "purelb.io/bgp=true"]).await?;
             // Its BGPPeers no longer select the node.
-            others.remove(node).context("no speaker")?.stop().await?;
+            foreign_speakers.remove(node).context("no speaker")?.stop().await?;
             lab.run_daemon_pod("purelb-bird", node).await?;
-            stage.routes_are(&format!("{node} has moved"), &all).await?;
-            go_on(&format!("{node} has moved"))?;
+            cluster.wait_for_routes(&format!("{node} has moved"), &routes).await?;
+            check_alive(&format!("{node} has moved"))?;
         }
+
         let report = probe.stop().await?;
         println!("new connections: {report}");
         ensure!(report.sent > 0 && report.lost == 0, "{report}");
-        product.allocator.check()?;
+        product.allocator.ensure_running()?;
         lab.check_processes()
     })
 }

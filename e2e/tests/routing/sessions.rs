@@ -1,15 +1,15 @@
-//! BGP sessions as LBNodeAgents say: BIRD of `install.yaml` on one node, FRR of the chart on another.
+//! BGP sessions as LBNodeAgents configure them: BIRD of `install.yaml` on one node, FRR of the chart on another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::chart::{self, host_path};
-use e2e::{Config, Daemon, Lab, Options, Process, Speaker, stays, wait_until};
+use e2e::chart::{self, node_path};
+use e2e::{BgpSpeaker, Lab, LabOptions, Process, SpeakerConfig, SpeakerKind, assert_stays, wait_until};
 use serde_json::{Value, json};
 
-use super::flows::Flows;
-use super::stage::{SOON, Stage, VIP, VIP6, apply_services, router};
+use super::cluster::{RoutedCluster, VIP, VIP6, WAIT_TIMEOUT, adjacent_router, apply_services};
+use super::flows::OpenFlows;
 
 /// The nodes, with the `DaemonSet` on each and the socket of its daemon.
 const DAEMONS: [(&str, &str, &str); 2] = [
@@ -17,14 +17,14 @@ const DAEMONS: [(&str, &str, &str); 2] = [
     ("w12", "frr", "frr=/run/purelb/frr/bgpd.vty"),
 ];
 
-/// The sockets are in a directory of each node's own.
-fn socket(lab: &Lab, node: &str, daemon: &str) -> Result<String> {
+/// Each node has its own directory for the sockets.
+fn node_socket(lab: &Lab, node: &str, daemon: &str) -> Result<String> {
     let (kind, path) = daemon.split_once('=').context("no socket")?;
-    Ok(format!("{kind}={}", host_path(lab.node(node)?, path)))
+    Ok(format!("{kind}={}", node_path(lab.node(node)?, path)))
 }
 
-/// Sets `bgp` of the LBNodeAgent `default`, in place of what it was.
-async fn configure(lab: &Lab, bgp: &Value) -> Result<()> {
+/// Replaces `bgp` of the LBNodeAgent `default`.
+async fn set_bgp_config(lab: &Lab, bgp: &Value) -> Result<()> {
     let patch = json!([{"op": "add", "path": "/spec/bgp", "value": bgp}]).to_string();
     let patch = [
         "patch",
@@ -36,7 +36,10 @@ async fn configure(lab: &Lab, bgp: &Value) -> Result<()> {
         "-p",
         &patch,
     ];
-    wait_until("there is an LBNodeAgent", SOON, async || lab.kubectl(patch).await).await?;
+    wait_until("there is an LBNodeAgent", WAIT_TIMEOUT, async || {
+        lab.kubectl(patch).await
+    })
+    .await?;
     Ok(())
 }
 
@@ -46,12 +49,14 @@ async fn run_daemons(lab: &Lab) -> Result<BTreeMap<String, Process>> {
         .await?;
     lab.kubectl(["label", "node", &lab.node("w12")?.name, "daemon=frr"])
         .await?;
-    let values = lab.outside("/run/lab/frr.yaml");
+
+    let values = lab.host_path("/run/lab/frr.yaml");
     std::fs::write(
         &values,
         "{frr: {enabled: true, nodeSelector: {daemon: frr}, tolerations: [{operator: Exists}]}}",
     )?;
     lab.apply(&chart::render(&["frr.yaml"], &[&values])?).await?;
+
     let mut processes = BTreeMap::new();
     for (_, set, _) in DAEMONS {
         processes.extend(lab.run_daemon_set(set).await?);
@@ -62,34 +67,34 @@ async fn run_daemons(lab: &Lab) -> Result<BTreeMap<String, Process>> {
 async fn start_agents(lab: &Lab) -> Result<()> {
     lab.start_agent("m").await?;
     for (node, _, daemon) in DAEMONS {
-        let daemon = socket(lab, node, daemon)?;
-        lab.start_agent_with(node, &[("PURELB_ROUTING_DAEMON", &daemon)])
+        let daemon = node_socket(lab, node, daemon)?;
+        lab.start_agent_with_env(node, &[("PURELB_ROUTING_DAEMON", &daemon)])
             .await?;
     }
     Ok(())
 }
 
 /// The established sessions of a router, by neighbour, each with the time when it was opened.
-async fn established(router: &Speaker) -> Result<BTreeMap<String, u64>> {
-    let shown: Value = serde_json::from_str(&router.shell("show bgp neighbors json").await?)?;
-    let neighbors = shown.as_object().context("no neighbours")?.iter();
+async fn established_sessions(router: &BgpSpeaker) -> Result<BTreeMap<String, u64>> {
+    let output: Value = serde_json::from_str(&router.run_cli("show bgp neighbors json").await?)?;
+    let neighbors = output.as_object().context("no neighbours")?.iter();
     let up = neighbors.filter(|(_, neighbor)| neighbor["bgpState"] == "Established");
     let up = up.map(|(name, neighbor)| Some((name.clone(), neighbor["bgpTimerUpEstablishedEpoch"].as_u64()?)));
     up.collect::<Option<_>>().context("no times")
 }
 
 /// Whether these are the same sessions. FRR computes the times with an error of a second.
-fn are_same(now: &BTreeMap<String, u64>, before: &BTreeMap<String, u64>) -> bool {
-    let mut pairs = now.iter().zip(before);
-    now.len() == before.len() && pairs.all(|(one, other)| one.0 == other.0 && one.1.abs_diff(*other.1) <= 1)
+fn are_same_sessions(current: &BTreeMap<String, u64>, before: &BTreeMap<String, u64>) -> bool {
+    let mut pairs = current.iter().zip(before);
+    current.len() == before.len() && pairs.all(|(new, old)| new.0 == old.0 && new.1.abs_diff(*old.1) <= 1)
 }
 
 /// Waits until the router learns an address from these nodes and no others. It prefers the routes of BIRD, whose origin is another.
-async fn learns_from(lab: &Lab, router: &Speaker, nodes: &[&str]) -> Result<()> {
+async fn wait_for_sources(lab: &Lab, router: &BgpSpeaker, nodes: &[&str]) -> Result<()> {
     let expected = nodes.iter().map(|node| Ok(lab.node(node)?.ipv4.to_string()));
     let expected = expected.collect::<Result<BTreeSet<_>>>()?;
-    wait_until(&format!("the router learns from {nodes:?}"), SOON, async || {
-        let learned = sources(router).await?;
+    wait_until(&format!("the router learns from {nodes:?}"), WAIT_TIMEOUT, async || {
+        let learned = route_sources(router).await?;
         ensure!(learned == expected, "{learned:?}");
         Ok(())
     })
@@ -97,24 +102,24 @@ async fn learns_from(lab: &Lab, router: &Speaker, nodes: &[&str]) -> Result<()> 
 }
 
 /// The nodes that a router has learned an address from.
-async fn sources(router: &Speaker) -> Result<BTreeSet<String>> {
-    let paths = paths(router, VIP).await?;
+async fn route_sources(router: &BgpSpeaker) -> Result<BTreeSet<String>> {
+    let paths = bgp_paths(router, VIP).await?;
     let sources = paths.as_array().into_iter().flatten();
     let sources = sources.filter_map(|path| path.pointer("/peer/peerId").and_then(Value::as_str));
     Ok(sources.map(ToOwned::to_owned).collect())
 }
 
-/// Waits until the router has heard an address from so many nodes, each time with these communities.
-async fn hears(router: &Speaker, vip: &str, nodes: usize, communities: &[&str]) -> Result<()> {
-    wait_until(&format!("{vip} with {communities:?}"), SOON, async || {
-        let paths = paths(router, vip).await?;
+/// Waits until the router has an address from this many nodes, each time with these communities.
+async fn wait_for_communities(router: &BgpSpeaker, vip: &str, nodes: usize, communities: &[&str]) -> Result<()> {
+    wait_until(&format!("{vip} with {communities:?}"), WAIT_TIMEOUT, async || {
+        let paths = bgp_paths(router, vip).await?;
         let paths = paths.as_array().context("no paths")?;
         ensure!(paths.len() == nodes, "{} paths", paths.len());
         for path in paths {
-            let list = |at: &str| path.pointer(at).and_then(Value::as_str).unwrap_or_default();
-            let all = format!("{} {}", list("/community/string"), list("/largeCommunity/string"));
-            let all: Vec<&str> = all.split_whitespace().collect();
-            ensure!(all == communities, "{all:?}");
+            let text_at = |pointer: &str| path.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+            let found = format!("{} {}", text_at("/community/string"), text_at("/largeCommunity/string"));
+            let found: Vec<&str> = found.split_whitespace().collect();
+            ensure!(found == communities, "{found:?}");
         }
         Ok(())
     })
@@ -122,67 +127,74 @@ async fn hears(router: &Speaker, vip: &str, nodes: usize, communities: &[&str]) 
 }
 
 #[test]
-fn sessions_and_connections_outlive_ten_changes_and_an_invalid_one() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn config_changes_keep_sessions_up() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         lab.start_allocator().await?;
         start_agents(&lab).await?;
         apply_services(&lab).await?;
+
         let nodes = lab.nodes().iter().filter(|node| node.ns != "m");
-        let upstream = Config::read("ebgp/router.conf")?.with_nodes(nodes);
-        let upstream = lab.start_speaker(Daemon::Frr, "router", &upstream).await?;
+        let upstream = SpeakerConfig::from_file("ebgp/router.conf")?.with_nodes(nodes);
+        let upstream = lab.start_speaker(SpeakerKind::Frr, "router", &upstream).await?;
         let routers = json!([
             {"address": "10.31.254.251", "as": 64512}, {"address": "fd00:10:31::254:251", "as": 64512},
         ]);
-        configure(
+        set_bgp_config(
             &lab,
             &json!({"as": 64515, "communities": ["64515:99"], "neighbors": routers}),
         )
         .await?;
+
         run_daemons(&lab).await?;
-        let stage = Stage::new(&lab, &["w11", "w12"], vec![router("router")], &[]).await?;
-        learns_from(&lab, &upstream, &["w11", "w12"]).await?;
-        hears(&upstream, VIP, 2, &["64515:99"]).await?;
-        let opened = established(&upstream).await?;
+        let cluster = RoutedCluster::new(&lab, &["w11", "w12"], vec![adjacent_router("router")], &[]).await?;
+        wait_for_sources(&lab, &upstream, &["w11", "w12"]).await?;
+        wait_for_communities(&upstream, VIP, 2, &["64515:99"]).await?;
+        let opened = established_sessions(&upstream).await?;
         ensure!(opened.len() == 4, "{opened:?}");
+
         for vip in [VIP, VIP6] {
-            stage.answers(vip).await?;
+            cluster.wait_for_outside_http(vip).await?;
         }
-        let mut flows = [VIP, VIP6].map(|vip| Flows::open_streams(&lab, vip, 20, SOON));
+        let mut flows = [VIP, VIP6].map(|vip| OpenFlows::open_streams(&lab, vip, 20, WAIT_TIMEOUT));
 
         for change in 0..10 {
             let (standard, large) = (format!("64515:{change}"), format!("64515:1:{change}"));
             let mut neighbors = routers.clone();
             if change % 2 == 0 {
-                let another = json!({"address": format!("10.31.254.{}", 100 + change), "as": 64513, "bfd": true});
-                neighbors.as_array_mut().context("no list")?.insert(0, another);
+                let extra_neighbor =
+                    json!({"address": format!("10.31.254.{}", 100 + change), "as": 64513, "bfd": true});
+                neighbors.as_array_mut().context("no list")?.insert(0, extra_neighbor);
             }
-            configure(
+
+            set_bgp_config(
                 &lab,
                 &json!({"as": 64515, "communities": [standard, large], "neighbors": neighbors}),
             )
             .await?;
+
             for vip in [VIP, VIP6] {
-                hears(&upstream, vip, 2, &[&standard, &large]).await?;
+                wait_for_communities(&upstream, vip, 2, &[&standard, &large]).await?;
             }
-            let now = established(&upstream).await?;
+            let current = established_sessions(&upstream).await?;
             ensure!(
-                are_same(&now, &opened),
-                "after change {change}: {now:?}, not {opened:?}"
+                are_same_sessions(&current, &opened),
+                "after change {change}: {current:?}, not {opened:?}"
             );
         }
 
-        // One neighbour is invalid: nothing of the object counts, and users see why.
+        // One neighbor is invalid: the whole object is ignored, and its status says why.
         let mut neighbors = routers.clone();
         let secret = json!({"name": "bgp", "key": "none"});
         let invalid = json!({"address": "10.31.254.252", "as": 64513, "passwordSecret": secret});
         neighbors.as_array_mut().context("no list")?.push(invalid);
-        configure(
+        set_bgp_config(
             &lab,
             &json!({"as": 64515, "communities": ["64515:666"], "neighbors": neighbors}),
         )
         .await?;
-        let problem = [
+
+        let get_problem = [
             "get",
             "lbnodeagent",
             "default",
@@ -191,33 +203,35 @@ fn sessions_and_connections_outlive_ten_changes_and_an_invalid_one() -> Result<(
             "-o",
             "jsonpath={.status.problem}",
         ];
-        let why = "bgp.neighbors[2] (10.31.254.252): the password (key none of Secret bgp) is missing";
-        wait_until("the LBNodeAgent has the problem", SOON, async || {
-            let shown = lab.kubectl(problem).await?;
+        let cause = "bgp.neighbors[2] (10.31.254.252): the password (key none of Secret bgp) is missing";
+        wait_until("the LBNodeAgent has the problem", WAIT_TIMEOUT, async || {
+            let output = lab.kubectl(get_problem).await?;
             ensure!(
-                shown.contains(why) && shown.contains("keeps its last valid BGP configuration"),
-                "{shown}"
+                output.contains(cause) && output.contains("keeps its last valid BGP configuration"),
+                "{output}"
             );
             Ok(())
         })
         .await?;
-        hears(&upstream, VIP, 2, &["64515:9", "64515:1:9"]).await?;
-        configure(&lab, &json!({"as": 64515, "neighbors": routers})).await?;
-        hears(&upstream, VIP, 2, &[]).await?;
-        wait_until("the problem is over", SOON, async || {
-            let shown = lab.kubectl(problem).await?;
-            ensure!(shown.is_empty(), "{shown}");
+        wait_for_communities(&upstream, VIP, 2, &["64515:9", "64515:1:9"]).await?;
+
+        set_bgp_config(&lab, &json!({"as": 64515, "neighbors": routers})).await?;
+        wait_for_communities(&upstream, VIP, 2, &[]).await?;
+        wait_until("the problem is over", WAIT_TIMEOUT, async || {
+            let output = lab.kubectl(get_problem).await?;
+            ensure!(output.is_empty(), "{output}");
             Ok(())
         })
         .await?;
-        let now = established(&upstream).await?;
+
+        let current = established_sessions(&upstream).await?;
         ensure!(
-            are_same(&now, &opened),
-            "a session was opened anew: {now:?}, not {opened:?}"
+            are_same_sessions(&current, &opened),
+            "a session was opened anew: {current:?}, not {opened:?}"
         );
         for flows in &mut flows {
             let flows = flows.as_mut().map_err(|error| anyhow::anyhow!("{error:#}"))?;
-            let outcome = tokio::task::block_in_place(|| flows.ask());
+            let outcome = tokio::task::block_in_place(|| flows.request_all());
             ensure!(outcome.broken() == 0, "{outcome}");
         }
         lab.check_processes()
@@ -226,51 +240,55 @@ fn sessions_and_connections_outlive_ten_changes_and_an_invalid_one() -> Result<(
 
 /// A daemon that stops withdraws its routes. One that crashes keeps them at the router until it is back.
 #[test]
-fn graceful_restart_is_for_crashes_only() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn graceful_restart_applies_to_crashes_only() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         lab.start_allocator().await?;
         start_agents(&lab).await?;
         apply_services(&lab).await?;
+
         let nodes = lab.nodes().iter().filter(|node| node.ns != "m");
-        let upstream = Config::read("ebgp/router.conf")?.with_nodes(nodes);
-        let upstream = lab.start_speaker(Daemon::Frr, "router", &upstream).await?;
+        let upstream = SpeakerConfig::from_file("ebgp/router.conf")?.with_nodes(nodes);
+        let upstream = lab.start_speaker(SpeakerKind::Frr, "router", &upstream).await?;
         let neighbors = json!([
             {"address": "10.31.254.251", "as": 64512, "gracefulRestart": true},
             {"address": "fd00:10:31::254:251", "as": 64512, "gracefulRestart": true},
         ]);
-        configure(&lab, &json!({"as": 64515, "neighbors": neighbors})).await?;
+        set_bgp_config(&lab, &json!({"as": 64515, "neighbors": neighbors})).await?;
+
         let mut processes = run_daemons(&lab).await?;
-        let both = ["w11", "w12"];
-        learns_from(&lab, &upstream, &both).await?;
+        let both_nodes = ["w11", "w12"];
+        wait_for_sources(&lab, &upstream, &both_nodes).await?;
         for (node, set, _) in DAEMONS {
-            let opened = established(&upstream).await?;
-            let known = sources(&upstream).await?;
-            crash(&lab, node, &processes).await.context(node)?;
-            stays("its routes are kept", Duration::from_secs(3), async || {
-                let now = sources(&upstream).await?;
-                ensure!(now == known, "{now:?}");
+            let opened = established_sessions(&upstream).await?;
+            let sources_before = route_sources(&upstream).await?;
+            crash_daemon(&lab, node, &processes).await.context(node)?;
+            assert_stays("its routes are kept", Duration::from_secs(3), async || {
+                let current = route_sources(&upstream).await?;
+                ensure!(current == sources_before, "{current:?}");
                 Ok(())
             })
             .await?;
+
             processes.extend(lab.run_daemon_set(set).await?);
-            wait_until("its sessions are back", SOON, async || {
-                let now = established(&upstream).await?;
+            wait_until("its sessions are back", WAIT_TIMEOUT, async || {
+                let current = established_sessions(&upstream).await?;
                 let is_new =
                     |(name, time): &(&String, &u64)| opened.get(*name).is_none_or(|old| old.abs_diff(**time) > 1);
-                let new = now.iter().filter(is_new).count();
-                ensure!(now.len() == 4 && new == 2, "{now:?}, not {opened:?}");
+                let new = current.iter().filter(is_new).count();
+                ensure!(current.len() == 4 && new == 2, "{current:?}, not {opened:?}");
                 Ok(())
             })
             .await?;
-            learns_from(&lab, &upstream, &both).await?;
+            wait_for_sources(&lab, &upstream, &both_nodes).await?;
         }
-        let left = [&["w12"][..], &[]];
-        for ((node, _, _), left) in DAEMONS.iter().zip(left) {
+
+        let remaining = [&["w12"][..], &[]];
+        for ((node, _, _), remaining) in DAEMONS.iter().zip(remaining) {
             let daemon = processes.get(*node).context("no such process")?;
             daemon.stop().await?;
             let started = std::time::Instant::now();
-            learns_from(&lab, &upstream, left).await?;
+            wait_for_sources(&lab, &upstream, remaining).await?;
             println!("{node} was withdrawn within {:?}", started.elapsed());
             ensure!(
                 started.elapsed() < Duration::from_secs(10),
@@ -281,10 +299,11 @@ fn graceful_restart_is_for_crashes_only() -> Result<()> {
     })
 }
 
-/// Ends a routing daemon without a word to its neighbours, and the program beside it.
-async fn crash(lab: &Lab, node: &str, processes: &BTreeMap<String, Process>) -> Result<()> {
-    let own = "readlink /proc/$pid/ns/net | grep -Fqx \"$(readlink /proc/self/ns/net)\"";
-    let kill = format!("for pid in $(pgrep -x 'bird|bgpd|zebra|bfdd'); do {own} && kill -9 $pid; done; true");
+/// Kills a routing daemon, so that its neighbors get no notification, and the program beside it.
+async fn crash_daemon(lab: &Lab, node: &str, processes: &BTreeMap<String, Process>) -> Result<()> {
+    let is_in_this_netns = "readlink /proc/$pid/ns/net | grep -Fqx \"$(readlink /proc/self/ns/net)\"";
+    let kill =
+        format!("for pid in $(pgrep -x 'bird|bgpd|zebra|bfdd'); do {is_in_this_netns} && kill -9 $pid; done; true");
     lab.exec(node, ["sh", "-c", &kill]).await?;
     for name in [node.to_owned(), format!("{node} bgp")] {
         processes.get(&name).context("no such process")?.kill().await?;
@@ -293,56 +312,64 @@ async fn crash(lab: &Lab, node: &str, processes: &BTreeMap<String, Process>) -> 
 }
 
 /// The configuration of a router that takes any node for a neighbor of this kind.
-fn of_any(file: &str, asn: &str, ipv4: &str, kind: &str) -> Result<Config> {
-    let config = Config::read(&format!("sessions/{file}"))?;
+fn open_router_config(file: &str, asn: &str, ipv4: &str, kind: &str) -> Result<SpeakerConfig> {
+    let config = SpeakerConfig::from_file(&format!("sessions/{file}"))?;
     Ok(config.with("AS", asn).with("IPV4", ipv4).with("KIND", kind))
 }
 
 /// A router of another AS, and a switch of the nodes' own.
 #[test]
-fn each_router_learns_what_the_routes_of_a_group_say() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn group_routes_set_attributes_per_router() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         lab.start_allocator().await?;
         start_agents(&lab).await?;
         apply_services(&lab).await?;
+
         let ipv6 = std::net::Ipv6Addr::new(0xfd00, 0x10, 0x31, 0, 0, 0, 0x254, 0x252);
         lab.add_host("switch", std::net::Ipv4Addr::new(10, 31, 254, 252), ipv6)
             .await?;
-        let upstream = of_any("any-neighbor.conf", "64512", "10.31.254.251", "external")?;
-        let upstream = lab.start_speaker(Daemon::Frr, "router", &upstream).await?;
-        let switch = of_any("any-neighbor.conf", "64515", "10.31.254.252", "internal")?;
-        let switch = lab.start_speaker(Daemon::Frr, "switch", &switch).await?;
+        let upstream = open_router_config("any-neighbor.conf", "64512", "10.31.254.251", "external")?;
+        let upstream = lab.start_speaker(SpeakerKind::Frr, "router", &upstream).await?;
+        let switch = open_router_config("any-neighbor.conf", "64515", "10.31.254.252", "internal")?;
+        let switch = lab.start_speaker(SpeakerKind::Frr, "switch", &switch).await?;
+
         let neighbors = json!([
             {"name": "up", "address": "10.31.254.251", "as": 64512}, {"name": "up", "address": "fd00:10:31::254:251", "as": 64512},
             {"name": "switch", "address": "10.31.254.252", "as": 64515}, {"name": "switch", "address": "fd00:10:31::254:252", "as": 64515},
         ]);
-        configure(
+        set_bgp_config(
             &lab,
             &json!({"as": 64515, "communities": ["64515:1"], "neighbors": neighbors}),
         )
         .await?;
         run_daemons(&lab).await?;
+
         for vip in [VIP, VIP6] {
-            hears(&upstream, vip, 2, &["64515:1"]).await?;
-            hears(&switch, vip, 2, &["64515:1"]).await?;
+            wait_for_communities(&upstream, vip, 2, &["64515:1"]).await?;
+            wait_for_communities(&switch, vip, 2, &["64515:1"]).await?;
         }
-        let opened = (established(&upstream).await?, established(&switch).await?);
+
+        let opened = (
+            established_sessions(&upstream).await?,
+            established_sessions(&switch).await?,
+        );
         let routes = json!([
             {"neighbors": ["up"], "communities": ["64515:2", "64515:3:4", "no-peer"], "med": 50, "prepend": 2},
             {"neighbors": ["switch"], "localPreference": 200},
         ]);
         set_routes(&lab, "exact", &routes).await?;
         set_routes(&lab, "subnet", &json!([{"neighbors": ["switch"]}])).await?;
+
         for vip in [VIP, VIP6] {
-            hears(&upstream, vip, 2, &["64515:1", "64515:2", "no-peer", "64515:3:4"]).await?;
-            hears(&switch, vip, 2, &["64515:1"]).await?;
+            wait_for_communities(&upstream, vip, 2, &["64515:1", "64515:2", "no-peer", "64515:3:4"]).await?;
+            wait_for_communities(&switch, vip, 2, &["64515:1"]).await?;
             for (router, attributes) in [
                 (&upstream, ["64515 64515 64515", "50", "null"]),
                 (&switch, ["", "0", "200"]),
             ] {
-                let shown = paths(router, vip).await?;
-                for path in shown.as_array().context("no paths")? {
+                let output = bgp_paths(router, vip).await?;
+                for path in output.as_array().context("no paths")? {
                     let text = path
                         .pointer("/aspath/string")
                         .and_then(Value::as_str)
@@ -357,9 +384,10 @@ fn each_router_learns_what_the_routes_of_a_group_say() -> Result<()> {
                 }
             }
         }
+
         // One group is not for the router of the other AS.
-        let subnet = |router| async move { paths(router, "10.200.1.0/24").await };
-        wait_until("only the switch learns the group", SOON, async || {
+        let subnet = |router| async move { bgp_paths(router, "10.200.1.0/24").await };
+        wait_until("only the switch learns the group", WAIT_TIMEOUT, async || {
             let learned = subnet(&switch).await?.as_array().map(Vec::len);
             ensure!(learned == Some(2), "{learned:?}");
             let learned = subnet(&upstream).await?;
@@ -367,19 +395,21 @@ fn each_router_learns_what_the_routes_of_a_group_say() -> Result<()> {
             Ok(())
         })
         .await?;
+
         for (router, opened) in [(&upstream, &opened.0), (&switch, &opened.1)] {
-            let now = established(router).await?;
+            let current = established_sessions(router).await?;
             ensure!(
-                are_same(&now, opened),
-                "a session was opened anew: {now:?}, not {opened:?}"
+                are_same_sessions(&current, opened),
+                "a session was opened anew: {current:?}, not {opened:?}"
             );
         }
 
         // Groups that share a prefix and differ are named, and nothing changes.
-        let other = "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: other, namespace: purelb}, spec: {routes: [{med: 1}],
+        let conflicting_group = "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: other, namespace: purelb}, spec: {routes: [{med: 1}],
             remote: {v4pool: {pool: 10.200.1.20, subnet: 10.200.1.0/24}}}}";
-        lab.apply(other).await?;
-        let problem = [
+        lab.apply(conflicting_group).await?;
+
+        let get_problem = [
             "get",
             "lbnodes",
             "-n",
@@ -387,16 +417,16 @@ fn each_router_learns_what_the_routes_of_a_group_say() -> Result<()> {
             "-o",
             "jsonpath={.items[*].status.problem}",
         ];
-        wait_until("the nodes name both groups", SOON, async || {
-            let shown = lab.kubectl(problem).await?;
-            let named = shown
+        wait_until("the nodes name both groups", WAIT_TIMEOUT, async || {
+            let output = lab.kubectl(get_problem).await?;
+            let named = output
                 .matches("ServiceGroups other and subnet have different routes for 10.200.1.0/24")
                 .count();
-            ensure!(named == 2, "{shown}");
+            ensure!(named == 2, "{output}");
             Ok(())
         })
         .await?;
-        hears(&switch, VIP, 2, &["64515:1"]).await
+        wait_for_communities(&switch, VIP, 2, &["64515:1"]).await
     })
 }
 
@@ -416,29 +446,31 @@ async fn set_routes(lab: &Lab, group: &str, routes: &Value) -> Result<()> {
 }
 
 /// The paths that a router knows to an address or prefix.
-async fn paths(router: &Speaker, prefix: &str) -> Result<Value> {
+async fn bgp_paths(router: &BgpSpeaker, prefix: &str) -> Result<Value> {
     let family = if prefix.contains(':') { "ipv6" } else { "ipv4" };
-    let shown: Value = serde_json::from_str(
+    let output: Value = serde_json::from_str(
         &router
-            .shell(&format!("show bgp {family} unicast {prefix} json"))
+            .run_cli(&format!("show bgp {family} unicast {prefix} json"))
             .await?,
     )?;
-    Ok(shown.get("paths").cloned().unwrap_or_default())
+    Ok(output.get("paths").cloned().unwrap_or_default())
 }
 
 /// The router has no address of the node in its configuration, and the node none of the router.
 #[test]
-fn a_node_finds_its_router_by_gateway_and_by_interface() -> Result<()> {
-    Lab::run(Options::one_node(), async |lab| {
+fn neighbor_is_found_by_gateway_or_interface() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
         lab.install().await?;
         lab.start_product().await?;
         apply_services(&lab).await?;
+
         lab.kubectl(["label", "node", &lab.node("m")?.name, "purelb.io/bgp=true"])
             .await?;
-        let values = lab.outside("/run/lab/frr.yaml");
+        let values = lab.host_path("/run/lab/frr.yaml");
         std::fs::write(&values, "{frr: {enabled: true, tolerations: [{operator: Exists}]}}")?;
         lab.apply(&chart::render(&["frr.yaml"], &[&values])?).await?;
-        let stage = Stage::new(&lab, &["m"], vec![router("router")], &[]).await?;
+
+        let cluster = RoutedCluster::new(&lab, &["m"], vec![adjacent_router("router")], &[]).await?;
         let gateway = json!({"address": "gateway", "as": "external", "localAS": 64999, "holdTime": 30});
         let interface = json!({"interface": "eth0", "as": "external"});
         for (file, neighbor, asn, hold_time) in [
@@ -447,18 +479,20 @@ fn a_node_finds_its_router_by_gateway_and_by_interface() -> Result<()> {
         ] {
             for set in ["purelb-bird", "frr"] {
                 let title = format!("{set}, {file}");
-                let config = of_any(file, "64512", "10.31.254.251", "external")?;
-                let upstream = lab.start_speaker(Daemon::Frr, "router", &config).await?;
-                configure(&lab, &json!({"as": 64515, "neighbors": [neighbor]})).await?;
+                let config = open_router_config(file, "64512", "10.31.254.251", "external")?;
+                let upstream = lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;
+                set_bgp_config(&lab, &json!({"as": 64515, "neighbors": [neighbor]})).await?;
                 let processes = lab.run_daemon_set(set).await?;
-                stage.next_hops_are(&["m"]).await.context(title.clone())?;
-                let shown: Value = serde_json::from_str(&upstream.shell("show bgp neighbors json").await?)?;
-                let up = shown.as_object().context("no neighbours")?.values();
+
+                cluster.wait_for_next_hops(&["m"]).await.context(title.clone())?;
+                let output: Value = serde_json::from_str(&upstream.run_cli("show bgp neighbors json").await?)?;
+                let up = output.as_object().context("no neighbours")?.values();
                 let mut up = up.filter(|neighbor| neighbor["bgpState"] == "Established");
                 ensure!(
                     up.all(|neighbor| neighbor["remoteAs"] == asn && neighbor["bgpTimerHoldTimeMsecs"] == hold_time),
-                    "{title}: {shown:#}"
+                    "{title}: {output:#}"
                 );
+
                 for process in processes.values() {
                     process.stop().await?;
                 }
@@ -472,7 +506,7 @@ fn a_node_finds_its_router_by_gateway_and_by_interface() -> Result<()> {
 /// `MetalLB`'s objects for twelve pools with attributes of their own, and a Service of each.
 ///
 /// Two switches learn the pools, except that one node alone announces pool 11, and one switch alone learns pool 12.
-fn twelve_pools() -> (String, String) {
+fn metallb_objects() -> (String, String) {
     let object = |kind: &str, name: &str, spec: Value| {
         json!({"apiVersion": "metallb.io/v1beta1", "kind": kind, "metadata": {"name": name}, "spec": spec}).to_string()
     };
@@ -487,6 +521,7 @@ fn twelve_pools() -> (String, String) {
         let spec = json!({"myASN": 64515, "peerASN": 64515, "peerAddress": address, "nodeSelectors": [{"matchLabels": {"rack": rack}}]});
         objects.push(object("BGPPeer", name, spec));
     }
+
     for n in 1..=12 {
         let name = format!("pool{n}");
         let addresses = [format!("10.200.{n}.16/28"), format!("fd00:200:{n}::10/124")];
@@ -509,34 +544,49 @@ fn twelve_pools() -> (String, String) {
         });
         services.push(service.to_string());
     }
+
     [objects, services]
-        .map(|all| format!("---\n{}", all.join("\n---\n")))
+        .map(|documents| format!("---\n{}", documents.join("\n---\n")))
         .into()
 }
 
 #[test]
-fn twelve_pools_of_metallb_are_imported_and_reach_both_switches() -> Result<()> {
-    Lab::run(Options::default(), async |lab| {
+fn imported_metallb_pools_reach_both_switches() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         lab.start_allocator().await?;
         start_agents(&lab).await?;
+
         let ipv6 = std::net::Ipv6Addr::new(0xfd00, 0x10, 0x31, 0, 0, 0, 0x254, 0x252);
         lab.add_host("switch", std::net::Ipv4Addr::new(10, 31, 254, 252), ipv6)
             .await?;
         let left = lab
-            .start_speaker(Daemon::Bird, "router", &Config::read("sessions/switch-bird.conf")?)
+            .start_speaker(
+                SpeakerKind::Bird,
+                "router",
+                &SpeakerConfig::from_file("sessions/switch-bird.conf")?,
+            )
             .await?;
         let right = lab
-            .start_speaker(Daemon::GoBgp, "switch", &Config::read("sessions/switch-gobgp.conf")?)
+            .start_speaker(
+                SpeakerKind::GoBgp,
+                "switch",
+                &SpeakerConfig::from_file("sessions/switch-gobgp.conf")?,
+            )
             .await?;
+
         lab.kubectl(["label", "nodes", "--all", "rack=a"]).await?;
-        let (metallb, services) = twelve_pools();
+        let (metallb, services) = metallb_objects();
         let path = "/run/lab/metallb.yaml";
-        std::fs::write(lab.outside(path), metallb)?;
-        let imported = lab.purelb(["import", "-f", path]).await?.success()?;
-        wait_until("the import is applied", SOON, async || lab.apply(&imported).await).await?;
+        std::fs::write(lab.host_path(path), metallb)?;
+        let imported = lab.run_plugin(["import", "-f", path]).await?.into_stdout()?;
+        wait_until("the import is applied", WAIT_TIMEOUT, async || {
+            lab.apply(&imported).await
+        })
+        .await?;
         lab.apply(&services).await?;
         run_daemons(&lab).await?;
+
         for n in 1..=12 {
             for (family, prefix) in [
                 ("ipv4", format!("10.200.{n}.16/32")),
@@ -544,16 +594,17 @@ fn twelve_pools_of_metallb_are_imported_and_reach_both_switches() -> Result<()> 
             ] {
                 let (nodes, preference) = (if n == 11 { 1 } else { 2 }, 200 + n);
                 // FRR needs many seconds for this configuration on a busy machine.
-                wait_until(&format!("the switches learn {prefix}"), 6 * SOON, async || {
-                    let shown = left.shell(&format!("show route {prefix} all")).await?;
+                wait_until(&format!("the switches learn {prefix}"), 6 * WAIT_TIMEOUT, async || {
+                    let output = left.run_cli(&format!("show route {prefix} all")).await?;
                     for part in [
                         format!(": (64515,{n})\n"),
                         format!(": (64515, 1, {n})\n"),
                         format!("local_pref: {preference}"),
                     ] {
-                        ensure!(shown.matches(&part).count() == nodes, "{part}: {shown}");
+                        ensure!(output.matches(&part).count() == nodes, "{part}: {output}");
                     }
-                    let shown = right.shell(&format!("global rib -a {family} {prefix}")).await?;
+
+                    let output = right.run_cli(&format!("global rib -a {family} {prefix}")).await?;
                     let nodes = if n == 12 { 0 } else { nodes };
                     for part in [
                         prefix.clone(),
@@ -561,29 +612,30 @@ fn twelve_pools_of_metallb_are_imported_and_reach_both_switches() -> Result<()> 
                         format!("64515:1:{n}]"),
                         format!("LocalPref: {preference}"),
                     ] {
-                        ensure!(shown.matches(&part).count() == nodes, "{part}: {shown}");
+                        ensure!(output.matches(&part).count() == nodes, "{part}: {output}");
                     }
                     Ok(())
                 })
                 .await?;
             }
         }
+
         // No node has a session with the switch of the other rack.
         for (node, expected) in [("w11", [10, 10, 11, 11]), ("w12", [11, 11, 12, 12])] {
             wait_until(
                 &format!("the LBNode of {node} lists its sessions"),
-                2 * SOON,
+                2 * WAIT_TIMEOUT,
                 async || {
                     let path = "jsonpath={.status.routingDaemon.sessions}";
-                    let shown = lab
+                    let output = lab
                         .kubectl(["get", "lbnode", &lab.node(node)?.name, "-n", "purelb", "-o", path])
                         .await?;
-                    let sessions: Vec<crds::lbnode::Session> = serde_json::from_str(&shown)?;
+                    let sessions: Vec<crds::lbnode::Session> = serde_json::from_str(&output)?;
                     let mut sent: Vec<_> = sessions.iter().map(|session| session.prefixes).collect();
                     sent.sort_unstable();
                     ensure!(
                         sent == expected.map(Some) && sessions.iter().all(|session| session.since.is_some()),
-                        "{shown}"
+                        "{output}"
                     );
                     Ok(())
                 },

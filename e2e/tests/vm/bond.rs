@@ -1,13 +1,16 @@
-//! VIPs on a bond, and on a VLAN interface on it: the links that most servers have, and this machine's kernel has not.
+//! VIPs on a bond, and on a VLAN interface on it. Most servers have such links, and the lab host's kernel does not.
 
 use anyhow::{Context, Result, ensure};
-use e2e::guest::{self, Guest, Uplink};
-use e2e::{Lab, Options, Process, wait_until};
+use e2e::guest::{self, GuestVm, Uplink};
+use e2e::{Lab, LabOptions, Process, wait_until};
 
-use super::{DUAL_STACK, PAIR_OF_GUEST, PODS, SOON, answers, service, shows};
+use super::{
+    DUAL_STACK_GROUPS, GUEST_VIP_PAIR, WAIT_TIMEOUT, WEB_DEPLOYMENT, service_yaml, wait_for_guest_address,
+    wait_for_http,
+};
 
 /// The VLAN's subnets, which no other node has.
-const VLAN: &str = "
+const VLAN_GROUP: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: vlan, namespace: purelb}
@@ -17,57 +20,62 @@ spec:
     v6pool: {pool: 'fd00:10:32::c8:1-fd00:10:32::c8:1e', subnet: 'fd00:10:32::/64'}
 ---
 ";
-const PAIR_OF_VLAN: [&str; 2] = ["10.32.200.1", "fd00:10:32::c8:1"];
+const VLAN_VIPS: [&str; 2] = ["10.32.200.1", "fd00:10:32::c8:1"];
 /// Also matches the bond's ports, and `eth0` of the other nodes.
-const EVERY_LINK: &str = r#"{"spec":{"local":{"localInterface":"^(eth|bond)"}}}"#;
+const MATCH_ALL_LINKS: &str = r#"{"spec":{"local":{"localInterface":"^(eth|bond)"}}}"#;
 
-/// Waits until the switch has carried what tells neighbours that addresses are at a MAC address, in a VLAN where one is named: the
-/// ARP reply, which the agent alone sends (the kernel's own announcements are requests), and the advertisement.
-async fn announced(switch: &Process, [ipv4, ipv6]: [&str; 2], mac: &str, vlan: &str) -> Result<()> {
+/// Waits until the switch has carried the announcements of both addresses from a MAC address, in a VLAN if one is
+/// named. They are the neighbor advertisement and the ARP reply. Only the agent sends a reply; the kernel announces
+/// with requests.
+async fn wait_for_announcements(switch: &Process, [ipv4, ipv6]: [&str; 2], mac: &str, vlan: &str) -> Result<()> {
     let reply = format!("Reply {ipv4} is-at {mac}");
     let advertisement = format!("neighbor advertisement, tgt is {ipv6},");
-    for (to, what) in [("ff:ff:ff:ff:ff:ff", reply), ("33:33:00:00:00:01", advertisement)] {
-        let addresses = format!("{mac} > {to},");
-        let is_it = |line: &str| {
+    for (destination, packet) in [("ff:ff:ff:ff:ff:ff", reply), ("33:33:00:00:00:01", advertisement)] {
+        let addresses = format!("{mac} > {destination},");
+        let matches = |line: &str| {
             let is_tagged = line.contains("ethertype 802.1Q");
-            let is_there = line.contains(&addresses) && line.contains(&what);
-            is_there && line.contains(vlan) && is_tagged != vlan.is_empty()
+            let has_packet = line.contains(&addresses) && line.contains(&packet);
+            has_packet && line.contains(vlan) && is_tagged != vlan.is_empty()
         };
-        wait_until(&format!("`{what}` from {mac} on the wire"), SOON, async || {
-            let frames = switch.log();
-            ensure!(frames.lines().any(is_it), "{frames}");
-            Ok(())
-        })
+
+        wait_until(
+            &format!("`{packet}` from {mac} on the wire"),
+            WAIT_TIMEOUT,
+            async || {
+                let frames = switch.log();
+                ensure!(frames.lines().any(matches), "{frames}");
+                Ok(())
+            },
+        )
         .await?;
     }
     Ok(())
 }
 
-/// The bond's ports have no address but the bond.
-async fn has_bare_ports(guest: &Guest) -> Result<()> {
+async fn check_ports_have_no_address(guest: &GuestVm) -> Result<()> {
     for port in ["eth0", "eth1"] {
-        let shown = guest.run(&format!("ip addr show dev {port}")).await?;
+        let output = guest.run(&format!("ip addr show dev {port}")).await?;
         ensure!(
-            shown.contains("master bond0") && !shown.contains("scope global"),
-            "{shown}"
+            output.contains("master bond0") && !output.contains("scope global"),
+            "{output}"
         );
     }
     Ok(())
 }
 
-async fn answers_both(lab: &Lab) -> Result<()> {
-    for vip in PAIR_OF_GUEST {
-        answers(lab, "client", vip).await?;
+async fn wait_for_both_vips(lab: &Lab) -> Result<()> {
+    for vip in GUEST_VIP_PAIR {
+        wait_for_http(lab, "client", vip).await?;
     }
     Ok(())
 }
 
 #[test]
 #[ignore = "needs QEMU: make vm"]
-fn a_bond_and_a_vlan_on_it_hold_vips_as_long_as_a_port_of_the_bond_has_a_carrier() -> Result<()> {
-    let options = Options {
+fn bond_and_vlan_hold_vips_while_a_port_is_up() -> Result<()> {
+    let options = LabOptions {
         nodes: 2,
-        ..Options::default()
+        ..LabOptions::default()
     };
     Lab::run(options, async |lab| {
         lab.install().await?;
@@ -77,25 +85,29 @@ fn a_bond_and_a_vlan_on_it_hold_vips_as_long_as_a_port_of_the_bond_has_a_carrier
         let switch = lab.start_process("root", "switch", capture.splitn(6, ' '), &[])?;
 
         // The default route's interface is the bond.
-        let services = service("guests-pair", "local", &PAIR_OF_GUEST);
-        lab.apply(&[DUAL_STACK, PODS, &services].concat()).await?;
-        for (vip, length) in PAIR_OF_GUEST.into_iter().zip([16, 64]) {
-            println!("{}", shows(&guest, "bond0", &format!("{vip}/{length}")).await?);
+        let services = service_yaml("guests-pair", "local", &GUEST_VIP_PAIR);
+        lab.apply(&[DUAL_STACK_GROUPS, WEB_DEPLOYMENT, &services].concat())
+            .await?;
+        for (vip, length) in GUEST_VIP_PAIR.into_iter().zip([16, 64]) {
+            println!(
+                "{}",
+                wait_for_guest_address(&guest, "bond0", &format!("{vip}/{length}")).await?
+            );
         }
-        has_bare_ports(&guest).await?;
-        answers_both(&lab).await?;
-        announced(&switch, PAIR_OF_GUEST, guest::MAC, "").await?;
+        check_ports_have_no_address(&guest).await?;
+        wait_for_both_vips(&lab).await?;
+        wait_for_announcements(&switch, GUEST_VIP_PAIR, guest::MAC, "").await?;
 
         // With another port the bond has another MAC address, and nothing moves.
-        guest.pull(&[0]).await?;
-        announced(&switch, PAIR_OF_GUEST, guest::SECOND_MAC, "").await?;
-        answers_both(&lab).await.context("after the first port")?;
-        let shown = guest.run("ip addr show dev bond0; cat /proc/net/bonding/bond0").await?;
-        println!("{shown}");
-        ensure!(shown.contains("Currently Active Slave: eth1"), "{shown}");
-        for vip in PAIR_OF_GUEST {
-            ensure!(shown.contains(&format!(" {vip}/")), "{shown}");
-            lab.held_by(vip, None, &[], SOON).await?;
+        guest.unplug_nics(&[0]).await?;
+        wait_for_announcements(&switch, GUEST_VIP_PAIR, guest::SECOND_MAC, "").await?;
+        wait_for_both_vips(&lab).await.context("after the first port")?;
+        let output = guest.run("ip addr show dev bond0; cat /proc/net/bonding/bond0").await?;
+        println!("{output}");
+        ensure!(output.contains("Currently Active Slave: eth1"), "{output}");
+        for vip in GUEST_VIP_PAIR {
+            ensure!(output.contains(&format!(" {vip}/")), "{output}");
+            lab.wait_for_holders(vip, None, &[], WAIT_TIMEOUT).await?;
         }
 
         // The VLAN interface, chosen by its name.
@@ -107,46 +119,52 @@ fn a_bond_and_a_vlan_on_it_hold_vips_as_long_as_a_port_of_the_bond_has_a_carrier
             "purelb",
             "--type=merge",
             "-p",
-            EVERY_LINK,
+            MATCH_ALL_LINKS,
         ])
         .await?;
-        lab.apply(&[VLAN, &service("vlan", "vlan", &PAIR_OF_VLAN)].concat())
+        lab.apply(&[VLAN_GROUP, &service_yaml("vlan", "vlan", &VLAN_VIPS)].concat())
             .await?;
-        for (vip, length) in PAIR_OF_VLAN.into_iter().zip([16, 64]) {
-            println!("{}", shows(&guest, "bond0.7", &format!("{vip}/{length}")).await?);
+
+        for (vip, length) in VLAN_VIPS.into_iter().zip([16, 64]) {
+            println!(
+                "{}",
+                wait_for_guest_address(&guest, "bond0.7", &format!("{vip}/{length}")).await?
+            );
             // Busybox's wget looks up the port's name, which a static program cannot.
-            let ask =
+            let request =
                 format!("{{ printf 'GET / HTTP/1.0\\r\\n\\r\\n'; sleep 1; }} | ip netns exec far nc -w 5 {vip} 80");
-            wait_until(&format!("{vip} answers in the VLAN"), SOON, async || {
-                let answer = guest.run(&ask).await?;
+            wait_until(&format!("{vip} answers in the VLAN"), WAIT_TIMEOUT, async || {
+                let answer = guest.run(&request).await?;
                 ensure!(answer.contains("200 OK"), "{answer}");
                 Ok(())
             })
             .await?;
         }
-        announced(&switch, PAIR_OF_VLAN, guest::SECOND_MAC, "vlan 7,").await?;
-        has_bare_ports(&guest).await?;
-        for (vip, length) in PAIR_OF_GUEST.into_iter().zip([16, 64]) {
-            shows(&guest, "bond0", &format!("{vip}/{length}")).await?;
+
+        wait_for_announcements(&switch, VLAN_VIPS, guest::SECOND_MAC, "vlan 7,").await?;
+        check_ports_have_no_address(&guest).await?;
+        for (vip, length) in GUEST_VIP_PAIR.into_iter().zip([16, 64]) {
+            wait_for_guest_address(&guest, "bond0", &format!("{vip}/{length}")).await?;
         }
 
-        // Without any port the bond is nobody's way to the VIPs: another node has them until it is back.
-        guest.pull(&[0, 1]).await?;
-        for vip in PAIR_OF_GUEST {
-            wait_until(&format!("another node has {vip}"), SOON, async || {
-                let holders = lab.holders(vip, Some("eth0")).await?;
+        // With all ports down, another node owns the VIPs until the bond is back.
+        guest.unplug_nics(&[0, 1]).await?;
+        for vip in GUEST_VIP_PAIR {
+            wait_until(&format!("another node has {vip}"), WAIT_TIMEOUT, async || {
+                let holders = lab.nodes_with_address(vip, Some("eth0")).await?;
                 ensure!(holders.len() == 1, "{holders:?}");
                 Ok(())
             })
             .await?;
         }
-        answers_both(&lab).await.context("without the guest")?;
-        guest.pull(&[]).await?;
-        for (vip, length) in PAIR_OF_GUEST.into_iter().zip([16, 64]) {
-            lab.held_by(vip, Some("eth0"), &[], SOON).await?;
-            shows(&guest, "bond0", &format!("{vip}/{length}")).await?;
+        wait_for_both_vips(&lab).await.context("without the guest")?;
+
+        guest.unplug_nics(&[]).await?;
+        for (vip, length) in GUEST_VIP_PAIR.into_iter().zip([16, 64]) {
+            lab.wait_for_holders(vip, Some("eth0"), &[], WAIT_TIMEOUT).await?;
+            wait_for_guest_address(&guest, "bond0", &format!("{vip}/{length}")).await?;
         }
-        answers_both(&lab).await.context("with the guest again")?;
-        has_bare_ports(&guest).await
+        wait_for_both_vips(&lab).await.context("with the guest again")?;
+        check_ports_have_no_address(&guest).await
     })
 }

@@ -2,23 +2,23 @@
 
 use std::fmt::Write as _;
 
-use super::{Area, Code, Severity, area};
+use super::{FindingArea, FindingCode, Severity, area_of_code};
 
 macro_rules! codes {
     ($($name:ident $severity:ident $title:literal $cause:literal $see:literal $fix:literal;)*) => {
         $(
             #[doc = $title]
-            pub const $name: Code = Code {
+            pub const $name: FindingCode = FindingCode {
                 name: stringify!($name),
                 severity: Severity::$severity,
                 title: $title,
                 cause: $cause,
-                see: $see,
+                how_to_check: $see,
                 fix: $fix,
             };
         )*
         /// All codes.
-        pub const CODES: &[Code] = &[$($name),*];
+        pub const CODES: &[FindingCode] = &[$($name),*];
     };
 }
 
@@ -307,15 +307,15 @@ codes! {
         "[Convert](coming-from.md) it, and check the result.";
 }
 
-impl Code {
-    /// The page about it, such as `docs/codes.md#plb404`.
-    pub fn page(&self) -> String {
+impl FindingCode {
+    /// Such as `docs/codes.md#plb404`.
+    pub fn docs_url(&self) -> String {
         format!("docs/codes.md#{}", self.name.to_lowercase())
     }
 }
 
-/// Markdown as text for a terminal: links become their text with the file behind it.
-pub fn plain(markdown: &str) -> String {
+/// Converts Markdown for a terminal: a link becomes its text, followed by the file.
+pub fn markdown_to_text(markdown: &str) -> String {
     let mut text = String::new();
     let mut rest = markdown;
     while let Some((before, after)) = rest.split_once('[') {
@@ -331,7 +331,7 @@ pub fn plain(markdown: &str) -> String {
 }
 
 /// docs/codes.md.
-pub fn page() -> String {
+pub fn render_codes_page() -> String {
     let mut page = String::from(
         "# Codes\n\n<!-- made by `make crds` -->\n\n`kubectl purelb check` reports these problems. `kubectl purelb check --explain CODE` prints \
          the same text.\n\n| Severity | Meaning |\n|---|---|\n",
@@ -340,39 +340,44 @@ pub fn page() -> String {
         let _ = writeln!(
             page,
             "| {} {} | {} |",
-            severity.sign(),
+            severity.symbol(),
             severity.name(),
             severity.meaning()
         );
     }
+
     page.push_str("\nThe examples assume the namespace `purelb`.\n");
-    for of in Area::ALL {
-        let mut title = of.title().to_owned();
+
+    for section in FindingArea::ALL {
+        let mut title = section.title().to_owned();
         if let Some(first) = title.get_mut(..1) {
             first.make_ascii_uppercase();
         }
         let _ = writeln!(page, "\n## {title}\n\n| Problem | Check and fix |\n|---|---|");
-        for code in CODES.iter().filter(|code| area(code.name) == of) {
-            let sign = code.severity.sign();
-            let Code {
+
+        for code in CODES.iter().filter(|code| area_of_code(code.name) == section) {
+            let sign = code.severity.symbol();
+            let FindingCode {
                 name,
                 title,
                 cause,
-                see,
+                how_to_check,
                 fix,
                 ..
             } = code;
+
             let mut title = (*title).to_owned();
             if let Some(first) = title.get_mut(..1) {
                 first.make_ascii_uppercase();
             }
             let anchor = name.to_lowercase();
-            let [cause, see, fix] = [cause, see, fix].map(|text| text.replace('|', "\\|"));
+            let [cause, see, fix] = [cause, how_to_check, fix].map(|text| text.replace('|', "\\|"));
             let _ = writeln!(
                 page,
                 "| <a id=\"{anchor}\"></a>{sign} **{name}: {title}.** {cause} | {see}<br>**Fix:** {fix} |"
             );
         }
     }
+
     page
 }

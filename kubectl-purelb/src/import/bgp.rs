@@ -7,8 +7,8 @@ use crds::bgp::{As, BfdTimers, BgpConfig, BgpNeighbor, SecretKey};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
-use super::Draft;
-use super::field::Field;
+use super::ImportDraft;
+use super::field::InputField;
 
 /// Hops to a neighbor for which the other load balancer only switches multihop on.
 pub(super) const MAX_HOPS: u8 = 255;
@@ -19,7 +19,7 @@ const DEFAULT_BFD_MULTIPLIER: u8 = 3;
 
 /// A session of nodes with a router.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct PeerSettings {
+pub(super) struct BgpSessionSettings {
     /// Name by which advertisements refer to it.
     pub(super) name: Option<String>,
     /// An IP address, or `gateway`.
@@ -42,16 +42,16 @@ pub(super) struct PeerSettings {
     pub(super) selectors: Vec<LabelSelector>,
 }
 
-impl PeerSettings {
+impl BgpSessionSettings {
     /// The entries of `spec.bgp.neighbors`, one for each selector; none without a router or its AS number.
-    fn neighbors(&self) -> Vec<BgpNeighbor> {
+    fn to_neighbors(&self) -> Vec<BgpNeighbor> {
         let has_router = self.address.is_some() || self.interface.is_some();
         let Some(asn) = self.peer_as.filter(|_| has_router) else {
             return Vec::new();
         };
 
         let neighbor = |selector: Option<&LabelSelector>| BgpNeighbor {
-            name: self.name.as_deref().filter(|name| !name.is_empty()).map(label),
+            name: self.name.as_deref().filter(|name| !name.is_empty()).map(truncate_name),
             address: self.address.clone(),
             interface: self.interface.clone(),
             asn,
@@ -71,10 +71,10 @@ impl PeerSettings {
     }
 }
 
-/// Adds a session, and says in a remark what the user has to do for it.
-pub(super) fn add(draft: &mut Draft, origin: &str, session: PeerSettings) {
-    if session.neighbors().is_empty() {
-        draft.fail(
+/// Adds a session, and a remark with the steps that remain for the user.
+pub(super) fn add_session(draft: &mut ImportDraft, origin: &str, session: BgpSessionSettings) {
+    if session.to_neighbors().is_empty() {
+        draft.add_failure(
             origin,
             "it is a BGP session without a router or its AS number, and is left out",
         );
@@ -95,7 +95,7 @@ pub(super) fn add(draft: &mut Draft, origin: &str, session: PeerSettings) {
             ". Its password is not carried over: store it in a Secret, and name the Secret in passwordSecret of the neighbor",
         );
     }
-    draft.remark(origin, message);
+    draft.add_remark(origin, message);
 
     if !draft.sessions.contains(&session) {
         draft.sessions.push(session);
@@ -103,8 +103,12 @@ pub(super) fn add(draft: &mut Draft, origin: &str, session: PeerSettings) {
 }
 
 /// `spec.bgp` for all sessions.
-pub(super) fn config(draft: &mut Draft) -> Option<BgpConfig> {
-    let mut neighbors: Vec<BgpNeighbor> = draft.sessions.iter().flat_map(PeerSettings::neighbors).collect();
+pub(super) fn build_bgp_config(draft: &mut ImportDraft) -> Option<BgpConfig> {
+    let mut neighbors: Vec<BgpNeighbor> = draft
+        .sessions
+        .iter()
+        .flat_map(BgpSessionSettings::to_neighbors)
+        .collect();
     if neighbors.is_empty() {
         return None;
     }
@@ -113,7 +117,7 @@ pub(super) fn config(draft: &mut Draft) -> Option<BgpConfig> {
     if neighbors.iter().any(|neighbor| neighbor.local_as.is_none()) {
         let message =
             "a session lacks the AS number of the nodes: write it into spec.bgp.as, or bgp.localAS of the chart";
-        draft.fail("LBNodeAgent bgp", message);
+        draft.add_failure("LBNodeAgent bgp", message);
     }
     for neighbor in &mut neighbors {
         neighbor.local_as = neighbor.local_as.filter(|number| Some(*number) != asn);
@@ -122,36 +126,39 @@ pub(super) fn config(draft: &mut Draft) -> Option<BgpConfig> {
     Some(BgpConfig {
         asn,
         neighbors: Some(neighbors),
-        bfd: common_timers(draft).filter(|timers| *timers != BfdTimers::default()),
+        bfd: slowest_bfd_timers(draft).filter(|timers| *timers != BfdTimers::default()),
         ..BgpConfig::default()
     })
 }
 
 /// The slowest BFD timers of all sessions: faster ones could end a session that was stable.
-fn common_timers(draft: &mut Draft) -> Option<BfdTimers> {
-    let all: Vec<BfdTimers> = draft
+fn slowest_bfd_timers(draft: &mut ImportDraft) -> Option<BfdTimers> {
+    let all_timers: Vec<BfdTimers> = draft
         .sessions
         .iter()
         .filter_map(|session| session.bfd.clone())
         .collect();
-    let first = all.first()?;
-    if all.iter().all(|timers| timers == first) {
+    let first = all_timers.first()?;
+    if all_timers.iter().all(|timers| timers == first) {
         return Some(first.clone());
     }
 
     let message = "the sessions have different BFD timers, but an LBNodeAgent has one set: the slowest are used";
-    draft.remark("LBNodeAgent bgp", message);
+    draft.add_remark("LBNodeAgent bgp", message);
     Some(BfdTimers {
-        interval: all.iter().map(|one| one.interval.unwrap_or(DEFAULT_BFD_INTERVAL)).max(),
-        multiplier: all
+        interval: all_timers
             .iter()
-            .map(|one| one.multiplier.unwrap_or(DEFAULT_BFD_MULTIPLIER))
+            .map(|timers| timers.interval.unwrap_or(DEFAULT_BFD_INTERVAL))
+            .max(),
+        multiplier: all_timers
+            .iter()
+            .map(|timers| timers.multiplier.unwrap_or(DEFAULT_BFD_MULTIPLIER))
             .max(),
     })
 }
 
 /// `spec.bgp` as values of the chart, which has the same fields but calls `as` `localAS`.
-pub(super) fn values(config: &BgpConfig) -> Value {
+pub(super) fn to_chart_values(config: &BgpConfig) -> Value {
     let mut bgp = json!(config);
     if let Some(fields) = bgp.as_object_mut()
         && let Some(asn) = fields.remove("as")
@@ -162,24 +169,29 @@ pub(super) fn values(config: &BgpConfig) -> Value {
 }
 
 /// BFD timers from the fields for the receive interval, the transmit interval and the multiplier.
-pub(super) fn bfd_timers(origin: &str, settings: &Field, paths: [&str; 3], draft: &mut Draft) -> BfdTimers {
+pub(super) fn read_bfd_timers(
+    origin: &str,
+    settings: &InputField,
+    paths: [&str; 3],
+    draft: &mut ImportDraft,
+) -> BfdTimers {
     let [receive, transmit, multiplier] = paths;
-    let intervals: [Option<u16>; 2] = [settings.positive(receive), settings.positive(transmit)];
-    if let [Some(one), Some(other)] = intervals
-        && one != other
+    let intervals: [Option<u16>; 2] = [settings.positive_number(receive), settings.positive_number(transmit)];
+    if let [Some(a), Some(b)] = intervals
+        && a != b
     {
         let message =
             format!("{receive} and {transmit} differ, but an LBNodeAgent has one BFD interval: the longer is used");
-        draft.remark(origin, message);
+        draft.add_remark(origin, message);
     }
     BfdTimers {
         interval: intervals.into_iter().flatten().max(),
-        multiplier: settings.positive(multiplier),
+        multiplier: settings.positive_number(multiplier),
     }
 }
 
 /// The key `password` of a Secret.
-pub(super) fn password_in(name: &str) -> SecretKey {
+pub(super) fn password_secret_key(name: &str) -> SecretKey {
     SecretKey {
         name: name.to_owned(),
         key: "password".to_owned(),
@@ -187,17 +199,18 @@ pub(super) fn password_in(name: &str) -> SecretKey {
 }
 
 /// A hold time, as seconds or as a duration such as `1m30s`. 0 stands for the default.
-pub(super) fn hold_time(settings: &Field, path: &str) -> Option<u16> {
-    let time = settings.parse(path, "a duration such as 90s", |text| {
-        text.parse().ok().or_else(|| seconds(text))
+pub(super) fn read_hold_time(settings: &InputField, path: &str) -> Option<u16> {
+    let time = settings.parse_value(path, "a duration such as 90s", |text| {
+        text.parse().ok().or_else(|| parse_go_duration(text))
     });
     time.filter(|seconds| *seconds > 0)
 }
 
-fn seconds(mut duration: &str) -> Option<u16> {
+fn parse_go_duration(mut duration: &str) -> Option<u16> {
     let mut seconds = 0_u16;
+
     while !duration.is_empty() {
-        let end = duration.find(|letter: char| !letter.is_ascii_digit())?;
+        let end = duration.find(|c: char| !c.is_ascii_digit())?;
         let (digits, unit) = duration.split_at(end);
         let (factor, rest) = match unit.split_at_checked(1)? {
             ("h", rest) => (3_600, rest),
@@ -212,21 +225,21 @@ fn seconds(mut duration: &str) -> Option<u16> {
 }
 
 /// The address of a router, without the prefix length that Cilium has behind it.
-pub(super) fn address(settings: &Field, path: &str) -> Option<String> {
+pub(super) fn read_router_address(settings: &InputField, path: &str) -> Option<String> {
     let parse = |text: &str| text.split('/').next()?.trim().parse::<IpAddr>().ok();
-    Some(settings.parse(path, "an IP address", parse)?.to_string())
+    Some(settings.parse_value(path, "an IP address", parse)?.to_string())
 }
 
 /// The prefix lengths of routes for IPv4 and IPv6, where they are set.
-pub(super) fn prefix_lengths(settings: &Field, [v4, v6]: [&str; 2]) -> (Option<u8>, Option<u8>) {
+pub(super) fn read_prefix_lengths(settings: &InputField, [v4, v6]: [&str; 2]) -> (Option<u8>, Option<u8>) {
     let length = |text: &str, longest: u8| text.parse().ok().filter(|length| (8..=longest).contains(length));
     (
-        settings.parse(v4, "a number from 8 to 32", |text| length(text, 32)),
-        settings.parse(v6, "a number from 8 to 128", |text| length(text, 128)),
+        settings.parse_value(v4, "a number from 8 to 32", |text| length(text, 32)),
+        settings.parse_value(v6, "a number from 8 to 128", |text| length(text, 128)),
     )
 }
 
 /// The name of a neighbor, as long as LBNodeAgents and ServiceGroups allow.
-pub(super) fn label(name: &str) -> String {
+pub(super) fn truncate_name(name: &str) -> String {
     name.chars().take(63).collect()
 }

@@ -6,23 +6,23 @@ use crds::Family;
 use crds::bgp::{As, SecretKey};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use super::bgp::{self, MAX_HOPS, PeerSettings};
-use super::field::{Field, ReadState, of_kind};
+use super::bgp::{self, BgpSessionSettings, MAX_HOPS};
+use super::field::{InputField, ReadState, filter_by_kind};
 use super::{
-    Announcer, ControllerNamespaces, Draft, ImportInput, Peer, Pool, Way, WrittenRange, exactly, ranges, united,
-    unread, without_buggy, without_ends,
+    ControllerNamespaces, ForeignPool, ImportDraft, ImportInput, L2Announcer, PoolMode, RangeWithText, SourceBalancer,
+    exact_name_regex, merge_overlapping, parse_ranges, unread, without_buggy_ips, without_first_and_last,
 };
 
 /// Name of the `ConfigMap`, unless the cloud provider has another.
-const CONFIG_MAP: &str = "kubevip";
+const DEFAULT_CONFIG_MAP: &str = "kubevip";
 /// With BGP, kube-vip keeps the addresses on this interface.
-const LOOPBACK: &str = "lo";
+const LOOPBACK_INTERFACE: &str = "lo";
 /// kube-vip's default for its own AS number and that of `bgp_peeraddress`.
 const DEFAULT_AS: u32 = 65_000;
-const HOST_ROUTES: Way = Way::Routed { v4: 32, v6: 128 };
+const HOST_ROUTES: PoolMode = PoolMode::Routed { v4: 32, v6: 128 };
 
 /// Flags of kube-vip, with the variables that override them.
-const FLAGS: [(&str, &str); 13] = [
+const FLAG_VARIABLES: [(&str, &str); 13] = [
     ("--arp", "vip_arp"),
     ("--bgp", "bgp_enable"),
     ("--bgpHoldTimer", "bgp_hold_time"),
@@ -40,28 +40,38 @@ const FLAGS: [(&str, &str); 13] = [
 
 /// How a kube-vip announces the addresses of Services.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct AnnounceMode {
-    way: Way,
+struct SpeakerMode {
+    pool_mode: PoolMode,
     /// Labels of its nodes, if one selector describes them.
-    nodes: Option<LabelSelector>,
+    node_selector: Option<LabelSelector>,
 }
 
-pub(super) fn read(input: &ImportInput, draft: &mut Draft) {
-    let mut home = ControllerNamespaces::of(input, Peer::KubeVip);
-    let workloads = input.objects.iter().filter(|object| container(object).is_some());
-    let workloads = home.own(workloads, draft);
-    let (providers, speakers): (Vec<&Field>, Vec<&Field>) = workloads.into_iter().partition(|one| is_provider(one));
+pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
+    let mut trusted = ControllerNamespaces::for_balancer(input, SourceBalancer::KubeVip);
+    let workloads = input.objects.iter().filter(|object| find_container(object).is_some());
+    let workloads = trusted.select_trusted(workloads, draft);
+    let (providers, speakers): (Vec<&InputField>, Vec<&InputField>) =
+        workloads.into_iter().partition(|workload| is_cloud_provider(workload));
 
-    let modes: Vec<AnnounceMode> = speakers.iter().filter_map(|one| speaker(one, draft)).collect();
-    let mode = modes.iter().find(|mode| mode.way != Way::Local).or(modes.first());
+    let modes: Vec<SpeakerMode> = speakers
+        .iter()
+        .filter_map(|workload| read_speaker(workload, draft))
+        .collect();
+    let mode = modes
+        .iter()
+        .find(|mode| mode.pool_mode != PoolMode::Local)
+        .or(modes.first());
     let mut mode = mode.cloned().unwrap_or_default();
-    mode.nodes
-        .take_if(|nodes| modes.iter().any(|other| other.nodes.as_ref() != Some(nodes)));
+    mode.node_selector.take_if(|node_selector| {
+        modes
+            .iter()
+            .any(|other| other.node_selector.as_ref() != Some(node_selector))
+    });
 
-    home.namespaces.extend(config_namespaces(input));
-    let configs = home.own(config_maps(input, &providers, draft).into_iter(), draft);
+    trusted.namespaces.extend(config_namespaces(input));
+    let configs = trusted.select_trusted(find_config_maps(input, &providers, draft).into_iter(), draft);
     if configs.is_empty() && !modes.is_empty() {
-        draft.remark(
+        draft.add_remark(
             "kube-vip",
             "the input has no ConfigMap of its cloud provider, so there is no pool. Write a ServiceGroup with the addresses of the \
              Services",
@@ -71,119 +81,135 @@ pub(super) fn read(input: &ImportInput, draft: &mut Draft) {
         if modes.is_empty() {
             let message =
                 "the input has no kube-vip with svc_enable, so its groups are local. If it uses BGP, add its DaemonSet";
-            draft.remark(config.title(), message);
+            draft.add_remark(config.title(), message);
         }
-        pools(config, &mode, draft);
+        read_pools(config, &mode, draft);
         unread::report_object(config, draft);
     }
 }
 
 /// The namespaces in which the cloud providers look for their `ConfigMap`.
 pub(super) fn config_namespaces(input: &ImportInput) -> Vec<String> {
-    let home = ControllerNamespaces::of(input, Peer::KubeVip);
+    let trusted = ControllerNamespaces::for_balancer(input, SourceBalancer::KubeVip);
     let providers = input
         .objects
         .iter()
-        .filter(|one| is_provider(one) && home.contains(one));
-    let namespace = |provider| Some(settings(provider).peek("KUBEVIP_NAMESPACE")?.to_owned());
+        .filter(|workload| is_cloud_provider(workload) && trusted.contains(workload));
+    let namespace = |provider| Some(container_settings(provider).peek_text("KUBEVIP_NAMESPACE")?.to_owned());
     providers.filter_map(namespace).collect()
 }
 
 /// The `ConfigMap`s with pools: those that the cloud providers name, or any with a global pool if the input has no provider.
-fn config_maps<'a>(input: &'a ImportInput, providers: &[&Field], draft: &mut Draft) -> Vec<&'a Field> {
+fn find_config_maps<'a>(
+    input: &'a ImportInput,
+    providers: &[&InputField],
+    draft: &mut ImportDraft,
+) -> Vec<&'a InputField> {
     let mut names = Vec::new();
     for provider in providers {
-        let settings = settings(provider);
-        names.push(settings.text("KUBEVIP_CONFIG_MAP").unwrap_or(CONFIG_MAP).to_owned());
+        let settings = container_settings(provider);
+        names.push(
+            settings
+                .text("KUBEVIP_CONFIG_MAP")
+                .unwrap_or(DEFAULT_CONFIG_MAP)
+                .to_owned(),
+        );
         unread::report_fields(&provider.title(), "kube-vip", &settings, draft);
         provider.mark_read();
     }
     if names.is_empty() {
-        names.push(CONFIG_MAP.to_owned());
+        names.push(DEFAULT_CONFIG_MAP.to_owned());
     }
 
-    let all = of_kind(&input.objects, "", "ConfigMap").into_iter();
-    let (configs, mut others): (Vec<&Field>, Vec<&Field>) =
-        all.partition(|one| names.iter().any(|name| name == one.name()));
+    let config_maps = filter_by_kind(&input.objects, "", "ConfigMap").into_iter();
+    let (configs, mut others): (Vec<&InputField>, Vec<&InputField>) =
+        config_maps.partition(|config| names.iter().any(|name| name == config.name()));
     if !configs.is_empty() || !providers.is_empty() {
         return configs;
     }
     others.retain(|config| {
         config
-            .at("data.range-global")
-            .or(config.at("data.cidr-global"))
+            .get_path("data.range-global")
+            .or(config.get_path("data.cidr-global"))
             .is_some()
     });
     others
 }
 
 /// The Pod spec of a workload. A Pod that belongs to a workload has none: it repeats the template.
-fn pod_spec(object: &Field) -> Option<&Field> {
-    let is_owned = |owner: &Field| owner.kind() != "Node";
-    match (object.group(), object.kind()) {
-        ("apps", "DaemonSet" | "Deployment" | "StatefulSet") => object.at("spec.template.spec"),
-        ("", "Pod") if !object.list("metadata.ownerReferences").iter().any(is_owned) => object.at("spec"),
+fn pod_spec(object: &InputField) -> Option<&InputField> {
+    let is_owned = |owner: &InputField| owner.kind() != "Node";
+    match (object.api_group(), object.kind()) {
+        ("apps", "DaemonSet" | "Deployment" | "StatefulSet") => object.get_path("spec.template.spec"),
+        ("", "Pod") if !object.list("metadata.ownerReferences").iter().any(is_owned) => object.get_path("spec"),
         _ => None,
     }
 }
 
 /// The container of kube-vip or of its cloud provider.
-fn container(workload: &Field) -> Option<&Field> {
-    let is_kube_vip = |container: &&Field| {
-        let names = ["image", "name"].into_iter().filter_map(|key| container.peek(key));
+fn find_container(workload: &InputField) -> Option<&InputField> {
+    let is_kube_vip = |container: &&InputField| {
+        let names = ["image", "name"].into_iter().filter_map(|key| container.peek_text(key));
         names.into_iter().any(|name| name.contains("kube-vip"))
     };
     pod_spec(workload)?.list("containers").iter().find(is_kube_vip)
 }
 
-fn is_provider(workload: &Field) -> bool {
-    let names = container(workload)
+fn is_cloud_provider(workload: &InputField) -> bool {
+    let names = find_container(workload)
         .into_iter()
-        .flat_map(|one| [one.peek("image"), one.peek("name")]);
+        .flat_map(|container| [container.peek_text("image"), container.peek_text("name")]);
     names.flatten().any(|name| name.contains("cloud-provider"))
 }
 
 /// The flags and variables of the container, as one map with the names of the variables.
-fn settings(workload: &Field) -> Field {
-    let mut settings: BTreeMap<&str, Field> = BTreeMap::new();
-    let Some(container) = container(workload) else {
+fn container_settings(workload: &InputField) -> InputField {
+    let mut settings: BTreeMap<&str, InputField> = BTreeMap::new();
+    let Some(container) = find_container(workload) else {
         return settings.into_iter().collect();
     };
 
-    let words = [container.texts("command"), container.texts("args")].concat();
-    for (index, word) in words.iter().enumerate().filter(|(_, word)| word.starts_with("--")) {
-        let next = words
+    let args = [container.texts("command"), container.texts("args")].concat();
+    for (index, arg) in args.iter().enumerate().filter(|(_, arg)| arg.starts_with("--")) {
+        let next = args
             .get(index + 1)
             .filter(|next| !next.starts_with('-') && **next != "manager");
-        let (flag, value) = word.split_once('=').unwrap_or((word, next.copied().unwrap_or("true")));
-        match FLAGS.iter().find(|(known, _)| *known == flag) {
+        let (flag, value) = arg.split_once('=').unwrap_or((arg, next.copied().unwrap_or("true")));
+        match FLAG_VARIABLES.iter().find(|(known, _)| *known == flag) {
             Some((_, variable)) => _ = settings.insert(variable, value.into()),
             // The flags of the provider are those of every cloud controller manager.
-            None if is_provider(workload) => {}
+            None if is_cloud_provider(workload) => {}
             None => _ = settings.insert(flag, value.into()),
         }
     }
 
     for variable in container.list("env") {
-        if let (Some(name), Some(value)) = (variable.peek("name"), variable.at("value").or(variable.at("valueFrom"))) {
+        if let (Some(name), Some(value)) = (
+            variable.peek_text("name"),
+            variable.get_path("value").or(variable.get_path("valueFrom")),
+        ) {
             settings.insert(name, value.clone());
         }
     }
-    settings.extend(container.at("envFrom").map(|sources| ("envFrom", sources.clone())));
+    settings.extend(
+        container
+            .get_path("envFrom")
+            .map(|sources| ("envFrom", sources.clone())),
+    );
     settings.into_iter().collect()
 }
 
 /// Reads a workload of kube-vip itself; `None` if it serves no Services.
-fn speaker(workload: &Field, draft: &mut Draft) -> Option<AnnounceMode> {
-    let (origin, settings) = (workload.title(), settings(workload));
+fn read_speaker(workload: &InputField, draft: &mut ImportDraft) -> Option<SpeakerMode> {
+    let (origin, settings) = (workload.title(), container_settings(workload));
     workload.mark_read();
 
-    let serves_api = settings.is_on("cp_enable");
-    if !settings.is_on("svc_enable") {
+    let serves_api = settings.is_enabled("cp_enable");
+    if !settings.is_enabled("svc_enable") {
         let is_unclear = |key| {
             settings
-                .at(key)
-                .is_some_and(|one| one.state() != ReadState::Read && !one.is_empty())
+                .get_path(key)
+                .is_some_and(|field| field.state() != ReadState::Read && !field.is_empty())
         };
         if let Some(key) = ["svc_enable", "envFrom", "config_file"]
             .into_iter()
@@ -192,9 +218,9 @@ fn speaker(workload: &Field, draft: &mut Draft) -> Option<AnnounceMode> {
             let message = format!(
                 "it is left out: import cannot read {key}, so it is unknown whether this kube-vip serves Services"
             );
-            draft.fail(origin, message);
+            draft.add_failure(origin, message);
         } else {
-            draft.remark(
+            draft.add_remark(
                 origin,
                 "it serves no Services (svc_enable), so nothing of it is converted and it can stay",
             );
@@ -202,31 +228,43 @@ fn speaker(workload: &Field, draft: &mut Draft) -> Option<AnnounceMode> {
         return None;
     }
     if serves_api {
-        draft.remark(
+        draft.add_remark(
             &origin,
             "it serves the API server's address, which belongs to no Service: keep kube-vip for that, with svc_enable: \"false\"",
         );
     }
 
-    let mode = announce(&origin, &settings, node_selectors(workload, draft), draft);
+    let mode = read_announce_mode(&origin, &settings, read_node_selectors(workload, draft), draft);
     unread::report_fields(&origin, "kube-vip", &settings, draft);
     Some(mode)
 }
 
 /// Adds the sessions or the interface by which a kube-vip announces on the nodes with these labels.
-fn announce(origin: &str, settings: &Field, mut selectors: Vec<LabelSelector>, draft: &mut Draft) -> AnnounceMode {
-    let (has_bgp, has_table) = (settings.is_on("bgp_enable"), settings.is_on("vip_routingtable"));
-    let way = if has_bgp || has_table { HOST_ROUTES } else { Way::Local };
+fn read_announce_mode(
+    origin: &str,
+    settings: &InputField,
+    mut selectors: Vec<LabelSelector>,
+    draft: &mut ImportDraft,
+) -> SpeakerMode {
+    let (has_bgp, has_table) = (
+        settings.is_enabled("bgp_enable"),
+        settings.is_enabled("vip_routingtable"),
+    );
+    let pool_mode = if has_bgp || has_table {
+        HOST_ROUTES
+    } else {
+        PoolMode::Local
+    };
     let interfaces = ["vip_servicesinterface", "vip_interface"].map(|key| settings.text(key));
     let interface = interfaces
         .into_iter()
         .flatten()
-        .find(|name| *name != LOOPBACK && way == Way::Local);
+        .find(|name| *name != LOOPBACK_INTERFACE && pool_mode == PoolMode::Local);
 
     if has_bgp {
-        sessions(origin, settings, &selectors, draft);
+        read_sessions(origin, settings, &selectors, draft);
     } else if has_table {
-        draft.remark(
+        draft.add_remark(
             origin,
             "it writes routes into a table for your routing daemon (vip_routingtable). Make that daemon announce the addresses of \
              kube-lb0 (docs/routing.md)",
@@ -244,29 +282,32 @@ fn announce(origin: &str, settings: &Field, mut selectors: Vec<LabelSelector>, d
             "Bellwether does not use nodes with the label node.kubernetes.io/exclude-from-external-load-balancers, which kubeadm puts \
              on the control plane. This kube-vip runs only there; {effect}"
         );
-        draft.remark(origin, message);
+        draft.add_remark(origin, message);
         selectors.clear();
     }
 
-    let nodes = match selectors.as_slice() {
+    let node_selector = match selectors.as_slice() {
         [only] => Some(only.clone()),
         _ => None,
     };
     if interface.is_some() || !has_bgp && !selectors.is_empty() {
-        draft.announcers.push(Announcer {
+        draft.announcers.push(L2Announcer {
             origin: origin.to_owned(),
-            interfaces: exactly(interface.as_slice()),
+            interfaces: exact_name_regex(interface.as_slice()),
             selectors,
         });
     }
-    AnnounceMode { way, nodes }
+    SpeakerMode {
+        pool_mode,
+        node_selector,
+    }
 }
 
 fn selects_control_plane(selector: &LabelSelector) -> bool {
     let expressions = selector.match_expressions.iter().flatten();
-    let required = expressions.filter(|one| ["In", "Exists"].contains(&one.operator.as_str()));
+    let required = expressions.filter(|requirement| ["In", "Exists"].contains(&requirement.operator.as_str()));
     let labels = selector.match_labels.iter().flat_map(BTreeMap::keys);
-    let mut keys = labels.chain(required.map(|one| &one.key));
+    let mut keys = labels.chain(required.map(|requirement| &requirement.key));
     keys.any(|key| {
         matches!(
             key.strip_prefix("node-role.kubernetes.io/"),
@@ -276,22 +317,22 @@ fn selects_control_plane(selector: &LabelSelector) -> bool {
 }
 
 /// The nodes of a workload by its `nodeSelector` and its required node affinity. Any of the selectors selects a node; none: all nodes.
-fn node_selectors(workload: &Field, draft: &mut Draft) -> Vec<LabelSelector> {
+fn read_node_selectors(workload: &InputField, draft: &mut ImportDraft) -> Vec<LabelSelector> {
     let Some(spec) = pod_spec(workload) else {
         return Vec::new();
     };
     if workload.kind() == "Pod" {
         let message = "it is a Pod of some nodes, but here all nodes announce. To choose nodes, set nodeSelector of the groups and neighbors";
-        draft.remark(workload.title(), message);
+        draft.add_remark(workload.title(), message);
         return Vec::new();
     }
 
     let mut labels = spec.labels("nodeSelector");
     labels.remove("kubernetes.io/os");
     let labels = Some(labels).filter(|labels| !labels.is_empty());
-    let affinity = spec.at("affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution");
+    let affinity = spec.get_path("affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution");
     let mut selectors = affinity
-        .map(|one| one.selectors("nodeSelectorTerms"))
+        .map(|affinity| affinity.selectors("nodeSelectorTerms"))
         .unwrap_or_default();
     if let Some(affinity) = affinity {
         unread::report_fields(&workload.title(), "affinity", affinity, draft);
@@ -310,47 +351,47 @@ fn node_selectors(workload: &Field, draft: &mut Draft) -> Vec<LabelSelector> {
 }
 
 /// Adds the routers of `bgp_peers`, and the one that has variables of its own.
-fn sessions(origin: &str, settings: &Field, selectors: &[LabelSelector], draft: &mut Draft) {
-    let common = PeerSettings {
-        local_as: Some(settings.positive("bgp_as").unwrap_or(DEFAULT_AS)),
-        hold_time: bgp::hold_time(settings, "bgp_hold_time"),
+fn read_sessions(origin: &str, settings: &InputField, selectors: &[LabelSelector], draft: &mut ImportDraft) {
+    let common = BgpSessionSettings {
+        local_as: Some(settings.positive_number("bgp_as").unwrap_or(DEFAULT_AS)),
+        hold_time: bgp::read_hold_time(settings, "bgp_hold_time"),
         selectors: selectors.to_vec(),
-        ..PeerSettings::default()
+        ..BgpSessionSettings::default()
     };
 
     let entries = settings.text("bgp_peers").unwrap_or_default().split(',').map(str::trim);
     let entries: Vec<&str> = entries.filter(|entry| !entry.is_empty()).collect();
     for (entry, number) in entries.iter().zip(1..) {
         let origin = format!("{origin}, entry {number} of bgp_peers");
-        let fields = split_peer(entry);
-        let session = listed_peer(&origin, &fields, &common, draft);
+        let fields = split_peer_entry(entry);
+        let session = read_peer_entry(&origin, &fields, &common, draft);
         // A password with a colon or a comma shifts the other fields, so nothing of an invalid entry is used.
         if fields
             .entries("")
             .iter()
             .all(|(_, field)| !matches!(field.state(), ReadState::Invalid(_)))
         {
-            bgp::add(draft, &origin, session);
+            bgp::add_session(draft, &origin, session);
         }
         unread::report_fields(&origin, "bgp_peers", &fields, draft);
     }
 
-    let secret = settings.at("bgp_peerpass.secretKeyRef").and_then(|reference| {
+    let secret = settings.get_path("bgp_peerpass.secretKeyRef").and_then(|reference| {
         let (name, key) = (reference.text("name")?.to_owned(), reference.text("key")?.to_owned());
         Some(SecretKey { name, key })
     });
-    let single = PeerSettings {
-        address: bgp::address(settings, "bgp_peeraddress"),
-        peer_as: Some(As::Number(settings.positive("bgp_peeras").unwrap_or(DEFAULT_AS))),
-        multihop: settings.is_on("bgp_multihop").then_some(MAX_HOPS),
+    let single = BgpSessionSettings {
+        address: bgp::read_router_address(settings, "bgp_peeraddress"),
+        peer_as: Some(As::Number(settings.positive_number("bgp_peeras").unwrap_or(DEFAULT_AS))),
+        multihop: settings.is_enabled("bgp_multihop").then_some(MAX_HOPS),
         has_inline_password: secret.is_none() && settings.has_secret("bgp_peerpass"),
         secret,
         ..common
     };
     if single.address.is_some() {
-        bgp::add(draft, &format!("{origin}, bgp_peeraddress"), single);
+        bgp::add_session(draft, &format!("{origin}, bgp_peeraddress"), single);
     } else if entries.is_empty() {
-        draft.fail(
+        draft.add_failure(
             origin,
             "it uses BGP, but bgp_peers and bgp_peeraddress name no router: write spec.bgp of an LBNodeAgent",
         );
@@ -358,7 +399,7 @@ fn sessions(origin: &str, settings: &Field, selectors: &[LabelSelector], draft: 
 }
 
 /// Names the parts of `address:AS:password:multihop:port:MP-BGP:BFD`. The address can be `[IPv6]` or `unnumbered:INTERFACE`.
-fn split_peer(entry: &str) -> Field {
+fn split_peer_entry(entry: &str) -> InputField {
     let (key, entry) = entry
         .strip_prefix("unnumbered:")
         .map_or(("address", entry), |rest| ("interface", rest));
@@ -386,25 +427,30 @@ fn split_peer(entry: &str) -> Field {
     fields.into_iter().map(|(key, value)| (key, value.into())).collect()
 }
 
-fn listed_peer(origin: &str, fields: &Field, common: &PeerSettings, draft: &mut Draft) -> PeerSettings {
+fn read_peer_entry(
+    origin: &str,
+    fields: &InputField,
+    common: &BgpSessionSettings,
+    draft: &mut ImportDraft,
+) -> BgpSessionSettings {
     let interface = fields.text("interface").map(ToOwned::to_owned);
     let any_as = interface.as_ref().map(|_| As::External);
     let timers = ["receive_interval", "transmit_interval", "detect_multiplier"];
-    PeerSettings {
-        address: bgp::address(fields, "address"),
+    BgpSessionSettings {
+        address: bgp::read_router_address(fields, "address"),
         interface,
-        peer_as: fields.positive("as").map(As::Number).or(any_as),
+        peer_as: fields.positive_number("as").map(As::Number).or(any_as),
         has_inline_password: fields.has_secret("password"),
-        multihop: fields.is_on("multihop").then_some(MAX_HOPS),
-        port: fields.positive("port"),
+        multihop: fields.is_enabled("multihop").then_some(MAX_HOPS),
+        port: fields.positive_number("port"),
         bfd: fields
-            .is_on("bfd")
-            .then(|| bgp::bfd_timers(origin, fields, timers, draft)),
+            .is_enabled("bfd")
+            .then(|| bgp::read_bfd_timers(origin, fields, timers, draft)),
         ..common.clone()
     }
 }
 
-fn pools(config: &Field, mode: &AnnounceMode, draft: &mut Draft) {
+fn read_pools(config: &InputField, mode: &SpeakerMode, draft: &mut ImportDraft) {
     let skips_ends = config.text("data.skip-end-ips-in-cidr") == Some("true");
     let mut entries = config.entries("data");
     entries.sort_by_key(|(key, _)| key.split_once('-').map(|(_, namespace)| namespace));
@@ -412,9 +458,9 @@ fn pools(config: &Field, mode: &AnnounceMode, draft: &mut Draft) {
     for (key, value) in &entries {
         let origin = format!("{}, {key}", config.title());
         let Some(("cidr" | "range", namespace)) = key.split_once('-') else {
-            if let Some(message) = advice(key) {
+            if let Some(message) = advice_for_key(key) {
                 value.mark_read();
-                draft.remark(origin, message);
+                draft.add_remark(origin, message);
             }
             continue;
         };
@@ -426,7 +472,7 @@ fn pools(config: &Field, mode: &AnnounceMode, draft: &mut Draft) {
             .into_iter()
             .find(|key| entries.iter().any(|(known, _)| known == key));
         if let Some(used) = used.filter(|used| used != key) {
-            draft.remark(
+            draft.add_remark(
                 origin,
                 format!("left out: kube-vip never used it, since {used} comes first"),
             );
@@ -434,43 +480,47 @@ fn pools(config: &Field, mode: &AnnounceMode, draft: &mut Draft) {
         }
 
         let is_global = namespace == "global";
-        let found = addresses(&origin, value, key.starts_with("cidr") && skips_ends, draft);
-        draft.pools.push(Pool {
+        let assignable = assignable_ranges(&origin, value, key.starts_with("cidr") && skips_ends, draft);
+        draft.pools.push(ForeignPool {
             origin,
-            name: if is_global { super::DEFAULT } else { namespace }.to_owned(),
-            ranges: found,
-            way: mode.way,
-            nodes: mode.nodes.clone(),
-            is_open: is_global,
+            name: if is_global { super::DEFAULT_GROUP } else { namespace }.to_owned(),
+            ranges: assignable,
+            mode: mode.pool_mode,
+            node_selector: mode.node_selector.clone(),
+            is_auto_assigned: is_global,
             namespaces: (!is_global).then(|| namespace.to_owned()).into_iter().collect(),
             is_enforced: !is_global,
-            ..Pool::default()
+            ..ForeignPool::default()
         });
     }
 }
 
 /// The addresses that the cloud provider assigns from a pool. It never assigns IPv4 addresses that end in 0 or 255.
-fn addresses(origin: &str, value: &str, skips_ends: bool, draft: &mut Draft) -> Vec<WrittenRange> {
+fn assignable_ranges(origin: &str, value: &str, skips_ends: bool, draft: &mut ImportDraft) -> Vec<RangeWithText> {
     let is_dhcp = |part: &&str| part.split(['/', '-']).any(|ip| ip.trim() == "0.0.0.0");
     let (dhcp, parts): (Vec<&str>, Vec<&str>) = value.split(',').partition(is_dhcp);
     if !dhcp.is_empty() {
-        draft.remark(
+        draft.add_remark(
             origin,
             "0.0.0.0 requests an address from DHCP, which Bellwether does not support. Write a range that your DHCP server does not \
              assign, or use an external IPAM (docs/ipam.md)",
         );
     }
 
-    let trim = |written: WrittenRange| {
+    let trim = |written: RangeWithText| {
         let is_trimmed = skips_ends && written.range.family() == Family::V4;
-        if is_trimmed { without_ends(written) } else { written }
+        if is_trimmed {
+            without_first_and_last(written)
+        } else {
+            written
+        }
     };
-    let found = united(ranges(origin, parts, draft).into_iter().map(trim).collect());
-    without_buggy(origin, found, draft)
+    let assignable = merge_overlapping(parse_ranges(origin, parts, draft).into_iter().map(trim).collect());
+    without_buggy_ips(origin, assignable, draft)
 }
 
 /// Advice for a key of the `ConfigMap` that is no pool.
-fn advice(key: &str) -> Option<&'static str> {
+fn advice_for_key(key: &str) -> Option<&'static str> {
     if key.starts_with("interface-") {
         Some(
             "it names an interface for a namespace, but localInterface of an LBNodeAgent applies to all addresses of a node",

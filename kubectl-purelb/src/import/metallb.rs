@@ -7,19 +7,19 @@ use crds::selector;
 use crds::servicegroup::{MOST_PREFERENCES, PreferredNodes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use super::bgp::{self, MAX_HOPS, PeerSettings};
-use super::field::{Field, of_kind};
-use super::routes::{Learned, community, joined, route_entries};
+use super::bgp::{self, BgpSessionSettings, MAX_HOPS};
+use super::field::{InputField, filter_by_kind};
+use super::routes::{LearnedRoutes, merge_attributes, parse_community, route_entries};
 use super::{
-    Announcer, ControllerNamespaces, Draft, ImportInput, Peer, Pool, exactly, ranges, routed, selects,
-    service_selector, unread, without_buggy,
+    ControllerNamespaces, ForeignPool, ImportDraft, ImportInput, L2Announcer, SourceBalancer, exact_name_regex,
+    parse_ranges, routed_mode, selects_object, to_service_selector, unread, without_buggy_ips,
 };
 use crate::documents;
 
-const GROUP: &str = "metallb.io";
+const API_GROUP: &str = "metallb.io";
 
 /// Names of the fields that the custom resources and the `ConfigMap` spell differently.
-struct Spelling {
+struct FieldNames {
     avoid_buggy: &'static str,
     auto_assign: &'static str,
     advertisements: &'static str,
@@ -27,7 +27,7 @@ struct Spelling {
     local_preference: &'static str,
 }
 
-const RESOURCE: Spelling = Spelling {
+const CRD_FIELD_NAMES: FieldNames = FieldNames {
     avoid_buggy: "avoidBuggyIPs",
     auto_assign: "autoAssign",
     advertisements: "bgpAdvertisements",
@@ -35,7 +35,7 @@ const RESOURCE: Spelling = Spelling {
     local_preference: "localPref",
 };
 
-const CONFIG_MAP: Spelling = Spelling {
+const CONFIG_MAP_FIELD_NAMES: FieldNames = FieldNames {
     avoid_buggy: "avoid-buggy-ips",
     auto_assign: "auto-assign",
     advertisements: "bgp-advertisements",
@@ -44,39 +44,45 @@ const CONFIG_MAP: Spelling = Spelling {
 };
 
 /// Names that advertisements refer to.
-struct Names<'a> {
+struct ReferencedNames<'a> {
     /// Communities, with their values.
     communities: BTreeMap<&'a str, &'a str>,
     /// Neighbors of the nodes.
     neighbors: Vec<&'a str>,
 }
 
-pub(super) fn read(input: &ImportInput, draft: &mut Draft) {
-    let is_its = |object: &&Field| object.group() == GROUP || config_of(object, "config").is_some();
-    let objects = ControllerNamespaces::of(input, Peer::Metallb).own(input.objects.iter().filter(is_its), draft);
-    let of = |kind| of_kind(objects.iter().copied(), GROUP, kind);
+pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
+    let is_metallb_object =
+        |object: &&InputField| object.api_group() == API_GROUP || legacy_config_entry(object, "config").is_some();
+    let objects = ControllerNamespaces::for_balancer(input, SourceBalancer::Metallb)
+        .select_trusted(input.objects.iter().filter(is_metallb_object), draft);
+    let objects_of_kind = |kind| filter_by_kind(objects.iter().copied(), API_GROUP, kind);
 
-    let communities = of("Community")
+    let communities = objects_of_kind("Community")
         .into_iter()
         .flat_map(|object| object.list("spec.communities"));
     let communities = communities.filter_map(|community| Some((community.text("name")?, community.text("value")?)));
-    let names = Names {
+    let names = ReferencedNames {
         communities: communities.collect(),
-        neighbors: of("BGPPeer")
+        neighbors: objects_of_kind("BGPPeer")
             .into_iter()
-            .map(Field::name)
+            .map(InputField::name)
             .filter(|name| !name.is_empty())
             .collect(),
     };
 
-    let (pools, l2, bgp) = (of("IPAddressPool"), of("L2Advertisement"), of("BGPAdvertisement"));
+    let (pools, l2, bgp) = (
+        objects_of_kind("IPAddressPool"),
+        objects_of_kind("L2Advertisement"),
+        objects_of_kind("BGPAdvertisement"),
+    );
     for object in &pools {
-        let pool = address_pool(object, &l2, &bgp, &names, draft);
+        let pool = read_address_pool(object, &l2, &bgp, &names, draft);
         draft.pools.push(pool);
     }
-    for object in of("AddressPool") {
-        let spec = object.at("spec").unwrap_or(object);
-        let pool = legacy_pool(object.title(), object.name(), spec, &RESOURCE, &names, draft);
+    for object in objects_of_kind("AddressPool") {
+        let spec = object.get_path("spec").unwrap_or(object);
+        let pool = read_legacy_pool(object.title(), object.name(), spec, &CRD_FIELD_NAMES, &names, draft);
         draft.pools.push(pool);
     }
 
@@ -87,148 +93,176 @@ pub(super) fn read(input: &ImportInput, draft: &mut Draft) {
             .into_iter()
             .filter(is_missing)
         {
-            draft.remark(
+            draft.add_remark(
                 advertisement.title(),
                 format!("it names the pool {name}, which is not in the input"),
             );
         }
     }
     for advertisement in l2 {
-        layer2(advertisement, draft);
+        read_l2_advertisement(advertisement, draft);
     }
 
-    let profiles = of("BFDProfile");
-    for object in of("BGPPeer") {
-        let session = peer(object, &profiles, draft);
-        bgp::add(draft, &object.title(), session);
+    let profiles = objects_of_kind("BFDProfile");
+    for object in objects_of_kind("BGPPeer") {
+        let session = read_bgp_peer(object, &profiles, draft);
+        bgp::add_session(draft, &object.title(), session);
     }
     for object in objects {
-        config_map(object, "config", draft);
+        read_config_map(object, "config", draft);
     }
 }
 
 /// An `IPAddressPool`, announced as the advertisements say.
-fn address_pool(object: &Field, l2: &[&Field], bgp: &[&Field], names: &Names<'_>, draft: &mut Draft) -> Pool {
-    let spec = object.at("spec").unwrap_or(object);
-    let mut pool = plain_pool(object.title(), object.name(), spec, &RESOURCE, draft);
-    if let Some(settings) = spec.at("serviceAllocation") {
-        allocation(&mut pool, settings, draft);
+fn read_address_pool(
+    object: &InputField,
+    l2: &[&InputField],
+    bgp: &[&InputField],
+    names: &ReferencedNames<'_>,
+    draft: &mut ImportDraft,
+) -> ForeignPool {
+    let spec = object.get_path("spec").unwrap_or(object);
+    let mut pool = read_common_pool_fields(object.title(), object.name(), spec, &CRD_FIELD_NAMES, draft);
+    if let Some(settings) = spec.get_path("serviceAllocation") {
+        read_service_allocation(&mut pool, settings, draft);
     }
 
-    let l2: Vec<&Field> = l2.iter().copied().filter(|one| is_for(one, object)).collect();
-    let bgp: Vec<&Field> = bgp.iter().copied().filter(|one| is_for(one, object)).collect();
-    pool.nodes = common_nodes(if l2.is_empty() { &bgp } else { &l2 });
-    pool.preferred = preferred_nodes(&l2, draft);
-    if !l2.is_empty() || pool.nodes.is_none() {
-        lost_nodes(&bgp, draft);
+    let l2: Vec<&InputField> = l2
+        .iter()
+        .copied()
+        .filter(|advertisement| advertises_pool(advertisement, object))
+        .collect();
+    let bgp: Vec<&InputField> = bgp
+        .iter()
+        .copied()
+        .filter(|advertisement| advertises_pool(advertisement, object))
+        .collect();
+    pool.node_selector = common_node_selector(if l2.is_empty() { &bgp } else { &l2 });
+    pool.preferred_nodes = read_preferred_nodes(&l2, draft);
+    if !l2.is_empty() || pool.node_selector.is_none() {
+        warn_of_lost_node_selectors(&bgp, draft);
     }
 
     match (l2.is_empty(), bgp.is_empty()) {
         (false, true) => {}
-        (false, false) => draft.remark(
+        (false, false) => draft.add_remark(
             &pool.origin,
             "it is advertised by L2 and by BGP, but a ServiceGroup is either local or remote: this one is local. Put addresses outside \
              the nodes' subnets into a remote group",
         ),
-        (true, true) => draft.remark(
+        (true, true) => draft.add_remark(
             &pool.origin,
             "no L2Advertisement and no BGPAdvertisement selects it, so its addresses were not announced. Here one node announces each of \
              them",
         ),
         (true, false) => {
-            let specs: Vec<&Field> = bgp.iter().map(|one| one.at("spec").unwrap_or(one)).collect();
-            route(&mut pool, &specs, &RESOURCE, names, draft);
+            let specs: Vec<&InputField> = bgp.iter().map(|advertisement| advertisement.get_path("spec").unwrap_or(advertisement)).collect();
+            make_routed(&mut pool, &specs, &CRD_FIELD_NAMES, names, draft);
         }
     }
     pool
 }
 
 /// An `AddressPool` or a pool of the `ConfigMap`, which contain their advertisements.
-fn legacy_pool(
+fn read_legacy_pool(
     origin: String,
     name: &str,
-    spec: &Field,
-    spelling: &Spelling,
-    names: &Names<'_>,
-    draft: &mut Draft,
-) -> Pool {
-    let mut pool = plain_pool(origin, name, spec, spelling, draft);
+    spec: &InputField,
+    field_names: &FieldNames,
+    names: &ReferencedNames<'_>,
+    draft: &mut ImportDraft,
+) -> ForeignPool {
+    let mut pool = read_common_pool_fields(origin, name, spec, field_names, draft);
     if spec.choice("protocol", "layer2 or bgp") == Some("bgp") {
-        let advertisements: Vec<&Field> = spec.list(spelling.advertisements).iter().collect();
-        route(&mut pool, &advertisements, spelling, names, draft);
+        let advertisements: Vec<&InputField> = spec.list(field_names.advertisements).iter().collect();
+        make_routed(&mut pool, &advertisements, field_names, names, draft);
     }
     pool
 }
 
 /// A local pool with the fields that all kinds of pools have.
-fn plain_pool(origin: String, name: &str, spec: &Field, spelling: &Spelling, draft: &mut Draft) -> Pool {
-    let mut found = ranges(&origin, spec.texts("addresses"), draft);
-    if spec.is_on(spelling.avoid_buggy) {
-        found = without_buggy(&origin, found, draft);
+fn read_common_pool_fields(
+    origin: String,
+    name: &str,
+    spec: &InputField,
+    field_names: &FieldNames,
+    draft: &mut ImportDraft,
+) -> ForeignPool {
+    let mut pool_ranges = parse_ranges(&origin, spec.texts("addresses"), draft);
+    if spec.is_enabled(field_names.avoid_buggy) {
+        pool_ranges = without_buggy_ips(&origin, pool_ranges, draft);
     }
-    Pool {
+    ForeignPool {
         origin,
         name: name.to_owned(),
-        ranges: found,
-        is_open: spec.flag(spelling.auto_assign).unwrap_or(true),
+        ranges: pool_ranges,
+        is_auto_assigned: spec.flag(field_names.auto_assign).unwrap_or(true),
         priority: u64::MAX,
-        ..Pool::default()
+        ..ForeignPool::default()
     }
 }
 
 /// Makes a pool a routed one, with the prefix lengths and attributes of these advertisements.
-fn route(pool: &mut Pool, advertisements: &[&Field], spelling: &Spelling, names: &Names<'_>, draft: &mut Draft) {
+fn make_routed(
+    pool: &mut ForeignPool,
+    advertisements: &[&InputField],
+    field_names: &FieldNames,
+    names: &ReferencedNames<'_>,
+    draft: &mut ImportDraft,
+) {
     let lengths = advertisements
         .iter()
-        .map(|one| bgp::prefix_lengths(one, spelling.lengths));
-    pool.way = routed(&pool.origin, lengths, &pool.ranges, draft);
+        .map(|advertisement| bgp::read_prefix_lengths(advertisement, field_names.lengths));
+    pool.mode = routed_mode(&pool.origin, lengths, &pool.ranges, draft);
     // Without advertisements, all neighbors learn the routes.
     if !advertisements.is_empty() {
-        pool.routes = route_attributes(&pool.origin, advertisements, spelling, names, draft);
+        pool.routes = read_route_attributes(&pool.origin, advertisements, field_names, names, draft);
     }
 }
 
 /// `spec.routes` for what these advertisements announce; none if all neighbors learn all routes without attributes.
-fn route_attributes(
+fn read_route_attributes(
     origin: &str,
-    advertisements: &[&Field],
-    spelling: &Spelling,
-    names: &Names<'_>,
-    draft: &mut Draft,
+    advertisements: &[&InputField],
+    field_names: &FieldNames,
+    names: &ReferencedNames<'_>,
+    draft: &mut ImportDraft,
 ) -> Option<Vec<RouteAttributes>> {
-    let mut read: Vec<(Vec<&str>, RouteAttributes)> = Vec::new();
+    let mut parsed: Vec<(Vec<&str>, RouteAttributes)> = Vec::new();
     for advertisement in advertisements {
         let mut communities = Vec::new();
         for text in advertisement.texts("communities") {
-            match community(names.communities.get(text).copied().unwrap_or(text)) {
+            match parse_community(names.communities.get(text).copied().unwrap_or(text)) {
                 Some(value) => communities.push(value),
-                None => draft.remark(origin, format!("no Community defines {text}, so it is left out")),
+                None => draft.add_remark(origin, format!("no Community defines {text}, so it is left out")),
             }
         }
         let attributes = RouteAttributes {
             communities: Some(communities).filter(|communities| !communities.is_empty()),
-            local_preference: advertisement.positive(spelling.local_preference),
+            local_preference: advertisement.positive_number(field_names.local_preference),
             ..RouteAttributes::default()
         };
-        read.push((advertisement.texts("peers"), attributes));
+        parsed.push((advertisement.texts("peers"), attributes));
     }
 
     let learned = |neighbor: Option<&str>| {
-        let is_for = |peers: &[&str]| peers.is_empty() || neighbor.is_some_and(|name| peers.contains(&name));
-        let of_neighbor: Vec<_> = read.iter().filter(|(peers, _)| is_for(peers)).collect();
-        Learned {
+        let applies = |peers: &[&str]| peers.is_empty() || neighbor.is_some_and(|name| peers.contains(&name));
+        let applicable: Vec<_> = parsed.iter().filter(|(peers, _)| applies(peers)).collect();
+        LearnedRoutes {
             neighbor: neighbor.map(ToOwned::to_owned),
-            attributes: (!of_neighbor.is_empty()).then(|| joined(of_neighbor.iter().map(|(_, attributes)| attributes))),
+            attributes: (!applicable.is_empty())
+                .then(|| merge_attributes(applicable.iter().map(|(_, attributes)| attributes))),
         }
     };
-    let listed: BTreeSet<&str> = read.iter().flat_map(|(peers, _)| peers.iter().copied()).collect();
+    let listed: BTreeSet<&str> = parsed.iter().flat_map(|(peers, _)| peers.iter().copied()).collect();
     for name in listed.iter().filter(|name| !names.neighbors.contains(name)) {
-        draft.remark(
+        draft.add_remark(
             origin,
             format!("it is advertised to the BGPPeer {name}, which is not in the input"),
         );
     }
-    let learned: Vec<Learned> = if names.neighbors.is_empty() {
+
+    let learned: Vec<LearnedRoutes> = if names.neighbors.is_empty() {
         listed.into_iter().map(Some).chain([None]).map(learned).collect()
     } else {
         names.neighbors.iter().copied().map(Some).map(learned).collect()
@@ -237,13 +271,13 @@ fn route_attributes(
 }
 
 /// Limits a pool to the Services that its `serviceAllocation` selects.
-fn allocation(pool: &mut Pool, settings: &Field, draft: &mut Draft) {
+fn read_service_allocation(pool: &mut ForeignPool, settings: &InputField, draft: &mut ImportDraft) {
     let origin = &pool.origin;
-    pool.priority = settings.positive("priority").unwrap_or(u64::MAX);
+    pool.priority = settings.positive_number("priority").unwrap_or(u64::MAX);
 
     let by_namespace = !settings.selectors("namespaceSelectors").is_empty();
     if by_namespace {
-        draft.remark(
+        draft.add_remark(
             origin,
             "it selects namespaces by their labels (serviceAllocation.namespaceSelectors): write their names into spec.namespaces of \
              its group",
@@ -252,26 +286,26 @@ fn allocation(pool: &mut Pool, settings: &Field, draft: &mut Draft) {
 
     let selectors = settings.narrowing_selectors("serviceSelectors");
     let selector = match selectors.as_slice() {
-        [one] if pool.is_open && !by_namespace => service_selector(one.clone()).ok().flatten(),
+        [only] if pool.is_auto_assigned && !by_namespace => to_service_selector(only.clone()).ok().flatten(),
         _ => None,
     };
     let lacks_selector = !selectors.is_empty() && selector.is_none();
     if lacks_selector {
-        draft.remark(
+        draft.add_remark(
             origin,
             "it selects Services by their labels (serviceAllocation.serviceSelectors), but a ServiceGroup has only one \
              serviceSelector. Services must name their group. Services that already have one of its addresses get the annotation",
         );
     }
-    pool.is_open &= !by_namespace && !lacks_selector;
-    pool.selector = selector;
+    pool.is_auto_assigned &= !by_namespace && !lacks_selector;
+    pool.service_selector = selector;
 
     let namespaces = settings.texts("namespaces");
     if namespaces.is_empty() {
         return;
     }
-    if pool.is_open {
-        draft.remark(
+    if pool.is_auto_assigned {
+        draft.add_remark(
             origin,
             "only the namespaces that it lists got its addresses, but any Service can name a ServiceGroup. Set enforceNamespaces: \
              true to close the group to other namespaces. Its namespaces then cannot use other groups",
@@ -284,56 +318,56 @@ fn allocation(pool: &mut Pool, settings: &Field, draft: &mut Draft) {
              use it: Services must name the group. To exclude other namespaces, set namespaces and enforceNamespaces: true",
             namespaces.join(" and ")
         );
-        draft.remark(origin, message);
+        draft.add_remark(origin, message);
     }
 }
 
 /// Whether an advertisement is for a pool: it names it, selects its labels, or does neither and is for all.
-fn is_for(advertisement: &Field, pool: &Field) -> bool {
+fn advertises_pool(advertisement: &InputField, pool: &InputField) -> bool {
     // Kustomize and Flux fill in the namespace of files that have none.
     let namespaces = advertisement.namespace().zip(pool.namespace());
-    let is_near = namespaces.is_none_or(|(one, other)| one == other);
+    let is_same_namespace = namespaces.is_none_or(|(a, b)| a == b);
 
     let names = advertisement.texts("spec.ipAddressPools");
     let selectors = advertisement.selectors("spec.ipAddressPoolSelectors");
     let is_for_all = names.is_empty() && selectors.is_empty();
-    let is_selected = selectors.iter().any(|selector| selects(selector, pool));
-    is_near && (is_for_all || names.contains(&pool.name()) || is_selected)
+    let is_selected = selectors.iter().any(|selector| selects_object(selector, pool));
+    is_same_namespace && (is_for_all || names.contains(&pool.name()) || is_selected)
 }
 
-fn layer2(advertisement: &Field, draft: &mut Draft) {
+fn read_l2_advertisement(advertisement: &InputField, draft: &mut ImportDraft) {
     let names = advertisement.texts("spec.interfaces");
     if names.is_empty() {
-        draft.remark(
+        draft.add_remark(
             advertisement.title(),
             "it names no interfaces, so MetalLB answers on all of them. Bellwether uses those with a default route or the Node's \
              address: set localInterface of an LBNodeAgent for others",
         );
     }
-    draft.announcers.push(Announcer {
+    draft.announcers.push(L2Announcer {
         origin: advertisement.title(),
-        interfaces: exactly(&names),
+        interfaces: exact_name_regex(&names),
         selectors: advertisement.narrowing_selectors("spec.nodeSelectors"),
     });
 }
 
 /// The node selector of a pool, if all of its advertisements have the same single one.
-fn common_nodes(advertisements: &[&Field]) -> Option<LabelSelector> {
-    let all = advertisements
+fn common_node_selector(advertisements: &[&InputField]) -> Option<LabelSelector> {
+    let selectors = advertisements
         .iter()
-        .map(|one| one.narrowing_selectors("spec.nodeSelectors"));
-    let all: Vec<Vec<LabelSelector>> = all.collect();
-    let first = all.first()?;
+        .map(|advertisement| advertisement.narrowing_selectors("spec.nodeSelectors"));
+    let selectors: Vec<Vec<LabelSelector>> = selectors.collect();
+    let first = selectors.first()?;
     let [only] = first.as_slice() else { return None };
-    let is_common = all.iter().all(|other| other == first);
+    let is_common = selectors.iter().all(|other| other == first);
     (is_common && selector::read("nodeSelector", only).is_ok()).then(|| only.clone())
 }
 
 /// Names the BGP advertisements with node selectors, for a pool whose group does not get these.
-fn lost_nodes(advertisements: &[&Field], draft: &mut Draft) {
+fn warn_of_lost_node_selectors(advertisements: &[&InputField], draft: &mut ImportDraft) {
     for advertisement in advertisements {
         if !advertisement.narrowing_selectors("spec.nodeSelectors").is_empty() {
-            draft.remark(
+            draft.add_remark(
                 advertisement.title(),
                 "only some nodes advertised its routes (nodeSelectors). All nodes with a routing daemon will advertise them, unless \
                  you set spec.nodeSelector of the group",
@@ -343,22 +377,25 @@ fn lost_nodes(advertisements: &[&Field], draft: &mut Draft) {
 }
 
 /// The preferred nodes of a pool with these L2 advertisements.
-fn preferred_nodes(advertisements: &[&Field], draft: &mut Draft) -> Option<Vec<PreferredNodes>> {
+fn read_preferred_nodes(advertisements: &[&InputField], draft: &mut ImportDraft) -> Option<Vec<PreferredNodes>> {
     let path = "spec.preferredNodeSelectors";
-    let read = |entry: &Field| {
+    let parse_entry = |entry: &InputField| {
         let (weight, preference) = (entry.number("weight")?, entry.selector("preference")?);
         let is_valid = (1..=100).contains(&weight) && selector::read("preferredNodes", &preference).is_ok();
         is_valid.then_some(PreferredNodes { weight, preference })
     };
 
-    let entries = advertisements.iter().flat_map(|one| one.list(path));
-    match entries.map(read).collect::<Option<Vec<_>>>() {
-        Some(all) if all.is_empty() => None,
-        Some(all) if all.len() <= MOST_PREFERENCES && advertisements.len() == 1 => Some(all),
+    let entries = advertisements.iter().flat_map(|advertisement| advertisement.list(path));
+    match entries.map(parse_entry).collect::<Option<Vec<_>>>() {
+        Some(preferences) if preferences.is_empty() => None,
+        Some(preferences) if preferences.len() <= MOST_PREFERENCES && advertisements.len() == 1 => Some(preferences),
         _ => {
-            for one in advertisements.iter().filter(|one| !one.list(path).is_empty()) {
+            for advertisement in advertisements
+                .iter()
+                .filter(|advertisement| !advertisement.list(path).is_empty())
+            {
                 let message = "preferredNodeSelectors is left out: write spec.preferredNodes of its groups";
-                draft.remark(one.title(), message);
+                draft.add_remark(advertisement.title(), message);
             }
             None
         }
@@ -366,72 +403,83 @@ fn preferred_nodes(advertisements: &[&Field], draft: &mut Draft) -> Option<Vec<P
 }
 
 /// A `BGPPeer`.
-fn peer(object: &Field, profiles: &[&Field], draft: &mut Draft) -> PeerSettings {
-    let spec = object.at("spec").unwrap_or(object);
+fn read_bgp_peer(object: &InputField, profiles: &[&InputField], draft: &mut ImportDraft) -> BgpSessionSettings {
+    let spec = object.get_path("spec").unwrap_or(object);
     let bfd = spec.text("bfdProfile").map(|name| {
         let Some(profile) = profiles.iter().find(|profile| profile.name() == name) else {
-            return missing_profile(&object.title(), name, draft);
+            return warn_of_missing_profile(&object.title(), name, draft);
         };
         let paths = ["receiveInterval", "transmitInterval", "detectMultiplier"];
-        bgp::bfd_timers(&profile.title(), profile.at("spec").unwrap_or(profile), paths, draft)
+        bgp::read_bfd_timers(
+            &profile.title(),
+            profile.get_path("spec").unwrap_or(profile),
+            paths,
+            draft,
+        )
     });
 
-    let own_as = spec.positive("myASN");
-    let local_as = spec.positive("localASN").or(own_as);
+    let own_as = spec.positive_number("myASN");
+    let local_as = spec.positive_number("localASN").or(own_as);
     let peer_as = match spec.choice("dynamicASN", "internal or external") {
         Some("internal") => local_as.map(As::Number),
         Some(_) => Some(As::External),
-        None => spec.positive("peerASN").map(As::Number),
+        None => spec.positive_number("peerASN").map(As::Number),
     };
-    let address = bgp::address(spec, "peerAddress");
+    let address = bgp::read_router_address(spec, "peerAddress");
     let interface = if address.is_none() {
         spec.text("interface")
     } else {
         None
     };
 
-    PeerSettings {
+    BgpSessionSettings {
         name: Some(object.name().to_owned()),
         address,
         interface: interface.map(ToOwned::to_owned),
         peer_as,
         local_as,
-        port: spec.positive("peerPort"),
-        multihop: spec.is_on("ebgpMultiHop").then_some(MAX_HOPS),
-        secret: spec.text("passwordSecret.name").map(bgp::password_in),
+        port: spec.positive_number("peerPort"),
+        multihop: spec.is_enabled("ebgpMultiHop").then_some(MAX_HOPS),
+        secret: spec.text("passwordSecret.name").map(bgp::password_secret_key),
         has_inline_password: spec.has_secret("password"),
         bfd,
-        hold_time: bgp::hold_time(spec, "holdTime"),
-        has_graceful_restart: spec.is_on("enableGracefulRestart"),
+        hold_time: bgp::read_hold_time(spec, "holdTime"),
+        has_graceful_restart: spec.is_enabled("enableGracefulRestart"),
         selectors: spec.narrowing_selectors("nodeSelectors"),
     }
 }
 
 /// A peer of the `ConfigMap`.
-fn legacy_peer(origin: &str, peer: &Field, profiles: &[Field], draft: &mut Draft) -> PeerSettings {
+fn read_legacy_peer(
+    origin: &str,
+    peer: &InputField,
+    profiles: &[InputField],
+    draft: &mut ImportDraft,
+) -> BgpSessionSettings {
     let bfd = peer.text("bfd-profile").map(|name| {
         let Some(profile) = profiles.iter().find(|profile| profile.text("name") == Some(name)) else {
-            return missing_profile(origin, name, draft);
+            return warn_of_missing_profile(origin, name, draft);
         };
         let paths = ["receive-interval", "transmit-interval", "detect-multiplier"];
-        bgp::bfd_timers(origin, profile, paths, draft)
+        bgp::read_bfd_timers(origin, profile, paths, draft)
     });
-    PeerSettings {
-        address: bgp::address(peer, "peer-address"),
-        peer_as: peer.positive("peer-asn").map(As::Number),
-        local_as: peer.positive("my-asn"),
-        port: peer.positive("peer-port"),
-        multihop: peer.is_on("ebgp-multihop").then_some(MAX_HOPS),
+
+    BgpSessionSettings {
+        address: bgp::read_router_address(peer, "peer-address"),
+        peer_as: peer.positive_number("peer-asn").map(As::Number),
+        local_as: peer.positive_number("my-asn"),
+        port: peer.positive_number("peer-port"),
+        multihop: peer.is_enabled("ebgp-multihop").then_some(MAX_HOPS),
         has_inline_password: peer.has_secret("password"),
         bfd,
-        hold_time: bgp::hold_time(peer, "hold-time"),
+        hold_time: bgp::read_hold_time(peer, "hold-time"),
         selectors: peer.narrowing_selectors("node-selectors"),
-        ..PeerSettings::default()
+        ..BgpSessionSettings::default()
     }
 }
 
-fn missing_profile(origin: &str, name: &str, draft: &mut Draft) -> BfdTimers {
-    draft.remark(
+fn warn_of_missing_profile(origin: &str, name: &str, draft: &mut ImportDraft) -> BfdTimers {
+    draft.add_remark(
         origin,
         format!("its BFD profile {name} is not in the input: the default timers are used"),
     );
@@ -439,47 +487,58 @@ fn missing_profile(origin: &str, name: &str, draft: &mut Draft) -> BfdTimers {
 }
 
 /// The entry `key` of a `ConfigMap`, if it has MetalLB's format.
-pub(super) fn config_of<'a>(object: &'a Field, key: &str) -> Option<&'a Field> {
-    let entry = object.at("data")?.key(key).filter(|_| object.is("", "ConfigMap"))?;
-    let text = entry.peek("")?;
+pub(super) fn legacy_config_entry<'a>(object: &'a InputField, key: &str) -> Option<&'a InputField> {
+    let entry = object
+        .get_path("data")?
+        .child(key)
+        .filter(|_| object.is_kind("", "ConfigMap"))?;
+    let text = entry.peek_text("")?;
     (text.contains("address-pools") || text.contains("peer-address")).then_some(entry)
 }
 
 /// Reads the entry `key` of a `ConfigMap`, if it has MetalLB's format.
-pub(super) fn config_map(object: &Field, key: &str, draft: &mut Draft) {
-    let Some(text) = config_of(object, key).and_then(|entry| entry.text("")) else {
+pub(super) fn read_config_map(object: &InputField, key: &str, draft: &mut ImportDraft) {
+    let Some(text) = legacy_config_entry(object, key).and_then(|entry| entry.text("")) else {
         return;
     };
     unread::report_object(object, draft);
 
     let origin = object.title();
-    match documents::parse(text) {
+    match documents::parse_documents(text) {
         Ok(configs) => configs
             .iter()
-            .for_each(|config| legacy_config(&origin, &config.into(), draft)),
-        Err(error) => draft.fail(origin, format!("its {key} is {error}")),
+            .for_each(|config| read_legacy_config(&origin, &config.into(), draft)),
+        Err(error) => draft.add_failure(origin, format!("its {key} is {error}")),
     }
 }
 
-fn legacy_config(origin: &str, config: &Field, draft: &mut Draft) {
+fn read_legacy_config(origin: &str, config: &InputField, draft: &mut ImportDraft) {
     let communities = config.entries("bgp-communities").into_iter();
-    let names = Names {
+    let names = ReferencedNames {
         communities: communities
             .filter_map(|(name, value)| Some((name, value.text("")?)))
             .collect(),
         neighbors: Vec::new(),
     };
+
     for spec in config.list("address-pools") {
         let name = spec.text("name").unwrap_or("pool");
-        let pool = legacy_pool(format!("{origin}, pool {name}"), name, spec, &CONFIG_MAP, &names, draft);
+        let pool = read_legacy_pool(
+            format!("{origin}, pool {name}"),
+            name,
+            spec,
+            &CONFIG_MAP_FIELD_NAMES,
+            &names,
+            draft,
+        );
         draft.pools.push(pool);
     }
 
     for peer in config.list("peers") {
-        let address = bgp::address(peer, "peer-address");
+        let address = bgp::read_router_address(peer, "peer-address");
         let origin = format!("{origin}, peer {}", address.as_deref().unwrap_or("without an address"));
-        let session = legacy_peer(&origin, peer, config.list("bfd-profiles"), draft);
-        bgp::add(draft, &origin, session);
+        let session = read_legacy_peer(&origin, peer, config.list("bfd-profiles"), draft);
+        bgp::add_session(draft, &origin, session);
     }
     unread::report_fields(origin, "config", config, draft);
 }

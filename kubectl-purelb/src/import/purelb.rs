@@ -1,5 +1,5 @@
-//! `PureLB`: its ServiceGroups and LBNodeAgents are read as they are. What is to be translated is the `BGPConfiguration` of k8gobgp, which
-//! runs in the `DaemonSet` of its agents and goes with it.
+//! `PureLB`: its ServiceGroups and LBNodeAgents need no conversion. Only the `BGPConfiguration` of k8gobgp does,
+//! because k8gobgp runs in the agents' `DaemonSet` and ends with it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,154 +8,159 @@ use crds::bgp::{As, BfdTimers, RouteAttributes, RoutedPrefixes, SecretKey, route
 use crds::{Family, ServiceGroup, ServiceGroupSpec};
 use ipnet::IpNet;
 
-use super::bgp::{self, MAX_HOPS, PeerSettings};
-use super::field::{Field, of_kind};
-use super::routes::{Learned, Share, community, route_entries};
-use super::{ControllerNamespaces, Draft, ImportInput, Peer};
+use super::bgp::{self, BgpSessionSettings, MAX_HOPS};
+use super::field::{InputField, filter_by_kind};
+use super::routes::{Coverage, LearnedRoutes, parse_community, route_entries};
+use super::{ControllerNamespaces, ImportDraft, ImportInput, SourceBalancer};
 
-const GROUP: &str = "bgp.purelb.io";
+const API_GROUP: &str = "bgp.purelb.io";
 /// The interface that has the routed addresses.
-const DUMMY: &str = "kube-lb0";
+const DUMMY_INTERFACE: &str = "kube-lb0";
 
-pub(super) fn read(input: &ImportInput, groups: &[ServiceGroup], draft: &mut Draft) {
-    let objects = of_kind(&input.objects, GROUP, "BGPConfiguration").into_iter();
-    for object in ControllerNamespaces::of(input, Peer::Purelb).own(objects, draft) {
-        configuration(object, draft);
-        policies(object, groups, draft);
+pub(super) fn read_objects(input: &ImportInput, groups: &[ServiceGroup], draft: &mut ImportDraft) {
+    let objects = filter_by_kind(&input.objects, API_GROUP, "BGPConfiguration").into_iter();
+    for object in ControllerNamespaces::for_balancer(input, SourceBalancer::Purelb).select_trusted(objects, draft) {
+        read_configuration(object, draft);
+        convert_policies(object, groups, draft);
     }
 }
 
-fn configuration(object: &Field, draft: &mut Draft) {
+fn read_configuration(object: &InputField, draft: &mut ImportDraft) {
     let origin = object.title();
-    draft.remark(
+    draft.add_remark(
         &origin,
         "the upgrade removes PureLB's BGP speaker, so routers lose the routed addresses. Install with the chart values from this \
          import. For settings that are not carried over, start a routing daemon of your own first (docs/routing.md)",
     );
 
     let interfaces = object.texts("spec.netlinkImport.interfaceList").into_iter();
-    let (dummy, interfaces): (Vec<&str>, Vec<&str>) = interfaces.partition(|name| *name == DUMMY);
-    let imports_dummy = object.is_on("spec.netlinkImport.enabled") && !dummy.is_empty();
+    let (dummy, interfaces): (Vec<&str>, Vec<&str>) = interfaces.partition(|name| *name == DUMMY_INTERFACE);
+    let imports_dummy = object.is_enabled("spec.netlinkImport.enabled") && !dummy.is_empty();
     if !interfaces.is_empty() {
         let message = format!(
-            "it announces the routes of {}, too: the chart's routing daemons announce {DUMMY} alone",
+            "it announces the routes of {}, too: the chart's routing daemons announce {DUMMY_INTERFACE} alone",
             interfaces.join(", ")
         );
-        draft.remark(&origin, message);
+        draft.add_remark(&origin, message);
     } else if !imports_dummy {
-        draft.remark(
+        draft.add_remark(
             &origin,
-            format!("it does not announce {DUMMY}, so no routed address was announced by it. The chart's routing daemons do that"),
+            format!("it does not announce {DUMMY_INTERFACE}, so no routed address was announced by it. The chart's routing daemons do that"),
         );
     }
 
-    let local_as = object.positive("spec.global.asn");
+    let local_as = object.positive_number("spec.global.asn");
     for neighbor in object.list("spec.neighbors") {
         let origin = format!(
             "{origin}, neighbor {}",
-            router(neighbor).as_deref().unwrap_or("without an address")
+            router_address(neighbor).as_deref().unwrap_or("without an address")
         );
-        if neighbor.is_on("config.adminDown") {
+        if neighbor.is_enabled("config.adminDown") {
             neighbor.mark_read();
-            draft.remark(origin, "it is switched off (adminDown), and left out");
+            draft.add_remark(origin, "it is switched off (adminDown), and left out");
             continue;
         }
-        let levels: Vec<&Field> = std::iter::once(neighbor).chain(group_of(object, neighbor)).collect();
-        let session = session(neighbor, &levels, local_as);
+        let levels: Vec<&InputField> = std::iter::once(neighbor)
+            .chain(find_peer_group(object, neighbor))
+            .collect();
+        let session = read_session(neighbor, &levels, local_as);
         report_other_families(&origin, &levels, &session, draft);
-        bgp::add(draft, &origin, session);
+        bgp::add_session(draft, &origin, session);
     }
 }
 
 /// The address or the interface of a neighbor.
-fn router(neighbor: &Field) -> Option<String> {
+fn router_address(neighbor: &InputField) -> Option<String> {
     let interface = || neighbor.text("config.neighborInterface").map(ToOwned::to_owned);
-    bgp::address(neighbor, "config.neighborAddress").or_else(interface)
+    bgp::read_router_address(neighbor, "config.neighborAddress").or_else(interface)
 }
 
 /// The peer group of a neighbor.
-fn group_of<'a>(object: &'a Field, neighbor: &Field) -> Option<&'a Field> {
-    let name = neighbor.peek("config.peerGroup")?;
+fn find_peer_group<'a>(object: &'a InputField, neighbor: &InputField) -> Option<&'a InputField> {
+    let name = neighbor.peek_text("config.peerGroup")?;
     let mut groups = object.list("spec.peerGroups").iter();
     let group = groups.find(|group| group.text("config.peerGroupName") == Some(name))?;
     neighbor.text("config.peerGroup").map(|_| group)
 }
 
 /// A setting of a neighbor, else of its group. Both are read: the value of the group is overridden, and not lost.
-fn inherited<'a, T>(levels: &[&'a Field], read: impl Fn(&'a Field) -> Option<T>) -> Option<T> {
+fn inherited_setting<'a, T>(levels: &[&'a InputField], read: impl Fn(&'a InputField) -> Option<T>) -> Option<T> {
     levels.iter().fold(None, |found, level| found.or(read(level)))
 }
 
 /// The session of a neighbor. `levels` are the neighbor and its group.
-fn session(neighbor: &Field, levels: &[&Field], local_as: Option<u32>) -> PeerSettings {
-    let is_on = |path| inherited(levels, |level| level.flag(path)) == Some(true);
-    let secret = inherited(levels, |level| {
-        let reference = level.at("config.authPasswordSecretRef")?;
+fn read_session(neighbor: &InputField, levels: &[&InputField], local_as: Option<u32>) -> BgpSessionSettings {
+    let is_enabled = |path| inherited_setting(levels, |level| level.flag(path)) == Some(true);
+    let secret = inherited_setting(levels, |level| {
+        let reference = level.get_path("config.authPasswordSecretRef")?;
         Some(SecretKey {
             name: reference.text("name")?.to_owned(),
             key: reference.text("key").unwrap_or("password").to_owned(),
         })
     });
-    let hops = || inherited(levels, |level| level.positive("ebgpMultihop.multihopTtl")).unwrap_or(MAX_HOPS);
-    let address = bgp::address(neighbor, "config.neighborAddress");
+    let hops =
+        || inherited_setting(levels, |level| level.positive_number("ebgpMultihop.multihopTtl")).unwrap_or(MAX_HOPS);
+    let address = bgp::read_router_address(neighbor, "config.neighborAddress");
 
-    PeerSettings {
-        interface: router(neighbor).filter(|_| address.is_none()),
+    BgpSessionSettings {
+        interface: router_address(neighbor).filter(|_| address.is_none()),
         address,
-        peer_as: inherited(levels, |level| level.positive("config.peerAsn")).map(As::Number),
-        local_as: inherited(levels, |level| level.positive("config.localAsn")).or(local_as),
-        multihop: is_on("ebgpMultihop.enabled").then(hops),
+        peer_as: inherited_setting(levels, |level| level.positive_number("config.peerAsn")).map(As::Number),
+        local_as: inherited_setting(levels, |level| level.positive_number("config.localAsn")).or(local_as),
+        multihop: is_enabled("ebgpMultihop.enabled").then(hops),
         secret,
-        has_inline_password: inherited(levels, |level| level.has_secret("config.authPassword").then_some(())).is_some(),
-        bfd: is_on("bfd.enabled").then(BfdTimers::default),
-        hold_time: inherited(levels, |level| bgp::hold_time(level, "timers.config.holdTime")),
-        has_graceful_restart: is_on("gracefulRestart.enabled"),
-        selectors: inherited(levels, |level| level.selector("nodeSelector"))
+        has_inline_password: inherited_setting(levels, |level| level.has_secret("config.authPassword").then_some(()))
+            .is_some(),
+        bfd: is_enabled("bfd.enabled").then(BfdTimers::default),
+        hold_time: inherited_setting(levels, |level| bgp::read_hold_time(level, "timers.config.holdTime")),
+        has_graceful_restart: is_enabled("gracefulRestart.enabled"),
+        selectors: inherited_setting(levels, |level| level.selector("nodeSelector"))
             .into_iter()
             .collect(),
-        ..PeerSettings::default()
+        ..BgpSessionSettings::default()
     }
 }
 
 /// Reports the address families that a session no longer carries: one with an address carries only the routes of its family.
-fn report_other_families(origin: &str, levels: &[&Field], session: &PeerSettings, draft: &mut Draft) {
+fn report_other_families(origin: &str, levels: &[&InputField], session: &BgpSessionSettings, draft: &mut ImportDraft) {
     let carried = match &session.address {
         Some(address) if address.contains(':') => &["ipv6-unicast"][..],
         Some(_) => &["ipv4-unicast"],
         None => &["ipv4-unicast", "ipv6-unicast"],
     };
     for entry in levels.iter().flat_map(|level| level.list("afiSafis")) {
-        let (family, is_enabled) = (entry.text("family"), entry.is_on("enabled"));
+        let (family, is_enabled) = (entry.text("family"), entry.is_enabled("enabled"));
         if let Some(family) = family.filter(|family| is_enabled && !carried.contains(family)) {
-            draft.remark(origin, format!("not carried over: family {family}"));
+            draft.add_remark(origin, format!("not carried over: family {family}"));
         }
     }
 }
 
 /// The `applyPolicy` of all neighbors, of groups of them, and of single ones.
-fn assigned(object: &Field) -> impl Iterator<Item = &Field> {
+fn apply_policies(object: &InputField) -> impl Iterator<Item = &InputField> {
     let levels = object
-        .at("spec.global")
+        .get_path("spec.global")
         .into_iter()
         .chain(object.list("spec.peerGroups"));
     let levels = levels.chain(object.list("spec.neighbors"));
-    levels.filter_map(|level| level.at("applyPolicy"))
+    levels.filter_map(|level| level.get_path("applyPolicy"))
 }
 
 /// Writes `spec.routes` of the remote groups, for the policies by which neighbors learn their routes.
-fn policies(object: &Field, groups: &[ServiceGroup], draft: &mut Draft) {
+fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut ImportDraft) {
     let origin = object.title();
-    for policy in assigned(object).filter_map(|policies| policies.at("importPolicy")) {
+    for policy in apply_policies(object).filter_map(|policies| policies.get_path("importPolicy")) {
         policy.mark_read();
-        draft.remark(&origin, "not carried over: importPolicy. The nodes accept no routes");
+        draft.add_remark(&origin, "not carried over: importPolicy. The nodes accept no routes");
     }
-    if assigned(object).all(|policies| policies.at("exportPolicy").is_none()) {
+
+    if apply_policies(object).all(|policies| policies.get_path("exportPolicy").is_none()) {
         if let Some(unused) = object
-            .at("spec.policyDefinitions")
+            .get_path("spec.policyDefinitions")
             .filter(|policies| !policies.is_empty())
         {
             unused.mark_read();
-            draft.remark(
+            draft.add_remark(
                 &origin,
                 "not carried over: policyDefinitions, which no exportPolicy uses",
             );
@@ -170,33 +175,39 @@ fn policies(object: &Field, groups: &[ServiceGroup], draft: &mut Draft) {
             Some((group, pools.pools().iter().flat_map(routed_prefixes).collect()))
         })
         .collect();
+
     if remote.is_empty() {
-        draft.remark(
+        draft.add_remark(
             &origin,
             "its policies become spec.routes of remote ServiceGroups, but no such group exists. Change groups of purelb.io/v1 to \
              remote first",
         );
     }
-    let is_on = |neighbor: &&Field| !neighbor.is_on("config.adminDown");
+
+    let is_enabled = |neighbor: &&InputField| !neighbor.is_enabled("config.adminDown");
     for (group, prefixes) in remote {
         let mut learned = Vec::new();
-        for neighbor in object.list("spec.neighbors").iter().filter(is_on) {
-            let name = router(neighbor);
-            let peer = Learner {
+        for neighbor in object.list("spec.neighbors").iter().filter(is_enabled) {
+            let name = router_address(neighbor);
+            let evaluator = PolicyEvaluator {
                 object,
                 neighbor,
                 address: name.as_deref().and_then(|address| address.parse().ok()),
             };
-            let own: Vec<&RoutedPrefixes> = prefixes.iter().filter(|one| peer.carries(one.net)).collect();
-            if let Some(name) = name.filter(|_| !own.is_empty()) {
-                learned.push(Learned {
+            let carried: Vec<&RoutedPrefixes> = prefixes
+                .iter()
+                .filter(|route| evaluator.carries_family(route.net))
+                .collect();
+            if let Some(name) = name.filter(|_| !carried.is_empty()) {
+                learned.push(LearnedRoutes {
                     neighbor: Some(name),
-                    attributes: peer.learns(name_of_group(group), &own, draft),
+                    attributes: evaluator.exported_attributes(group_name(group), &carried, draft),
                 });
             }
         }
+
         if let Some(routes) = route_entries(&origin, &learned, draft) {
-            draft.changed.push(with_routes(group, routes));
+            draft.changed_groups.push(with_routes(group, routes));
         }
     }
 }
@@ -210,71 +221,78 @@ fn with_routes(group: &ServiceGroup, routes: Vec<RouteAttributes>) -> ServiceGro
     let mut annotations = group.metadata.annotations.clone().unwrap_or_default();
     annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
 
-    let mut changed = ServiceGroup::new(name_of_group(group), spec);
+    let mut changed = ServiceGroup::new(group_name(group), spec);
     changed.metadata.namespace.clone_from(&group.metadata.namespace);
     changed.metadata.labels.clone_from(&group.metadata.labels);
     changed.metadata.annotations = Some(annotations).filter(|annotations| !annotations.is_empty());
     changed
 }
 
-fn name_of_group(group: &ServiceGroup) -> &str {
+fn group_name(group: &ServiceGroup) -> &str {
     group.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// A neighbor that learns routes by policies.
-struct Learner<'a> {
+/// Evaluates the export policies for one neighbor.
+struct PolicyEvaluator<'a> {
     /// The `BGPConfiguration`.
-    object: &'a Field,
-    neighbor: &'a Field,
+    object: &'a InputField,
+    neighbor: &'a InputField,
     address: Option<IpAddr>,
 }
 
-impl<'a> Learner<'a> {
+impl<'a> PolicyEvaluator<'a> {
     /// A session with an address carries the routes of its family.
-    fn carries(&self, net: IpNet) -> bool {
+    fn carries_family(&self, net: IpNet) -> bool {
         self.address
             .is_none_or(|address| Family::of(address) == Family::of(net.addr()))
     }
 
     /// The attributes with which it learns routes of a group; none if it learns none.
-    fn learns(&self, group: &str, routes: &[&RoutedPrefixes], draft: &mut Draft) -> Option<RouteAttributes> {
+    fn exported_attributes(
+        &self,
+        group: &str,
+        routes: &[&RoutedPrefixes],
+        draft: &mut ImportDraft,
+    ) -> Option<RouteAttributes> {
         let origin = self.object.title();
-        let at = "applyPolicy.exportPolicy";
-        let own = self.neighbor.at(at);
-        let own = own.or_else(|| group_of(self.object, self.neighbor)?.at(at));
-        if own.is_some() {
-            draft.remark(
+        let path = "applyPolicy.exportPolicy";
+        let neighbor_policy = self.neighbor.get_path(path);
+        let neighbor_policy = neighbor_policy.or_else(|| find_peer_group(self.object, self.neighbor)?.get_path(path));
+        if neighbor_policy.is_some() {
+            draft.add_remark(
                 &origin,
                 "GoBGP uses applyPolicy of a neighbor for route servers only. import converts it anyway: check spec.routes",
             );
         }
+
         let mut attributes = RouteAttributes::default();
         for policy in self
             .object
-            .at("spec.global.applyPolicy.exportPolicy")
+            .get_path("spec.global.applyPolicy.exportPolicy")
             .into_iter()
-            .chain(own)
+            .chain(neighbor_policy)
         {
             let mut is_accepted = policy.text("defaultAction") != Some("reject");
             for statement in policy
                 .texts("policies")
                 .into_iter()
-                .flat_map(|name| self.statements(name))
+                .flat_map(|name| self.policy_statements(name))
             {
                 let name = format!("{origin}, statement {}", statement.text("name").unwrap_or_default());
-                match self.share(&name, statement, routes, draft) {
-                    Share::None => continue,
-                    Share::Some => {
+                match self.statement_coverage(&name, statement, routes, draft) {
+                    Coverage::None => continue,
+                    Coverage::Some => {
                         let message = format!(
                             "it applies to a part of the routes of ServiceGroup {group}, but spec.routes applies to all of them. It \
                              is left out for this group: split the group"
                         );
-                        draft.remark(name, message);
+                        draft.add_remark(name, message);
                         continue;
                     }
-                    Share::All => {}
+                    Coverage::All => {}
                 }
-                self.act(&name, statement, &mut attributes, draft);
+
+                self.apply_actions(&name, statement, &mut attributes, draft);
                 match statement.text("actions.routeAction") {
                     Some("reject") => return None,
                     Some("accept") => {
@@ -284,6 +302,7 @@ impl<'a> Learner<'a> {
                     _ => {}
                 }
             }
+
             if !is_accepted {
                 return None;
             }
@@ -291,16 +310,22 @@ impl<'a> Learner<'a> {
         Some(attributes)
     }
 
-    fn statements(&self, policy: &str) -> impl Iterator<Item = &'a Field> + use<'a> {
+    fn policy_statements(&self, policy: &str) -> impl Iterator<Item = &'a InputField> + use<'a> {
         let mut policies = self.object.list("spec.policyDefinitions").iter();
-        let policy = policies.find(|one| one.text("name") == Some(policy));
+        let policy = policies.find(|candidate| candidate.text("name") == Some(policy));
         policy.into_iter().flat_map(|policy| policy.list("statements").iter())
     }
 
     /// How many of these routes a statement is for.
-    fn share(&self, name: &str, statement: &Field, routes: &[&RoutedPrefixes], draft: &mut Draft) -> Share {
-        let Some(conditions) = statement.at("conditions") else {
-            return Share::All;
+    fn statement_coverage(
+        &self,
+        name: &str,
+        statement: &InputField,
+        routes: &[&RoutedPrefixes],
+        draft: &mut ImportDraft,
+    ) -> Coverage {
+        let Some(conditions) = statement.get_path("conditions") else {
+            return Coverage::All;
         };
         let is_known = |key: &str| ["afiSafiIn", "neighborSet", "prefixSet", "routeType"].contains(&key);
         let unknown = conditions
@@ -309,11 +334,11 @@ impl<'a> Learner<'a> {
             .filter(|(key, value)| !is_known(key) && !value.is_empty());
         let unknown: Vec<&str> = unknown.map(|(key, _)| key).collect();
         if !unknown.is_empty() {
-            draft.remark(
+            draft.add_remark(
                 name,
                 format!("left out, because of its conditions: {}", unknown.join(", ")),
             );
-            return Share::None;
+            return Coverage::None;
         }
 
         let family = |net: IpNet| {
@@ -324,11 +349,12 @@ impl<'a> Learner<'a> {
             }
         };
         let mut families = conditions.texts("afiSafiIn").into_iter().peekable();
-        let of_families: Vec<&str> = routes.iter().map(|one| family(one.net)).collect();
-        let is_of_family = families.peek().is_none() || families.any(|family| of_families.contains(&family));
+        let route_families: Vec<&str> = routes.iter().map(|route| family(route.net)).collect();
+        let matches_family = families.peek().is_none() || families.any(|family| route_families.contains(&family));
+
         let is_local = conditions.text("routeType").is_none_or(|kind| kind == "local");
-        let is_for_neighbor = conditions.at("neighborSet").is_none_or(|set| {
-            let has = self.set(set).is_some_and(|set| {
+        let is_for_neighbor = conditions.get_path("neighborSet").is_none_or(|set| {
+            let is_listed = self.find_defined_set(set).is_some_and(|set| {
                 let single = |text: &str| text.parse::<IpAddr>().map(IpNet::from).ok();
                 let mut listed = set
                     .texts("list")
@@ -336,33 +362,34 @@ impl<'a> Learner<'a> {
                     .filter_map(|text| text.parse().ok().or_else(|| single(text)));
                 listed.any(|net: IpNet| self.address.is_some_and(|address| net.contains(&address)))
             });
-            has != (set.text("match") == Some("invert"))
+            is_listed != (set.text("match") == Some("invert"))
         });
-        if !is_of_family || !is_local || !is_for_neighbor {
-            return Share::None;
+        if !matches_family || !is_local || !is_for_neighbor {
+            return Coverage::None;
         }
-        conditions.at("prefixSet").map_or(Share::All, |set| {
-            let prefixes = self.set(set).map(prefixes).unwrap_or_default();
-            let shares = routes.iter().map(|route| {
-                let shares = prefixes.iter().map(|prefix| prefix.share(route));
-                shares.max().unwrap_or(Share::None)
+
+        conditions.get_path("prefixSet").map_or(Coverage::All, |set| {
+            let prefixes = self.find_defined_set(set).map(read_prefix_set).unwrap_or_default();
+            let coverages = routes.iter().map(|route| {
+                let coverages = prefixes.iter().map(|prefix| prefix.coverage(route));
+                coverages.max().unwrap_or(Coverage::None)
             });
-            let (least, most) = (shares.clone().min(), shares.max());
-            let share = if least == most {
-                least.unwrap_or(Share::None)
+            let (min, max) = (coverages.clone().min(), coverages.max());
+            let coverage = if min == max {
+                min.unwrap_or(Coverage::None)
             } else {
-                Share::Some
+                Coverage::Some
             };
-            match (share, set.text("match")) {
-                (Share::All, Some("invert")) => Share::None,
-                (Share::None, Some("invert")) => Share::All,
-                (share, _) => share,
+            match (coverage, set.text("match")) {
+                (Coverage::All, Some("invert")) => Coverage::None,
+                (Coverage::None, Some("invert")) => Coverage::All,
+                (coverage, _) => coverage,
             }
         })
     }
 
     /// The defined set that a condition refers to.
-    fn set(&self, condition: &Field) -> Option<&'a Field> {
+    fn find_defined_set(&self, condition: &InputField) -> Option<&'a InputField> {
         let name = condition.text("name")?;
         self.object
             .list("spec.definedSets")
@@ -371,37 +398,46 @@ impl<'a> Learner<'a> {
     }
 
     /// Changes attributes as a statement does.
-    fn act(&self, name: &str, statement: &Field, attributes: &mut RouteAttributes, draft: &mut Draft) {
-        let Some(actions) = statement.at("actions") else {
+    fn apply_actions(
+        &self,
+        name: &str,
+        statement: &InputField,
+        attributes: &mut RouteAttributes,
+        draft: &mut ImportDraft,
+    ) {
+        let Some(actions) = statement.get_path("actions") else {
             return;
         };
+
         let mut lost = Vec::new();
-        for (key, action) in ["community", "largeCommunity"].map(|key| (key, actions.at(key))) {
+        for (key, action) in ["community", "largeCommunity"].map(|key| (key, actions.get_path(key))) {
             let Some(action) = action else { continue };
             let mut values = Vec::new();
             for text in action.texts("communities") {
-                match community(text) {
+                match parse_community(text) {
                     Some(value) => values.push(value),
                     None => lost.push(format!("community {text}")),
                 }
             }
-            let of_routes = attributes.communities.get_or_insert_default();
+
+            let communities = attributes.communities.get_or_insert_default();
             match action.text("type") {
-                Some("remove") => of_routes.retain(|known| !values.contains(known)),
+                Some("remove") => communities.retain(|known| !values.contains(known)),
                 Some("replace") => {
                     let is_large = |value: &str| value.matches(':').count() == 2;
-                    let is_of_action = |value: &str| is_large(value) == (key == "largeCommunity");
-                    of_routes.retain(|known| !is_of_action(known));
-                    of_routes.extend(values);
+                    let is_same_kind = |value: &str| is_large(value) == (key == "largeCommunity");
+                    communities.retain(|known| !is_same_kind(known));
+                    communities.extend(values);
                 }
                 _ => {
-                    values.retain(|value| !of_routes.contains(value));
-                    of_routes.extend(values);
+                    values.retain(|value| !communities.contains(value));
+                    communities.extend(values);
                 }
             }
             attributes.communities.take_if(|communities| communities.is_empty());
         }
-        if let Some(med) = actions.at("med") {
+
+        if let Some(med) = actions.get_path("med") {
             let value = med.number::<i64>("value").unwrap_or_default();
             let is_relative = med.text("type") == Some("mod");
             let before = if is_relative {
@@ -412,57 +448,59 @@ impl<'a> Learner<'a> {
             let value = i64::from(before).saturating_add(value).max(0);
             attributes.med = Some(u32::try_from(value).unwrap_or(u32::MAX));
         }
-        attributes.local_preference = actions.positive("localPref").or(attributes.local_preference);
-        if let Some(prepend) = actions.at("asPrepend") {
-            let (number, own) = (prepend.number::<u32>("asn"), self.object.number("spec.global.asn"));
-            if number.is_some_and(|number| number > 0 && Some(number) != own) {
+
+        attributes.local_preference = actions.positive_number("localPref").or(attributes.local_preference);
+        if let Some(prepend) = actions.get_path("asPrepend") {
+            let (number, local_as) = (prepend.number::<u32>("asn"), self.object.number("spec.global.asn"));
+            if number.is_some_and(|number| number > 0 && Some(number) != local_as) {
                 lost.push(format!("the AS number of asPrepend: {}", number.unwrap_or_default()));
             }
-            let repeat = prepend.positive::<u64>("repeat").unwrap_or(1);
-            if repeat > MOST_PREPENDED {
-                lost.push(format!("more than {MOST_PREPENDED} repetitions of asPrepend"));
+            let repeat = prepend.positive_number::<u64>("repeat").unwrap_or(1);
+            if repeat > MAX_PREPEND_COUNT {
+                lost.push(format!("more than {MAX_PREPEND_COUNT} repetitions of asPrepend"));
             }
-            attributes.prepend = u8::try_from(repeat.min(MOST_PREPENDED)).ok();
+            attributes.prepend = u8::try_from(repeat.min(MAX_PREPEND_COUNT)).ok();
         }
+
         if !lost.is_empty() {
-            draft.remark(name, format!("not carried over: {}", lost.join(", ")));
+            draft.add_remark(name, format!("not carried over: {}", lost.join(", ")));
         }
     }
 }
 
 /// Repetitions of an AS number that `spec.routes` allows.
-const MOST_PREPENDED: u64 = 10;
+const MAX_PREPEND_COUNT: u64 = 10;
 
 /// Routes in a net whose prefixes have some lengths.
-struct Prefix {
+struct PrefixSetEntry {
     net: IpNet,
     lengths: std::ops::RangeInclusive<u64>,
 }
 
 /// The entries of a prefix set. Without lengths an entry is for its own prefix.
-fn prefixes(set: &Field) -> Vec<Prefix> {
+fn read_prefix_set(set: &InputField) -> Vec<PrefixSetEntry> {
     let entries = set.list("prefixes").iter().filter_map(|entry| {
-        let net: IpNet = entry.parse("ipPrefix", "a CIDR", |text| text.parse().ok())?;
-        let own = u64::from(net.prefix_len());
-        let of = |key: &str| entry.positive::<u64>(key);
-        let (least, most) = (of("maskLengthMin"), of("maskLengthMax"));
-        let lengths = least.unwrap_or(own)..=most.or(least).unwrap_or(own);
-        Some(Prefix { net, lengths })
+        let net: IpNet = entry.parse_value("ipPrefix", "a CIDR", |text| text.parse().ok())?;
+        let own_length = u64::from(net.prefix_len());
+        let read_length = |key: &str| entry.positive_number::<u64>(key);
+        let (min, max) = (read_length("maskLengthMin"), read_length("maskLengthMax"));
+        let lengths = min.unwrap_or(own_length)..=max.or(min).unwrap_or(own_length);
+        Some(PrefixSetEntry { net, lengths })
     });
     entries.collect()
 }
 
-impl Prefix {
+impl PrefixSetEntry {
     /// How many of the routes it is for.
-    fn share(&self, routes: &RoutedPrefixes) -> Share {
+    fn coverage(&self, routes: &RoutedPrefixes) -> Coverage {
         if !self.lengths.contains(&routes.length.into()) {
-            Share::None
+            Coverage::None
         } else if self.net.contains(&routes.net) {
-            Share::All
+            Coverage::All
         } else if routes.net.contains(&self.net) {
-            Share::Some
+            Coverage::Some
         } else {
-            Share::None
+            Coverage::None
         }
     }
 }

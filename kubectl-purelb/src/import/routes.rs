@@ -2,12 +2,12 @@
 
 use crds::bgp::RouteAttributes;
 
-use super::Draft;
-use super::bgp::label;
+use super::ImportDraft;
+use super::bgp::truncate_name;
 
 /// Routes of a group that a neighbor learns.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Learned {
+pub(super) struct LearnedRoutes {
     /// Name of the neighbor; none: all other neighbors.
     pub(super) neighbor: Option<String>,
     /// Attributes of the routes; none: the neighbor learns none of them.
@@ -16,27 +16,32 @@ pub(super) struct Learned {
 
 /// How many of some Services or routes a condition is true for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Share {
+pub(super) enum Coverage {
     None,
     Some,
     All,
 }
 
 /// `spec.routes` for these neighbors; none if all of them learn all routes without attributes.
-pub(super) fn route_entries(origin: &str, learned: &[Learned], draft: &mut Draft) -> Option<Vec<RouteAttributes>> {
+pub(super) fn route_entries(
+    origin: &str,
+    learned: &[LearnedRoutes],
+    draft: &mut ImportDraft,
+) -> Option<Vec<RouteAttributes>> {
     let plain = RouteAttributes::default();
     let first = learned.first()?;
-    if learned.iter().all(|one| one.attributes == first.attributes) {
+    if learned.iter().all(|routes| routes.attributes == first.attributes) {
         let entries: Vec<RouteAttributes> = first.attributes.clone().into_iter().collect();
         return Some(entries).filter(|entries| *entries != [plain]);
     }
+
     let mut entries: Vec<RouteAttributes> = Vec::new();
-    let mut known: Vec<&Learned> = Vec::new();
-    for one in learned.iter().filter(|one| one.neighbor.is_some()) {
-        if let Some(same) = known.iter().find(|known| known.neighbor == one.neighbor) {
-            if same.attributes != one.attributes {
-                let name = one.neighbor.as_deref().unwrap_or_default();
-                draft.remark(
+    let mut seen: Vec<&LearnedRoutes> = Vec::new();
+    for routes in learned.iter().filter(|routes| routes.neighbor.is_some()) {
+        if let Some(same) = seen.iter().find(|seen| seen.neighbor == routes.neighbor) {
+            if same.attributes != routes.attributes {
+                let name = routes.neighbor.as_deref().unwrap_or_default();
+                draft.add_remark(
                     origin,
                     format!(
                         "several neighbors are called {name}, and they learned different routes. spec.routes has those of the first: give the \
@@ -46,8 +51,9 @@ pub(super) fn route_entries(origin: &str, learned: &[Learned], draft: &mut Draft
             }
             continue;
         }
-        known.push(one);
-        let (Some(name), Some(attributes)) = (&one.neighbor, &one.attributes) else {
+        seen.push(routes);
+
+        let (Some(name), Some(attributes)) = (&routes.neighbor, &routes.attributes) else {
             continue;
         };
         let without_names = |entry: &RouteAttributes| RouteAttributes {
@@ -55,39 +61,40 @@ pub(super) fn route_entries(origin: &str, learned: &[Learned], draft: &mut Draft
             ..entry.clone()
         };
         if let Some(entry) = entries.iter_mut().find(|entry| without_names(entry) == *attributes) {
-            entry.neighbors.get_or_insert_default().push(label(name));
+            entry.neighbors.get_or_insert_default().push(truncate_name(name));
         } else {
             entries.push(RouteAttributes {
-                neighbors: Some(vec![label(name)]),
+                neighbors: Some(vec![truncate_name(name)]),
                 ..attributes.clone()
             });
         }
     }
+
     // The first entry of a neighbor counts, so this one is for the others.
-    let others = learned.iter().find(|one| one.neighbor.is_none());
+    let others = learned.iter().find(|routes| routes.neighbor.is_none());
     entries.extend(others.and_then(|others| others.attributes.clone()));
     Some(entries)
 }
 
 /// The attributes of routes that several advertisements announce: all communities, and the highest local preference.
-pub(super) fn joined<'a>(all: impl IntoIterator<Item = &'a RouteAttributes>) -> RouteAttributes {
-    let mut joined = RouteAttributes::default();
-    for one in all {
-        for community in one.communities.iter().flatten() {
-            let known = joined.communities.get_or_insert_default();
-            if !known.contains(community) {
-                known.push(community.clone());
+pub(super) fn merge_attributes<'a>(advertised: impl IntoIterator<Item = &'a RouteAttributes>) -> RouteAttributes {
+    let mut merged = RouteAttributes::default();
+    for attributes in advertised {
+        for community in attributes.communities.iter().flatten() {
+            let communities = merged.communities.get_or_insert_default();
+            if !communities.contains(community) {
+                communities.push(community.clone());
             }
         }
-        joined.local_preference = joined.local_preference.max(one.local_preference);
+        merged.local_preference = merged.local_preference.max(attributes.local_preference);
     }
-    joined
+    merged
 }
 
 /// A community as ServiceGroups have it; none if it is no value.
-pub(super) fn community(text: &str) -> Option<String> {
+pub(super) fn parse_community(text: &str) -> Option<String> {
     /// Names that other load balancers accept, and ServiceGroups do not.
-    const NAMES: [(&str, &str); 10] = [
+    const COMMUNITY_ALIASES: [(&str, &str); 10] = [
         ("internet", "0:0"),
         ("planned-shut", "graceful-shutdown"),
         ("accept-own", "65535:1"),
@@ -99,7 +106,7 @@ pub(super) fn community(text: &str) -> Option<String> {
         ("no-llgr", "65535:7"),
         ("no-export-sub-confed", "no-export-subconfed"),
     ];
-    const KNOWN: [&str; 6] = [
+    const WELL_KNOWN_COMMUNITIES: [&str; 6] = [
         "blackhole",
         "graceful-shutdown",
         "no-advertise",
@@ -107,22 +114,24 @@ pub(super) fn community(text: &str) -> Option<String> {
         "no-export-subconfed",
         "no-peer",
     ];
+
     let name = text.to_lowercase().replace('_', "-");
-    if let Some((_, value)) = NAMES.iter().find(|(known, _)| *known == name) {
+    if let Some((_, value)) = COMMUNITY_ALIASES.iter().find(|(known, _)| *known == name) {
         return Some((*value).to_owned());
     }
-    if KNOWN.contains(&name.as_str()) {
+    if WELL_KNOWN_COMMUNITIES.contains(&name.as_str()) {
         return Some(name);
     }
+
     if let Ok(number) = text.parse::<u32>() {
         return Some(format!("{}:{}", number >> 16, number & 0xffff));
     }
     let text = text.strip_prefix("large:").unwrap_or(text);
     let parts: Vec<Option<u32>> = text.split(':').map(|part| part.parse().ok()).collect();
-    let is_value = match parts.as_slice() {
-        [Some(one), Some(other)] => one.max(other) <= &0xffff,
+    let is_valid = match parts.as_slice() {
+        [Some(high), Some(low)] => high.max(low) <= &0xffff,
         [Some(_), Some(_), Some(_)] => true,
         _ => false,
     };
-    is_value.then(|| text.to_owned())
+    is_valid.then(|| text.to_owned())
 }

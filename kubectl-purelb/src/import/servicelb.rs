@@ -1,36 +1,38 @@
-//! K3s' servicelb: no pools, the nodes' own addresses with a port of each.
+//! K3s' servicelb, which has no pools: it serves Services on the nodes' own addresses.
 
-use super::field::of_kind;
-use super::{Draft, ImportInput};
+use super::field::filter_by_kind;
+use super::{ImportDraft, ImportInput};
 
 /// The label by which K3s confines it to some nodes.
-const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
+const ENABLE_LABEL: &str = "svccontroller.k3s.cattle.io/enablelb";
 
-pub(super) fn read(input: &ImportInput, draft: &mut Draft) {
-    let sets = of_kind(&input.objects, "apps", "DaemonSet").into_iter();
-    let mut sets = sets.filter(|set| set.name().starts_with("svclb-"));
-    let Some(set) = sets.next() else { return };
-    let count = 1 + sets.count();
-    draft.remark(
+pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
+    let daemonsets = filter_by_kind(&input.objects, "apps", "DaemonSet").into_iter();
+    let mut daemonsets = daemonsets.filter(|daemonset| daemonset.name().starts_with("svclb-"));
+    let Some(daemonset) = daemonsets.next() else { return };
+
+    let count = 1 + daemonsets.count();
+    draft.add_remark(
         "K3s' servicelb",
         format!(
             "it serves {count} Services (such as {}) on the nodes' own addresses, which a ServiceGroup cannot assign. Create the \
              ServiceGroup default with a range of the nodes' subnet that DHCP does not use. Then start K3s with --disable=servicelb. \
              These Services get new addresses",
-            set.title()
+            daemonset.title()
         ),
     );
-    let nodes = of_kind(&input.objects, "", "Node").into_iter();
+
+    let nodes = filter_by_kind(&input.objects, "", "Node").into_iter();
     let mut enabled = nodes.filter(|node| {
         node.labels("metadata.labels")
-            .get(ENABLED)
+            .get(ENABLE_LABEL)
             .is_some_and(|value| value == "true")
     });
     if let Some(node) = enabled.next() {
-        draft.remark(
+        draft.add_remark(
             node.title(),
             format!(
-                "the label {ENABLED} confines servicelb to some nodes: nodeSelector: {{matchLabels: {{{ENABLED}: \"true\"}}}} of an LBNodeAgent \
+                "the label {ENABLE_LABEL} confines servicelb to some nodes: nodeSelector: {{matchLabels: {{{ENABLE_LABEL}: \"true\"}}}} of an LBNodeAgent \
                  does the same"
             ),
         );

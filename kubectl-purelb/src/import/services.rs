@@ -1,4 +1,4 @@
-//! Services: what they ask another load balancer for, and the addresses that they have, as annotations of ours.
+//! Converts the annotations of Services, and pins the addresses that they have.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,12 +12,15 @@ use decisions::allocation::lint;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
 
-use super::field::Field;
-use super::{Annotated, DEFAULT, Draft, Known, Options, Peer, Pool, Way, variable_hint};
+use super::field::InputField;
+use super::{
+    DEFAULT_GROUP, ExistingObjects, ForeignPool, ImportDraft, ImportOptions, PoolMode, ServiceAnnotations,
+    SourceBalancer, variable_hint,
+};
 use crate::schema::KindSchema;
 
-/// How annotations of others begin.
-const PREFIXES: [&str; 5] = [
+/// Prefixes of the annotations of other load balancers.
+const FOREIGN_PREFIXES: [&str; 5] = [
     "metallb.io/",
     "metallb.universe.tf/",
     "kube-vip.io/",
@@ -25,25 +28,25 @@ const PREFIXES: [&str; 5] = [
     "io.cilium/lb-ipam-",
 ];
 /// Annotations that other load balancers write for themselves. They need no conversion.
-const WRITTEN_BY_OTHERS: [&str; 4] = ["ip-allocated-from-pool", "vipHost", "requestedIP", "announced"];
+const FOREIGN_STATUS_ANNOTATIONS: [&str; 4] = ["ip-allocated-from-pool", "vipHost", "requestedIP", "announced"];
 
 /// Computes the annotations for the Services of these load balancers.
-pub(super) fn annotate<'a>(
-    objects: impl Iterator<Item = (&'a Field, &'a Value)>,
-    peers: &[Peer],
-    draft: &mut Draft,
-    known: &Known,
-    options: &Options,
-) -> Vec<Annotated> {
+pub(super) fn annotate_services<'a>(
+    objects: impl Iterator<Item = (&'a InputField, &'a Value)>,
+    balancers: &[SourceBalancer],
+    draft: &mut ImportDraft,
+    existing: &ExistingObjects,
+    options: &ImportOptions,
+) -> Vec<ServiceAnnotations> {
     let mut services: Vec<Service> = Vec::new();
     for (field, object) in objects {
         match serde_json::from_value(object.clone()) {
             Ok(service) if is_load_balancer(&service) => services.push(service),
-            Err(error) if field.peek("spec.type") == Some("LoadBalancer") => {
-                let errors = KindSchema::of(object).map(|schema| schema.check_fields(object));
+            Err(error) if field.peek_text("spec.type") == Some("LoadBalancer") => {
+                let errors = KindSchema::for_object(object).map(|schema| schema.check_fields(object));
                 let cause = errors.filter(|errors| !errors.is_empty());
                 let cause = cause.map_or_else(|| error.to_string(), |errors| errors.join("; "));
-                draft.fail(
+                draft.add_failure(
                     field.title(),
                     format!("it is left out, because it cannot be parsed: {cause}"),
                 );
@@ -53,51 +56,51 @@ pub(super) fn annotate<'a>(
         field.mark_read();
     }
 
-    let users = users(&services);
-    let mut found = Vec::new();
+    let users = address_users(&services);
+    let mut annotated = Vec::new();
     for service in &services {
         if Granted::read(service).is_some() {
             continue;
         }
-        let annotations = one(service, peers, draft, known, options, &users);
+        let annotations = convert_annotations(service, balancers, draft, existing, options, &users);
         if !annotations.is_empty() {
             let metadata = &service.metadata;
             if metadata.namespace.is_none() {
                 let message = "its file has no namespace, so its command uses that of your context. Add --namespace, or pass the output of \
                                kustomize build";
-                draft.remark(title(service), message);
+                draft.add_remark(service_title(service), message);
             }
-            found.push(Annotated {
+            annotated.push(ServiceAnnotations {
                 namespace: metadata.namespace.clone(),
                 name: metadata.name.clone().unwrap_or_default(),
                 annotations,
             });
         }
     }
-    found.sort_by(|one, other| (&one.namespace, &one.name).cmp(&(&other.namespace, &other.name)));
-    found
+    annotated.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+    annotated
 }
 
 /// A Service as remarks name it.
-fn title(service: &Service) -> String {
+fn service_title(service: &Service) -> String {
     match &service.metadata.namespace {
         Some(_) => format!("Service {}", ServiceKey::of(service)),
         None => format!("Service {}", service.metadata.name.as_deref().unwrap_or_default()),
     }
 }
 
-/// The value of the first annotation of this other load balancer that stands for the annotation `ours`.
-fn foreign_value<'a>(service: &'a Service, peer: Peer, ours: &str) -> Option<&'a String> {
+/// The value of this load balancer's first annotation that corresponds to `native_key`.
+fn foreign_annotation<'a>(service: &'a Service, balancer: SourceBalancer, native_key: &str) -> Option<&'a String> {
     let mut keys = FOREIGN
         .iter()
-        .filter(|(_, whose, meaning)| *whose == peer.name() && *meaning == ours);
+        .filter(|(_, owner, meaning)| *owner == balancer.name() && *meaning == native_key);
     keys.find_map(|(key, ..)| service.metadata.annotations.as_ref()?.get(*key))
 }
 
 /// The addresses that a Service requests by annotations of other load balancers, or by `spec.loadBalancerIP`.
-fn requested(service: &Service) -> Vec<IpAddr> {
-    let mut peers = Peer::ALL.into_iter();
-    let annotation = peers.find_map(|peer| foreign_value(service, peer, annotations::ADDRESSES));
+fn requested_addresses(service: &Service) -> Vec<IpAddr> {
+    let mut balancers = SourceBalancer::ALL.into_iter();
+    let annotation = balancers.find_map(|balancer| foreign_annotation(service, balancer, annotations::ADDRESSES));
     let text = annotation.or_else(|| service.spec.as_ref()?.load_balancer_ip.as_ref());
     let ips = text.into_iter().flat_map(|text| text.split(','));
     let ips = ips.filter_map(|ip| ip.trim().parse::<IpAddr>().ok());
@@ -112,23 +115,23 @@ type SharedAddress<'a> = (IpAddr, Option<&'a str>);
 /// Services in files have no status. MetalLB shares a requested address across namespaces by key, and kube-vip without one. Cilium has
 /// its own annotation for this.
 fn shared_addresses(service: &Service) -> Vec<SharedAddress<'_>> {
-    let key = foreign_value(service, Peer::Metallb, annotations::ALLOW_SHARED_IP).map(String::as_str);
-    let key = key.or_else(|| foreign_value(service, Peer::KubeVip, annotations::ADDRESSES).map(|_| ""));
+    let key = foreign_annotation(service, SourceBalancer::Metallb, annotations::ALLOW_SHARED_IP).map(String::as_str);
+    let key = key.or_else(|| foreign_annotation(service, SourceBalancer::KubeVip, annotations::ADDRESSES).map(|_| ""));
 
-    let has = ingress(service);
-    let used = if has.is_empty() {
-        requested(service)
+    let current_ips = ingress(service);
+    let used = if current_ips.is_empty() {
+        requested_addresses(service)
     } else {
-        has.clone()
+        current_ips.clone()
     };
     let by_key = used.into_iter().filter_map(|ip| Some((ip, Some(key?))));
-    has.into_iter().map(|ip| (ip, None)).chain(by_key).collect()
+    current_ips.into_iter().map(|ip| (ip, None)).chain(by_key).collect()
 }
 
 /// The Services that use each address.
 type AddressUsers<'a> = BTreeMap<SharedAddress<'a>, BTreeSet<ServiceKey>>;
 
-fn users(services: &[Service]) -> AddressUsers<'_> {
+fn address_users(services: &[Service]) -> AddressUsers<'_> {
     let mut users = AddressUsers::new();
     for service in services {
         for address in shared_addresses(service) {
@@ -139,40 +142,41 @@ fn users(services: &[Service]) -> AddressUsers<'_> {
 }
 
 /// Reports addresses that a Service without an address requests, and that no group contains.
-fn report_missing_group(service: &Service, known: &Known, draft: &mut Draft) {
-    let groups: Vec<_> = known
+fn report_missing_group(service: &Service, existing: &ExistingObjects, draft: &mut ImportDraft) {
+    let groups: Vec<_> = existing
         .groups
         .iter()
         .filter_map(|group| group.spec.parse().ok())
         .collect();
     let is_known = |ip: IpAddr| groups.iter().flat_map(Group::pools).any(|pool| pool.range.contains(ip));
-    for ip in requested(service) {
-        if pool_of(&draft.pools, ip).is_none() && !is_known(ip) {
+    for ip in requested_addresses(service) {
+        if find_pool(&draft.pools, ip).is_none() && !is_known(ip) {
             let message = format!(
                 "it requests {ip}, which is in none of these pools. Add it to a ServiceGroup, or it gets no address"
             );
-            draft.remark(title(service), message);
+            draft.add_remark(service_title(service), message);
         }
     }
 }
 
-fn one(
+fn convert_annotations(
     service: &Service,
-    peers: &[Peer],
-    draft: &mut Draft,
-    known: &Known,
-    options: &Options,
+    balancers: &[SourceBalancer],
+    draft: &mut ImportDraft,
+    existing: &ExistingObjects,
+    options: &ImportOptions,
     users: &AddressUsers<'_>,
 ) -> BTreeMap<&'static str, String> {
     let key = ServiceKey::of(service);
-    let object = title(service);
-    let has = ingress(service);
+    let object = service_title(service);
+    let current_ips = ingress(service);
     let empty = BTreeMap::new();
-    let there = service.metadata.annotations.as_ref().unwrap_or(&empty);
-    let mut wanted = asked(&object, service, peers, draft);
+    let current = service.metadata.annotations.as_ref().unwrap_or(&empty);
+
+    let mut desired = convert_requests(&object, service, balancers, draft);
     if let Some(class) = class::of(service).filter(|_| class::is_left_alone(service, &options.namespace)) {
-        if !wanted.is_empty() || has.iter().any(|ip| pool_of(&draft.pools, *ip).is_some()) {
-            draft.remark(
+        if !desired.is_empty() || current_ips.iter().any(|ip| find_pool(&draft.pools, *ip).is_some()) {
+            draft.add_remark(
                 object,
                 format!(
                     "its loadBalancerClass {class} belongs to another load balancer and cannot be edited. kubectl purelb move {key} \
@@ -182,105 +186,125 @@ fn one(
         }
         return BTreeMap::new();
     }
-    if !has.is_empty() && has.iter().all(|ip| known.nodes.contains(ip)) {
-        // K3s' servicelb: told once for all of them.
+
+    if !current_ips.is_empty() && current_ips.iter().all(|ip| existing.node_ips.contains(ip)) {
+        // K3s' servicelb has one remark for all its Services.
         return BTreeMap::new();
     }
-    let pools: Vec<&Pool> = has.iter().filter_map(|ip| pool_of(&draft.pools, *ip)).collect();
-    let groups: Vec<(String, Way)> = pools.iter().map(|pool| (pool.group.clone(), pool.way)).collect();
-    let is_all = !has.is_empty() && pools.len() == has.len();
-    let lost: Vec<String> = has
+
+    let pools: Vec<&ForeignPool> = current_ips
         .iter()
-        .filter(|ip| pool_of(&draft.pools, **ip).is_none())
+        .filter_map(|ip| find_pool(&draft.pools, *ip))
+        .collect();
+    let groups: Vec<(String, PoolMode)> = pools.iter().map(|pool| (pool.group.clone(), pool.mode)).collect();
+    let all_in_pools = !current_ips.is_empty() && pools.len() == current_ips.len();
+    let outside: Vec<String> = current_ips
+        .iter()
+        .filter(|ip| find_pool(&draft.pools, **ip).is_none())
         .map(ToString::to_string)
         .collect();
-    if !lost.is_empty() && (!wanted.is_empty() || !pools.is_empty()) {
-        draft.remark(
+    if !outside.is_empty() && (!desired.is_empty() || !pools.is_empty()) {
+        draft.add_remark(
             &object,
             format!(
                 "it has {}, which is in none of these pools, so Bellwether ignores the Service. Add a range with this address, and \
                  import again",
-                lost.join(" and ")
+                outside.join(" and ")
             ),
         );
     }
-    if is_all {
-        wanted.insert(annotations::ALLOCATED_BY, BRAND.to_owned());
-        let is_unnamed = |group: &str| {
-            let mut of_group = draft.pools.iter().filter(|pool| pool.group == group);
-            group == DEFAULT || of_group.any(|pool| pool.namespaces.contains(key.namespace.as_str()))
+
+    if all_in_pools {
+        desired.insert(annotations::ALLOCATED_BY, BRAND.to_owned());
+        let is_implicit = |group: &str| {
+            let mut group_pools = draft.pools.iter().filter(|pool| pool.group == group);
+            group == DEFAULT_GROUP || group_pools.any(|pool| pool.namespaces.contains(key.namespace.as_str()))
         };
         let mut names: Vec<&str> = groups.iter().map(|(group, _)| group.as_str()).collect();
         names.dedup();
-        if names.len() > 1 || !names.iter().copied().all(is_unnamed) {
-            wanted
+        if names.len() > 1 || !names.iter().copied().all(is_implicit) {
+            desired
                 .entry(annotations::SERVICE_GROUP)
                 .or_insert_with(|| names.join(","));
         }
-        pin(&object, &has, draft, options, &mut wanted);
-        if groups.iter().any(|(_, way)| *way == Way::Local) && is_traffic_local(service) {
-            wanted.insert(annotations::ALLOW_LOCAL, String::new());
+
+        pin_addresses(&object, &current_ips, draft, options, &mut desired);
+        if groups.iter().any(|(_, mode)| *mode == PoolMode::Local) && is_traffic_local(service) {
+            desired.insert(annotations::ALLOW_LOCAL, String::new());
         }
     } else if let Some(ips) = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref())
         && ips == "0.0.0.0"
     {
-        draft.remark(
+        draft.add_remark(
             &object,
             "spec.loadBalancerIP 0.0.0.0 requests an address from DHCP, which Bellwether does not support: remove the field",
         );
     }
-    if has.is_empty() && (!wanted.is_empty() || !draft.pools.is_empty()) {
-        report_missing_group(service, known, draft);
+
+    if current_ips.is_empty() && (!desired.is_empty() || !draft.pools.is_empty()) {
+        report_missing_group(service, existing, draft);
     }
-    if is_all || has.is_empty() && !wanted.is_empty() {
-        share(service, users, &mut wanted);
+    if all_in_pools || current_ips.is_empty() && !desired.is_empty() {
+        preserve_sharing(service, users, &mut desired);
     }
-    wanted.retain(|key, value| {
-        there.get(*key) != Some(value) && (*key == annotations::ALLOCATED_BY || !there.contains_key(*key))
+
+    desired.retain(|key, value| {
+        current.get(*key) != Some(value) && (*key == annotations::ALLOCATED_BY || !current.contains_key(*key))
     });
+
     // Check the result with the allocator's parser.
     let mut after = service.clone();
-    let all = wanted.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
-    let ours = there
+    let added = desired.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
+    let native = current
         .iter()
         .filter(|(key, _)| key.starts_with(OURS))
         .map(|(key, value)| (key.clone(), value.clone()));
-    after.metadata.annotations = Some(ours.chain(all).collect());
-    if let Some(notice) = lint::annotations(&after) {
-        draft.remark(&object, notice.message);
+    after.metadata.annotations = Some(native.chain(added).collect());
+    if let Some(warning) = lint::lint_annotations(&after) {
+        draft.add_remark(&object, warning.message);
     }
-    wanted
+    desired
 }
 
 /// Converts the requests in a Service's annotations.
-fn asked(object: &str, service: &Service, peers: &[Peer], draft: &mut Draft) -> BTreeMap<&'static str, String> {
-    let mut wanted = BTreeMap::new();
+fn convert_requests(
+    object: &str,
+    service: &Service,
+    balancers: &[SourceBalancer],
+    draft: &mut ImportDraft,
+) -> BTreeMap<&'static str, String> {
+    let mut desired = BTreeMap::new();
     for (key, value) in service.metadata.annotations.iter().flatten() {
-        if !PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
+        if !FOREIGN_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
             continue;
         }
-        let Some((_, whose, ours)) = FOREIGN.iter().find(|(foreign, ..)| foreign == key) else {
-            if !WRITTEN_BY_OTHERS.iter().any(|written| key.ends_with(written)) {
-                draft.remark(object, format!("{key} has no equivalent here"));
+
+        let Some((_, owner, native_key)) = FOREIGN.iter().find(|(foreign, ..)| foreign == key) else {
+            if !FOREIGN_STATUS_ANNOTATIONS.iter().any(|written| key.ends_with(written)) {
+                draft.add_remark(object, format!("{key} has no equivalent here"));
             }
             continue;
         };
-        if !peers.iter().any(|peer| peer.name() == *whose) {
+        if !balancers.iter().any(|balancer| balancer.name() == *owner) {
             continue;
         }
-        let first = peers.iter().find_map(|peer| foreign_value(service, *peer, ours));
+
+        let first = balancers
+            .iter()
+            .find_map(|balancer| foreign_annotation(service, *balancer, native_key));
         if first != Some(value) {
-            draft.remark(
+            draft.add_remark(
                 object,
-                format!("{key} is left out: another annotation has a different value for {ours}"),
+                format!("{key} is left out: another annotation has a different value for {native_key}"),
             );
             continue;
         }
-        match *ours {
+
+        match *native_key {
             annotations::ADDRESSES => {
                 let ips: Vec<&str> = value.split(',').map(str::trim).filter(|ip| !ip.is_empty()).collect();
                 if ips.contains(&"0.0.0.0") {
-                    draft.remark(
+                    draft.add_remark(
                         object,
                         format!(
                             "{key} requests an address from DHCP, which Bellwether does not support: the Service gets an address of \
@@ -288,9 +312,9 @@ fn asked(object: &str, service: &Service, peers: &[Peer], draft: &mut Draft) -> 
                         ),
                     );
                 } else if ips.iter().all(|ip| ip.parse::<IpAddr>().is_ok()) {
-                    wanted.insert(*ours, ips.join(","));
+                    desired.insert(*native_key, ips.join(","));
                 } else {
-                    draft.remark(
+                    draft.add_remark(
                         object,
                         format!("{key} is not a list of addresses: {value}{}", variable_hint(value)),
                     );
@@ -299,40 +323,40 @@ fn asked(object: &str, service: &Service, peers: &[Peer], draft: &mut Draft) -> 
             annotations::SERVICE_GROUP => {
                 let pool = draft.pools.iter().find(|pool| pool.name == value.trim());
                 if let Some(pool) = pool {
-                    wanted.insert(*ours, pool.group.clone());
+                    desired.insert(*native_key, pool.group.clone());
                 } else {
-                    draft.remark(object, format!("{key} names the pool {value}, which does not exist"));
+                    draft.add_remark(object, format!("{key} names the pool {value}, which does not exist"));
                 }
             }
-            ours if ours.starts_with(OURS) => _ = wanted.insert(ours, value.clone()),
-            ours => draft.remark(object, format!("{key} is {value}: that is {ours} here")),
+            native_key if native_key.starts_with(OURS) => _ = desired.insert(native_key, value.clone()),
+            native_key => draft.add_remark(object, format!("{key} is {value}: that is {native_key} here")),
         }
     }
-    wanted
+    desired
 }
 
-/// Asks for the addresses that it has, so that it has them again whatever becomes of its status.
-fn pin(
+/// Requests the current addresses, so that the Service keeps them even if its status is lost.
+fn pin_addresses(
     object: &str,
-    has: &[IpAddr],
-    draft: &mut Draft,
-    options: &Options,
-    wanted: &mut BTreeMap<&'static str, String>,
+    current_ips: &[IpAddr],
+    draft: &mut ImportDraft,
+    options: &ImportOptions,
+    desired: &mut BTreeMap<&'static str, String>,
 ) {
-    let ips: Vec<String> = has.iter().map(ToString::to_string).collect();
+    let ips: Vec<String> = current_ips.iter().map(ToString::to_string).collect();
     let ips = ips.join(",");
-    match wanted.get(annotations::ADDRESSES) {
-        Some(other) if *other != ips => draft.remark(
+    match desired.get(annotations::ADDRESSES) {
+        Some(other) if *other != ips => draft.add_remark(
             object,
             format!("it requests {other} but has {ips}: it moves to the requested address as soon as that is free"),
         ),
-        _ if !options.is_loose => _ = wanted.insert(annotations::ADDRESSES, ips),
+        _ if !options.skips_pinning => _ = desired.insert(annotations::ADDRESSES, ips),
         _ => {}
     }
 }
 
-/// Sees to it that Services which have one address may go on sharing it.
-fn share(service: &Service, users: &AddressUsers<'_>, wanted: &mut BTreeMap<&'static str, String>) {
+/// Adds the annotations that let Services keep sharing an address.
+fn preserve_sharing(service: &Service, users: &AddressUsers<'_>, desired: &mut BTreeMap<&'static str, String>) {
     let key = ServiceKey::of(service);
     let addresses = shared_addresses(service);
     let others = addresses.iter().filter_map(|address| users.get(address)).flatten();
@@ -342,23 +366,24 @@ fn share(service: &Service, users: &AddressUsers<'_>, wanted: &mut BTreeMap<&'st
     };
 
     // kube-vip asks for no key.
-    wanted
+    desired
         .entry(annotations::ALLOW_SHARED_IP)
         .or_insert_with(|| format!("shared-{ip}"));
-    let elsewhere: BTreeSet<&str> = others
+
+    let other_namespaces: BTreeSet<&str> = others
         .iter()
         .map(|other| other.namespace.as_str())
         .filter(|namespace| *namespace != key.namespace && !namespace.is_empty())
         .collect();
-    if !elsewhere.is_empty() {
-        let names: Vec<&str> = elsewhere.into_iter().collect();
-        wanted
+    if !other_namespaces.is_empty() {
+        let names: Vec<&str> = other_namespaces.into_iter().collect();
+        desired
             .entry(annotations::ALLOW_SHARED_IP_NAMESPACES)
             .or_insert_with(|| names.join(","));
     }
 }
 
-fn pool_of(pools: &[Pool], ip: IpAddr) -> Option<&Pool> {
+fn find_pool(pools: &[ForeignPool], ip: IpAddr) -> Option<&ForeignPool> {
     pools
         .iter()
         .find(|pool| pool.ranges.iter().any(|written| written.range.contains(ip)))

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::annotations::FOREIGN;
 
-use super::field::{Field, FieldContent, ReadState};
-use super::{CUSTOM_KINDS, Draft, Peer, variable_hint};
+use super::field::{FieldContent, InputField, ReadState};
+use super::{CUSTOM_KINDS, ImportDraft, SourceBalancer, variable_hint};
 
 /// Fields without effect on the addresses of Services, by kind. An entry matches these keys anywhere in a path, with everything below
 /// them. With `=` it matches only that value, and `*` is any path.
-const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
+const FIELDS_WITHOUT_EFFECT: &[(&str, &[&str])] = &[
     // A session carries the family of its address. The Secret has to be copied anyway.
     (
         "BGPPeer",
@@ -99,7 +99,7 @@ const WITHOUT_EFFECT: &[(&str, &[&str])] = &[
 ];
 
 /// Fields that every object has, and that configure nothing.
-const BOOKKEEPING: [&str; 17] = [
+const METADATA_FIELDS: [&str; 17] = [
     "apiVersion",
     "kind",
     "metadata.annotations",
@@ -131,13 +131,13 @@ const KINDS_WITHOUT_EFFECT: [&str; 7] = [
 ];
 
 /// Keys that occur in the values of the other load balancers' charts.
-const CHART_KEYS: [(Peer, &str); 6] = [
-    (Peer::Metallb, "address-pools"),
-    (Peer::Metallb, "ipAddressPools"),
-    (Peer::Metallb, "peer-address"),
-    (Peer::KubeVip, "cidr-global"),
-    (Peer::KubeVip, "range-global"),
-    (Peer::KubeVip, "svc_enable"),
+const CHART_KEYS: [(SourceBalancer, &str); 6] = [
+    (SourceBalancer::Metallb, "address-pools"),
+    (SourceBalancer::Metallb, "ipAddressPools"),
+    (SourceBalancer::Metallb, "peer-address"),
+    (SourceBalancer::KubeVip, "cidr-global"),
+    (SourceBalancer::KubeVip, "range-global"),
+    (SourceBalancer::KubeVip, "svc_enable"),
 ];
 
 /// A part of an object with more unread fields than this, and no read one, is named as a whole.
@@ -145,23 +145,23 @@ const MAX_NAMED_FIELDS: usize = 4;
 
 /// Fields of one object that were not converted.
 #[derive(Default)]
-struct Leftovers {
+struct UnconvertedFields {
     unread: Vec<String>,
     invalid: Vec<String>,
 }
 
-impl Leftovers {
-    /// Collects the leftovers below `field`, and returns whether a converter has touched any part of it.
+impl UnconvertedFields {
+    /// Collects the unconverted fields below `field`, and returns whether a converter has touched any part of it.
     ///
     /// `path` is for people. `keys` is the same without list indexes, with a dot before and after each key.
-    fn collect(&mut self, field: &Field, path: &str, keys: &str, without_effect: &[&str]) -> bool {
-        let shown = path.strip_prefix("spec.").unwrap_or(path);
+    fn collect(&mut self, field: &InputField, path: &str, keys: &str, without_effect: &[&str]) -> bool {
+        let display_path = path.strip_prefix("spec.").unwrap_or(path);
         match field.state() {
             ReadState::Unread => {}
             ReadState::Read => return true,
             ReadState::Invalid(expected) => {
-                let hint = variable_hint(field.peek("").unwrap_or_default());
-                self.invalid.push(format!("{shown} must be {expected}{hint}"));
+                let hint = variable_hint(field.peek_text("").unwrap_or_default());
+                self.invalid.push(format!("{display_path} must be {expected}{hint}"));
                 return true;
             }
         }
@@ -169,8 +169,8 @@ impl Leftovers {
         let (before, mut is_touched) = (self.unread.len(), false);
         match field.content() {
             FieldContent::Scalar(value) => {
-                if !value.is_empty() && !without_effect.iter().any(|entry| matches(entry, keys, value)) {
-                    self.unread.push(shown.to_owned());
+                if !value.is_empty() && !without_effect.iter().any(|entry| entry_matches(entry, keys, value)) {
+                    self.unread.push(display_path.to_owned());
                 }
             }
             FieldContent::List(items) => {
@@ -192,46 +192,50 @@ impl Leftovers {
 
         if !is_touched && !path.is_empty() && self.unread.len() > before + MAX_NAMED_FIELDS {
             self.unread.truncate(before);
-            self.unread.push(shown.to_owned());
+            self.unread.push(display_path.to_owned());
         }
         is_touched
     }
 }
 
-/// Whether an entry of [`WITHOUT_EFFECT`] matches a field.
-fn matches(entry: &str, keys: &str, value: &str) -> bool {
+/// Whether an entry of [`FIELDS_WITHOUT_EFFECT`] matches a field.
+fn entry_matches(entry: &str, keys: &str, value: &str) -> bool {
     let (path, only) = entry.split_once('=').unwrap_or((entry, value));
     only.eq_ignore_ascii_case(value) && (path == "*" || keys.contains(&format!(".{path}.")))
 }
 
 /// Reports the fields of `settings` that are unread or invalid. `kind` selects the list of fields without effect.
-pub(super) fn report_fields(origin: &str, kind: &str, settings: &Field, draft: &mut Draft) {
-    let without_effect = WITHOUT_EFFECT.iter().find(|(of, _)| *of == kind);
-    let mut leftovers = Leftovers::default();
-    leftovers.collect(settings, "", ".", without_effect.map_or(&[], |(_, entries)| entries));
+pub(super) fn report_fields(origin: &str, kind: &str, settings: &InputField, draft: &mut ImportDraft) {
+    let without_effect = FIELDS_WITHOUT_EFFECT.iter().find(|(entry_kind, _)| *entry_kind == kind);
+    let mut unconverted = UnconvertedFields::default();
+    unconverted.collect(settings, "", ".", without_effect.map_or(&[], |(_, entries)| entries));
     settings.mark_read();
 
-    if !leftovers.invalid.is_empty() {
-        draft.fail(origin, format!("cannot be read: {}", leftovers.invalid.join("; ")));
+    if !unconverted.invalid.is_empty() {
+        draft.add_failure(origin, format!("cannot be read: {}", unconverted.invalid.join("; ")));
     }
-    if !leftovers.unread.is_empty() {
-        draft.remark(origin, format!("not carried over: {}", leftovers.unread.join(", ")));
+    if !unconverted.unread.is_empty() {
+        draft.add_remark(origin, format!("not carried over: {}", unconverted.unread.join(", ")));
     }
 }
 
 /// Reports the fields of a Kubernetes object that are unread or invalid.
-pub(super) fn report_object(object: &Field, draft: &mut Draft) {
-    for field in BOOKKEEPING.iter().chain(&["status"]).filter_map(|path| object.at(path)) {
+pub(super) fn report_object(object: &InputField, draft: &mut ImportDraft) {
+    for field in METADATA_FIELDS
+        .iter()
+        .chain(&["status"])
+        .filter_map(|path| object.get_path(path))
+    {
         field.mark_read();
     }
     report_fields(&object.title(), object.kind(), object, draft);
 }
 
 /// Reports what is left of the custom resources of these load balancers.
-pub(super) fn report_custom_resources(objects: &[Field], peers: &[Peer], draft: &mut Draft) {
+pub(super) fn report_custom_resources(objects: &[InputField], balancers: &[SourceBalancer], draft: &mut ImportDraft) {
     let mut copies: BTreeMap<String, usize> = BTreeMap::new();
     for object in objects {
-        if kinds(peers).any(|(group, kind)| object.is(group, kind)) {
+        if custom_kinds(balancers).any(|(group, kind)| object.is_kind(group, kind)) {
             *copies.entry(object.title()).or_default() += 1;
             report_object(object, draft);
         }
@@ -242,36 +246,38 @@ pub(super) fn report_custom_resources(objects: &[Field], peers: &[Peer], draft: 
             "the input has {count} different objects of this name, and all are converted. Pass the files of one cluster, or the output \
              of kustomize build"
         );
-        draft.remark(title, message);
+        draft.add_remark(title, message);
     }
 }
 
 /// Reports objects in files that no converter has used, but that look like settings of these load balancers.
-pub(super) fn report_other_objects(objects: &[Field], peers: &[Peer], draft: &mut Draft) {
+pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBalancer], draft: &mut ImportDraft) {
     let annotations = FOREIGN
         .iter()
-        .filter(|(_, whose, _)| peers.iter().any(|peer| peer.name() == *whose));
-    let annotations: Vec<(&str, &str)> = annotations.map(|(key, _, ours)| (*key, *ours)).collect();
-    let chart_keys = CHART_KEYS.iter().filter(|(peer, _)| peers.contains(peer));
+        .filter(|(_, owner, _)| balancers.iter().any(|balancer| balancer.name() == *owner));
+    let annotations: Vec<(&str, &str)> = annotations.map(|(key, _, native_key)| (*key, *native_key)).collect();
+    let chart_keys = CHART_KEYS.iter().filter(|(balancer, _)| balancers.contains(balancer));
     let mut settings: Vec<String> = chart_keys.map(|(_, key)| (*key).to_owned()).collect();
-    settings.extend(kinds(peers).map(|(_, kind)| format!("kind: {kind}")));
+    settings.extend(custom_kinds(balancers).map(|(_, kind)| format!("kind: {kind}")));
 
     for object in objects.iter().filter(|object| object.state() == ReadState::Unread) {
         if KINDS_WITHOUT_EFFECT.contains(&object.kind()) {
             continue;
         }
-        if let Some(message) = wrong_type(object, peers) {
-            draft.fail(object.title(), message);
+        if let Some(message) = explain_wrong_type(object, balancers) {
+            draft.add_failure(object.title(), message);
             continue;
         }
 
         let found = annotations.iter().filter(|(key, _)| mentions(object, key));
-        let found: BTreeSet<String> = found.map(|(key, ours)| format!("{ours} for {key}")).collect();
+        let found: BTreeSet<String> = found
+            .map(|(key, native_key)| format!("{native_key} for {key}"))
+            .collect();
         if !found.is_empty() {
             let found = Vec::from_iter(found).join(", ");
             let message =
                 format!("import converts only the annotations of Services of type LoadBalancer. Write {found}");
-            draft.remark(object.title(), message);
+            draft.add_remark(object.title(), message);
         }
 
         if let Some(setting) = settings.iter().find(|setting| mentions(object, setting)) {
@@ -279,30 +285,32 @@ pub(super) fn report_other_objects(objects: &[Field], peers: &[Peer], draft: &mu
                 "it contains settings of a load balancer ({setting}) that are not converted. Import from the cluster, or pass the \
                  output of helm template"
             );
-            draft.skip(object.title(), message);
+            draft.add_skipped(object.title(), message);
         }
     }
 }
 
 /// API groups and kinds of the custom resources of these load balancers.
-fn kinds(peers: &[Peer]) -> impl Iterator<Item = (&'static str, &'static str)> {
-    let of_peers = CUSTOM_KINDS.iter().filter(|custom| peers.contains(&custom.peer));
-    of_peers.flat_map(|custom| custom.kinds.iter().map(|kind| (custom.group, *kind)))
+fn custom_kinds(balancers: &[SourceBalancer]) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let selected = CUSTOM_KINDS
+        .iter()
+        .filter(|custom| balancers.contains(&custom.balancer));
+    selected.flat_map(|custom| custom.kinds.iter().map(|kind| (custom.group, *kind)))
 }
 
 /// Explains why an object is not read, if its `kind` or `apiVersion` is nearly one that a converter reads.
-fn wrong_type(object: &Field, peers: &[Peer]) -> Option<String> {
+fn explain_wrong_type(object: &InputField, balancers: &[SourceBalancer]) -> Option<String> {
     let core = [("", "ConfigMap"), ("", "Service"), ("apps", "DaemonSet")];
-    if core.iter().any(|(group, kind)| object.is(group, kind)) {
+    if core.iter().any(|(group, kind)| object.is_kind(group, kind)) {
         return None;
     }
 
-    let version = object.peek("apiVersion").unwrap_or_default().to_lowercase();
-    let is_meant = |(group, kind): &(&str, &str)| {
-        let is_of_group = object.group().is_empty() || !group.is_empty() && version.trim().starts_with(group);
-        is_of_group && crate::schema::is_misspelling(object.kind(), kind)
+    let version = object.peek_text("apiVersion").unwrap_or_default().to_lowercase();
+    let is_similar = |(group, kind): &(&str, &str)| {
+        let matches_group = object.api_group().is_empty() || !group.is_empty() && version.trim().starts_with(group);
+        matches_group && crate::schema::is_misspelling(object.kind(), kind)
     };
-    let candidates = kinds(peers).chain(core).filter(is_meant);
+    let candidates = custom_kinds(balancers).chain(core).filter(is_similar);
     if let Some((group, kind)) = candidates.min_by_key(|(_, kind)| strsim::levenshtein(kind, object.kind())) {
         let version = if group.is_empty() {
             "v1".to_owned()
@@ -314,13 +322,14 @@ fn wrong_type(object: &Field, peers: &[Peer]) -> Option<String> {
 
     // Most kinds of Cilium have nothing to do with load balancing.
     let kind = object.kind();
-    let is_of_peer = kinds(peers).any(|(group, _)| group == object.group());
-    let is_relevant = object.group() != "cilium.io" || kind.is_empty() || kind.contains("BGP") || kind.contains("L2");
-    (is_of_peer && is_relevant).then(|| "it is left out: import does not know this kind".to_owned())
+    let has_known_group = custom_kinds(balancers).any(|(group, _)| group == object.api_group());
+    let is_relevant =
+        object.api_group() != "cilium.io" || kind.is_empty() || kind.contains("BGP") || kind.contains("L2");
+    (has_known_group && is_relevant).then(|| "it is left out: import does not know this kind".to_owned())
 }
 
 /// Whether a key or a value contains `word`. `kind: X` also matches an embedded object of that kind.
-fn mentions(field: &Field, word: &str) -> bool {
+fn mentions(field: &InputField, word: &str) -> bool {
     match field.content() {
         FieldContent::Scalar(text) => text.contains(word),
         FieldContent::List(items) => items.iter().any(|item| mentions(item, word)),

@@ -1,12 +1,12 @@
-//! Clusters that are written down.
+//! Fixtures: snapshots of clusters, built from YAML.
 
-use kubectl_purelb::cluster::Cluster;
+use kubectl_purelb::cluster::ClusterSnapshot;
 use serde_json::{Value, json};
 
-/// When they are looked at.
+/// The time of all snapshots.
 pub(crate) const NOW: &str = "2026-01-01T12:00:00Z";
 
-const HEALTHY: &str = "
+const HEALTHY_OBJECTS: &str = "
 kind: Node
 metadata: {name: a, labels: {kubernetes.io/os: linux}}
 status: {addresses: [{type: InternalIP, address: 10.0.0.101}], conditions: [{type: Ready, status: 'True'}]}
@@ -61,8 +61,8 @@ regarding: {kind: Service, namespace: default, name: web}
 reportingController: purelb-allocator
 ";
 
-fn lbnode(name: &str, number: usize) -> Value {
-    let ip = format!("10.0.0.{}/16", 101 + number);
+fn healthy_lbnode(name: &str, index: usize) -> Value {
+    let ip = format!("10.0.0.{}/16", 101 + index);
     json!({
         "kind": "LBNode",
         "metadata": {"name": name, "namespace": "purelb"},
@@ -72,24 +72,23 @@ fn lbnode(name: &str, number: usize) -> Value {
     })
 }
 
-/// Three nodes with one Service, with which all is well.
-pub(crate) fn healthy() -> Cluster {
-    with(&[])
+/// Three nodes and one Service, without any problem.
+pub(crate) fn healthy_cluster() -> ClusterSnapshot {
+    cluster_with(&[])
 }
 
-/// The same with these objects beside, or in the place of those of their names.
-pub(crate) fn with(more: &[&str]) -> Cluster {
-    cluster(objects(more))
+/// The healthy cluster with more objects, which replace those of the same name.
+pub(crate) fn cluster_with(extra: &[&str]) -> ClusterSnapshot {
+    cluster_from(objects_with(extra))
 }
 
-/// The objects of that cluster.
-pub(crate) fn objects(more: &[&str]) -> Vec<Value> {
-    let mut objects: Vec<Value> = serde_saphyr::from_multiple(HEALTHY).unwrap();
+pub(crate) fn objects_with(extra: &[&str]) -> Vec<Value> {
+    let mut objects: Vec<Value> = serde_saphyr::from_multiple(HEALTHY_OBJECTS).unwrap();
     objects.extend(
         ["a", "b", "c"]
             .iter()
             .enumerate()
-            .map(|(number, name)| lbnode(name, number)),
+            .map(|(index, name)| healthy_lbnode(name, index)),
     );
     for object in objects
         .iter_mut()
@@ -100,7 +99,8 @@ pub(crate) fn objects(more: &[&str]) -> Vec<Value> {
             json!([{"interface": "eth0", "addresses": [{"ip": "10.0.0.1", "since": "2026-01-01T11:58:50Z"}]}]);
         object["status"]["moves"] = json!([{"time": "2026-01-01T11:58:50Z", "ip": "10.0.0.1", "from": "c", "cause": "silent", "milliseconds": 101}]);
     }
-    for text in more {
+
+    for text in extra {
         let object: Value = serde_saphyr::from_str(text).unwrap();
         let id = |object: &Value| {
             let namespace = object["metadata"]["namespace"].as_str().unwrap_or("default");
@@ -110,25 +110,25 @@ pub(crate) fn objects(more: &[&str]) -> Vec<Value> {
                 object["metadata"]["name"].clone(),
             )
         };
-        let new = id(&object);
-        objects.retain(|known| id(known) != new);
+        let new_id = id(&object);
+        objects.retain(|existing| id(existing) != new_id);
         objects.push(object);
     }
     objects
 }
 
-/// A cluster of these objects.
-pub(crate) fn cluster(objects: Vec<Value>) -> Cluster {
-    let mut cluster = Cluster {
+pub(crate) fn cluster_from(objects: Vec<Value>) -> ClusterSnapshot {
+    let mut cluster = ClusterSnapshot {
         now: NOW.parse().unwrap(),
-        version: Some("v1.34.0".to_owned()),
-        ..Cluster::default()
+        kubernetes_version: Some("v1.34.0".to_owned()),
+        ..ClusterSnapshot::default()
     };
+
     for mut object in objects {
         let kind = object["kind"].as_str().unwrap().to_owned();
-        let is_ours = ["ServiceGroup", "LBNodeAgent", "LBNode"].contains(&kind.as_str());
+        let is_custom = ["ServiceGroup", "LBNodeAgent", "LBNode"].contains(&kind.as_str());
         object["apiVersion"] = match kind.as_str() {
-            _ if is_ours => "purelb.io/v2",
+            _ if is_custom => "purelb.io/v2",
             "DaemonSet" => "apps/v1",
             "Lease" => "coordination.k8s.io/v1",
             "EndpointSlice" => "discovery.k8s.io/v1",
@@ -140,34 +140,35 @@ pub(crate) fn cluster(objects: Vec<Value>) -> Cluster {
             object["metadata"]["namespace"] = "default".into();
         }
         object["metadata"]["resourceVersion"] = "1".into();
+
         match kind.as_str() {
-            "Node" => cluster.nodes.push(read(object)),
-            "Pod" => cluster.pods.push(read(object)),
-            "DaemonSet" => cluster.lbnodeagent = Some(read(object)),
-            "Lease" => cluster.lease = Some(read(object)),
-            "ServiceGroup" => cluster.groups.push(read(object)),
-            "LBNodeAgent" => cluster.agents.push(read(object)),
-            "LBNode" => cluster.lbnodes.push(read(object)),
+            "Node" => cluster.nodes.push(parse_object(object)),
+            "Pod" => cluster.pods.push(parse_object(object)),
+            "DaemonSet" => cluster.agent_daemonset = Some(parse_object(object)),
+            "Lease" => cluster.lease = Some(parse_object(object)),
+            "ServiceGroup" => cluster.groups.push(parse_object(object)),
+            "LBNodeAgent" => cluster.agent_configs.push(parse_object(object)),
+            "LBNode" => cluster.lbnodes.push(parse_object(object)),
             "Service" => {
-                let crds::Slim(service) = read(object);
+                let crds::SlimService(service) = parse_object(object);
                 cluster.services.push(service);
             }
-            "EndpointSlice" => cluster.slices.push(read(object)),
-            "Event" => cluster.events.push(read(object)),
+            "EndpointSlice" => cluster.slices.push(parse_object(object)),
+            "Event" => cluster.events.push(parse_object(object)),
             other => panic!("{other}"),
         }
     }
     cluster
 }
 
-fn read<T: serde::de::DeserializeOwned>(object: Value) -> T {
+fn parse_object<T: serde::de::DeserializeOwned>(object: Value) -> T {
     let text = object.to_string();
     serde_json::from_value(object).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
 /// Many Services on many nodes, each announced by one of them.
-pub(crate) fn large(services: usize, nodes: usize) -> Cluster {
-    let at = |number: usize| format!("10.{}.{}.{}", 1 + number / 65_536, number / 256 % 256, number % 256);
+pub(crate) fn large_cluster(services: usize, nodes: usize) -> ClusterSnapshot {
+    let vip_at = |index: usize| format!("10.{}.{}.{}", 1 + index / 65_536, index / 256 % 256, index % 256);
     let mut objects = vec![
         json!({"kind": "ServiceGroup", "metadata": {"name": "default", "namespace": "purelb"},
             "spec": {"local": {"v4pool": {"pool": "10.1.0.0-10.1.255.254", "subnet": "10.0.0.0/8"}}}}),
@@ -175,11 +176,12 @@ pub(crate) fn large(services: usize, nodes: usize) -> Cluster {
         json!({"kind": "Lease", "metadata": {"name": "purelb-allocator", "namespace": "purelb"},
             "spec": {"holderIdentity": "a", "leaseDurationSeconds": 10, "renewTime": "2026-01-01T11:59:58.000000Z"}}),
     ];
-    for number in 0..services {
-        let (ip, node) = (at(number), number % nodes);
+
+    for index in 0..services {
+        let (ip, node) = (vip_at(index), index % nodes);
         let time = "2026-01-01T11:00:00Z";
         let condition = |type_: &str, reason: &str, message: String| json!({"type": type_, "status": "True", "reason": reason, "message": message, "lastTransitionTime": time});
-        let name = format!("s{number}");
+        let name = format!("s{index}");
         objects.push(
             json!({"kind": "Service", "metadata": {"name": name, "creationTimestamp": time},
             "spec": {"type": "LoadBalancer", "clusterIP": "10.200.0.1", "ports": [{"port": 80}]},
@@ -192,21 +194,23 @@ pub(crate) fn large(services: usize, nodes: usize) -> Cluster {
         objects.push(json!({"kind": "EndpointSlice", "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
             "endpoints": [{"nodeName": format!("n{node}"), "addresses": ["10.244.0.2"], "conditions": {"ready": true}}]}));
     }
+
     for node in 0..nodes {
         let name = format!("n{node}");
-        let own = format!("10.250.0.{node}");
-        let held = (0..services)
-            .filter(|number| number % nodes == node)
-            .map(|number| json!({"ip": at(number)}));
-        let held: Vec<Value> = held.collect();
+        let node_ip = format!("10.250.0.{node}");
+        let announced = (0..services)
+            .filter(|index| index % nodes == node)
+            .map(|index| json!({"ip": vip_at(index)}));
+        let announced: Vec<Value> = announced.collect();
         objects.push(json!({"kind": "Node", "metadata": {"name": name},
-            "status": {"addresses": [{"type": "InternalIP", "address": own}]}}));
+            "status": {"addresses": [{"type": "InternalIP", "address": node_ip}]}}));
         objects.push(
             json!({"kind": "LBNode", "metadata": {"name": name, "namespace": "purelb"}, "spec": {},
-            "status": {"version": "0.1.0", "members": nodes, "renewed": "2026-01-01T11:59:30Z", "local": held.len(),
-                "interfaces": [{"name": "eth0", "subnets": [format!("{own}/8")]}],
-                "announcing": [{"interface": "eth0", "addresses": held}]}}),
+            "status": {"version": "0.1.0", "members": nodes, "renewed": "2026-01-01T11:59:30Z", "local": announced.len(),
+                "interfaces": [{"name": "eth0", "subnets": [format!("{node_ip}/8")]}],
+                "announcing": [{"interface": "eth0", "addresses": announced}]}}),
         );
     }
-    cluster(objects)
+
+    cluster_from(objects)
 }

@@ -4,109 +4,112 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use decisions::placement::plan::{Plan, Verdict};
-use decisions::placement::scope::{Place, Scope};
+use decisions::placement::plan::{Placement, VipPlan};
+use decisions::placement::scope::{LinkAddress, ReconcileScope};
 
-use super::agenda::Agenda;
-use super::{Basis, Effect, HeldChange};
-use crate::vips::neighbor::Target;
-use crate::vips::refresh::{Held, Refresh};
+use super::effect_queue::EffectQueue;
+use super::{AnnouncedVipsDelta, Effect, LastFullSync};
+use crate::vips::neighbor::AnnounceTarget;
+use crate::vips::reannounce::{AnnouncedVips, ReannounceSchedule};
 
-/// The VIPs that neighbours and routers know.
+/// The VIPs that this node announces.
 #[derive(Debug, Default)]
-pub(super) struct Announcements {
-    /// Local VIPs, which are announced again and again.
-    held: Held,
-    refresh: Refresh,
-    /// Routed VIPs, of which the routing daemon is asked.
+pub(super) struct VipAnnouncements {
+    /// Announced periodically.
+    local: AnnouncedVips,
+    schedule: ReannounceSchedule,
+    /// Their routes are checked in the routing daemon.
     routed: BTreeSet<IpAddr>,
 }
 
-impl Announcements {
-    /// The local VIPs, each with the link and the Ethernet address where it is announced.
-    pub(super) const fn held(&self) -> &Held {
-        &self.held
+impl VipAnnouncements {
+    /// Each with the link and the MAC of its announcements.
+    pub(super) const fn local_vips(&self) -> &AnnouncedVips {
+        &self.local
     }
 
-    /// Informs the neighbours of local VIPs that are new on a link, or have another Ethernet address there, as on a bond that changed to its
-    /// other port.
-    pub(super) fn inform_neighbors(
+    /// Announces local VIPs that are new on a link or have another MAC there, as after a bond has changed its active
+    /// port.
+    pub(super) fn announce_to_neighbors(
         &mut self,
-        basis: &Basis,
-        plan: &Plan,
-        scope: &Scope,
-        added: &BTreeSet<Place>,
-        agenda: &mut Agenda,
+        last_sync: &LastFullSync,
+        plan: &VipPlan,
+        scope: &ReconcileScope,
+        added: &BTreeSet<LinkAddress>,
+        effects: &mut EffectQueue,
     ) {
-        let Some(repetition) = basis.config.announcements else {
-            self.hold(scope, Held::new(), agenda);
+        let Some(repetition) = last_sync.config.announcements else {
+            self.update_local(scope, AnnouncedVips::new(), effects);
             return;
         };
-        let target = |(ip, verdict): (&IpAddr, &Verdict)| match verdict {
-            Verdict::Local(placed) => {
-                let target = Target::new(basis.kernel.link(placed.address.link)?, *ip)?;
+
+        let to_target = |(ip, placement): (&IpAddr, &Placement)| match placement {
+            Placement::Local(placed) => {
+                let target = AnnounceTarget::new(last_sync.kernel.link(placed.address.link)?, *ip)?;
                 Some((*ip, target))
             }
             _ => None,
         };
-        let held: Held = plan.verdicts.iter().filter_map(target).collect();
-        let moved = self.hold(scope, held.clone(), agenda);
-        let is_new = |target: &&Target| moved.contains(&target.ip) || added.contains(&(target.link, target.ip));
-        for target in held.values().filter(is_new) {
-            agenda.act(Effect::Announce {
+        let local: AnnouncedVips = plan.placements.iter().filter_map(to_target).collect();
+        let moved = self.update_local(scope, local.clone(), effects);
+
+        let is_new = |target: &&AnnounceTarget| moved.contains(&target.ip) || added.contains(&(target.link, target.ip));
+        for target in local.values().filter(is_new) {
+            effects.push(Effect::Announce {
                 target: *target,
                 repetition,
-                verifies: basis.config.verifies,
+                verify_ownership: last_sync.config.verify_before_send,
             });
         }
     }
 
-    /// Updates the local VIPs. Returns those that were held elsewhere.
-    fn hold(&mut self, scope: &Scope, held: Held, agenda: &mut Agenda) -> BTreeSet<IpAddr> {
-        let before = scope.take(&mut self.held);
-        let is_news = |(ip, target): &(&IpAddr, &Target)| before.get(ip) != Some(*target);
-        let news = HeldChange {
-            new: held.iter().filter(is_news).map(|(_, target)| *target).collect(),
-            gone: before.keys().filter(|ip| !held.contains_key(ip)).copied().collect(),
+    /// Replaces the local VIPs in `scope`. Returns those whose link or MAC has changed.
+    fn update_local(
+        &mut self,
+        scope: &ReconcileScope,
+        local: AnnouncedVips,
+        effects: &mut EffectQueue,
+    ) -> BTreeSet<IpAddr> {
+        let before = scope.extract_from(&mut self.local);
+        let is_changed = |(ip, target): &(&IpAddr, &AnnounceTarget)| before.get(ip) != Some(*target);
+        let change = AnnouncedVipsDelta {
+            updated: local.iter().filter(is_changed).map(|(_, target)| *target).collect(),
+            removed: before.keys().filter(|ip| !local.contains_key(ip)).copied().collect(),
         };
-        let moved = news.new.iter().map(|target| target.ip);
+        let moved = change.updated.iter().map(|target| target.ip);
         let moved = moved.filter(|ip| before.contains_key(ip)).collect();
-        self.held.extend(held);
-        if news != HeldChange::default() {
-            agenda.act(Effect::SetHeldVips(news));
+
+        self.local.extend(local);
+        if change != AnnouncedVipsDelta::default() {
+            effects.push(Effect::UpdateAnnouncedVips(change));
         }
         moved
     }
 
-    /// Repeats the announcements that are due.
-    pub(super) fn repeat(&mut self, now: Duration, agenda: &mut Agenda) {
-        let targets = self.refresh.poll(now, &self.held, agenda.take_announce_again());
+    pub(super) fn reannounce_due(&mut self, now: Duration, effects: &mut EffectQueue) {
+        let targets = self.schedule.poll(now, &self.local, effects.take_reannounce_request());
         if !targets.is_empty() {
-            agenda.act(Effect::AnnounceAgain(targets));
+            effects.push(Effect::Reannounce(targets));
         }
     }
 
-    /// When [`Self::repeat`] is due.
-    pub(super) const fn due(&self) -> Option<Duration> {
-        self.refresh.due()
+    pub(super) const fn next_deadline(&self) -> Option<Duration> {
+        self.schedule.next_deadline()
     }
 
-    /// The routed VIPs.
-    pub(super) const fn routed(&self) -> &BTreeSet<IpAddr> {
+    pub(super) const fn routed_vips(&self) -> &BTreeSet<IpAddr> {
         &self.routed
     }
 
-    /// Updates the routed VIPs.
-    pub(super) fn route(&mut self, scope: &Scope, routed: impl IntoIterator<Item = IpAddr>) {
+    pub(super) fn update_routed(&mut self, scope: &ReconcileScope, routed: impl IntoIterator<Item = IpAddr>) {
         match scope {
-            Scope::All => self.routed.clear(),
-            Scope::Vips(vips) => vips.iter().for_each(|vip| _ = self.routed.remove(vip)),
+            ReconcileScope::All => self.routed.clear(),
+            ReconcileScope::Vips(vips) => vips.iter().for_each(|vip| _ = self.routed.remove(vip)),
         }
         self.routed.extend(routed);
     }
 
-    /// Ends the announcements to neighbours.
-    pub(super) fn end_local(&mut self, agenda: &mut Agenda) {
-        self.hold(&Scope::All, Held::new(), agenda);
+    pub(super) fn stop_local(&mut self, effects: &mut EffectQueue) {
+        self.update_local(&ReconcileScope::All, AnnouncedVips::new(), effects);
     }
 }

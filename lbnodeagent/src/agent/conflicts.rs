@@ -1,171 +1,184 @@
-//! Foreign hosts that have addresses of Services: neighbours are probed before a VIP is announced for the first time, and now and then after.
+//! Foreign hosts that use addresses of Services. A VIP is probed before its first announcement, and periodically
+//! afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use decisions::placement::conflict::{Finding, Findings};
-use decisions::placement::plan::Plan;
-use decisions::placement::scope::{Place, Scope};
+use decisions::placement::conflict::{ConflictDetector, ProbeResult};
+use decisions::placement::plan::VipPlan;
+use decisions::placement::scope::{LinkAddress, ReconcileScope};
 
-use super::agenda::Agenda;
-use super::situation::Situation;
-use super::{Basis, Effect};
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use super::{Effect, LastFullSync};
+use crate::vips::conflict_probe::ConflictProbe;
 use crate::vips::neighbor::frame::Mac;
-use crate::vips::neighbor::{Repetition, Target};
-use crate::vips::probe::Question;
-use crate::vips::refresh::Held;
+use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
+use crate::vips::reannounce::AnnouncedVips;
 
-/// Announcement in defence of an address.
-const DEFENCE: Repetition = Repetition {
+const DEFENSE_ANNOUNCEMENT: AnnounceSchedule = AnnounceSchedule {
     initial_delay: Duration::ZERO,
     count: 1,
     interval: Duration::ZERO,
 };
-/// Wait after a change until the addresses that Services will get next are probed.
-const AHEAD: Duration = Duration::from_millis(100);
+/// Time from a change until the addresses that Services will get next are probed.
+const UPCOMING_PROBE_DELAY: Duration = Duration::from_millis(100);
 
-/// Findings about addresses, and the next probes.
+/// Results of conflict probes, and the time of the next one.
 #[derive(Debug, Default)]
-pub(super) struct Conflicts {
-    findings: Findings,
-    /// When to probe the addresses that Services will get next.
-    ahead: Option<Duration>,
+pub(super) struct ConflictProber {
+    results: ConflictDetector,
+    upcoming_probe_at: Option<Duration>,
 }
 
-impl Conflicts {
-    pub(super) const fn findings(&self) -> &Findings {
-        &self.findings
+impl ConflictProber {
+    pub(super) const fn probe_results(&self) -> &ConflictDetector {
+        &self.results
     }
 
     /// The foreign host that has an address on a link.
-    pub(super) fn foreign_host(&self, (link, ip): Place) -> Option<Mac> {
-        match self.findings.of(link, ip)? {
-            Finding::Taken(mac) => Some(mac),
-            Finding::Free => None,
+    pub(super) fn foreign_host(&self, (link, ip): LinkAddress) -> Option<Mac> {
+        match self.results.result_for(link, ip)? {
+            ProbeResult::Taken(mac) => Some(mac),
+            ProbeResult::Free => None,
         }
     }
 
-    /// Forgets findings that are too old.
-    pub(super) fn expire(&mut self, now: Duration) {
-        self.findings.expire(now);
+    pub(super) fn expire_results(&mut self, now: Duration) {
+        self.results.expire(now);
     }
 
-    /// Starts to probe for addresses that were never announced, and now and then for those that are. The answer comes as an
-    /// [`Input::Asked`](super::Input::Asked).
-    pub(super) fn probe(&mut self, known: &Situation, plan: &Plan, basis: &Basis, scope: &Scope, agenda: &mut Agenda) {
-        if !basis.config.detects_conflicts {
+    /// Probes addresses that were never announced, and periodically those that are.
+    pub(super) fn probe_planned(
+        &mut self,
+        ctx: &Context,
+        plan: &VipPlan,
+        last_sync: &LastFullSync,
+        scope: &ReconcileScope,
+        effects: &mut EffectQueue,
+    ) {
+        if !last_sync.config.detects_conflicts {
             return;
         }
-        let (here, unclear) = plan.asked_about();
-        let (due, look_again) = self.findings.due(known.now.at, scope, &here, &unclear);
-        for (vip, wait) in look_again {
-            agenda.look_at(vip, known.now.at + wait);
+
+        let (announced, unchecked) = plan.conflict_probe_addresses();
+        let (due, rechecks) = self.results.due_probes(ctx.now.uptime, scope, &announced, &unchecked);
+        for (vip, wait) in rechecks {
+            effects.requeue_vip(vip, ctx.now.uptime + wait);
         }
-        ask(known, due, BTreeMap::new(), basis, agenda);
+        start_probe(ctx, due, BTreeMap::new(), last_sync, effects);
     }
 
-    /// Probes the addresses that Services will get next soon: a change may have made them others.
-    pub(super) fn look_ahead_soon(&mut self, now: Duration) {
-        let soon = now + AHEAD;
-        self.ahead = Some(self.ahead.map_or(soon, |at| at.min(soon)));
+    /// After a change, Services may get other addresses next.
+    pub(super) fn schedule_upcoming_probe(&mut self, now: Duration) {
+        let soon = now + UPCOMING_PROBE_DELAY;
+        self.upcoming_probe_at = Some(self.upcoming_probe_at.map_or(soon, |at| at.min(soon)));
     }
 
-    /// When [`Self::probe_ahead`] is due.
-    pub(super) const fn ahead(&self) -> Option<Duration> {
-        self.ahead
+    pub(super) const fn next_deadline(&self) -> Option<Duration> {
+        self.upcoming_probe_at
     }
 
-    /// Starts to probe for the addresses that Services will get next, so that no Service has to wait for the answer.
-    pub(super) fn probe_ahead(
+    /// Probes the addresses that Services will get next, so that no Service has to wait for a probe.
+    pub(super) fn probe_upcoming(
         &mut self,
-        known: &Situation,
-        upcoming: &BTreeSet<Place>,
-        basis: &Basis,
-        agenda: &mut Agenda,
+        ctx: &Context,
+        upcoming: &BTreeSet<LinkAddress>,
+        last_sync: &LastFullSync,
+        effects: &mut EffectQueue,
     ) {
-        self.ahead = None;
-        if basis.config.detects_conflicts {
-            let (due, look_again) = self.findings.ahead(known.now.at, upcoming);
-            self.ahead = look_again.map(|wait| known.now.at + wait);
-            ask(known, due, BTreeMap::new(), basis, agenda);
+        self.upcoming_probe_at = None;
+        if last_sync.config.detects_conflicts {
+            let (due, recheck_in) = self.results.due_upcoming_probes(ctx.now.uptime, upcoming);
+            self.upcoming_probe_at = recheck_in.map(|wait| ctx.now.uptime + wait);
+            start_probe(ctx, due, BTreeMap::new(), last_sync, effects);
         }
     }
 
-    /// Handles that a host claims an address that this node announces. If the host is no node, the address is defended, and the author of
-    /// the Service gets an event: see [`Self::answered`]. Nodes claim the addresses that they take over.
-    pub(super) fn claimed(
+    /// Probes a host that claims an address of this node. If the host is no node, the address is defended and the
+    /// Service gets an event: see [`Self::handle_probe_result`]. Claims of nodes are normal: they follow a takeover.
+    pub(super) fn handle_claim(
         &mut self,
-        known: &Situation,
-        place: Place,
+        ctx: &Context,
+        address: LinkAddress,
         mac: Mac,
-        held: &Held,
-        basis: &Basis,
-        agenda: &mut Agenda,
+        announced: &AnnouncedVips,
+        last_sync: &LastFullSync,
+        effects: &mut EffectQueue,
     ) {
-        let (link, ip) = place;
-        let is_here = held
+        let (link, ip) = address;
+        let is_local_vip = announced
             .get(&ip)
             .is_some_and(|target| target.link == link && target.mac != mac);
-        let mut macs = basis.electorate.candidates.values().flat_map(|node| node.macs.values());
-        let is_foreign = is_here && macs.all(|of_node| *of_node != mac);
-        if basis.config.detects_conflicts && is_foreign && self.findings.claimed(known.now.at, place) {
-            ask(known, vec![place], BTreeMap::from([(ip, mac)]), basis, agenda);
+        let mut macs = last_sync.nodes.candidates.values().flat_map(|node| node.macs.values());
+        let is_foreign = is_local_vip && macs.all(|node_mac| *node_mac != mac);
+
+        if last_sync.config.detects_conflicts && is_foreign && self.results.record_claim(ctx.now.uptime, address) {
+            start_probe(ctx, vec![address], BTreeMap::from([(ip, mac)]), last_sync, effects);
         }
     }
 
-    /// Handles the result of a probe.
-    pub(super) fn answered(
+    pub(super) fn handle_probe_result(
         &mut self,
-        known: &Situation,
-        asked: &[Place],
-        answer: io::Result<BTreeMap<IpAddr, Mac>>,
-        held: &Held,
-        agenda: &mut Agenda,
+        ctx: &Context,
+        probed: &[LinkAddress],
+        result: io::Result<BTreeMap<IpAddr, Mac>>,
+        announced: &AnnouncedVips,
+        effects: &mut EffectQueue,
     ) {
-        let taken = answer.unwrap_or_else(|error| {
+        let taken = result.unwrap_or_else(|error| {
             tracing::error!(%error, "cannot check addresses for conflicts: announcing them unchecked");
             BTreeMap::new()
         });
-        self.findings.answered(known.now.at, asked, &taken);
-        agenda.touch(asked.iter().map(|(_, ip)| *ip));
-        for ip in self.findings.taken(asked) {
-            // One announcement: both hosts would go on for ever with more (RFC 5227 section 2.4).
-            if let Some(target) = held.get(&ip).copied() {
-                let (repetition, verifies) = (DEFENCE, true);
-                agenda.act(Effect::Announce {
+        self.results.record_results(ctx.now.uptime, probed, &taken);
+        effects.mark_dirty(probed.iter().map(|(_, ip)| *ip));
+
+        for ip in self.results.taken_addresses(probed) {
+            // Only one announcement: with more, both hosts would go on forever (RFC 5227 section 2.4).
+            if let Some(target) = announced.get(&ip).copied() {
+                let (repetition, verify_ownership) = (DEFENSE_ANNOUNCEMENT, true);
+                effects.push(Effect::Announce {
                     target,
                     repetition,
-                    verifies,
+                    verify_ownership,
                 });
             }
         }
     }
 }
 
-fn ask(known: &Situation, due: Vec<Place>, claims: BTreeMap<IpAddr, Mac>, basis: &Basis, agenda: &mut Agenda) {
+fn start_probe(
+    ctx: &Context,
+    due: Vec<LinkAddress>,
+    claims: BTreeMap<IpAddr, Mac>,
+    last_sync: &LastFullSync,
+    effects: &mut EffectQueue,
+) {
     if due.is_empty() {
         return;
     }
-    let kernel = &basis.kernel;
+
+    let kernel = &last_sync.kernel;
     let targets = due
         .iter()
-        .filter_map(|(link, ip)| Target::new(kernel.link(*link)?, *ip));
-    let others = basis.electorate.candidates.iter();
-    let others = others.filter(|(name, _)| *name != known.node());
-    let others = others.flat_map(|(_, other)| other.addresses.iter().map(ipnet::IpNet::addr));
-    // A Node may list an address of a Service. Its former owner is no foreign host for that.
-    let listed = known
+        .filter_map(|(link, ip)| AnnounceTarget::new(kernel.link(*link)?, *ip));
+    let peer_ips = last_sync.nodes.candidates.iter();
+    let peer_ips = peer_ips.filter(|(name, _)| *name != ctx.node_name());
+    let peer_ips = peer_ips.flat_map(|(_, peer)| peer.addresses.iter().map(ipnet::IpNet::addr));
+    // A Node may list an address of a Service. That does not make its former owner a foreign host.
+    let node_ips = ctx
         .peers
         .values()
         .flatten()
-        .filter(|ip| !known.cluster.announced().has(**ip));
-    let question = Question {
+        .filter(|ip| !ctx.cluster.managed_services().has_vip(**ip));
+
+    let probe = ConflictProbe {
         targets: targets.collect(),
         claims,
-        own: kernel.links.iter().filter_map(|link| link.mac).collect(),
-        nodes: others.chain(listed.copied()).collect(),
+        local_macs: kernel.links.iter().filter_map(|link| link.mac).collect(),
+        node_addresses: peer_ips.chain(node_ips.copied()).collect(),
     };
-    agenda.act(Effect::Ask(due, question));
+    effects.push(Effect::ProbeConflicts(due, probe));
 }

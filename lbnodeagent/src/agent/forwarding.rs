@@ -1,4 +1,4 @@
-//! Forwarding between nodes: passes the facts of a turn to the [`Forwarder`], and puts its state into words.
+//! Forwarding between nodes: passes the facts of a step to the [`Forwarder`], and reports its state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,30 +7,30 @@ use std::time::Duration;
 use crds::lbnode::{ForwardingReason, ForwardingStatus};
 use crds::{Family, ServiceKey};
 use decisions::placement::config::NodeConfig;
-use decisions::placement::plan::{self, Announced, ForwardingMode, Verdict};
-use decisions::placement::scope::Scope;
-use decisions::placement::slice::{NodeId, Usable};
+use decisions::placement::endpoint_slice::{NodeId, SliceEndpoints};
+use decisions::placement::plan::{self, ForwardingMode, ManagedService, Placement};
+use decisions::placement::scope::ReconcileScope;
 use ipnet::IpNet;
 
-use super::SentOn;
-use super::agenda::Agenda;
-use super::participation::Introduced;
-use super::situation::Situation;
-use super::vips::Decided;
-use crate::dataplane::forwarding::evidence::{Failure, Probe, ProbeFault};
-use crate::dataplane::forwarding::peers::{ABSENCE_TIMEOUT, LocalNode, Node, PeerList};
+use super::ForwardingOutcome;
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use super::participation::LocalMember;
+use super::vips::VipDecision;
+use crate::dataplane::forwarding::health::{ForwardingFailure, HopProbe, ProbeFault};
+use crate::dataplane::forwarding::peers::{ABSENCE_TIMEOUT, BackendNode, LocalNode, PeerList};
 use crate::dataplane::forwarding::ports::{self, MAX_PORTS_PER_VIP, ServedPort, VipContext};
-use crate::dataplane::forwarding::{Check, Forwarder, TableUpdate};
+use crate::dataplane::forwarding::{Forwarder, ForwardingCheck, TableUpdate};
 use crate::liveness::members::ForwardingFlags;
-use crate::report::metrics::Cause;
-use crate::vips::kernel::Snapshot;
+use crate::report::metrics::TakeoverCause;
+use crate::vips::kernel::KernelSnapshot;
 
-/// If forwarding is turned off, the table of a process before this one is removed after this time, when the peers know.
+/// If forwarding is turned off, the table of the previous process is removed after this time, when the peers have
+/// noticed.
 const REMOVAL_DELAY: Duration = Duration::from_secs(5);
 
-/// This node's part in forwarding.
 #[derive(Debug, Default)]
-pub(super) struct Forwarding {
+pub(super) struct ForwardingController {
     forwarder: Forwarder,
     /// The names of the links with peers.
     link_names: BTreeMap<u32, String>,
@@ -40,103 +40,121 @@ pub(super) struct Forwarding {
     reported: Option<ForwardingStatus>,
 }
 
-impl Forwarding {
-    /// The state of this node for the members.
-    pub(super) fn flags(&self, known: &Situation) -> ForwardingFlags {
+impl ForwardingController {
+    /// The forwarding state that this node gossips.
+    pub(super) fn flags(&self, ctx: &Context) -> ForwardingFlags {
         let forwarder = &self.forwarder;
         // With eBPF in kube-proxy's place the kernel's table sees no packets.
-        let sees_packets = forwarder.has_table() && known.observed.has_rules == Some(true) && !self.is_proxy_replaced;
+        let sees_packets =
+            forwarder.has_table() && ctx.job_results.has_proxy_rules == Some(true) && !self.is_proxy_replaced;
         ForwardingFlags {
             has_table: forwarder.has_table(),
-            reaches_pods: sees_packets && forwarder.has_room() && !forwarder.has_helped(),
-            lacks_evidence: forwarder.is_doubted(),
+            reaches_pods: sees_packets && forwarder.has_room() && !forwarder.is_helper_hold_active(),
+            has_forwarding_failed: forwarder.has_recent_failure(),
         }
     }
 
-    /// Whether this node forwards new connections of groups without a setting.
-    fn has_evidence(&self, known: &Situation) -> bool {
-        !self.lacks_kube_proxy(known) && self.forwarder.failure().is_none()
+    /// Whether this node forwards new connections in mode Auto.
+    fn has_evidence(&self, ctx: &Context) -> bool {
+        !self.lacks_kube_proxy(ctx) && self.forwarder.failure().is_none()
     }
 
-    fn lacks_kube_proxy(&self, known: &Situation) -> bool {
-        known.observed.has_rules == Some(false) || self.is_proxy_replaced
+    fn lacks_kube_proxy(&self, ctx: &Context) -> bool {
+        ctx.job_results.has_proxy_rules == Some(false) || self.is_proxy_replaced
     }
 
     /// Updates this node and its peers.
     pub(super) fn update_peers(
         &mut self,
-        known: &Situation,
-        kernel: &Snapshot,
+        ctx: &Context,
+        kernel: &KernelSnapshot,
         config: &NodeConfig,
-        this: &Introduced,
+        local_member: &LocalMember,
     ) {
-        self.is_proxy_replaced = known.observed.has_rules == Some(true) && !this.meta.has_rules;
+        self.is_proxy_replaced = ctx.job_results.has_proxy_rules == Some(true) && !local_member.meta.has_proxy_rules;
 
         let mut local = LocalNode {
-            node: Node::new(known.node(), !this.meta.is_drained && !this.meta.subnets.is_empty()),
+            node: BackendNode::new(
+                ctx.node_name(),
+                !local_member.meta.is_drained && !local_member.meta.subnets.is_empty(),
+            ),
             ..LocalNode::default()
         };
-        for (name, subnets) in plan::offered(kernel, config) {
-            let Some(link) = kernel.link_named(&name) else { continue };
+        for (name, subnets) in plan::subnets_by_interface(kernel, config) {
+            let Some(link) = kernel.link_by_name(&name) else {
+                continue;
+            };
             local
                 .subnets
                 .extend(subnets.into_iter().map(|subnet| (subnet, link.index)));
             local.links.insert(link.index);
             self.link_names.insert(link.index, name);
         }
-        let of_routes = [Family::V4, Family::V6].map(|family| kernel.default_interfaces(family));
-        local.links.extend(of_routes.iter().flatten().map(|link| link.index));
+
+        let default_links = [Family::V4, Family::V6].map(|family| kernel.default_interfaces(family));
+        local
+            .links
+            .extend(default_links.iter().flatten().map(|link| link.index));
 
         self.link_names.retain(|link, _| kernel.link(*link).is_some());
-        self.forwarder.peers.update(known.now.at, local, &known.facts.living);
+        self.forwarder
+            .peers
+            .update(ctx.now.uptime, local, &ctx.peer_view.live_members);
     }
 
     /// Updates which peers seem dead: new connections go to others.
-    pub(super) fn mark_dead(&mut self, known: &Situation, is_dead: impl Fn(&str) -> bool) {
-        if known.is_connected() {
+    pub(super) fn mark_dead(&mut self, ctx: &Context, is_dead: impl Fn(&str) -> bool) {
+        if ctx.is_connected() {
             self.forwarder
                 .peers
-                .mark_dead(known.now.at, dead_timeout(known), is_dead);
+                .mark_dead(ctx.now.uptime, dead_timeout(ctx), is_dead);
         }
     }
 
-    /// Updates the VIPs of a turn, and the nodes from which they come.
-    pub(super) fn prepare(&mut self, known: &Situation, decided: &Decided) {
-        self.update_vips(known, &decided.scope, &decided.plan.verdicts);
+    /// Updates the VIPs of a step, and their previous owners.
+    pub(super) fn apply_plan(&mut self, ctx: &Context, decided: &VipDecision) {
+        self.update_vips(ctx, &decided.scope, &decided.plan.placements);
         for (vip, takeover) in &decided.takeovers {
-            let is_living = matches!(takeover.cause, Cause::HandedOver | Cause::Elected);
-            let from = is_living.then_some(takeover.from.as_str());
-            self.forwarder.take_over(known.now.at, *vip, from);
+            let is_previous_alive = matches!(takeover.cause, TakeoverCause::HandedOver | TakeoverCause::Elected);
+            let previous_owner = is_previous_alive.then_some(takeover.previous_owner.as_str());
+            self.forwarder.record_takeover(ctx.now.uptime, *vip, previous_owner);
         }
     }
 
-    /// Updates the nodes that serve these Services, of which Pods have moved. `verdicts` are those of all VIPs.
-    pub(super) fn follow_pods(
+    /// Updates the nodes that serve these Services, whose Pods have moved. `placements` are those of all VIPs.
+    pub(super) fn reconcile_services(
         &mut self,
-        known: &Situation,
+        ctx: &Context,
         services: &BTreeSet<ServiceKey>,
-        verdicts: &BTreeMap<IpAddr, Verdict>,
+        placements: &BTreeMap<IpAddr, Placement>,
     ) {
-        let announced = known.cluster.announced();
+        let announced = ctx.cluster.managed_services();
         let moved = services.iter().filter_map(|key| announced.get(key));
         let vips = moved.flat_map(|service| &service.vips);
-        let verdicts: BTreeMap<IpAddr, Verdict> = vips
-            .filter_map(|vip| Some((*vip, verdicts.get(vip)?.clone())))
+
+        let placements: BTreeMap<IpAddr, Placement> = vips
+            .filter_map(|vip| Some((*vip, placements.get(vip)?.clone())))
             .collect();
-        if !verdicts.is_empty() {
-            self.update_vips(known, &Scope::Vips(verdicts.keys().copied().collect()), &verdicts);
+        if !placements.is_empty() {
+            self.update_vips(
+                ctx,
+                &ReconcileScope::Vips(placements.keys().copied().collect()),
+                &placements,
+            );
         }
     }
 
-    fn update_vips(&mut self, known: &Situation, scope: &Scope, verdicts: &BTreeMap<IpAddr, Verdict>) {
+    fn update_vips(&mut self, ctx: &Context, scope: &ReconcileScope, placements: &BTreeMap<IpAddr, Placement>) {
         let mut finder = PortFinder {
-            known,
-            has_evidence: self.has_evidence(known),
+            ctx,
+            has_evidence: self.has_evidence(ctx),
             subnets: None,
             eligible: BTreeMap::new(),
         };
         self.forwarder
-            .update_vips(known.now.at, scope, verdicts, |peers, vip| finder.ports(peers, vip));
+            .update_vips(ctx.now.uptime, scope, placements, |peers, vip| {
+                finder.served_ports(peers, vip)
+            });
     }
 
     /// Removes all VIPs: this node serves none.
@@ -145,55 +163,54 @@ impl Forwarding {
     }
 
     /// The next update of the kernel's table, if any.
-    pub(super) fn next_update(&mut self, known: &Situation, agenda: &mut Agenda) -> Option<TableUpdate> {
-        if !known.settings.forwards {
-            if known.now.at < REMOVAL_DELAY {
-                agenda.look_at_all(REMOVAL_DELAY);
+    pub(super) fn next_update(&mut self, ctx: &Context, effects: &mut EffectQueue) -> Option<TableUpdate> {
+        if !ctx.settings.forward_connections {
+            if ctx.now.uptime < REMOVAL_DELAY {
+                effects.requeue_all(REMOVAL_DELAY);
                 return None;
             }
             self.forwarder.clear();
         }
-        let update = self.forwarder.next_update(known.now.at);
-        self.schedule(known, agenda);
+
+        let update = self.forwarder.next_update(ctx.now.uptime);
+        self.schedule_next_update(ctx, effects);
         update
     }
 
-    /// Handles the result of an update.
-    pub(super) fn finish_update(&mut self, known: &Situation, result: SentOn, agenda: &mut Agenda) {
+    pub(super) fn finish_update(&mut self, ctx: &Context, result: ForwardingOutcome, effects: &mut EffectQueue) {
         match result {
-            SentOn::Done => self.forwarder.applied(),
-            SentOn::NotNow => self.forwarder.deferred(known.now.at),
-            SentOn::Refused(error) => {
-                if self.forwarder.refused(known.now.at, error.to_string()) {
+            ForwardingOutcome::Applied => self.forwarder.record_applied(),
+            ForwardingOutcome::NoConntrack => self.forwarder.record_deferred(ctx.now.uptime),
+            ForwardingOutcome::Refused(error) => {
+                if self.forwarder.record_rejected(ctx.now.uptime, error.to_string()) {
                     tracing::warn!(%error, "cannot write the table purelb-flows");
                 }
             }
         }
-        self.schedule(known, agenda);
+        self.schedule_next_update(ctx, effects);
     }
 
-    fn schedule(&self, known: &Situation, agenda: &mut Agenda) {
-        if let Some(at) = self.forwarder.wake_at(dead_timeout(known)) {
-            agenda.look_at_all(at);
+    fn schedule_next_update(&self, ctx: &Context, effects: &mut EffectQueue) {
+        if let Some(deadline) = self.forwarder.next_deadline(dead_timeout(ctx)) {
+            effects.requeue_all(deadline);
         }
     }
 
     /// Begins a check of the table, and returns its probes. An eBPF proxy would pass them on to Pods.
-    pub(super) fn begin_check(&mut self, known: &Situation) -> Vec<Probe> {
-        self.forwarder.begin_check(known.now.at, !self.lacks_kube_proxy(known))
+    pub(super) fn begin_check(&mut self, ctx: &Context) -> Vec<HopProbe> {
+        self.forwarder.begin_check(ctx.now.uptime, !self.lacks_kube_proxy(ctx))
     }
 
-    /// Takes the result of a check.
-    pub(super) fn finish_check(&mut self, known: &Situation, check: &Check) {
-        for (counter, packets) in self.forwarder.finish_check(known.now.at, check).iter() {
-            known.metrics.flow_segments(counter.name(), packets);
+    pub(super) fn finish_check(&mut self, ctx: &Context, check: &ForwardingCheck) {
+        for (counter, packets) in self.forwarder.finish_check(ctx.now.uptime, check).iter() {
+            ctx.metrics.record_flow_segments(counter.name(), packets);
         }
     }
 
     /// Reports the state in the log and as a metric. If it has changed, other nodes may serve the ports, and the LBNode is outdated.
-    pub(super) fn report(&mut self, known: &Situation, agenda: &mut Agenda) {
-        let status = self.status(known);
-        known.metrics.forwarding.set(status.active.into());
+    pub(super) fn report_status(&mut self, ctx: &Context, effects: &mut EffectQueue) {
+        let status = self.status(ctx);
+        ctx.metrics.forwarding.set(status.active.into());
         if self.reported.as_ref() == Some(&status) {
             return;
         }
@@ -204,17 +221,17 @@ impl Forwarding {
             tracing::info!(reason = status.reason, "{}", status.message);
         }
         if self.reported.replace(status).is_some() {
-            agenda.look_at_all(known.now.at);
+            effects.requeue_all(ctx.now.uptime);
         }
     }
 
     /// The state for the LBNode.
-    pub(super) fn status(&self, known: &Situation) -> ForwardingStatus {
+    pub(super) fn status(&self, ctx: &Context) -> ForwardingStatus {
         use ForwardingReason as Reason;
 
         let forwarder = &self.forwarder;
         let [is_auto, is_forced] = [ForwardingMode::Auto, ForwardingMode::Always].map(|mode| forwarder.has_mode(mode));
-        let (reason, message) = if !known.settings.forwards {
+        let (reason, message) = if !ctx.settings.forward_connections {
             (Reason::Disabled, "lbnodeagent.sendFlowsOn is false".to_owned())
         } else if !is_auto && !is_forced && forwarder.has_mode(ForwardingMode::Never) {
             (
@@ -228,7 +245,7 @@ impl Forwarding {
                 Reason::KernelRefused,
                 format!("the kernel refuses the table purelb-flows: {error}. {KERNEL_ADVICE}"),
             )
-        } else if self.lacks_kube_proxy(known) {
+        } else if self.lacks_kube_proxy(ctx) {
             (
                 Reason::NoKubeProxy,
                 "kube-proxy does not serve on this node, as with eBPF in its place".to_owned(),
@@ -236,22 +253,26 @@ impl Forwarding {
         } else if forwarder.peers.iter().len() == 0 {
             (Reason::Idle, "no other node shares a subnet with this one".to_owned())
         } else if let Some(failure) = forwarder.failure().filter(|_| is_auto) {
-            self.explain(failure)
+            self.describe_failure(failure)
         } else if !forwarder.has_table() || !(is_forced || forwarder.is_verified()) {
             (Reason::Idle, "no other node has answered a probe yet".to_owned())
         } else if !forwarder.has_room() {
-            (Reason::TableFull, TABLE_FULL.to_owned())
+            (Reason::TableFull, TABLE_FULL_MESSAGE.to_owned())
         } else {
             return ForwardingStatus::active();
         };
+
         ForwardingStatus::inactive(reason, &message)
     }
 
-    fn explain(&self, failure: Failure) -> (ForwardingReason, String) {
-        let Failure::Probe(Probe { hop, target }, fault) = failure else {
-            return (ForwardingReason::ConnectionsFail, CONNECTIONS_FAIL.to_owned());
+    fn describe_failure(&self, failure: ForwardingFailure) -> (ForwardingReason, String) {
+        let ForwardingFailure::HopProbe(HopProbe { hop, target }, fault) = failure else {
+            return (ForwardingReason::ConnectionsFail, CONNECTIONS_FAIL_MESSAGE.to_owned());
         };
-        let peer = self.forwarder.peer(hop.peer).map_or("?", |peer| &peer.node.name);
+        let peer = self
+            .forwarder
+            .peer_by_number(hop.peer)
+            .map_or("?", |peer| &peer.node.name);
         let link = self.link_names.get(&hop.link).map_or("?", String::as_str);
 
         let (reason, outcome) = match fault {
@@ -276,80 +297,80 @@ impl Forwarding {
 }
 
 const KERNEL_ADVICE: &str = "Use Linux 5.4 or later with CONFIG_NFT_DUP_IPV4 and CONFIG_NFT_DUP_IPV6";
-const TABLE_FULL: &str = "the kernel's table has no room for all nodes and ports, so only some ports are forwarded. See the limits in the \
+const TABLE_FULL_MESSAGE: &str = "the kernel's table has no room for all nodes and ports, so only some ports are forwarded. See the limits in the \
                           manual's page Failover";
-const CONNECTIONS_FAIL: &str = "forwarded connections completed clearly less often than those that this node served. Check that every \
+const CONNECTIONS_FAIL_MESSAGE: &str = "forwarded connections completed clearly less often than those that this node served. Check that every \
                                 node can answer the clients directly: its routes, rp_filter, and rules that mark or filter outgoing packets";
 
 /// How long a node that seems dead may still be alive.
-fn dead_timeout(known: &Situation) -> Duration {
-    let reset_after = known.settings.reset_after;
+fn dead_timeout(ctx: &Context) -> Duration {
+    let reset_after = ctx.settings.reset_after;
     reset_after.map_or(ABSENCE_TIMEOUT, |after| after.min(ABSENCE_TIMEOUT))
 }
 
 /// Finds the ports of VIPs. The nodes that could announce an address are found once for all VIPs of a group and subnet.
 struct PortFinder<'a> {
-    known: &'a Situation,
+    ctx: &'a Context,
     has_evidence: bool,
     /// The subnets of this node and its peers.
     subnets: Option<BTreeSet<IpNet>>,
-    eligible: BTreeMap<Selection<'a>, BTreeSet<NodeId>>,
+    eligible: BTreeMap<EligibilityKey<'a>, BTreeSet<NodeId>>,
 }
 
 /// The subnets that contain a VIP, its group, and the VIP itself if it has outlasted its group with a selector.
-type Selection<'a> = (Vec<IpNet>, Option<&'a str>, Option<IpAddr>);
+type EligibilityKey<'a> = (Vec<IpNet>, Option<&'a str>, Option<IpAddr>);
 
 impl<'a> PortFinder<'a> {
     /// The ports of a VIP, each with the nodes that serve it.
-    fn ports(&mut self, peers: &PeerList, vip: IpAddr) -> Vec<ServedPort<'a>> {
-        let (cluster, has_evidence) = (&self.known.cluster, self.has_evidence);
-        let this = NodeId::of(self.known.node());
+    fn served_ports(&mut self, peers: &PeerList, vip: IpAddr) -> Vec<ServedPort<'a>> {
+        let (cluster, has_evidence) = (&self.ctx.cluster, self.has_evidence);
+        let local_node = NodeId::from_name(self.ctx.node_name());
 
-        let mut all = Vec::new();
-        for (key, service) in cluster.announced().users(vip) {
+        let mut served = Vec::new();
+        for (key, service) in cluster.managed_services().services_with_vip(vip) {
             let context = VipContext {
                 vip,
-                this,
-                mode: ForwardingMode::of(cluster.groups(), service),
-                eligible: self.eligible(peers, service, vip),
+                local_node,
+                mode: ForwardingMode::for_service(cluster.groups(), service),
+                eligible: self.eligible_nodes(peers, service, vip),
                 has_evidence,
             };
-            let slices: Vec<&Usable> = cluster.endpoints(key).collect();
-            all.extend(ports::serve(service, &slices, &context));
+            let slices: Vec<&SliceEndpoints> = cluster.endpoints(key).collect();
+            served.extend(ports::served_ports(service, &slices, &context));
 
             // Any number of Services may share the VIP.
-            if all.len() >= MAX_PORTS_PER_VIP {
+            if served.len() >= MAX_PORTS_PER_VIP {
                 break;
             }
         }
-        all
+        served
     }
 
     /// The nodes that the group selects: those with the VIP's subnet, or all if it is routed.
-    fn eligible(&mut self, peers: &PeerList, service: &'a Announced, vip: IpAddr) -> &BTreeSet<NodeId> {
-        let groups = self.known.cluster.groups();
+    fn eligible_nodes(&mut self, peers: &PeerList, service: &'a ManagedService, vip: IpAddr) -> &BTreeSet<NodeId> {
+        let groups = self.ctx.cluster.groups();
         let (group, selector) = (
             plan::group_of(groups, service, vip),
-            plan::selector_of(groups, service, vip),
+            plan::fallback_selector(groups, service, vip),
         );
-        let own = || peers.local().subnets.keys();
+        let local_subnets = || peers.local().subnets.keys();
         let subnets = self.subnets.get_or_insert_with(|| {
-            let of_peers = peers.iter().flat_map(|peer| &peer.subnets);
-            own().chain(of_peers).map(IpNet::trunc).collect()
+            let peer_subnets = peers.iter().flat_map(|peer| &peer.subnets);
+            local_subnets().chain(peer_subnets).map(IpNet::trunc).collect()
         });
-        let around: Vec<IpNet> = subnets.iter().filter(|subnet| subnet.contains(&vip)).copied().collect();
-        let is_routed = around.is_empty();
+        let vip_subnets: Vec<IpNet> = subnets.iter().filter(|subnet| subnet.contains(&vip)).copied().collect();
+        let is_routed = vip_subnets.is_empty();
 
         self.eligible
-            .entry((around, group, selector.map(|_| vip)))
+            .entry((vip_subnets, group, selector.map(|_| vip)))
             .or_insert_with(|| {
                 let has_vip = |subnet: &IpNet| is_routed || subnet.contains(&vip);
-                let this = Some(&peers.local().node).filter(|_| own().any(has_vip));
-                let others = peers.iter().filter(|peer| peer.subnets.iter().any(has_vip));
+                let local_node = Some(&peers.local().node).filter(|_| local_subnets().any(has_vip));
+                let peers_with_subnet = peers.iter().filter(|peer| peer.subnets.iter().any(has_vip));
                 let ranking = group.and_then(|group| groups.ranking(group));
 
-                let nodes = others.map(|peer| &peer.node).chain(this);
-                let selected = nodes.filter(|node| ranking.is_none_or(|ranking| ranking.place(&node.name).is_some()));
+                let nodes = peers_with_subnet.map(|peer| &peer.node).chain(local_node);
+                let selected = nodes.filter(|node| ranking.is_none_or(|ranking| ranking.tier_of(&node.name).is_some()));
                 let selected =
                     selected.filter(|node| selector.is_none_or(|selector| groups.selects(selector, &node.name)));
                 selected.filter_map(|node| node.id).collect()

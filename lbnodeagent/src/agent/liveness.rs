@@ -1,255 +1,289 @@
-//! The other nodes: which of them live, which this one monitors, and whether it reaches any.
+//! The other nodes: which are alive, which this node probes, and whether it reaches any.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::Family;
 use decisions::placement::config::NodeConfig;
-use decisions::placement::plan::{self, Candidate, Plan};
-use decisions::placement::scope::Scope;
+use decisions::placement::plan::{self, Candidate, VipPlan};
+use decisions::placement::scope::ReconcileScope;
 use ipnet::IpNet;
 
 use super::Effect;
-use super::agenda::Agenda;
-use super::participation::Introduced;
-use super::situation::{Facts, Situation};
-use crate::liveness::candidates::Presence;
-use crate::liveness::isolation::{Evidence, GossipRx, Isolation, Stand};
-use crate::liveness::link_damping::{Others, Steadiness};
-use crate::liveness::members::Addresses;
-use crate::liveness::standby::{Assignment, Pace, Verdict, Watched, Watches};
-use crate::liveness::unanswered::UnansweredPeers;
-use crate::liveness::watch_assignment;
-use crate::vips::kernel::Snapshot;
+use super::context::{Context, PeerView};
+use super::effect_queue::EffectQueue;
+use super::participation::LocalMember;
+use crate::liveness::blocked_port::BlockedPortDetector;
+use crate::liveness::candidates::DepartedMembers;
+use crate::liveness::detector::{PeerState, ProbeAssignment, ProbeMode, ProbeTarget, ProbeTargets};
+use crate::liveness::isolation::{ContactEvidence, GossipRxMonitor, IsolationAction, IsolationTracker};
+use crate::liveness::link_damping::{LinkDamper, PeerPresence};
+use crate::liveness::members::NodeAddresses;
+use crate::liveness::probe_assignment;
+use crate::vips::kernel::KernelSnapshot;
 
-/// Judges the other nodes by gossip, the standby watch and the API server.
+/// Evaluates the other nodes from gossip, the failure detector and the API server.
 #[derive(Debug, Default)]
-pub(super) struct Liveness {
-    addresses: Addresses,
-    presence: Presence,
-    steadiness: Steadiness,
-    /// Members that answer gossip but not the standby watch.
-    closed: UnansweredPeers,
-    isolation: Isolation,
-    /// Whether any gossip arrives.
-    ear: GossipRx,
+pub(super) struct PeerTracker {
+    node_addresses: NodeAddresses,
+    departed: DepartedMembers,
+    link_damper: LinkDamper,
+    /// Members that answer gossip but not the failure detector.
+    blocked_peers: BlockedPortDetector,
+    isolation: IsolationTracker,
+    gossip_rx: GossipRxMonitor,
     /// The families in which other nodes probe this one.
-    asked_in: BTreeSet<Family>,
-    /// Whether no other node is heard, though there should be some.
-    is_alone: bool,
+    probed_families: BTreeSet<Family>,
+    /// Set if no packets of other nodes arrive, although there are other Nodes.
+    is_isolated: bool,
     /// The nodes from which this one would take over VIPs.
-    watches: Watches,
-    /// All that the standby watch monitors.
-    watching: Assignment,
-    /// Members that the standby watch alerts if a node does not answer.
-    alerted: Vec<IpAddr>,
+    owner_targets: ProbeTargets,
+    /// All targets of the failure detector.
+    assignment: ProbeAssignment,
+    /// Members that the failure detector alerts if a node does not answer.
+    alert_recipients: Vec<IpAddr>,
 }
 
-/// The nodes at the last look at everything. Until the next one, single VIPs are decided by it.
+/// The nodes at the last full sync. Single VIPs are placed among them until the next one.
 #[derive(Debug)]
-pub(super) struct Electorate {
+pub(super) struct CandidateSet {
     /// All nodes that may announce VIPs, this one included.
     pub(super) candidates: BTreeMap<String, Candidate>,
     /// Families in which this node is isolated and yields its local VIPs to other hosts.
-    pub(super) let_go: BTreeSet<Family>,
-    /// Families in which nodes monitor each other all the time.
-    pub(super) families: BTreeSet<Family>,
-    /// The nodes that this one monitors independently of VIPs.
-    rounds: Assignment,
+    pub(super) isolated_families: BTreeSet<Family>,
+    /// Families in which nodes probe each other continuously.
+    pub(super) probed_families: BTreeSet<Family>,
+    /// The nodes that this one probes regardless of VIPs.
+    ring_assignment: ProbeAssignment,
 }
 
-impl Liveness {
-    /// Updates the hosts that may contact this agent.
-    pub(super) fn admit(&mut self, known: &Situation, agenda: &mut Agenda) {
-        if let Some(nodes) = known.cluster.node_addresses() {
-            let addresses = self.addresses.of(&nodes, &known.facts.living);
-            agenda.act(Effect::SetAllowlist(addresses));
+impl PeerTracker {
+    pub(super) fn update_allowlist(&mut self, ctx: &Context, effects: &mut EffectQueue) {
+        if let Some(nodes) = ctx.cluster.node_addresses() {
+            let addresses = self.node_addresses.update(&nodes, &ctx.peer_view.live_members);
+            effects.push(Effect::SetAllowlist(addresses));
         }
     }
 
-    /// Updates the families in which other nodes probe this one, and the number of gossip bytes received since the start. Returns whether
-    /// everything has to be decided again.
-    pub(super) fn listen(&mut self, asked_in: BTreeSet<Family>, received: u64) -> bool {
-        let is_news = self.asked_in != asked_in;
-        self.asked_in = asked_in;
-        self.ear.listen(received) || is_news
+    /// Records the families in which other nodes probe this one, and the gossip bytes received since the start. Returns
+    /// whether a full sync is necessary.
+    pub(super) fn record_inbound_traffic(&mut self, probed_families: BTreeSet<Family>, gossip_bytes: u64) -> bool {
+        let is_changed = self.probed_families != probed_families;
+        self.probed_families = probed_families;
+        self.gossip_rx.record_bytes(gossip_bytes) || is_changed
     }
 
     /// Whether no gossip arrives, so that the members may be outdated.
-    pub(super) const fn is_deaf(&self) -> bool {
-        self.ear.is_deaf()
+    pub(super) const fn is_gossip_silent(&self) -> bool {
+        self.gossip_rx.is_silent()
     }
 
-    /// The problem that members do not answer the standby watch.
-    pub(super) fn problem(&self) -> Option<String> {
-        self.closed.problem()
+    /// Describes the members that do not answer the failure detector.
+    pub(super) fn blocked_port_problem(&self) -> Option<String> {
+        self.blocked_peers.problem()
     }
 
-    /// All that the standby watch monitors.
-    pub(super) const fn watching(&self) -> &Assignment {
-        &self.watching
+    pub(super) const fn probe_assignment(&self) -> &ProbeAssignment {
+        &self.assignment
     }
 
-    /// Corrects the picture of links that are not steady.
-    pub(super) fn calm(&mut self, known: &Situation, kernel: &mut Snapshot, agenda: &mut Agenda) {
-        let others = match known.facts.living.len() {
-            _ if known.peers.is_empty() => Others::None,
-            0 | 1 => Others::Missing,
-            _ => Others::Heard,
+    /// Hides links and subnets in `kernel` that came up only a moment ago.
+    pub(super) fn damp_links(&mut self, ctx: &Context, kernel: &mut KernelSnapshot, effects: &mut EffectQueue) {
+        let peers = match ctx.peer_view.live_members.len() {
+            _ if ctx.peers.is_empty() => PeerPresence::NoPeers,
+            0 | 1 => PeerPresence::Disconnected,
+            _ => PeerPresence::Connected,
         };
-        if let Some(wait) = self.steadiness.calm(known.now.at, kernel, others) {
-            agenda.look_at_all(known.now.at + wait);
+        if let Some(wait) = self.link_damper.damp_links(ctx.now.uptime, kernel, peers) {
+            effects.requeue_all(ctx.now.uptime + wait);
         }
     }
 
-    /// The other nodes that may announce VIPs. `is_new` says whether this node has just begun to take part.
-    pub(super) fn others(&mut self, known: &Situation, is_new: bool) -> BTreeMap<String, Candidate> {
-        let Facts { living, heard, .. } = &known.facts;
-        self.presence
-            .candidates(known.now.at, known.node(), is_new, living, heard)
+    /// The other nodes that may announce VIPs. `is_newcomer` says whether this node has just joined the elections.
+    pub(super) fn peer_candidates(&mut self, ctx: &Context, is_newcomer: bool) -> BTreeMap<String, Candidate> {
+        let PeerView {
+            live_members,
+            peer_states,
+            ..
+        } = &ctx.peer_view;
+        self.departed
+            .update_candidates(ctx.now.uptime, ctx.node_name(), is_newcomer, live_members, peer_states)
     }
 
-    /// Judges all nodes. `families` are those of VIPs and of gossip.
-    pub(super) fn judge(
+    /// Determines the candidates and whom to probe. `families` are those of VIPs and of gossip.
+    pub(super) fn evaluate_nodes(
         &mut self,
-        known: &mut Situation,
-        kernel: &Snapshot,
+        ctx: &mut Context,
+        kernel: &KernelSnapshot,
         config: &NodeConfig,
-        this: &Introduced,
+        local: &LocalMember,
         families: BTreeSet<Family>,
-        agenda: &mut Agenda,
-    ) -> Electorate {
-        let mut candidates = self.others(known, this.is_new);
-        candidates.insert(known.node().to_owned(), this.candidate.clone());
-        if let Some(wait) = self.presence.wake_in(known.now.at) {
-            agenda.look_at_all(known.now.at + wait);
+        effects: &mut EffectQueue,
+    ) -> CandidateSet {
+        let mut candidates = self.peer_candidates(ctx, local.is_newcomer);
+        candidates.insert(ctx.node_name().to_owned(), local.candidate.clone());
+        if let Some(wait) = self.departed.next_change_in(ctx.now.uptime) {
+            effects.requeue_all(ctx.now.uptime + wait);
         }
-        self.overrule(known, agenda);
-        let let_go = self.let_go(known, &families, agenda);
-        self.count(known, &this.subnets, &candidates);
-        let offered = plan::offered(kernel, config);
+
+        self.overrule_detector(ctx, effects);
+        let isolated_families = self.find_isolated_families(ctx, &families, effects);
+        self.update_metrics(ctx, &local.subnets, &candidates);
+
+        let offered = plan::subnets_by_interface(kernel, config);
         let subnets = offered.iter().filter_map(|(name, nets)| {
-            let link = kernel.link_named(name)?.index;
+            let link = kernel.link_by_name(name)?.index;
             Some(nets.iter().map(move |net| (link, *net)))
         });
         let subnets: Vec<_> = subnets.flatten().collect();
-        let rounds = watch_assignment::assign(&watch_assignment::Nodes {
-            this: known.node(),
+        let ring_assignment = probe_assignment::assign_ring_targets(&probe_assignment::AssignmentInput {
+            local_node: ctx.node_name(),
             subnets: &subnets,
             families: &families,
             candidates: &candidates,
-            living: &known.facts.living,
-            heard: &known.facts.heard,
+            live_members: &ctx.peer_view.live_members,
+            peer_states: &ctx.peer_view.peer_states,
             kernel,
         });
-        let members: Vec<IpAddr> = known.others().map(|member| member.addr.ip()).collect();
-        if self.alerted != members {
-            self.alerted.clone_from(&members);
-            agenda.act(Effect::SetAlerted(members));
+
+        let members: Vec<IpAddr> = ctx.other_members().map(|member| member.addr.ip()).collect();
+        if self.alert_recipients != members {
+            self.alert_recipients.clone_from(&members);
+            effects.push(Effect::SetAlertRecipients(members));
         }
-        Electorate {
+
+        CandidateSet {
             candidates,
-            let_go,
-            families,
-            rounds,
+            isolated_families,
+            probed_families: families,
+            ring_assignment,
         }
     }
 
-    /// Overrules the standby watch if it alone considers a member silent.
-    fn overrule(&mut self, known: &mut Situation, agenda: &mut Agenda) {
-        let is_steady = |watched: &Watched| {
-            let watching = self.watching.get(watched);
-            watching.is_some_and(|watching| watching.pace == Pace::Steady)
+    /// Overrules the failure detector if only it considers a member silent.
+    fn overrule_detector(&mut self, ctx: &mut Context, effects: &mut EffectQueue) {
+        let is_continuous = |target: &ProbeTarget| {
+            let config = self.assignment.get(target);
+            config.is_some_and(|config| config.mode == ProbeMode::Continuous)
         };
-        let Facts { living, heard, .. } = &mut known.facts;
-        let looked = self.closed.look(known.now.at, living, heard, is_steady);
-        if let Some(wait) = looked.look_again {
-            agenda.look_at_all(known.now.at + wait);
+        let PeerView {
+            live_members,
+            peer_states,
+            ..
+        } = &mut ctx.peer_view;
+        let review = self
+            .blocked_peers
+            .review_states(ctx.now.uptime, live_members, peer_states, is_continuous);
+
+        if let Some(wait) = review.recheck_in {
+            effects.requeue_all(ctx.now.uptime + wait);
         }
-        for watched in looked.overruled {
-            let Watched { node, link, address } = &watched;
+        for target in review.overruled {
+            let ProbeTarget { node, link, address } = &target;
             tracing::warn!(node, link, %address, "member answers gossip but not the standby watch: is UDP port 7935 closed?");
-            agenda.act(Effect::Forget(watched));
+            effects.push(Effect::ResetPeerState(target));
         }
     }
 
-    /// Families in which this node is isolated.
-    fn let_go(&mut self, known: &Situation, families: &BTreeSet<Family>, agenda: &mut Agenda) -> BTreeSet<Family> {
-        let mut let_go = BTreeSet::new();
-        let mut is_alone = false;
+    fn find_isolated_families(
+        &mut self,
+        ctx: &Context,
+        families: &BTreeSet<Family>,
+        effects: &mut EffectQueue,
+    ) -> BTreeSet<Family> {
+        let mut isolated_families = BTreeSet::new();
+        let mut is_isolated = false;
         for family in [Family::V4, Family::V6] {
-            let evidence = self.evidence(known, family, families.contains(&family));
-            is_alone |= evidence.is_alone();
-            match self.isolation.judge(known.now.at, family, evidence) {
-                Stand::LetGo => _ = let_go.insert(family),
-                Stand::HoldFor(left) => agenda.look_at_all(known.now.at + left),
-                Stand::Hold => {}
+            let evidence = self.contact_evidence(ctx, family, families.contains(&family));
+            is_isolated |= evidence.is_isolated();
+            match self.isolation.evaluate(ctx.now.uptime, family, evidence) {
+                IsolationAction::Release => _ = isolated_families.insert(family),
+                IsolationAction::KeepFor(remaining) => effects.requeue_all(ctx.now.uptime + remaining),
+                IsolationAction::Keep => {}
             }
         }
-        self.is_alone = is_alone;
-        let_go
+
+        self.is_isolated = is_isolated;
+        isolated_families
     }
 
     /// Evidence of contact to other nodes by a family. Without VIPs of it (`is_used`) no node probes another one.
-    fn evidence(&self, known: &Situation, family: Family, is_used: bool) -> Evidence {
-        let Facts { living, heard, .. } = &known.facts;
-        let is_of_gossip = Family::of(known.settings.host) == family;
+    fn contact_evidence(&self, ctx: &Context, family: Family, is_used: bool) -> ContactEvidence {
+        let PeerView {
+            live_members,
+            peer_states,
+            ..
+        } = &ctx.peer_view;
+        let is_gossip_family = Family::of(ctx.settings.host) == family;
         let has_address = |ips: &Vec<IpAddr>| ips.iter().any(|ip| Family::of(*ip) == family);
-        let is_watched = |watched: &Watched| Family::of(watched.address) == family;
-        let mut heard = heard.iter().filter(|(watched, _)| is_watched(watched));
-        let api = known.settings.api_server;
-        Evidence {
-            has_others: !known.peers.is_empty()
+        let is_in_family = |target: &ProbeTarget| Family::of(target.address) == family;
+        let mut peer_states = peer_states.iter().filter(|(target, _)| is_in_family(target));
+        let api = ctx.settings.api_server;
+
+        ContactEvidence {
+            has_peers: !ctx.peers.is_empty()
                 && is_used
-                && (is_of_gossip || known.peers.values().any(has_address) || self.watching.keys().any(is_watched)),
-            is_of_gossip,
-            is_heard: (is_of_gossip && living.len() > 1 && !self.ear.is_deaf())
+                && (is_gossip_family
+                    || ctx.peers.values().any(has_address)
+                    || self.assignment.keys().any(is_in_family)),
+            is_gossip_family,
+            has_peer_traffic: (is_gossip_family && live_members.len() > 1 && !self.gossip_rx.is_silent())
                 // Any host can answer ARP: it proves that the cable works, not which node answers.
-                || heard.any(|(_, verdict)| *verdict == Verdict::Agent)
-                || self.asked_in.contains(&family),
-            is_api_reachable: known.observed.is_api_reachable && api.is_none_or(|api| Family::of(api) == family),
+                || peer_states.any(|(_, state)| *state == PeerState::Agent)
+                || self.probed_families.contains(&family),
+            is_api_reachable: ctx.job_results.is_api_reachable && api.is_none_or(|api| Family::of(api) == family),
         }
     }
 
-    fn count(&self, known: &Situation, own: &BTreeSet<IpNet>, candidates: &BTreeMap<String, Candidate>) {
-        let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        let distinct = |nets: &mut dyn Iterator<Item = &IpNet>| {
+    fn update_metrics(&self, ctx: &Context, local_subnets: &BTreeSet<IpNet>, candidates: &BTreeMap<String, Candidate>) {
+        let to_gauge = |to_gauge: usize| i64::try_from(to_gauge).unwrap_or(i64::MAX);
+        let count_distinct = |nets: &mut dyn Iterator<Item = &IpNet>| {
             let nets: BTreeSet<IpNet> = nets.map(IpNet::trunc).collect();
-            count(nets.len())
+            to_gauge(nets.len())
         };
-        let metrics = &known.metrics;
-        metrics.members.set(count(known.facts.living.len()));
-        metrics.is_member.set(i64::from(!self.is_alone));
-        metrics.local_subnets.set(distinct(&mut own.iter()));
-        let mut all = candidates.values().flat_map(|candidate| &candidate.addresses);
-        metrics.subnets.set(distinct(&mut all));
-        let steady = self.watching.values().filter(|watching| watching.pace == Pace::Steady);
-        metrics.watched.set(count(steady.count()));
+
+        let metrics = &ctx.metrics;
+        metrics.members.set(to_gauge(ctx.peer_view.live_members.len()));
+        metrics.is_member.set(i64::from(!self.is_isolated));
+        metrics.local_subnets.set(count_distinct(&mut local_subnets.iter()));
+        let mut all_subnets = candidates.values().flat_map(|candidate| &candidate.addresses);
+        metrics.subnets.set(count_distinct(&mut all_subnets));
+        let continuous = self
+            .assignment
+            .values()
+            .filter(|config| config.mode == ProbeMode::Continuous);
+        metrics.probe_targets.set(to_gauge(continuous.count()));
     }
 
-    /// Whether no other node is heard, though there should be some.
-    pub(super) const fn is_alone(&self) -> bool {
-        self.is_alone
+    pub(super) const fn is_isolated(&self) -> bool {
+        self.is_isolated
     }
 
-    /// Monitors the nodes from which this one would take over VIPs.
-    pub(super) fn watch(&mut self, plan: &Plan, scope: &Scope, electorate: &Electorate, agenda: &mut Agenda) {
-        let mut watches = plan.watches.clone();
-        if *scope != Scope::All {
-            // Nodes that need no monitoring are removed when everything is decided again.
-            for (watched, inquiry) in &self.watches {
-                let news = watches.entry(watched.clone()).or_insert(*inquiry);
-                *news = inquiry.or(*news);
+    /// Has the failure detector probe the nodes from which this one would take over VIPs.
+    pub(super) fn update_probe_targets(
+        &mut self,
+        plan: &VipPlan,
+        scope: &ReconcileScope,
+        nodes: &CandidateSet,
+        effects: &mut EffectQueue,
+    ) {
+        let mut owner_targets = plan.probe_targets.clone();
+        if *scope != ReconcileScope::All {
+            // Only a full sync removes targets.
+            for (target, neighbor_probe) in &self.owner_targets {
+                let entry = owner_targets.entry(target.clone()).or_insert(*neighbor_probe);
+                *entry = neighbor_probe.or(*entry);
             }
-            if self.watches == watches {
+            if self.owner_targets == owner_targets {
                 return;
             }
         }
-        self.watches = watches;
-        let watching = watch_assignment::extend(&electorate.rounds, &self.watches);
-        if self.watching != watching {
-            self.watching.clone_from(&watching);
-            agenda.act(Effect::Watch(watching));
+
+        self.owner_targets = owner_targets;
+        let assignment = probe_assignment::add_owner_targets(&nodes.ring_assignment, &self.owner_targets);
+        if self.assignment != assignment {
+            self.assignment.clone_from(&assignment);
+            effects.push(Effect::SetProbeTargets(assignment));
         }
     }
 }

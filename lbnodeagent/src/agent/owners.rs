@@ -3,153 +3,160 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use decisions::placement::plan::{Candidate, Plan, Standing, Verdict};
-use decisions::placement::scope::Scope;
+use decisions::placement::plan::{Candidate, MemberState, Placement, VipPlan};
+use decisions::placement::scope::ReconcileScope;
 use k8s_openapi::jiff::SignedDuration;
 
-use super::agenda::Agenda;
-use super::situation::Situation;
-use crate::liveness::members::Meta;
-use crate::liveness::standby::{Verdict as Direct, Watched};
-use crate::report::lbnode::Memory;
-use crate::report::metrics::Cause;
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use crate::liveness::detector::{PeerState as Direct, ProbeTarget};
+use crate::liveness::members::NodeMeta;
+use crate::report::lbnode::AnnouncementHistory;
+use crate::report::metrics::TakeoverCause;
 
-/// After this time, a node that loses an address has not informed the neighbours later than the new owner: agents see changes of objects at
-/// nearly the same time.
-const BRIEFLY: SignedDuration = SignedDuration::from_secs(5);
+/// If a node loses an address that it has had for longer than this, the new owner's announcement is the later one.
+/// Agents receive changes of objects at nearly the same time.
+const BRIEF_OWNERSHIP: SignedDuration = SignedDuration::from_secs(5);
 
 /// An address that this node takes over.
 #[derive(Debug)]
 pub(super) struct Takeover {
-    /// The node that announced it.
-    pub(super) from: String,
-    /// Where that node was monitored.
-    pub(super) watched: Option<Watched>,
-    pub(super) cause: Cause,
+    pub(super) previous_owner: String,
+    /// The address at which that node was probed.
+    pub(super) target: Option<ProbeTarget>,
+    pub(super) cause: TakeoverCause,
 }
 
 /// The owners of VIPs, as far as this node knows.
 #[derive(Debug, Default)]
-pub(super) struct Owners {
-    /// All of them, this node included.
-    all: BTreeMap<IpAddr, String>,
-    /// The owners from which VIPs came to this node because they seemed dead.
-    thought_dead: BTreeMap<IpAddr, String>,
-    /// See [`Meta::given_back`].
-    given_back: u8,
+pub(super) struct OwnerTracker {
+    /// Includes the VIPs of this node.
+    by_vip: BTreeMap<IpAddr, String>,
+    /// Previous owners from which this node took over VIPs because they seemed dead.
+    presumed_dead: BTreeMap<IpAddr, String>,
+    /// See [`NodeMeta::handback_count`].
+    handback_count: u8,
 }
 
-impl Owners {
-    /// See [`Meta::given_back`].
-    pub(super) const fn given_back(&self) -> u8 {
-        self.given_back
+impl OwnerTracker {
+    /// See [`NodeMeta::handback_count`].
+    pub(super) const fn handback_count(&self) -> u8 {
+        self.handback_count
     }
 
-    /// Whether a VIP has an owner.
-    pub(super) fn has(&self, ip: IpAddr) -> bool {
-        self.all.contains_key(&ip)
+    pub(super) fn has_owner(&self, ip: IpAddr) -> bool {
+        self.by_vip.contains_key(&ip)
     }
 
     /// Updates the owners of the VIPs in `scope`, and returns which of them this node takes over.
-    pub(super) fn decided(
+    pub(super) fn update_owners(
         &mut self,
-        known: &Situation,
-        plan: &Plan,
+        ctx: &Context,
+        plan: &VipPlan,
         candidates: &BTreeMap<String, Candidate>,
-        scope: &Scope,
-        memory: &Memory,
-        agenda: &mut Agenda,
+        scope: &ReconcileScope,
+        history: &AnnouncementHistory,
+        effects: &mut EffectQueue,
     ) -> BTreeMap<IpAddr, Takeover> {
-        let owners_before = scope.take(&mut self.all);
-        let thought_dead = scope.take(&mut self.thought_dead);
-        let mut gives_back = false;
+        let owners_before = scope.extract_from(&mut self.by_vip);
+        let presumed_dead = scope.extract_from(&mut self.presumed_dead);
+        let mut is_handback = false;
         let mut takeovers = BTreeMap::new();
         let was_here_briefly = |ip: IpAddr| {
-            let since = memory.since(ip);
-            since.is_none_or(|since| known.now.clock.duration_since(since) < BRIEFLY)
+            let since = history.announced_since(ip);
+            since.is_none_or(|since| ctx.now.wall_clock.duration_since(since) < BRIEF_OWNERSHIP)
         };
-        for (ip, verdict) in &plan.verdicts {
-            // Of two changes it may have seen the first one alone. The right owner never lost the address, and does not announce it again.
-            let is_here = matches!(verdict, Verdict::Local(_) | Verdict::Unclear(_));
-            let is_lost = !is_here && owners_before.get(ip).is_some_and(|owner| owner == known.node());
-            gives_back |= is_lost && was_here_briefly(*ip);
-            let (owner, link) = match verdict {
-                Verdict::Local(placed) => (known.node(), Some(placed.address.link)),
-                Verdict::Other(owner) => (owner.as_str(), None),
-                // During the probe it is where it was: from there this node takes it over in the end.
-                Verdict::Unclear(_) => {
-                    if let Some(before) = owners_before.get(ip) {
-                        self.all.insert(*ip, before.clone());
+
+        for (ip, placement) in &plan.placements {
+            // This node may have applied only the first of two changes. The right owner then never lost the address,
+            // and would not announce it again.
+            let is_local = matches!(placement, Placement::Local(_) | Placement::PendingProbe(_));
+            let is_lost = !is_local && owners_before.get(ip).is_some_and(|owner| owner == ctx.node_name());
+            is_handback |= is_lost && was_here_briefly(*ip);
+
+            let (owner, link) = match placement {
+                Placement::Local(placed) => (ctx.node_name(), Some(placed.address.link)),
+                Placement::OtherNode(owner) => (owner.as_str(), None),
+                // During a conflict probe the previous owner stays recorded, so that the takeover is counted
+                // afterwards.
+                Placement::PendingProbe(_) => {
+                    if let Some(previous) = owners_before.get(ip) {
+                        self.by_vip.insert(*ip, previous.clone());
                     }
                     continue;
                 }
-                Verdict::Routed(_) | Verdict::Nobody(_) | Verdict::Taken(..) => continue,
+                Placement::Routed(_) | Placement::Unannounced(_) | Placement::Conflict(..) => continue,
             };
-            self.all.insert(*ip, owner.to_owned());
-            if let Some(from) = thought_dead.get(ip) {
-                gives_back |= from == owner;
+            self.by_vip.insert(*ip, owner.to_owned());
+
+            if let Some(from) = presumed_dead.get(ip) {
+                is_handback |= from == owner;
                 if link.is_some() {
-                    self.thought_dead.insert(*ip, from.clone());
+                    self.presumed_dead.insert(*ip, from.clone());
                 }
             }
-            // The Service names the owner of the time before this process.
-            let users = || known.cluster.announced().users(*ip);
-            let said = users().find_map(|(_, service)| service.announcer(*ip));
-            let before = owners_before.get(ip).map(String::as_str).or(said);
-            let Some(before) = before.filter(|before| *before != owner) else {
+
+            // The Service records the owner from before this process started.
+            let services = || ctx.cluster.managed_services().services_with_vip(*ip);
+            let recorded_owner = services().find_map(|(_, service)| service.recorded_owner(*ip));
+            let previous = owners_before.get(ip).map(String::as_str).or(recorded_owner);
+            let Some(previous) = previous.filter(|previous| *previous != owner) else {
                 continue;
             };
-            if let Some((service, _)) = users().next() {
-                known.metrics.winner_changed(service);
+            if let Some((service, _)) = services().next() {
+                ctx.metrics.record_winner_change(service);
             }
+
             let Some(link) = link else { continue };
-            let candidate = candidates.get(before);
-            let address = candidate.and_then(|candidate| candidate.address_near(*ip));
-            let watched = address.map(|address| Watched {
-                node: before.to_owned(),
+            let candidate = candidates.get(previous);
+            let address = candidate.and_then(|candidate| candidate.address_in_subnet_of(*ip));
+            let target = address.map(|address| ProbeTarget {
+                node: previous.to_owned(),
                 link,
                 address,
             });
-            let cause = cause(known, watched.as_ref(), candidate);
-            if matches!(cause, Cause::Silent | Cause::Departed) {
-                self.thought_dead.insert(*ip, before.to_owned());
+            let cause = takeover_cause(ctx, target.as_ref(), candidate);
+            if matches!(cause, TakeoverCause::Silent | TakeoverCause::Departed) {
+                self.presumed_dead.insert(*ip, previous.to_owned());
             }
             let takeover = Takeover {
-                from: before.to_owned(),
-                watched,
+                previous_owner: previous.to_owned(),
+                target,
                 cause,
             };
             takeovers.insert(*ip, takeover);
         }
-        if gives_back {
-            self.given_back = (self.given_back + 1) % Meta::GIVEN_BACK;
-            if *scope != Scope::All {
-                // Only a look at everything informs the members.
-                agenda.look_at_all(known.now.at);
+
+        if is_handback {
+            self.handback_count = (self.handback_count + 1) % NodeMeta::HANDBACK_MODULUS;
+            if *scope != ReconcileScope::All {
+                // Only a full sync sends metadata to the members.
+                effects.requeue_all(ctx.now.uptime);
             }
         }
         takeovers
     }
 
-    /// Notes the owners of VIPs while this node does not take part yet: it takes over from them. The Service names them too, some time
-    /// later. An agent that was killed owns the addresses that it finds on its node (`held`), whichever node else would have them.
-    pub(super) fn look_around(&mut self, plan: Plan, held: &BTreeSet<IpAddr>) {
-        for (ip, verdict) in plan.verdicts {
-            if let Verdict::Other(owner) = verdict
-                && !held.contains(&ip)
+    /// Records the owners of VIPs before this node joins the elections, since it takes over from them. The Service
+    /// records them too, but later. An agent that was killed owns the addresses on its node (`local_vips`), whichever
+    /// node the election names.
+    pub(super) fn record_current_owners(&mut self, plan: VipPlan, local_vips: &BTreeSet<IpAddr>) {
+        for (ip, placement) in plan.placements {
+            if let Placement::OtherNode(owner) = placement
+                && !local_vips.contains(&ip)
             {
-                self.all.insert(ip, owner);
+                self.by_vip.insert(ip, owner);
             }
         }
     }
 }
 
-fn cause(known: &Situation, from: Option<&Watched>, candidate: Option<&Candidate>) -> Cause {
-    let verdict = from.and_then(|from| known.facts.heard.get(from));
+fn takeover_cause(ctx: &Context, target: Option<&ProbeTarget>, candidate: Option<&Candidate>) -> TakeoverCause {
+    let state = target.and_then(|target| ctx.peer_view.peer_states.get(target));
     match candidate {
-        Some(candidate) if candidate.is_withdrawn => Cause::HandedOver,
-        _ if verdict == Some(&Direct::Silent) => Cause::Silent,
-        Some(candidate) if candidate.standing == Standing::Member => Cause::Elected,
-        _ => Cause::Departed,
+        Some(candidate) if candidate.is_withdrawn => TakeoverCause::HandedOver,
+        _ if state == Some(&Direct::Silent) => TakeoverCause::Silent,
+        Some(candidate) if candidate.state == MemberState::Member => TakeoverCause::Elected,
+        _ => TakeoverCause::Departed,
     }
 }

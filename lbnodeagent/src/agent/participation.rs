@@ -1,4 +1,4 @@
-//! Whether this node takes part in elections, and what it tells the members about itself.
+//! Whether this node takes part in elections, and the metadata that it sends to the members.
 //!
 //! An agent joins the others, sends its metadata, and then takes part. It does not while it could not pass connections on to Pods.
 
@@ -7,48 +7,49 @@ use std::time::Duration;
 
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan::{self, Candidate};
-use decisions::placement::problem::Problem;
+use decisions::placement::problem::NodeProblem;
 use ipnet::IpNet;
 
-use super::agenda::Agenda;
-use super::situation::Situation;
-use super::{Effect, RETRY};
-use crate::dataplane::proxy::{self, PATIENCE, ProxyAnswer};
-use crate::liveness::members::{ForwardingFlags, Meta, Refusal};
-use crate::vips::kernel::Snapshot;
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use super::{Effect, RETRY_DELAY};
+use crate::dataplane::kube_proxy::{self, FAULT_REPORT_DELAY, ProxyProbeResult};
+use crate::liveness::members::{ForwardingFlags, JoinRefusal, NodeMeta};
+use crate::vips::kernel::KernelSnapshot;
 
-/// Wait after a node has announced that it takes part in elections, for other nodes that start at the same time.
-const INTRODUCTION: Duration = Duration::from_millis(300);
-/// How long a node looks for such nodes: longer than it takes until all nodes have the same configuration.
-const NEWCOMER: Duration = Duration::from_secs(5);
-/// Wait of a starting agent for other members, before it assumes that it is alone.
-const SETTLING: Duration = Duration::from_secs(3);
-/// Wait of the first agent for the allocator to adopt addresses of an earlier release.
-const RECORDING: Duration = Duration::from_mins(1);
-/// How often an agent that takes part without that looks whether it has happened.
-const RECORDED: Duration = Duration::from_secs(10);
+/// Time that a node waits for others that start with it, after it has announced that it takes part in elections.
+const JOIN_DELAY: Duration = Duration::from_millis(300);
+/// Time in which a node counts other starting nodes as candidates. It is longer than all nodes need to get the same
+/// configuration.
+const NEWCOMER_PERIOD: Duration = Duration::from_secs(5);
+/// Time that a starting agent waits for other members, before it assumes that it is alone.
+const MEMBER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that the first agent waits for the allocator to adopt addresses of an earlier release.
+const ADOPTION_TIMEOUT: Duration = Duration::from_mins(1);
+/// Time between checks for the adoption, once the agent takes part without it.
+const ADOPTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reason why a node cannot pass connections on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lack {
-    /// kube-proxy's rules: it has not written them since the node booted, or somebody removed them.
+enum NotReadyReason {
+    /// kube-proxy has not written its rules since the node booted, or they were removed.
     Rules,
-    /// A working replacement of kube-proxy: it has not started since the node booted.
+    /// The replacement of kube-proxy has not started since the node booted.
     Proxy,
-    /// A network for its Pods.
+    /// The node's Pods have no network.
     Network,
 }
 
-impl Lack {
-    const fn problem(self) -> Problem {
+impl NotReadyReason {
+    const fn problem(self) -> NodeProblem {
         match self {
-            Self::Rules | Self::Proxy => Problem::KubeProxy,
-            Self::Network => Problem::PodNetwork,
+            Self::Rules | Self::Proxy => NodeProblem::KubeProxy,
+            Self::Network => NodeProblem::PodNetwork,
         }
     }
 
-    /// The problem in words, with the way out.
-    fn text(self, node: &str) -> String {
+    /// Describes the problem and its remedy.
+    fn message(self, node: &str) -> String {
         match self {
             Self::Rules => format!(
                 "kube-proxy of this node has no rules in the kernel, unlike that of other nodes: the node announces nothing until they are \
@@ -67,39 +68,37 @@ impl Lack {
     }
 }
 
-/// This node's part in elections.
 #[derive(Debug, Default)]
-pub(super) struct Participation {
-    /// Tells this process from those before it on this node.
+pub(super) struct ElectionParticipation {
+    /// Distinguishes this process from earlier ones on this node.
     generation: u64,
-    /// Whether this node knows enough of the others to take part.
-    is_settled: bool,
+    /// Whether this node knows the members well enough to take part.
+    has_joined: bool,
     is_ready: bool,
-    /// Since when this node lacks something that connections need.
-    lack: Option<(Lack, Duration)>,
+    /// Why this node cannot pass connections on, and since when.
+    not_ready: Option<(NotReadyReason, Duration)>,
     /// Whether this node could pass connections on at any time since this process started, or before.
     has_served: bool,
     /// The last healthy answer of this node's proxy. A replacement of kube-proxy needs no rules, also while it restarts.
-    healthy_answer: Option<ProxyAnswer>,
-    /// When this node began to take part, while it does.
-    introduced: Option<Duration>,
-    /// The metadata that the members have.
-    meta: Meta,
+    healthy_answer: Option<ProxyProbeResult>,
+    participating_since: Option<Duration>,
+    /// The metadata last sent to the members.
+    meta: NodeMeta,
 }
 
-/// This node as the others see it.
+/// This node as a member and candidate.
 #[derive(Debug)]
-pub(super) struct Introduced {
+pub(super) struct LocalMember {
     /// The metadata for the members. They get it once this node holds its addresses.
-    pub(super) meta: Meta,
+    pub(super) meta: NodeMeta,
     pub(super) candidate: Candidate,
     /// The subnets of this node, also while it does not take part.
     pub(super) subnets: BTreeSet<IpNet>,
     /// Whether this node has just begun to take part, as others may have.
-    pub(super) is_new: bool,
+    pub(super) is_newcomer: bool,
 }
 
-impl Participation {
+impl ElectionParticipation {
     pub(super) fn new(generation: u64) -> Self {
         Self {
             generation,
@@ -107,142 +106,155 @@ impl Participation {
         }
     }
 
-    /// Whether this node knows enough of the others to take part. Before, it would take all VIPs for its own.
+    /// Updates readiness, and returns whether this node may take part in elections. Without knowing the members it
+    /// would claim all VIPs.
     ///
     /// - Addresses that an earlier release or `PureLB` gave are announced once the allocator has adopted them. Until then the node is
     ///   not ready, so that a rollout stops here, and does not take part, so that other nodes keep the addresses. If no other node takes
     ///   part either, it starts after a minute, to announce at least all other addresses.
     /// - If another agent runs and does not let this one join, as with another key, the node waits for as long as that lasts. An agent
     ///   that accepts connections and does not answer may be short of CPU time, and still hold its VIPs.
-    pub(super) fn settle(&mut self, known: &Situation, agenda: &mut Agenda) -> bool {
+    pub(super) fn try_join(&mut self, ctx: &Context, effects: &mut EffectQueue) -> bool {
         if self.is_ready {
             return true;
         }
-        let age = known.now.at;
-        let (members, refusal) = (known.facts.living.len(), known.facts.refusal);
-        let unrecorded = known.cluster.unrecorded();
-        if !self.is_settled {
-            let does_any_other_take_part = || {
-                let mut others = known.others().map(|other| &other.meta);
-                others.any(|meta| meta.generation > 0 && !meta.is_starting && !meta.is_leaving)
+
+        let uptime = ctx.now.uptime;
+        let (members, refusal) = (ctx.peer_view.live_members.len(), ctx.peer_view.join_refusal);
+        let unadopted = ctx.cluster.unrecorded_count();
+        if !self.has_joined {
+            let has_active_peer = || {
+                let mut peers = ctx.other_members().map(|peer| &peer.meta);
+                peers.any(|meta| meta.generation > 0 && !meta.is_starting && !meta.is_leaving)
             };
-            let is_recorded = unrecorded == 0 || (age >= RECORDING && !does_any_other_take_part());
-            let has_heard = known.peers.is_empty() || members > 1 || (age >= SETTLING && refusal.is_none());
-            self.is_settled = has_heard && is_recorded;
-            if self.is_settled {
+            let is_adoption_done = unadopted == 0 || (uptime >= ADOPTION_TIMEOUT && !has_active_peer());
+            let knows_members =
+                ctx.peers.is_empty() || members > 1 || (uptime >= MEMBER_WAIT_TIMEOUT && refusal.is_none());
+            self.has_joined = knows_members && is_adoption_done;
+            if self.has_joined {
                 tracing::info!(members, "ready");
             }
         }
-        self.is_ready = self.is_settled && unrecorded == 0;
-        let wait = match refusal {
+
+        self.is_ready = self.has_joined && unadopted == 0;
+        let waiting_for = match refusal {
             _ if self.is_ready => {
-                agenda.act(Effect::Ready(Ok(())));
-                known.metrics.client.config_loaded.set(1);
+                effects.push(Effect::SetReady(Ok(())));
+                ctx.metrics.client.config_loaded.set(1);
                 return true;
             }
-            Some(Refusal::Key) => {
+            Some(JoinRefusal::WrongKey) => {
                 "another agent does not let this one join: do both have the same gossip key (ML_GROUP)?"
             }
-            Some(Refusal::Silence) => {
+            Some(JoinRefusal::NoResponse) => {
                 "another agent accepts connections on TCP port 7934 but does not answer: waiting for it"
             }
-            None if unrecorded > 0 => {
+            None if unadopted > 0 => {
                 "waiting for the allocator to adopt addresses of an earlier release: is an allocator of this release running?"
             }
             None => "waiting for the other agents",
         };
-        agenda.act(Effect::Ready(Err(wait)));
-        let pause = if self.is_settled { RECORDED } else { RETRY };
-        agenda.look_at_all(SETTLING.max(age + pause));
-        self.is_settled
+        effects.push(Effect::SetReady(Err(waiting_for)));
+
+        let recheck_in = if self.has_joined {
+            ADOPTION_CHECK_INTERVAL
+        } else {
+            RETRY_DELAY
+        };
+        effects.requeue_all(MEMBER_WAIT_TIMEOUT.max(uptime + recheck_in));
+        self.has_joined
     }
 
-    /// Whether [`Self::settle`] was successful.
-    pub(super) const fn is_settled(&self) -> bool {
-        self.is_settled
+    pub(super) const fn has_joined(&self) -> bool {
+        self.has_joined
     }
 
-    /// Prepares what this node offers the others. If it has just begun to take part it tells them so, and waits a moment for nodes that
-    /// start at the same time: none during this wait.
-    pub(super) fn introduce(
+    /// Builds this node's metadata and candidacy. Returns `None` while a node that has just started waits for others
+    /// that start with it.
+    pub(super) fn build_meta(
         &mut self,
-        known: &Situation,
-        kernel: &Snapshot,
+        ctx: &Context,
+        kernel: &KernelSnapshot,
         config: &NodeConfig,
-        agenda: &mut Agenda,
-    ) -> Option<Introduced> {
-        let subnets = plan::subnets(kernel, config);
-        let serves = self.serves(known, kernel, agenda);
-        // Without subnets no agent of any release has it stand for election.
-        let offered = if serves { subnets.clone() } else { BTreeSet::new() };
-        let answer = known.observed.proxy_answer;
-        let meta = Meta {
-            macs: plan::macs(kernel, &offered),
+        effects: &mut EffectQueue,
+    ) -> Option<LocalMember> {
+        let subnets = plan::local_subnets(kernel, config);
+        let can_serve = self.check_can_serve(ctx, kernel, effects);
+        // Agents of every release exclude a node without subnets from elections.
+        let offered = if can_serve { subnets.clone() } else { BTreeSet::new() };
+
+        let answer = ctx.job_results.proxy_answer;
+        let meta = NodeMeta {
+            macs: plan::local_macs(kernel, &offered),
             subnets: offered,
             generation: self.generation,
-            is_drained: known.cluster.is_excluded(known.node()),
-            has_rules: known.observed.has_rules == Some(true) && !proxy::is_replaced(answer, kernel),
-            is_proxy_healthy: answer.is_some_and(ProxyAnswer::is_healthy),
+            is_drained: ctx.cluster.is_excluded(ctx.node_name()),
+            has_proxy_rules: ctx.job_results.has_proxy_rules == Some(true) && !kube_proxy::is_replaced(answer, kernel),
+            is_proxy_healthy: answer.is_some_and(ProxyProbeResult::is_healthy),
             reads_selectors: true,
             answers_probes: true,
             reads_recorded_selectors: true,
             ..self.meta.clone()
         };
-        let is_new = if serves {
-            self.is_new(known, &meta, agenda)?
+
+        let is_newcomer = if can_serve {
+            self.announce_start(ctx, &meta, effects)?
         } else {
-            self.introduced = None;
+            self.participating_since = None;
             false
         };
+
         let candidate = Candidate {
             addresses: meta.subnets.clone(),
-            is_withdrawn: meta.is_drained || !serves,
+            is_withdrawn: meta.is_drained || !can_serve,
             ..Candidate::default()
         };
-        Some(Introduced {
+        Some(LocalMember {
             meta,
             candidate,
             subnets,
-            is_new,
+            is_newcomer,
         })
     }
 
-    /// Whether this node has begun to take part a short time ago. None while it waits for others that have as well.
-    fn is_new(&mut self, known: &Situation, meta: &Meta, agenda: &mut Agenda) -> Option<bool> {
-        let now = known.now.at;
-        let Some(since) = self.introduced else {
-            self.introduced = Some(now);
-            if known.facts.living.len() < 2 {
+    /// Announces once that this node starts, and returns whether it is still a newcomer. Returns `None` during
+    /// [`JOIN_DELAY`].
+    fn announce_start(&mut self, ctx: &Context, meta: &NodeMeta, effects: &mut EffectQueue) -> Option<bool> {
+        let now = ctx.now.uptime;
+        let Some(since) = self.participating_since else {
+            self.participating_since = Some(now);
+            if ctx.peer_view.live_members.len() < 2 {
                 return Some(true);
             }
             let is_starting = true;
-            self.tell(
-                Meta {
+            self.publish_meta(
+                NodeMeta {
                     is_starting,
                     ..meta.clone()
                 },
-                agenda,
+                effects,
             );
-            agenda.look_at_all(now + INTRODUCTION);
+            effects.requeue_all(now + JOIN_DELAY);
             return None;
         };
-        if self.meta.is_starting && now < since + INTRODUCTION {
-            agenda.look_at_all(since + INTRODUCTION);
+
+        if self.meta.is_starting && now < since + JOIN_DELAY {
+            effects.requeue_all(since + JOIN_DELAY);
             return None;
         }
-        Some(now < since + NEWCOMER)
+        Some(now < since + NEWCOMER_PERIOD)
     }
 
-    /// Whether this node can pass connections on to Pods, as far as is known. If no other node can either, nothing is missing here: with
-    /// eBPF in kube-proxy's place there are no rules anywhere.
-    fn serves(&mut self, known: &Situation, kernel: &Snapshot, agenda: &mut Agenda) -> bool {
-        let healthy_answer = known.observed.proxy_answer.filter(|answer| answer.is_healthy());
+    /// Whether this node can pass connections on to Pods, as far as is known. If no other node can either, nothing is
+    /// missing: with eBPF in place of kube-proxy, no node has rules.
+    fn check_can_serve(&mut self, ctx: &Context, kernel: &KernelSnapshot, effects: &mut EffectQueue) -> bool {
+        let healthy_answer = ctx.job_results.proxy_answer.filter(|answer| answer.is_healthy());
         self.healthy_answer = healthy_answer.or(self.healthy_answer);
-        let has_served = self.has_served || kernel.ours().next().is_some();
-        let lack = self.find_lack(known, has_served);
+        let has_served = self.has_served || kernel.managed_addresses().next().is_some();
+        let reason = self.find_not_ready_reason(ctx, has_served);
 
-        if lack != self.lack.map(|(lack, _)| lack) {
-            if let Some(lacks) = lack {
+        if reason != self.not_ready.map(|(reason, _)| reason) {
+            if let Some(lacks) = reason {
                 tracing::warn!(
                     ?lacks,
                     "this node cannot pass connections on to Pods: it announces nothing for now"
@@ -250,89 +262,94 @@ impl Participation {
             } else {
                 tracing::info!("this node can pass connections on to Pods again: it takes part in elections");
             }
-            self.lack = lack.map(|lack| (lack, known.now.at));
+            self.not_ready = reason.map(|reason| (reason, ctx.now.uptime));
         }
-        let lasts_from = self.lack.map(|(_, since)| since + PATIENCE);
-        if let Some(at) = lasts_from.filter(|at| *at > known.now.at) {
-            agenda.look_at_all(at);
+
+        let report_at = self.not_ready.map(|(_, since)| since + FAULT_REPORT_DELAY);
+        if let Some(at) = report_at.filter(|at| *at > ctx.now.uptime) {
+            effects.requeue_all(at);
         }
-        self.has_served = has_served || lack.is_none();
-        lack.is_none()
+
+        self.has_served = has_served || reason.is_none();
+        reason.is_none()
     }
 
-    /// The first thing that this node lacks, and another node has.
-    fn find_lack(&self, known: &Situation, has_served: bool) -> Option<Lack> {
-        let observed = &known.observed;
-        let lacks_rules = observed.has_rules == Some(false) && self.healthy_answer != Some(ProxyAnswer::Replacement);
-        if lacks_rules && known.others().any(|other| other.meta.has_rules) {
-            return Some(Lack::Rules);
+    /// Finds the first thing that this node lacks and another node has.
+    fn find_not_ready_reason(&self, ctx: &Context, has_served: bool) -> Option<NotReadyReason> {
+        let observed = &ctx.job_results;
+        let lacks_rules =
+            observed.has_proxy_rules == Some(false) && self.healthy_answer != Some(ProxyProbeResult::Replacement);
+        if lacks_rules && ctx.other_members().any(|peer| peer.meta.has_proxy_rules) {
+            return Some(NotReadyReason::Rules);
         }
         // While a CNI plugin restarts, Pods keep their network, and its eBPF programs go on serving.
         if has_served {
             return None;
         }
 
-        let lacks_network = |name: &str| known.cluster.node(name).is_some_and(|node| node.lacks_network);
-        if lacks_network(known.node()) && known.others().any(|other| !lacks_network(&other.name)) {
-            return Some(Lack::Network);
+        let lacks_network = |name: &str| ctx.cluster.node(name).is_some_and(|node| node.lacks_network);
+        if lacks_network(ctx.node_name()) && ctx.other_members().any(|peer| !lacks_network(&peer.name)) {
+            return Some(NotReadyReason::Network);
         }
 
-        let is_healthy = observed.proxy_answer.is_some_and(ProxyAnswer::is_healthy);
-        let lacks_proxy = known.settings.proxy_port.is_some() && observed.has_rules != Some(true) && !is_healthy;
-        (lacks_proxy && known.others().any(|other| other.meta.is_proxy_healthy)).then_some(Lack::Proxy)
+        let is_healthy = observed.proxy_answer.is_some_and(ProxyProbeResult::is_healthy);
+        let lacks_proxy = ctx.settings.proxy_port.is_some() && observed.has_proxy_rules != Some(true) && !is_healthy;
+        (lacks_proxy && ctx.other_members().any(|peer| peer.meta.is_proxy_healthy)).then_some(NotReadyReason::Proxy)
     }
 
     /// Whether nothing is missing that connections need.
     pub(super) const fn is_serving(&self) -> bool {
-        self.lack.is_none()
+        self.not_ready.is_none()
     }
 
-    /// The problem of a node that cannot pass connections on, once that lasts: after a boot everything is there within seconds.
-    pub(super) fn problem(&self, known: &Situation) -> Option<(Problem, String)> {
-        let (lack, since) = self.lack?;
-        let lasts = known.now.at.saturating_sub(since) >= PATIENCE;
-        lasts.then(|| (lack.problem(), lack.text(known.node())))
+    /// Reports that this node cannot pass connections on, once that persists. After a boot everything is ready within
+    /// seconds.
+    pub(super) fn problem(&self, ctx: &Context) -> Option<(NodeProblem, String)> {
+        let (reason, since) = self.not_ready?;
+        let is_persistent = ctx.now.uptime.saturating_sub(since) >= FAULT_REPORT_DELAY;
+        is_persistent.then(|| (reason.problem(), reason.message(ctx.node_name())))
     }
 
     /// Sends the state of forwarding to the members, if it has changed.
-    pub(super) fn update_forwarding(&mut self, flags: ForwardingFlags, agenda: &mut Agenda) {
-        if self.introduced.is_some() && !self.meta.is_starting {
-            self.tell(self.meta.clone().with_forwarding(flags), agenda);
+    pub(super) fn update_forwarding(&mut self, flags: ForwardingFlags, effects: &mut EffectQueue) {
+        if self.participating_since.is_some() && !self.meta.is_starting {
+            self.publish_meta(self.meta.clone().with_forwarding(flags), effects);
         }
     }
 
-    /// Ends the part of this node: it offers nothing.
-    pub(super) fn withdraw(&mut self, agenda: &mut Agenda) {
-        self.introduced = None;
-        let meta = Meta {
+    /// Leaves the elections: this node offers no subnets.
+    pub(super) fn withdraw(&mut self, effects: &mut EffectQueue) {
+        self.participating_since = None;
+        let meta = NodeMeta {
             subnets: BTreeSet::new(),
             macs: BTreeMap::new(),
-            is_answering: false,
-            directs: false,
+            has_forwarding_table: false,
+            reaches_pods: false,
             generation: self.generation,
             ..self.meta.clone()
         };
-        self.tell(meta, agenda);
+        self.publish_meta(meta, effects);
     }
 
-    /// Tells the members that this node is about to stop.
-    pub(super) fn leave(&mut self, agenda: &mut Agenda) {
-        let meta = Meta {
+    /// Notifies the members that this node is about to stop.
+    pub(super) fn announce_leaving(&mut self, effects: &mut EffectQueue) {
+        let meta = NodeMeta {
             is_leaving: true,
             is_starting: false,
             ..self.meta.clone()
         };
-        self.tell(meta, agenda);
+        self.publish_meta(meta, effects);
     }
 
     /// Sends this node's metadata to the members, if it has changed.
-    pub(super) fn tell(&mut self, meta: Meta, agenda: &mut Agenda) {
+    pub(super) fn publish_meta(&mut self, meta: NodeMeta, effects: &mut EffectQueue) {
         if meta == self.meta {
             return;
         }
+
         tracing::info!(subnets = ?meta.subnets, starting = meta.is_starting, leaving = meta.is_leaving, drained = meta.is_drained, "telling the members");
         self.meta.clone_from(&meta);
-        agenda.act(Effect::UpdateMeta(meta));
+        effects.push(Effect::UpdateMeta(meta));
     }
 }
 
@@ -340,24 +357,24 @@ impl Participation {
 mod tests {
     use std::collections::BTreeMap;
 
-    use decisions::placement::api_cache::Seen;
+    use decisions::placement::api_cache::WatchEvent;
     use kube::runtime::watcher;
     use serde_json::json;
 
-    use super::super::{Now, Settings};
+    use super::super::{AgentSettings, Now};
     use super::*;
-    use crate::liveness::members::{Living, Member};
-    use crate::report::metrics::Metrics;
+    use crate::liveness::members::{LiveMembers, Member};
+    use crate::report::metrics::AgentMetrics;
     use crate::vips::kernel::Link;
 
-    fn living(names: &[&str]) -> Living {
+    fn live_members(names: &[&str]) -> LiveMembers {
         let member = |name: &&str| {
             let member = Member {
                 name: (*name).to_owned(),
                 addr: ([192, 0, 2, 1], 7934).into(),
-                meta: Meta {
+                meta: NodeMeta {
                     generation: u64::from(*name != "starting"),
-                    ..Meta::default()
+                    ..NodeMeta::default()
                 },
             };
             ((*name).to_owned(), member)
@@ -365,50 +382,50 @@ mod tests {
         names.iter().map(member).collect()
     }
 
-    fn situation() -> Situation {
-        let settings = Settings {
+    fn test_context() -> Context {
+        let settings = AgentSettings {
             node: "a".into(),
             host: [192, 0, 2, 1].into(),
             api_server: None,
             namespace: "purelb".into(),
-            routers_follow_in: Duration::ZERO,
+            route_withdrawal_delay: Duration::ZERO,
             routing_daemon: None,
-            bypasses: false,
-            forwards: false,
+            bypass_dead_nodes: false,
+            forward_connections: false,
             reset_after: None,
             proxy_port: None,
         };
-        Situation::new(settings, Metrics::default())
+        Context::new(settings, AgentMetrics::default())
     }
 
     #[test]
-    fn node_waits_only_for_a_proxy_that_works_on_other_nodes() {
-        use ProxyAnswer::{Ill, Replacement, Silence, Well};
+    fn waits_for_proxy_only_if_peers_have_one() {
+        use ProxyProbeResult::{Healthy, NoResponse, Replacement, Unhealthy};
         // Each node: whether it has kube-proxy's rules, the answer of its health port, and whether it has Cilium's interface.
-        let introduce = |(has_rules, answer, has_cilium), other: Meta| {
-            let mut known = situation();
-            known.settings.proxy_port = Some(proxy::PORT);
-            (known.observed.has_rules, known.observed.proxy_answer) = (Some(has_rules), Some(answer));
-            known.facts.living = living(&["b"]);
-            known.facts.living.get_mut("b").unwrap().meta = other;
+        let evaluate = |(has_rules, answer, has_cilium), peer: NodeMeta| {
+            let mut ctx = test_context();
+            ctx.settings.proxy_port = Some(kube_proxy::DEFAULT_HEALTH_PORT);
+            (ctx.job_results.has_proxy_rules, ctx.job_results.proxy_answer) = (Some(has_rules), Some(answer));
+            ctx.peer_view.live_members = live_members(&["b"]);
+            ctx.peer_view.live_members.get_mut("b").unwrap().meta = peer;
             let name = if has_cilium { "cilium_host" } else { "eth0" };
-            let mut kernel = Snapshot::default();
+            let mut kernel = KernelSnapshot::default();
             kernel.links.push(Link {
                 name: name.to_owned(),
                 ..Link::default()
             });
 
-            let config = NodeConfig::read(&crds::lbnodeagent::LocalConfig::default()).unwrap();
-            let mut node = Participation::new(1);
-            let this = node.introduce(&known, &kernel, &config, &mut Agenda::default());
-            (node.lack.map(|(lack, _)| lack), this.unwrap().meta)
+            let config = NodeConfig::from_spec(&crds::lbnodeagent::LocalConfig::default()).unwrap();
+            let mut participation = ElectionParticipation::new(1);
+            let local = participation.build_meta(&ctx, &kernel, &config, &mut EffectQueue::default());
+            (participation.not_ready.map(|(reason, _)| reason), local.unwrap().meta)
         };
 
-        for (name, this, other, expected) in [
+        for (name, local, peer, expected) in [
             (
                 "remains on the other",
-                (false, Silence, true),
-                (true, Silence, true),
+                (false, NoResponse, true),
+                (true, NoResponse, true),
                 None,
             ),
             (
@@ -420,83 +437,100 @@ mod tests {
             (
                 "replaced node by node",
                 (false, Replacement, true),
-                (true, Well, true),
+                (true, Healthy, true),
                 None,
             ),
             (
                 "kube-proxy starts",
-                (false, Well, true),
-                (true, Well, true),
-                Some(Lack::Rules),
+                (false, Healthy, true),
+                (true, Healthy, true),
+                Some(NotReadyReason::Rules),
             ),
             (
                 "no health ports",
-                (false, Silence, false),
-                (true, Silence, false),
-                Some(Lack::Rules),
+                (false, NoResponse, false),
+                (true, NoResponse, false),
+                Some(NotReadyReason::Rules),
             ),
             (
                 "rebooted",
-                (false, Silence, false),
+                (false, NoResponse, false),
                 (false, Replacement, true),
-                Some(Lack::Proxy),
+                Some(NotReadyReason::Proxy),
             ),
             (
                 "Cilium starts",
-                (false, Ill, true),
+                (false, Unhealthy, true),
                 (false, Replacement, true),
-                Some(Lack::Proxy),
+                Some(NotReadyReason::Proxy),
             ),
-            ("all rebooted", (false, Silence, false), (false, Silence, false), None),
-            ("another health port", (true, Silence, false), (true, Well, false), None),
+            (
+                "all rebooted",
+                (false, NoResponse, false),
+                (false, NoResponse, false),
+                None,
+            ),
+            (
+                "another health port",
+                (true, NoResponse, false),
+                (true, Healthy, false),
+                None,
+            ),
         ] {
-            let (_, other) = introduce(other, Meta::default());
-            assert_eq!(introduce(this, other).0, expected, "{name}");
+            let (_, peer) = evaluate(peer, NodeMeta::default());
+            assert_eq!(evaluate(local, peer).0, expected, "{name}");
         }
     }
 
     #[test]
-    fn addresses_of_an_earlier_release_are_waited_for_while_other_nodes_may_hold_them() {
-        let mut known = situation();
+    fn unadopted_addresses_delay_joining() {
+        let mut ctx = test_context();
         let service = |conditions: serde_json::Value| {
             let object = json!({
                 "metadata": {"namespace": "default", "name": "web", "annotations": {"purelb.io/allocated-by": "PureLB"}},
                 "spec": {"type": "LoadBalancer"},
                 "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.9"}]}, "conditions": conditions},
             });
-            Seen::Service(watcher::Event::Apply(serde_json::from_value(object).unwrap()))
+            WatchEvent::Service(watcher::Event::Apply(serde_json::from_value(object).unwrap()))
         };
         let condition = |type_: &str| {
             let time = "2026-01-01T00:00:00Z";
             json!({"type": type_, "status": "True", "reason": "Local", "message": "192.0.2.9 from a", "lastTransitionTime": time})
         };
         let allocated = condition(crds::record::ALLOCATED);
-        known.cluster.see(service(json!([allocated])));
-        known.peers = BTreeMap::from([("b".into(), vec![[192, 0, 2, 2].into()])]);
-        let settle = |known: &Situation, agent: &mut Participation| {
-            let takes_part = agent.settle(known, &mut Agenda::default());
-            (takes_part, agent.is_ready)
+
+        ctx.cluster.apply_event(service(json!([allocated])));
+        ctx.peers = BTreeMap::from([("b".into(), vec![[192, 0, 2, 2].into()])]);
+
+        let try_join = |ctx: &Context, participation: &mut ElectionParticipation| {
+            let has_joined = participation.try_join(ctx, &mut EffectQueue::default());
+            (has_joined, participation.is_ready)
         };
         // Whether a new agent takes part, and whether it is ready.
-        let start = |known: &mut Situation, at: Duration, names: &[&str]| {
-            known.now = Now { at, ..Now::START };
-            known.facts.living = living(names);
-            settle(known, &mut Participation::new(1))
+        let start = |ctx: &mut Context, at: Duration, names: &[&str]| {
+            ctx.now = Now {
+                uptime: at,
+                ..Now::START
+            };
+            ctx.peer_view.live_members = live_members(names);
+            try_join(ctx, &mut ElectionParticipation::new(1))
         };
+
         assert_eq!(
-            start(&mut known, RECORDING * 60, &["a", "b"]),
+            start(&mut ctx, ADOPTION_TIMEOUT * 60, &["a", "b"]),
             (false, false),
             "b may hold it"
         );
-        assert_eq!(start(&mut known, RECORDING / 2, &["a"]), (false, false));
-        let all_wait = start(&mut known, RECORDING, &["a", "starting"]);
-        assert_eq!(all_wait, (true, false), "nobody else would announce anything");
-        let mut agent = Participation::new(1);
-        assert_eq!(settle(&known, &mut agent), (true, false));
-        known
-            .cluster
-            .see(service(json!([allocated, condition(crds::record::GRANTED)])));
-        assert_eq!(settle(&known, &mut agent), (true, true));
-        assert_eq!(start(&mut known, SETTLING, &["a", "b"]), (true, true));
+        assert_eq!(start(&mut ctx, ADOPTION_TIMEOUT / 2, &["a"]), (false, false));
+        let when_all_wait = start(&mut ctx, ADOPTION_TIMEOUT, &["a", "starting"]);
+        assert_eq!(when_all_wait, (true, false), "nobody else would announce anything");
+
+        let mut participation = ElectionParticipation::new(1);
+        assert_eq!(try_join(&ctx, &mut participation), (true, false));
+
+        ctx.cluster
+            .apply_event(service(json!([allocated, condition(crds::record::GRANTED)])));
+        assert_eq!(try_join(&ctx, &mut participation), (true, true));
+        assert_eq!(start(&mut ctx, MEMBER_WAIT_TIMEOUT, &["a", "b"]), (true, true));
     }
 }

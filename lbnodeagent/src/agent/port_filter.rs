@@ -4,121 +4,130 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::slim::MOST_PORTS;
-use decisions::placement::api_cache::Seen;
+use crds::slim::MAX_PORTS;
+use decisions::placement::api_cache::WatchEvent;
 use decisions::placement::plan;
-use decisions::placement::scope::Scope;
+use decisions::placement::scope::ReconcileScope;
 use kube::runtime::watcher::Event;
 
 use super::Host;
-use super::agenda::Agenda;
-use super::situation::Situation;
-use crate::dataplane::port_filter::external_ips::{ExternalIps, ExternalService};
-use crate::dataplane::port_filter::{FilterChange, Fingerprint, PortFilter};
-use crate::vips::kernel::Snapshot;
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use crate::dataplane::port_filter::external_ips::{ExternalIpIndex, ExternalIpService};
+use crate::dataplane::port_filter::{FilterChange, PortFilter, TableFingerprint};
+use crate::vips::kernel::KernelSnapshot;
 
-/// Decisions about the ports of VIPs.
 #[derive(Debug, Default)]
-pub(super) struct VipPorts {
+pub(super) struct PortFilterController {
     filter: PortFilter,
-    load_balancers: ExternalIps,
-    other_services: ExternalIps,
+    load_balancers: ExternalIpIndex,
+    other_services: ExternalIpIndex,
     /// Addresses of the node itself. They are never filtered, even if a Service has one.
-    own_addresses: BTreeSet<IpAddr>,
-    /// Whether all VIPs have been decided once. Until then the table of the process before this one stays.
-    has_decided: bool,
+    node_addresses: BTreeSet<IpAddr>,
+    /// Whether all VIPs have been reconciled once. Until then the table of the previous process stays.
+    is_synced: bool,
     problem: Option<String>,
 }
 
-impl VipPorts {
+impl PortFilterController {
     /// Reads the `externalIPs` of a load balancer.
-    pub(super) fn see(&mut self, known: &Situation, seen: &Seen, agenda: &mut Agenda) {
-        if let Seen::Service(event) = seen {
-            touch_vips(known, self.load_balancers.apply_load_balancer(event), agenda);
+    pub(super) fn apply_event(&mut self, ctx: &Context, watch_event: &WatchEvent, effects: &mut EffectQueue) {
+        if let WatchEvent::Service(event) = watch_event {
+            requeue_vips(ctx, self.load_balancers.apply_load_balancer_event(event), effects);
         }
     }
 
     /// Reads the `externalIPs` of a Service of another type.
-    pub(super) fn see_other(&mut self, known: &Situation, event: &Event<ExternalService>, agenda: &mut Agenda) {
+    pub(super) fn apply_other_event(
+        &mut self,
+        ctx: &Context,
+        event: &Event<ExternalIpService>,
+        effects: &mut EffectQueue,
+    ) {
         let was_ready = self.other_services.is_ready();
-        touch_vips(known, self.other_services.apply_other(event), agenda);
+        requeue_vips(ctx, self.other_services.apply_other_event(event), effects);
         if self.other_services.is_ready() != was_ready {
-            agenda.look_at_all(known.now.at);
+            effects.requeue_all(ctx.now.uptime);
         }
     }
 
-    /// Decides the ports of the VIPs in `scope`. Returns whether the table must be written before the node adds addresses.
-    pub(super) fn decide(&mut self, known: &Situation, kernel: &Snapshot, scope: &Scope) -> bool {
+    /// Updates the ports of the VIPs in `scope`. Returns whether the table must be written before the node adds
+    /// addresses.
+    pub(super) fn reconcile(&mut self, ctx: &Context, kernel: &KernelSnapshot, scope: &ReconcileScope) -> bool {
         match scope {
-            // The end of the listing leads to a look at everything.
+            // The end of the initial list triggers a full sync.
             _ if !self.other_services.is_ready() => {}
-            Scope::All => self.decide_all(known, kernel),
-            Scope::Vips(vips) => vips.iter().for_each(|vip| self.decide_vip(known, *vip)),
+            ReconcileScope::All => self.reconcile_all(ctx, kernel),
+            ReconcileScope::Vips(vips) => vips.iter().for_each(|vip| self.reconcile_vip(ctx, *vip)),
         }
         self.filter.has_new_vips()
     }
 
-    fn decide_all(&mut self, known: &Situation, kernel: &Snapshot) {
-        let listed = || known.cluster.listed();
-        self.own_addresses = kernel.foreign_addresses();
-        let listed_here = listed().filter(|(node, _)| *node == known.node()).map(|(_, ip)| ip);
-        self.own_addresses.extend(listed_here.chain([known.settings.host]));
+    fn reconcile_all(&mut self, ctx: &Context, kernel: &KernelSnapshot) {
+        let node_ips = || ctx.cluster.listed_node_addresses();
+        self.node_addresses = kernel.foreign_addresses();
+        let local_ips = node_ips()
+            .filter(|(node, _)| *node == ctx.node_name())
+            .map(|(_, ip)| ip);
+        self.node_addresses.extend(local_ips.chain([ctx.settings.host]));
 
-        let subnets = known.others().flat_map(|member| &member.meta.subnets);
-        let nodes = listed().map(|(_, ip)| ip).chain(subnets.map(ipnet::IpNet::addr));
+        let subnets = ctx.other_members().flat_map(|member| &member.meta.subnets);
+        let nodes = node_ips().map(|(_, ip)| ip).chain(subnets.map(ipnet::IpNet::addr));
         self.filter.set_nodes(nodes.collect());
 
-        let services = known.cluster.announced();
-        let gone: Vec<IpAddr> = self.filter.vips().filter(|vip| !services.has(*vip)).collect();
-        for vip in gone.into_iter().chain(services.vips()) {
-            self.decide_vip(known, vip);
+        let services = ctx.cluster.managed_services();
+        let removed: Vec<IpAddr> = self.filter.vips().filter(|vip| !services.has_vip(*vip)).collect();
+        for vip in removed.into_iter().chain(services.vips()) {
+            self.reconcile_vip(ctx, vip);
         }
-        self.has_decided = true;
+        self.is_synced = true;
     }
 
-    fn decide_vip(&mut self, known: &Situation, vip: IpAddr) {
-        let (services, groups) = (known.cluster.announced(), known.cluster.groups());
-        let users = || services.users(vip).map(|(_, service)| service);
-        let is_open = users().all(|service| plan::opens_node_ports(groups, service, vip));
-        if is_open || self.own_addresses.contains(&vip) {
-            return self.filter.open(vip);
+    fn reconcile_vip(&mut self, ctx: &Context, vip: IpAddr) {
+        let (services, groups) = (ctx.cluster.managed_services(), ctx.cluster.groups());
+        let vip_services = || services.services_with_vip(vip).map(|(_, service)| service);
+        let is_open = vip_services().all(|service| plan::opens_node_ports(groups, service, vip));
+        if is_open || self.node_addresses.contains(&vip) {
+            return self.filter.unfilter_vip(vip);
         }
 
-        let are_all_read = users().all(|service| service.ports.len() <= MOST_PORTS);
-        let ports = users().flat_map(|service| &service.ports);
-        let own = are_all_read.then_some(ports.map(|port| (port.protocol, port.port)));
-        let external = self.load_balancers.ports(vip).chain(self.other_services.ports(vip));
-        self.filter.close(vip, own, external.take(MOST_PORTS));
+        let are_all_read = vip_services().all(|service| service.ports.len() <= MAX_PORTS);
+        let ports = vip_services().flat_map(|service| &service.ports);
+        let service_ports = are_all_read.then_some(ports.map(|port| (port.protocol, port.port)));
+        let external_ports = self.load_balancers.ports(vip).chain(self.other_services.ports(vip));
+        self.filter
+            .filter_vip(vip, service_ports, external_ports.take(MAX_PORTS));
     }
 
     /// Removes all VIPs: this node has none.
     pub(super) fn clear(&mut self) {
         for vip in self.filter.vips().collect::<Vec<_>>() {
-            self.filter.open(vip);
+            self.filter.unfilter_vip(vip);
         }
-        self.has_decided = true;
+        self.is_synced = true;
     }
 
-    /// Has the table replaced, which restarts the lifetime of its VIPs.
+    /// Makes the next write replace the table, which restarts the lifetime of its VIPs.
     pub(super) fn renew(&mut self) {
         self.filter.invalidate();
     }
 
     /// Writes the kernel's table, if that is due. Returns whether the [problem](Self::problem) has changed.
-    pub(super) async fn write_table(&mut self, known: &mut Situation, host: &mut impl Host) -> bool {
-        if !self.has_decided {
+    pub(super) async fn write_table(&mut self, ctx: &mut Context, host: &mut impl Host) -> bool {
+        if !self.is_synced {
             return false;
         }
+
         let fingerprint = self.filter.fingerprint();
-        if fingerprint.is_some() && fingerprint == known.observed.lost_port_filter.take() {
+        if fingerprint.is_some() && fingerprint == ctx.job_results.lost_port_filter.take() {
             tracing::warn!("another program has changed the table of the port filter: writing it again");
             self.filter.invalidate();
         }
 
-        while let Some(change) = self.filter.next_change(known.now.at) {
+        while let Some(change) = self.filter.next_change(ctx.now.uptime) {
             let is_replacement = matches!(change, FilterChange::Replace(_));
-            let result = host.filter_ports(change).await;
-            self.filter.record_result(known.now.at, is_replacement, result);
+            let result = host.update_port_filter(change).await;
+            self.filter.record_result(ctx.now.uptime, is_replacement, result);
         }
 
         let problem = self.filter.problem();
@@ -131,13 +140,13 @@ impl VipPorts {
     }
 
     /// See [`PortFilter::fingerprint`].
-    pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
+    pub(super) fn fingerprint(&self) -> Option<TableFingerprint> {
         self.filter.fingerprint()
     }
 
     /// When [`Self::write_table`] has work, even if nothing changes.
-    pub(super) fn due(&self) -> Option<Duration> {
-        self.filter.due()
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        self.filter.next_deadline()
     }
 
     /// See [`PortFilter::problem`].
@@ -146,8 +155,8 @@ impl VipPorts {
     }
 }
 
-/// Has those of these addresses decided again that are VIPs.
-fn touch_vips(known: &Situation, addresses: Vec<IpAddr>, agenda: &mut Agenda) {
-    let services = known.cluster.announced();
-    agenda.touch(addresses.into_iter().filter(|ip| services.has(*ip)));
+/// Schedules a reconcile of the VIPs among these addresses.
+fn requeue_vips(ctx: &Context, addresses: Vec<IpAddr>, effects: &mut EffectQueue) {
+    let services = ctx.cluster.managed_services();
+    effects.mark_dirty(addresses.into_iter().filter(|ip| services.has_vip(*ip)));
 }

@@ -1,4 +1,4 @@
-//! The state of this node, put together from all parts of its agent: for the LBNode, and for `/state`.
+//! The status of this node, collected from all parts of its agent, for the LBNode and for `/state`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -6,67 +6,69 @@ use std::net::IpAddr;
 use crds::lbnode::{LBNodeStatus, MOST_TEXT, MOST_VIPS, split_problems};
 use crds::state::{AgentState, Interface, MOST, Member, VERSION, Vip, Watch};
 use decisions::placement::config::NodeConfig;
-use decisions::placement::plan::{self, PlanInput, Verdict};
+use decisions::placement::plan::{self, Placement, PlanInput};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
-use super::{Agent, Basis, Now};
-use crate::liveness::standby::{Pace, Verdict as Direct};
-use crate::report::lbnode::{self, State};
-use crate::vips::kernel::Snapshot;
+use super::{Agent, LastFullSync, Now};
+use crate::liveness::detector::{PeerState as Direct, ProbeMode};
+use crate::report::lbnode::{self, StatusInput};
+use crate::vips::kernel::KernelSnapshot;
 use crate::vips::neighbor::frame;
 
-/// Most digests that are computed to find the standbys: this takes some milliseconds, in which nothing is decided.
-const DIGESTS: usize = 50_000;
+/// Limits the search for standbys to some milliseconds, since it blocks the agent.
+const MAX_STANDBY_HASHES: usize = 50_000;
 
 impl Agent {
     /// Updates the LBNode. `config` is none if no LBNodeAgent applies.
-    pub(super) fn write_status(&mut self, kernel: &Snapshot, config: Option<&NodeConfig>) {
-        let known = &self.known;
-        let facts = &known.facts;
-        self.report.note_announcing(known, &self.vips);
-        let members = facts.living.keys().map(String::as_str);
-        let members = members.filter(|member| *member == known.node() || !self.liveness.is_deaf());
-        let state = State {
-            node: known.node(),
+    pub(super) fn update_status(&mut self, kernel: &KernelSnapshot, config: Option<&NodeConfig>) {
+        let ctx = &self.ctx;
+        let peer_view = &ctx.peer_view;
+        self.reporter.record_local_vips(ctx, &self.vips);
+
+        let members = peer_view.live_members.keys().map(String::as_str);
+        let members = members.filter(|member| *member == ctx.node_name() || !self.liveness.is_gossip_silent());
+        let state = StatusInput {
+            node: ctx.node_name(),
             members: members.collect(),
-            dead: self.dataplane.dead_nodes().collect(),
-            configuration: self.configuration.title(),
-            problem: self.configuration.problem().map(ToOwned::to_owned),
-            is_withdrawn: known.cluster.is_excluded(known.node()),
-            proxy: known.observed.proxy.zip(known.settings.proxy_port),
-            serves: self.participation.is_serving(),
-            unmet: self.participation.problem(known),
-            closed: self.liveness.problem(),
-            open_ports: self.ports.problem(),
-            answers_for_all: config.is_some_and(|config| {
-                let mut offered = plan::offered(kernel, config).into_keys();
-                offered.any(|interface| facts.answering_for_all.contains(&interface))
+            dead_nodes: self.dataplane.dead_nodes().collect(),
+            configuration: self.config_selector.agent_name(),
+            problem: self.config_selector.problem().map(ToOwned::to_owned),
+            is_withdrawn: ctx.cluster.is_excluded(ctx.node_name()),
+            proxy_fault: ctx.job_results.proxy_fault.zip(ctx.settings.proxy_port),
+            is_serving: self.participation.is_serving(),
+            not_ready_problem: self.participation.problem(ctx),
+            closed_port_problem: self.liveness.blocked_port_problem(),
+            open_ports_problem: self.port_filter.problem(),
+            answers_arp_for_all: config.is_some_and(|config| {
+                let mut offered = plan::subnets_by_interface(kernel, config).into_keys();
+                offered.any(|interface| peer_view.arp_flux_interfaces.contains(&interface))
             }),
             config,
             kernel,
             plan: self.vips.plan(),
-            services: known.cluster.announced(),
-            failed: &self.vips.refusals(),
-            unadvertised: &known.observed.unadvertised,
-            daemon: known.settings.routing_daemon.as_ref(),
-            routing: known.observed.sessions.as_ref(),
-            memory: self.report.memory(),
+            services: ctx.cluster.managed_services(),
+            failed: &self.vips.kernel_errors(),
+            unadvertised: &ctx.job_results.unadvertised,
+            daemon: ctx.settings.routing_daemon.as_ref(),
+            routing: ctx.job_results.sessions.as_ref(),
+            history: self.reporter.history(),
         };
-        let problems = lbnode::problems(&state);
-        known.metrics.problems(&problems);
+
+        let problems = lbnode::collect_problems(&state);
+        ctx.metrics.set_problems(&problems);
         let status = LBNodeStatus {
-            forwarding: Some(self.forwarding.status(known)),
-            ..lbnode::status(&state, problems)
+            forwarding: Some(self.forwarding.status(ctx)),
+            ..lbnode::build_status(&state, problems)
         };
-        self.report.write(known.now.at, status);
+        self.reporter.set_status(ctx.now.uptime, status);
     }
 
-    /// The state of this node for `/state`. Only the standby watch knows since when it monitors others.
+    /// The state of this node for `/state`. The runtime adds the timings of the failure detector.
     pub fn state(&self, now: Now) -> AgentState {
-        let known = &self.known;
-        let status = self.report.status();
-        let members = known.facts.living.values().map(|member| {
+        let ctx = &self.ctx;
+        let status = self.reporter.status();
+        let members = ctx.peer_view.live_members.values().map(|member| {
             let started = i64::try_from(member.meta.generation)
                 .ok()
                 .filter(|started| *started > 0);
@@ -79,90 +81,106 @@ impl Agent {
                 withdrawn: member.meta.is_leaving || member.meta.is_drained,
             }
         });
+
         let problem = status.and_then(|status| status.problem.as_deref());
         let problems = problem.map(|problem| split_problems(problem).map(ToOwned::to_owned).collect());
+
         AgentState {
             version: VERSION,
             program_version: env!("CARGO_PKG_VERSION").to_owned(),
-            time: Some(Time(now.clock)),
-            node: known.node().to_owned(),
-            configuration: self.configuration.title().map(ToOwned::to_owned),
-            withdrawn: known.cluster.is_excluded(known.node()) || status.is_some_and(|status| status.withdrawn),
+            time: Some(Time(now.wall_clock)),
+            node: ctx.node_name().to_owned(),
+            configuration: self.config_selector.agent_name().map(ToOwned::to_owned),
+            withdrawn: ctx.cluster.is_excluded(ctx.node_name()) || status.is_some_and(|status| status.withdrawn),
             problems: problems.unwrap_or_default(),
             members: members.take(MOST).collect(),
             dead_nodes: self.dataplane.dead_nodes().take(MOST).map(ToOwned::to_owned).collect(),
-            interfaces: self.basis.as_ref().map_or_else(Vec::new, interfaces),
+            interfaces: self.last_sync.as_ref().map_or_else(Vec::new, interface_states),
             vips: self.vip_states(),
-            watches: self.watches(),
-            routing_daemon: known.observed.sessions.clone(),
-            moves: self.report.memory().moves().iter().cloned().collect(),
+            watches: self.probe_states(),
+            routing_daemon: ctx.job_results.sessions.clone(),
+            moves: self.reporter.history().moves().iter().cloned().collect(),
         }
     }
 
     fn vip_states(&self) -> Vec<Vip> {
-        let standbys = self.basis.as_ref().map(|basis| self.standbys(basis));
+        let standbys = self.last_sync.as_ref().map(|last_sync| self.elect_standbys(last_sync));
         let standbys = standbys.unwrap_or_default();
-        let memory = self.report.memory();
-        let moves = memory.moves().iter().rev();
+        let history = self.reporter.history();
+        let moves = history.moves().iter().rev();
         let causes: HashMap<&str, &str> = moves.map(|moved| (moved.ip.as_str(), moved.cause.as_str())).collect();
-        let vips = self.vips.plan().verdicts.iter().take(MOST_VIPS).map(|(ip, verdict)| {
-            let mut vip = Vip {
-                ip: ip.to_string(),
-                ..Vip::default()
-            };
-            match (verdict, self.vips.refusal(*ip)) {
-                (Verdict::Local(placed) | Verdict::Routed(placed), Some(error)) => {
-                    vip.why_not = Some(cut(&format!("the kernel refuses it on {}: {error}", placed.interface)));
+
+        let vips = self
+            .vips
+            .plan()
+            .placements
+            .iter()
+            .take(MOST_VIPS)
+            .map(|(ip, placement)| {
+                let mut vip = Vip {
+                    ip: ip.to_string(),
+                    ..Vip::default()
+                };
+                match (placement, self.vips.kernel_error(*ip)) {
+                    (Placement::Local(placed) | Placement::Routed(placed), Some(error)) => {
+                        vip.why_not = Some(truncate_text(&format!(
+                            "the kernel refuses it on {}: {error}",
+                            placed.interface
+                        )));
+                    }
+                    (Placement::Local(placed), None) => {
+                        vip.owner = Some(self.ctx.node_name().to_owned());
+                        vip.standby = standbys.get(ip).cloned();
+                        vip.interface = Some(placed.interface.to_string());
+                        vip.since = history.announced_since(*ip).map(Time);
+                        vip.cause = causes.get(vip.ip.as_str()).map(|cause| (*cause).to_owned());
+                    }
+                    (Placement::Routed(placed), None) => vip.interface = Some(placed.interface.to_string()),
+                    (Placement::OtherNode(owner), _) => vip.owner = Some(owner.clone()),
+                    (Placement::PendingProbe(placed), _) => {
+                        vip.why_not = Some(format!("checking whether another host on {} has it", placed.interface));
+                    }
+                    (Placement::Conflict(placed, mac), _) => {
+                        let mac = frame::format_mac(*mac);
+                        vip.why_not = Some(format!("another host has it: MAC {mac} on {}", placed.interface));
+                    }
+                    (Placement::Unannounced(reason), _) => vip.why_not = Some(reason.description().to_owned()),
                 }
-                (Verdict::Local(placed), None) => {
-                    vip.owner = Some(self.known.node().to_owned());
-                    vip.standby = standbys.get(ip).cloned();
-                    vip.interface = Some(placed.interface.to_string());
-                    vip.since = memory.since(*ip).map(Time);
-                    vip.cause = causes.get(vip.ip.as_str()).map(|cause| (*cause).to_owned());
-                }
-                (Verdict::Routed(placed), None) => vip.interface = Some(placed.interface.to_string()),
-                (Verdict::Other(owner), _) => vip.owner = Some(owner.clone()),
-                (Verdict::Unclear(placed), _) => {
-                    vip.why_not = Some(format!("checking whether another host on {} has it", placed.interface));
-                }
-                (Verdict::Taken(placed, mac), _) => {
-                    let mac = frame::shown(*mac);
-                    vip.why_not = Some(format!("another host has it: MAC {mac} on {}", placed.interface));
-                }
-                (Verdict::Nobody(reason), _) => vip.why_not = Some(reason.words().to_owned()),
-            }
-            vip
-        });
+                vip
+            });
         vips.collect()
     }
 
-    /// The nodes that would take over the VIPs of this node: all nodes would elect them if this one were not there.
-    fn standbys(&self, basis: &Basis) -> BTreeMap<IpAddr, String> {
-        let mut candidates = basis.electorate.candidates.clone();
-        candidates.remove(self.known.node());
-        let most = DIGESTS / candidates.len().max(1);
-        let verdicts = self.vips.plan().verdicts.iter();
-        let here = verdicts.filter(|(_, verdict)| matches!(verdict, Verdict::Local(_)));
-        let picture = PlanInput {
+    /// The nodes that would take over this node's VIPs: the winners of an election without it.
+    fn elect_standbys(&self, last_sync: &LastFullSync) -> BTreeMap<IpAddr, String> {
+        let mut candidates = last_sync.nodes.candidates.clone();
+        candidates.remove(self.ctx.node_name());
+        let max_vips = MAX_STANDBY_HASHES / candidates.len().max(1);
+        let placements = self.vips.plan().placements.iter();
+        let local = placements.filter(|(_, placement)| matches!(placement, Placement::Local(_)));
+
+        let input = PlanInput {
             candidates: &candidates,
-            ..self.vips.picture(&self.known, basis)
+            ..self.vips.plan_input(&self.ctx, last_sync)
         };
-        let then = plan::decide(&picture, here.map(|(ip, _)| *ip).take(most));
-        let next = then.verdicts.into_iter().filter_map(|(ip, verdict)| match verdict {
-            Verdict::Other(node) => Some((ip, node)),
-            _ => None,
-        });
-        next.collect()
+        let plan_without_self = plan::plan_vips(&input, local.map(|(ip, _)| *ip).take(max_vips));
+        let standbys = plan_without_self
+            .placements
+            .into_iter()
+            .filter_map(|(ip, placement)| match placement {
+                Placement::OtherNode(node) => Some((ip, node)),
+                _ => None,
+            });
+        standbys.collect()
     }
 
-    fn watches(&self) -> Vec<Watch> {
-        let name_of = |link: u32| Some(self.basis.as_ref()?.kernel.link(link)?.name.clone());
-        let watches = self.liveness.watching().iter().map(|(watched, watching)| Watch {
-            node: watched.node.clone(),
-            address: watched.address.to_string(),
-            interface: name_of(watched.link).unwrap_or_else(|| watched.link.to_string()),
-            verdict: match self.known.facts.heard.get(watched) {
+    fn probe_states(&self) -> Vec<Watch> {
+        let link_name = |link: u32| Some(self.last_sync.as_ref()?.kernel.link(link)?.name.clone());
+        let watches = self.liveness.probe_assignment().iter().map(|(target, config)| Watch {
+            node: target.node.clone(),
+            address: target.address.to_string(),
+            interface: link_name(target.link).unwrap_or_else(|| target.link.to_string()),
+            verdict: match self.ctx.peer_view.peer_states.get(target) {
                 Some(Direct::Agent) => "agent",
                 Some(Direct::Node) => "kernel",
                 Some(Direct::Silent) => "silent",
@@ -171,34 +189,35 @@ impl Agent {
             }
             .to_owned(),
             since: None,
-            steady: watching.pace == Pace::Steady,
-            successor: watching.is_successor,
+            steady: config.mode == ProbeMode::Continuous,
+            successor: config.is_successor,
             patience: None,
         });
         watches.take(MOST).collect()
     }
 }
 
-fn interfaces(basis: &Basis) -> Vec<Interface> {
-    let offered = plan::offered(&basis.kernel, &basis.config).into_iter();
+fn interface_states(last_sync: &LastFullSync) -> Vec<Interface> {
+    let offered = plan::subnets_by_interface(&last_sync.kernel, &last_sync.config).into_iter();
     let offered = offered.map(|(name, subnets)| Interface {
         name,
         subnets: subnets.iter().map(ToString::to_string).collect(),
         why_not: None,
     });
-    let left_out = plan::left_out(&basis.kernel, &basis.config).into_iter();
-    let own = |link: u32| {
-        let subnets = basis.kernel.usable_subnets(link).into_iter();
-        subnets.filter_map(move |subnet| basis.kernel.own_address_in(link, subnet))
+
+    let excluded = plan::unused_interfaces(&last_sync.kernel, &last_sync.config).into_iter();
+    let local_addresses = |link: u32| {
+        let subnets = last_sync.kernel.usable_subnets(link).into_iter();
+        subnets.filter_map(move |subnet| last_sync.kernel.own_address_in(link, subnet))
     };
-    let left_out = left_out.map(|(link, why)| Interface {
+    let excluded = excluded.map(|(link, reason)| Interface {
         name: link.name.clone(),
-        subnets: own(link.index).map(|net| net.to_string()).collect(),
-        why_not: Some(cut(&why)),
+        subnets: local_addresses(link.index).map(|net| net.to_string()).collect(),
+        why_not: Some(truncate_text(&reason)),
     });
-    offered.chain(left_out).take(MOST).collect()
+    offered.chain(excluded).take(MOST).collect()
 }
 
-fn cut(text: &str) -> String {
+fn truncate_text(text: &str) -> String {
     crds::event::cut(text, MOST_TEXT)
 }

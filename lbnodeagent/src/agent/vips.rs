@@ -9,596 +9,624 @@ use std::time::Duration;
 use crds::servicegroup::Group;
 use crds::{Family, ServiceKey};
 use decisions::placement::config::NodeConfig;
-use decisions::placement::election::Orders;
-use decisions::placement::plan::{self, Candidate, OutOfReach, Plan, PlanInput, User, Verdict};
-use decisions::placement::scope::{Place, Scope};
+use decisions::placement::election::ElectionCache;
+use decisions::placement::plan::{self, AddressUser, Candidate, Placement, PlanInput, UnreachableReason, VipPlan};
+use decisions::placement::scope::{LinkAddress, ReconcileScope};
 use smol_str::SmolStr;
 
-use super::agenda::Agenda;
-use super::announcements::Announcements;
-use super::conflicts::Conflicts;
-use super::liveness::Electorate;
-use super::owners::{Owners, Takeover};
-use super::rivals::Rivals;
-use super::situation::Situation;
-use super::{Basis, RETRY};
-use crate::report::lbnode::Memory;
-use crate::vips::kernel::{Added, Address, Applied, Change, Snapshot, VipAddress, difference, refresh_in};
-use crate::vips::neighbor::Target;
+use super::announcements::VipAnnouncements;
+use super::conflicts::ConflictProber;
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use super::isolated_vips::IsolatedVips;
+use super::liveness::CandidateSet;
+use super::owners::{OwnerTracker, Takeover};
+use super::{LastFullSync, RETRY_DELAY};
+use crate::report::lbnode::AnnouncementHistory;
+use crate::vips::kernel::{
+    AddOutcome, AddressChange, AppliedChange, KernelAddress, KernelSnapshot, VipAddress, diff_addresses,
+    next_refresh_in,
+};
+use crate::vips::neighbor::AnnounceTarget;
 use crate::vips::neighbor::frame::Mac;
 
-/// How long an address stays after another node has won its election: the winner adds it and tells the neighbours first, so that a planned
-/// move loses nothing.
-const LINGER: Duration = Duration::from_millis(500);
-/// The wait before a change that the kernel refuses is tried again doubles up to this.
-const LONGEST_RETRY: Duration = Duration::from_secs(30);
+/// Time that an address stays after another node has won it. The winner adds and announces it first, so that a planned
+/// move loses no packets.
+const LINGER_TIME: Duration = Duration::from_millis(500);
+/// Limit of the backoff for changes that the kernel refuses.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Decides about VIPs, and follows what the kernel makes of it.
+/// Places VIPs, and tracks the kernel's results.
 #[derive(Debug, Default)]
 pub(super) struct VipPlanner {
-    /// Whether this process has decided yet. If not, marked addresses are those of the process before it.
-    has_begun: bool,
-    /// In which order nodes stand for election.
-    orders: Orders,
-    /// The decision about every VIP.
-    plan: Plan,
-    owners: Owners,
-    conflicts: Conflicts,
-    announcing: BTreeMap<IpAddr, Announcement>,
-    /// The changes that the kernel refuses.
+    /// Before the first plan, marked addresses are those of the previous process.
+    has_planned: bool,
+    /// The order of the candidates for each VIP.
+    rankings: ElectionCache,
+    /// The placement of every VIP.
+    plan: VipPlan,
+    owners: OwnerTracker,
+    conflicts: ConflictProber,
+    announced: BTreeMap<IpAddr, AnnouncedVip>,
     refused: BTreeMap<IpAddr, RefusedChange>,
     /// Addresses that another node has won, and until when they stay here.
-    lingering: BTreeMap<Place, Duration>,
-    rivals: Rivals,
-    announcements: Announcements,
+    lingering: BTreeMap<LinkAddress, Duration>,
+    isolated: IsolatedVips,
+    announcements: VipAnnouncements,
 }
 
-/// An address that this node announces.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Announcement {
-    /// Name of the interface.
+struct AnnouncedVip {
     interface: SmolStr,
-    /// The Services that have it, and their uids: one that is created again under the same name is news.
+    /// The Services that use it, with their UIDs: a Service that is recreated under the same name counts as new.
     services: Box<[(ServiceKey, Option<Arc<str>>)]>,
 }
 
-/// A change that the kernel has refused.
 #[derive(Clone, Debug)]
 struct RefusedChange {
-    change: Change,
+    change: AddressChange,
     error: String,
-    /// The wait before it is tried again, and when that is.
-    wait: Duration,
-    until: Duration,
+    backoff: Duration,
+    retry_at: Duration,
 }
 
-/// The decisions of a turn.
+/// The placement of some or all VIPs in one step.
 #[derive(Debug)]
-pub(super) struct Decided {
-    pub(super) scope: Scope,
+pub(super) struct VipDecision {
+    pub(super) scope: ReconcileScope,
     /// The decisions about the VIPs in `scope`.
-    pub(super) plan: Plan,
+    pub(super) plan: VipPlan,
     /// VIPs that this node takes over.
     pub(super) takeovers: BTreeMap<IpAddr, Takeover>,
     /// Services whose Pods get no packets from this node.
-    pub(super) out_of_reach: BTreeMap<(IpAddr, ServiceKey), OutOfReach>,
-    /// Addresses that were there when this process started, which is no news.
-    adopted: BTreeSet<Place>,
+    pub(super) unreachable_pods: BTreeMap<(IpAddr, ServiceKey), UnreachableReason>,
+    /// Addresses that existed when this process started. They cause no events.
+    adopted: BTreeSet<LinkAddress>,
     /// Addresses that were lingering here. If this node has won one back, another node may have announced it meanwhile.
-    lingered: BTreeSet<Place>,
+    lingered: BTreeSet<LinkAddress>,
 }
 
 impl VipPlanner {
-    /// The decision about every VIP.
-    pub(super) const fn plan(&self) -> &Plan {
+    pub(super) const fn plan(&self) -> &VipPlan {
         &self.plan
     }
 
     /// Why the kernel refuses an address.
-    pub(super) fn refusal(&self, ip: IpAddr) -> Option<&str> {
+    pub(super) fn kernel_error(&self, ip: IpAddr) -> Option<&str> {
         self.refused.get(&ip).map(|refused| refused.error.as_str())
     }
 
     /// The addresses that the kernel refuses, and why.
-    pub(super) fn refusals(&self) -> BTreeMap<IpAddr, String> {
+    pub(super) fn kernel_errors(&self) -> BTreeMap<IpAddr, String> {
         let refused = self.refused.iter();
         refused.map(|(ip, refused)| (*ip, refused.error.clone())).collect()
     }
 
-    pub(super) const fn conflicts(&self) -> &Conflicts {
+    pub(super) const fn conflicts(&self) -> &ConflictProber {
         &self.conflicts
     }
 
-    pub(super) const fn rivals(&mut self) -> &mut Rivals {
-        &mut self.rivals
+    pub(super) const fn isolated_mut(&mut self) -> &mut IsolatedVips {
+        &mut self.isolated
     }
 
-    pub(super) const fn announcements(&mut self) -> &mut Announcements {
+    pub(super) const fn announcements_mut(&mut self) -> &mut VipAnnouncements {
         &mut self.announcements
     }
 
-    /// When announcements are repeated.
-    pub(super) const fn announced_again_at(&self) -> Option<Duration> {
-        self.announcements.due()
+    pub(super) const fn next_reannounce(&self) -> Option<Duration> {
+        self.announcements.next_deadline()
     }
 
-    /// See [`Owners::given_back`].
-    pub(super) const fn given_back(&self) -> u8 {
-        self.owners.given_back()
+    pub(super) const fn handback_count(&self) -> u8 {
+        self.owners.handback_count()
     }
 
-    /// Families in which nodes monitor each other all the time: the family of gossip, and those of VIPs.
-    pub(super) fn families(&self, known: &Situation) -> BTreeSet<Family> {
-        let vips = &self.plan.verdicts;
+    /// The family of gossip, and those of VIPs. Nodes probe each other continuously in these.
+    pub(super) fn families_in_use(&self, ctx: &Context) -> BTreeSet<Family> {
+        let vips = &self.plan.placements;
         // IPv4 addresses come before all others.
         let (first, last) = (vips.first_key_value(), vips.last_key_value());
-        let of_vips = first.into_iter().chain(last).map(|(vip, _)| Family::of(*vip));
-        of_vips.chain([Family::of(known.settings.host)]).collect()
+        let vip_families = first.into_iter().chain(last).map(|(vip, _)| Family::of(*vip));
+        vip_families.chain([Family::of(ctx.settings.host)]).collect()
     }
 
-    /// The VIPs that these nodes announce.
-    pub(super) fn of(&self, nodes: &BTreeSet<String>) -> BTreeSet<IpAddr> {
-        let is_theirs = |verdict: &Verdict| matches!(verdict, Verdict::Other(owner) if nodes.contains(owner));
-        let verdicts = self.plan.verdicts.iter();
-        let vips = verdicts.filter(|(_, verdict)| is_theirs(verdict));
+    pub(super) fn vips_owned_by(&self, nodes: &BTreeSet<String>) -> BTreeSet<IpAddr> {
+        let is_owned_by_nodes =
+            |placement: &Placement| matches!(placement, Placement::OtherNode(owner) if nodes.contains(owner));
+        let placements = self.plan.placements.iter();
+        let vips = placements.filter(|(_, placement)| is_owned_by_nodes(placement));
         vips.map(|(ip, _)| *ip).collect()
     }
 
     // ---- before an election ---------------------------------------------------------------------
 
-    /// Claims addresses that `PureLB`, which marks nothing, left on this node when it was killed: addresses that a Service has, and on the
-    /// dummy interface every address that lies in a pool. The node's own addresses are none of these, even if a pool contains them.
-    pub(super) fn claim_leftovers(&self, known: &Situation, config: &NodeConfig, kernel: &mut Snapshot) {
-        if self.has_begun {
+    /// Adopts addresses that a killed `PureLB`, which marks nothing, left on this node: those that a Service has, and
+    /// on the dummy interface every address in a pool. The node's own addresses are never adopted, even if a pool
+    /// contains them.
+    pub(super) fn adopt_leftovers(&self, ctx: &Context, config: &NodeConfig, kernel: &mut KernelSnapshot) {
+        if self.has_planned {
             return;
         }
-        let cluster = &known.cluster;
-        let services = cluster.announced();
-        let own = cluster.addresses_of(known.node());
-        let is_own = |ip: IpAddr| ip == known.settings.host || own.contains(&ip);
+
+        let cluster = &ctx.cluster;
+        let services = cluster.managed_services();
+        let local_addresses = cluster.internal_ips(ctx.node_name());
+        let is_node_address = |ip: IpAddr| ip == ctx.settings.host || local_addresses.contains(&ip);
         let is_pooled = |ip| {
             let mut pools = cluster.groups().values().flat_map(Group::pools);
             pools.any(|pool| pool.range.contains(ip))
         };
-        let names: BTreeMap<u32, String> = kernel
+
+        let link_names: BTreeMap<u32, String> = kernel
             .links
             .iter()
             .map(|link| (link.index, link.name.clone()))
             .collect();
-        let is_left = |address: &Address| {
-            if is_own(address.ip) {
+        let is_leftover = |address: &KernelAddress| {
+            if is_node_address(address.ip) {
                 return false;
             }
-            if names.get(&address.link) == Some(&config.dummy) {
-                return services.has(address.ip) || is_pooled(address.ip);
+            if link_names.get(&address.link) == Some(&config.dummy_interface) {
+                return services.has_vip(address.ip) || is_pooled(address.ip);
             }
-            let is_first = address.ip.is_ipv4() && !address.is_secondary;
-            !is_first && services.has(address.ip)
+            let is_primary = address.ip.is_ipv4() && !address.is_secondary;
+            !is_primary && services.has_vip(address.ip)
         };
-        kernel.claim(is_left);
-        for address in kernel.ours().filter(|address| address.is_claimed) {
-            let interface = names.get(&address.link);
+
+        kernel.adopt(is_leftover);
+        for address in kernel.managed_addresses().filter(|address| address.is_adopted) {
+            let interface = link_names.get(&address.link);
             tracing::info!(address = %address.ip, interface, "found an address of another load balancer: taken over");
         }
     }
 
-    /// Notes which nodes announce VIPs, while this one does not take part yet. `others` are the candidates.
-    pub(super) fn look_around(
+    /// Records the owners of VIPs before this node joins the elections.
+    pub(super) fn record_current_owners(
         &mut self,
-        known: &Situation,
-        kernel: &Snapshot,
+        ctx: &Context,
+        kernel: &KernelSnapshot,
         config: &NodeConfig,
-        others: &BTreeMap<String, Candidate>,
+        peers: &BTreeMap<String, Candidate>,
     ) {
-        let plan = plan::plan(&PlanInput {
-            node: known.node(),
-            services: known.cluster.announced(),
-            groups: known.cluster.groups(),
-            candidates: others,
-            orders: &Orders::among(others.keys()),
-            heard: &known.facts.heard,
-            let_go: &BTreeSet::new(),
+        let plan = plan::plan_all(&PlanInput {
+            node: ctx.node_name(),
+            services: ctx.cluster.managed_services(),
+            groups: ctx.cluster.groups(),
+            candidates: peers,
+            election: &ElectionCache::for_nodes(peers.keys()),
+            peer_states: &ctx.peer_view.peer_states,
+            isolated_families: &BTreeSet::new(),
             uncontested: &BTreeSet::new(),
             kernel,
             config,
-            findings: self.conflicts.findings(),
-            reserved: &known.cluster.reserved(),
+            conflicts: self.conflicts.probe_results(),
+            reserved: &ctx.cluster.reserved_addresses(),
         });
-        let held = kernel.ours().map(|address| address.ip).collect();
-        self.owners.look_around(plan, &held);
+
+        let local_vips = kernel.managed_addresses().map(|address| address.ip).collect();
+        self.owners.record_current_owners(plan, &local_vips);
     }
 
     /// Prepares elections among these nodes. Returns the addresses that no Service may have, since nodes and API servers have them.
     ///
     /// A kubelet without `--node-ip` may list an address of a Service, and nodes may reach the API server through a Service. Such
     /// addresses stay announced: see [`ApiCache::reserved`](decisions::placement::api_cache::ApiCache::reserved).
-    pub(super) fn prepare(
+    pub(super) fn prepare_election(
         &mut self,
-        known: &Situation,
-        kernel: &Snapshot,
-        electorate: &Electorate,
-    ) -> BTreeMap<IpAddr, User> {
-        self.orders.keep(electorate.candidates.keys());
-        self.rivals
-            .isolate(&electorate.let_go, &self.plan, &electorate.candidates);
+        ctx: &Context,
+        kernel: &KernelSnapshot,
+        nodes: &CandidateSet,
+    ) -> BTreeMap<IpAddr, AddressUser> {
+        self.rankings.set_nodes(nodes.candidates.keys());
+        self.isolated
+            .set_families(&nodes.isolated_families, &self.plan, &nodes.candidates);
 
-        let cluster = &known.cluster;
-        let own = kernel.foreign_addresses();
-        let members = known.facts.living.values().map(|member| member.addr.ip());
-        let of_nodes = cluster.listed().map(|(_, ip)| ip).chain(members);
-        let of_nodes = of_nodes.filter(|ip| !cluster.announced().has(*ip) || own.contains(ip));
-        let mut reserved: BTreeMap<IpAddr, User> = of_nodes.map(|ip| (ip, User::Node)).collect();
+        let cluster = &ctx.cluster;
+        let local_addresses = kernel.foreign_addresses();
+        let members = ctx.peer_view.live_members.values().map(|member| member.addr.ip());
+        let node_ips = cluster.listed_node_addresses().map(|(_, ip)| ip).chain(members);
+        let node_ips = node_ips.filter(|ip| !cluster.managed_services().has_vip(*ip) || local_addresses.contains(ip));
+        let mut reserved: BTreeMap<IpAddr, AddressUser> = node_ips.map(|ip| (ip, AddressUser::Node)).collect();
 
-        let configured = known.settings.api_server.filter(|ip| !cluster.is_announced(*ip));
-        let api_servers = cluster.api_servers().chain(configured);
-        reserved.extend(api_servers.map(|ip| (ip, User::ApiServer)));
+        let configured = ctx.settings.api_server.filter(|ip| !cluster.is_announced(*ip));
+        let api_servers = cluster.api_server_addresses().chain(configured);
+        reserved.extend(api_servers.map(|ip| (ip, AddressUser::ApiServer)));
         reserved
     }
 
     // ---- an election ----------------------------------------------------------------------------
 
-    /// The input of an election.
-    pub(super) fn picture<'a>(&'a self, known: &'a Situation, basis: &'a Basis) -> PlanInput<'a> {
+    pub(super) fn plan_input<'a>(&'a self, ctx: &'a Context, last_sync: &'a LastFullSync) -> PlanInput<'a> {
         PlanInput {
-            node: known.node(),
-            services: known.cluster.announced(),
-            groups: known.cluster.groups(),
-            candidates: &basis.electorate.candidates,
-            orders: &self.orders,
-            heard: &known.facts.heard,
-            let_go: &basis.electorate.let_go,
-            uncontested: self.rivals.kept(),
-            kernel: &basis.kernel,
-            config: &basis.config,
-            findings: self.conflicts.findings(),
-            reserved: &basis.reserved,
+            node: ctx.node_name(),
+            services: ctx.cluster.managed_services(),
+            groups: ctx.cluster.groups(),
+            candidates: &last_sync.nodes.candidates,
+            election: &self.rankings,
+            peer_states: &ctx.peer_view.peer_states,
+            isolated_families: &last_sync.nodes.isolated_families,
+            uncontested: self.isolated.uncontested(),
+            kernel: &last_sync.kernel,
+            config: &last_sync.config,
+            conflicts: self.conflicts.probe_results(),
+            reserved: &last_sync.reserved,
         }
     }
 
-    /// Decides about the VIPs in `scope`. Also returns the changes that the kernel has to make.
-    pub(super) fn decide(
+    /// Places the VIPs in `scope`. Also returns the changes for the kernel.
+    pub(super) fn plan_vips(
         &mut self,
-        known: &Situation,
-        basis: &Basis,
-        scope: Scope,
-        memory: &Memory,
-        agenda: &mut Agenda,
-    ) -> (Decided, Vec<Change>) {
-        let now = known.now.at;
-        self.conflicts.expire(now);
-        let picture = self.picture(known, basis);
+        ctx: &Context,
+        last_sync: &LastFullSync,
+        scope: ReconcileScope,
+        history: &AnnouncementHistory,
+        effects: &mut EffectQueue,
+    ) -> (VipDecision, Vec<AddressChange>) {
+        let now = ctx.now.uptime;
+        self.conflicts.expire_results(now);
+        let input = self.plan_input(ctx, last_sync);
         let plan = match &scope {
-            Scope::All => plan::plan(&picture),
-            Scope::Vips(vips) => plan::decide(&picture, vips.iter().copied()),
+            ReconcileScope::All => plan::plan_all(&input),
+            ReconcileScope::Vips(vips) => plan::plan_vips(&input, vips.iter().copied()),
         };
-        let out_of_reach = plan::out_of_reach(&picture, &plan);
-        if scope == Scope::All && !basis.electorate.let_go.is_empty() {
-            let places = plan::at_stake(&picture, &plan);
-            self.probe_rivals(now, &places, basis, agenda);
+        let unreachable_pods = plan::unreachable_services(&input, &plan);
+
+        if scope == ReconcileScope::All && !last_sync.nodes.isolated_families.is_empty() {
+            let addresses = plan::isolated_vips(&input, &plan);
+            self.probe_isolated_vips(now, &addresses, last_sync, effects);
         }
-        self.conflicts.probe(known, &plan, basis, &scope, agenda);
-        let candidates = &basis.electorate.candidates;
+        self.conflicts.probe_planned(ctx, &plan, last_sync, &scope, effects);
+
+        let candidates = &last_sync.nodes.candidates;
         let owners = &mut self.owners;
-        let takeovers = owners.decided(known, &plan, candidates, &scope, memory, agenda);
+        let takeovers = owners.update_owners(ctx, &plan, candidates, &scope, history, effects);
+
         let mut desired = plan.addresses();
         let lingered = self.lingering.keys().copied().collect();
-        self.linger(now, &plan, &basis.kernel, &mut desired, &scope, agenda);
-        let found = basis.kernel.ours().filter(|_| !self.has_begun);
-        let adopted = found.map(|address| (address.link, address.ip)).collect();
-        self.has_begun = true;
-        let mut changes = difference(&desired, &basis.kernel);
-        // Without those that the kernel has refused a moment ago.
+        self.keep_lingering(now, &plan, &last_sync.kernel, &mut desired, &scope, effects);
+        let existing = last_sync.kernel.managed_addresses().filter(|_| !self.has_planned);
+        let adopted = existing.map(|address| (address.link, address.ip)).collect();
+        self.has_planned = true;
+
+        let mut changes = diff_addresses(&desired, &last_sync.kernel);
+        // Skip changes that are in backoff.
         changes.retain(|change| {
             let refused = self.refused.get(&change.key().1);
-            refused.is_none_or(|refused| refused.change != *change || refused.until <= now)
+            refused.is_none_or(|refused| refused.change != *change || refused.retry_at <= now)
         });
-        if let Some(wait) = refresh_in(&desired, &basis.kernel) {
-            agenda.look_at_all(now + wait);
+        if let Some(wait) = next_refresh_in(&desired, &last_sync.kernel) {
+            effects.requeue_all(now + wait);
         }
-        let decided = Decided {
+
+        let decision = VipDecision {
             scope,
             plan,
             takeovers,
-            out_of_reach,
+            unreachable_pods,
             adopted,
             lingered,
         };
-        (decided, changes)
+        (decision, changes)
     }
 
     /// Probes whether other hosts answer for the VIPs that this isolated node would announce.
-    fn probe_rivals(&mut self, now: Duration, places: &[Place], basis: &Basis, agenda: &mut Agenda) {
-        let Basis { kernel, config, .. } = basis;
-        let targets = places
-            .iter()
-            .filter_map(|(link, ip)| Target::new(kernel.link(*link)?, *ip));
-        let own = kernel.links.iter().filter_map(|link| link.mac).collect();
-        self.rivals
-            .probe(now, targets.collect(), own, config.detects_conflicts, agenda);
-    }
-
-    /// Keeps addresses that another node has won for [`LINGER`], until it has told the neighbours.
-    fn linger(
+    fn probe_isolated_vips(
         &mut self,
         now: Duration,
-        plan: &Plan,
-        kernel: &Snapshot,
-        desired: &mut BTreeSet<VipAddress>,
-        scope: &Scope,
-        agenda: &mut Agenda,
+        addresses: &[LinkAddress],
+        last_sync: &LastFullSync,
+        effects: &mut EffectQueue,
     ) {
-        let lost = plan.lost();
-        let wanted: BTreeSet<Place> = desired.iter().map(|vip| (vip.link, vip.ip)).collect();
+        let LastFullSync { kernel, config, .. } = last_sync;
+        let targets = addresses
+            .iter()
+            .filter_map(|(link, ip)| AnnounceTarget::new(kernel.link(*link)?, *ip));
+        let local_macs = kernel.links.iter().filter_map(|link| link.mac).collect();
+        self.isolated
+            .probe_if_due(now, targets.collect(), local_macs, config.detects_conflicts, effects);
+    }
+
+    /// Keeps addresses that another node has won for [`LINGER_TIME`], until that node has announced them.
+    fn keep_lingering(
+        &mut self,
+        now: Duration,
+        plan: &VipPlan,
+        kernel: &KernelSnapshot,
+        desired: &mut BTreeSet<VipAddress>,
+        scope: &ReconcileScope,
+        effects: &mut EffectQueue,
+    ) {
+        let lost = plan.owned_by_peers();
+        let wanted: BTreeSet<LinkAddress> = desired.iter().map(|vip| (vip.link, vip.ip)).collect();
         let mut lingering = BTreeMap::new();
-        for address in kernel.ours().filter(|address| lost.contains(&address.ip)) {
-            let place = (address.link, address.ip);
-            if wanted.contains(&place) {
+
+        for address in kernel.managed_addresses().filter(|address| lost.contains(&address.ip)) {
+            let address_key = (address.link, address.ip);
+            if wanted.contains(&address_key) {
                 continue;
             }
-            let until = *self.lingering.get(&place).unwrap_or(&(now + LINGER));
-            lingering.insert(place, until);
+            let until = *self.lingering.get(&address_key).unwrap_or(&(now + LINGER_TIME));
+            lingering.insert(address_key, until);
             if until > now {
-                desired.insert(VipAddress::held(address));
-                agenda.look_at(address.ip, until);
+                desired.insert(VipAddress::from_kernel(address));
+                effects.requeue_vip(address.ip, until);
             }
         }
-        self.lingering.retain(|(_, ip), _| !scope.has(*ip));
+
+        self.lingering.retain(|(_, ip), _| !scope.contains(*ip));
         self.lingering.extend(lingering);
     }
 
     // ---- after the kernel's changes -------------------------------------------------------------
 
-    /// Handles the results of the kernel's changes, and informs neighbours and routers. Returns the addresses that this node announces
-    /// newly, each with its Services.
-    pub(super) fn applied(
+    /// Handles the results of the kernel's changes, and announces VIPs to neighbours and routers. Returns the newly
+    /// announced addresses, each with its Services.
+    pub(super) fn handle_applied(
         &mut self,
-        known: &Situation,
-        basis: &Basis,
-        decided: &Decided,
-        applied: &[Applied],
-        agenda: &mut Agenda,
+        ctx: &Context,
+        last_sync: &LastFullSync,
+        decision: &VipDecision,
+        applied: &[AppliedChange],
+        effects: &mut EffectQueue,
     ) -> BTreeMap<IpAddr, Vec<ServiceKey>> {
-        let Decided { scope, plan, .. } = decided;
-        let added = self.note_results(known.now.at, applied, scope, agenda);
-        let before = scope.take(&mut self.announcing);
-        let after = self.announced(known, plan);
-        self.count(known, plan, applied, &before, &after);
+        let VipDecision { scope, plan, .. } = decision;
+        let added = self.record_results(ctx.now.uptime, applied, scope, effects);
+        let before = scope.extract_from(&mut self.announced);
+        let after = self.announced_vips(ctx, plan);
+        self.update_metrics(ctx, plan, applied, &before, &after);
+
         let announcements = &mut self.announcements;
-        announcements.inform_neighbors(basis, plan, scope, &(&added | &decided.lingered), agenda);
-        if known.settings.routing_daemon.is_some() {
-            let verdicts = plan.verdicts.iter();
-            let routed = verdicts.filter(|(_, verdict)| matches!(verdict, Verdict::Routed(_)));
+        announcements.announce_to_neighbors(last_sync, plan, scope, &(&added | &decision.lingered), effects);
+        if ctx.settings.routing_daemon.is_some() {
+            let placements = plan.placements.iter();
+            let routed = placements.filter(|(_, placement)| matches!(placement, Placement::Routed(_)));
             let routed = routed.map(|(ip, _)| *ip).filter(|ip| !self.refused.contains_key(ip));
-            announcements.route(scope, routed);
+            announcements.update_routed(scope, routed);
         }
-        let mut begun = BTreeMap::new();
-        for (ip, here) in &after {
-            let place = plan.verdicts.get(ip).and_then(place);
-            let is_added = place.is_some_and(|place| added.contains(&place));
-            let is_adopted = place.is_some_and(|place| decided.adopted.contains(&place));
-            let before = before.get(ip).filter(|before| before.interface == here.interface);
-            let services = here.services.iter().filter(|service| {
-                let was_here = before.is_some_and(|before| before.services.contains(service));
-                is_added || (!was_here && !is_adopted)
+
+        let mut newly_announced = BTreeMap::new();
+        for (ip, vip) in &after {
+            let address_key = plan.placements.get(ip).and_then(local_address);
+            let is_added = address_key.is_some_and(|address_key| added.contains(&address_key));
+            let is_adopted = address_key.is_some_and(|address_key| decision.adopted.contains(&address_key));
+            let before = before.get(ip).filter(|before| before.interface == vip.interface);
+            let services = vip.services.iter().filter(|service| {
+                let was_announced = before.is_some_and(|before| before.services.contains(service));
+                is_added || (!was_announced && !is_adopted)
             });
             let services: Vec<ServiceKey> = services.map(|(key, _)| key.clone()).collect();
             if !services.is_empty() {
-                begun.insert(*ip, services);
+                newly_announced.insert(*ip, services);
             }
         }
-        self.announcing.extend(after);
-        if !decided.adopted.is_empty() {
-            // While no agent ran here others may have taken them over, and told the neighbours so.
-            agenda.announce_again();
+
+        self.announced.extend(after);
+        if !decision.adopted.is_empty() {
+            // Other nodes may have announced them while no agent ran here.
+            effects.request_reannounce();
         }
-        begun
+        newly_announced
     }
 
-    /// Notes which changes the kernel refuses, and returns the addresses that it has newly.
-    fn note_results(
+    /// Records the changes that the kernel has refused, and returns the addresses that it has added.
+    fn record_results(
         &mut self,
         now: Duration,
-        applied: &[Applied],
-        scope: &Scope,
-        agenda: &mut Agenda,
-    ) -> BTreeSet<Place> {
+        applied: &[AppliedChange],
+        scope: &ReconcileScope,
+        effects: &mut EffectQueue,
+    ) -> BTreeSet<LinkAddress> {
         let mut added = BTreeSet::new();
         let refused_before = self.refused.clone();
-        // Changes that were not tried this time are refused still.
-        let is_tried = |refused: &RefusedChange| applied.iter().any(|step| step.change == refused.change);
+        // Changes that were not tried this time stay refused.
+        let is_tried = |refused: &RefusedChange| applied.iter().any(|outcome| outcome.change == refused.change);
         self.refused
-            .retain(|ip, refused| !scope.has(*ip) || (refused.until > now && !is_tried(refused)));
-        for step in applied {
-            let (link, ip) = step.change.key();
-            match (&step.change, &step.result) {
+            .retain(|ip, refused| !scope.contains(*ip) || (refused.retry_at > now && !is_tried(refused)));
+
+        for outcome in applied {
+            let (link, ip) = outcome.change.key();
+            match (&outcome.change, &outcome.result) {
                 (change, Err(error)) => {
                     tracing::error!(vip = %ip, %error, "the kernel refused a change");
                     let before = refused_before.get(&ip).filter(|before| before.change == *change);
-                    let wait = before.map_or(RETRY, |before| (before.wait * 2).min(LONGEST_RETRY));
+                    let backoff = before.map_or(RETRY_DELAY, |before| (before.backoff * 2).min(MAX_RETRY_DELAY));
                     let refused = RefusedChange {
                         change: *change,
                         error: error.to_string(),
-                        wait,
-                        until: now + wait,
+                        backoff,
+                        retry_at: now + backoff,
                     };
                     self.refused.insert(ip, refused);
                 }
-                (Change::Add(_), Ok(Some(Added::New | Added::Replaced))) => _ = added.insert((link, ip)),
-                (Change::Remove { .. }, Ok(_)) => {
+                (AddressChange::Add(_), Ok(Some(AddOutcome::New | AddOutcome::Replaced))) => {
+                    _ = added.insert((link, ip))
+                }
+                (AddressChange::Remove { .. }, Ok(_)) => {
                     self.lingering.remove(&(link, ip));
                     tracing::info!(vip = %ip, "an address was withdrawn");
                 }
                 _ => {}
             }
         }
-        for (ip, refused) in self.refused.iter().filter(|(ip, _)| scope.has(**ip)) {
-            agenda.look_at(*ip, refused.until);
+
+        for (ip, refused) in self.refused.iter().filter(|(ip, _)| scope.contains(**ip)) {
+            effects.requeue_vip(*ip, refused.retry_at);
         }
         added.retain(|(_, ip)| !self.refused.contains_key(ip));
         added
     }
 
-    /// The addresses that this node announces, of those that were decided.
-    fn announced(&self, known: &Situation, plan: &Plan) -> BTreeMap<IpAddr, Announcement> {
-        let verdicts = plan.verdicts.iter().filter(|(ip, _)| !self.refused.contains_key(ip));
-        let here = verdicts.filter_map(|(ip, verdict)| match verdict {
-            Verdict::Local(placed) | Verdict::Routed(placed) => {
-                let services = known.cluster.announced().users(*ip);
-                let services = services.map(|(key, _)| (key.clone(), known.cluster.service_uid(key)));
-                let here = Announcement {
+    /// The VIPs of `plan` that this node announces.
+    fn announced_vips(&self, ctx: &Context, plan: &VipPlan) -> BTreeMap<IpAddr, AnnouncedVip> {
+        let placements = plan.placements.iter().filter(|(ip, _)| !self.refused.contains_key(ip));
+        let vip = placements.filter_map(|(ip, placement)| match placement {
+            Placement::Local(placed) | Placement::Routed(placed) => {
+                let services = ctx.cluster.managed_services().services_with_vip(*ip);
+                let services = services.map(|(key, _)| (key.clone(), ctx.cluster.service_uid(key)));
+                let vip = AnnouncedVip {
                     interface: placed.interface.clone(),
                     services: services.collect(),
                 };
-                Some((*ip, here))
+                Some((*ip, vip))
             }
             _ => None,
         });
-        here.collect()
+        vip.collect()
     }
 
     /// Counts changes of addresses and elections. The kernel was corrected if it had lost an address that this process announced, or held one
     /// that this process never did.
-    fn count(
+    fn update_metrics(
         &self,
-        known: &Situation,
-        plan: &Plan,
-        applied: &[Applied],
-        before: &BTreeMap<IpAddr, Announcement>,
-        after: &BTreeMap<IpAddr, Announcement>,
+        ctx: &Context,
+        plan: &VipPlan,
+        applied: &[AppliedChange],
+        before: &BTreeMap<IpAddr, AnnouncedVip>,
+        after: &BTreeMap<IpAddr, AnnouncedVip>,
     ) {
-        let metrics = &known.metrics;
-        for step in applied {
-            let ip = step.change.key().1;
-            let is_known = before.contains_key(&ip);
-            match (&step.change, &step.result) {
-                (Change::Add(_), Ok(Some(Added::New | Added::Replaced))) => {
+        let metrics = &ctx.metrics;
+        for outcome in applied {
+            let ip = outcome.change.key().1;
+            let was_announced = before.contains_key(&ip);
+            match (&outcome.change, &outcome.result) {
+                (AddressChange::Add(_), Ok(Some(AddOutcome::New | AddOutcome::Replaced))) => {
                     metrics.additions.inc();
-                    if is_known {
-                        metrics.corrected("restored");
+                    if was_announced {
+                        metrics.record_correction("restored");
                     }
                 }
-                (Change::Refresh(_), Ok(_)) => _ = metrics.renewals.inc(),
-                (Change::Refresh(_), Err(_)) => _ = metrics.renewal_errors.inc(),
-                (Change::Remove { .. }, Ok(_)) => {
+                (AddressChange::Refresh(_), Ok(_)) => _ = metrics.renewals.inc(),
+                (AddressChange::Refresh(_), Err(_)) => _ = metrics.renewal_errors.inc(),
+                (AddressChange::Remove { .. }, Ok(_)) => {
                     metrics.withdrawals.inc();
-                    if !is_known && !self.owners.has(ip) {
-                        metrics.corrected("leftover");
+                    if !was_announced && !self.owners.has_owner(ip) {
+                        metrics.record_correction("leftover");
                     }
                 }
                 _ => {}
             }
         }
-        for (ip, verdict) in &plan.verdicts {
-            match verdict {
-                Verdict::Local(_) if !before.contains_key(ip) => _ = metrics.wins.inc(),
-                Verdict::Other(_) if before.contains_key(ip) => _ = metrics.losses.inc(),
+
+        for (ip, placement) in &plan.placements {
+            match placement {
+                Placement::Local(_) if !before.contains_key(ip) => _ = metrics.wins.inc(),
+                Placement::OtherNode(_) if before.contains_key(ip) => _ = metrics.losses.inc(),
                 _ => {}
             }
         }
-        let services = |here: Option<&'_ Announcement>| here.map_or_else(Box::default, |here| here.services.clone());
+
+        let services = |vip: Option<&'_ AnnouncedVip>| vip.map_or_else(Box::default, |vip| vip.services.clone());
         for ip in before.keys().chain(after.keys()).collect::<BTreeSet<&IpAddr>>() {
             let (before, after) = (before.get(ip), after.get(ip));
             if before == after {
                 continue;
             }
             let (before, after) = (services(before), services(after));
-            for (ended, _) in before.iter().filter(|service| !after.contains(service)) {
-                metrics.announcing(ended, known.node(), *ip, false);
+            for (removed, _) in before.iter().filter(|service| !after.contains(service)) {
+                metrics.set_announced(removed, ctx.node_name(), *ip, false);
             }
-            for (begun, _) in after.iter().filter(|service| !before.contains(service)) {
-                metrics.announcing(begun, known.node(), *ip, true);
+            for (added, _) in after.iter().filter(|service| !before.contains(service)) {
+                metrics.set_announced(added, ctx.node_name(), *ip, true);
             }
         }
     }
 
-    /// Ends a turn: these decisions are part of the plan now.
-    pub(super) fn remember(&mut self, known: &Situation, decided: Decided) {
-        match decided.scope {
-            Scope::All => self.plan = decided.plan,
-            Scope::Vips(vips) => self.plan.revise(&vips, decided.plan),
+    pub(super) fn commit_decision(&mut self, ctx: &Context, decision: VipDecision) {
+        match decision.scope {
+            ReconcileScope::All => self.plan = decision.plan,
+            ReconcileScope::Vips(vips) => self.plan.merge(&vips, decision.plan),
         }
-        self.conflicts.look_ahead_soon(known.now.at);
+        self.conflicts.schedule_upcoming_probe(ctx.now.uptime);
     }
 
     // ---- between elections ----------------------------------------------------------------------
 
     /// Probes the addresses that Services will get next, if that is due.
-    pub(super) fn look_ahead(&mut self, known: &Situation, basis: &Basis, agenda: &mut Agenda) {
-        if self.conflicts.ahead().is_some_and(|at| at <= known.now.at) {
-            let is_asked = basis.config.detects_conflicts;
-            let upcoming = is_asked.then(|| plan::upcoming(&self.picture(known, basis)));
+    pub(super) fn probe_upcoming_if_due(&mut self, ctx: &Context, last_sync: &LastFullSync, effects: &mut EffectQueue) {
+        if self.conflicts.next_deadline().is_some_and(|at| at <= ctx.now.uptime) {
+            let is_enabled = last_sync.config.detects_conflicts;
+            let upcoming = is_enabled.then(|| plan::upcoming_addresses(&self.plan_input(ctx, last_sync)));
             let upcoming = upcoming.unwrap_or_default();
-            self.conflicts.probe_ahead(known, &upcoming, basis, agenda);
+            self.conflicts.probe_upcoming(ctx, &upcoming, last_sync, effects);
         }
     }
 
-    /// Handles that a host claims an address that this node announces.
-    pub(super) fn claimed(&mut self, known: &Situation, basis: &Basis, place: Place, mac: Mac, agenda: &mut Agenda) {
-        self.conflicts
-            .claimed(known, place, mac, self.announcements.held(), basis, agenda);
-    }
-
-    /// Handles the result of a probe.
-    pub(super) fn answered(
+    pub(super) fn handle_claim(
         &mut self,
-        known: &Situation,
-        asked: &[Place],
-        answer: io::Result<BTreeMap<IpAddr, Mac>>,
-        agenda: &mut Agenda,
+        ctx: &Context,
+        last_sync: &LastFullSync,
+        address: LinkAddress,
+        mac: Mac,
+        effects: &mut EffectQueue,
     ) {
         self.conflicts
-            .answered(known, asked, answer, self.announcements.held(), agenda);
+            .handle_claim(ctx, address, mac, self.announcements.local_vips(), last_sync, effects);
+    }
+
+    pub(super) fn handle_conflict_probe(
+        &mut self,
+        ctx: &Context,
+        probed: &[LinkAddress],
+        result: io::Result<BTreeMap<IpAddr, Mac>>,
+        effects: &mut EffectQueue,
+    ) {
+        self.conflicts
+            .handle_probe_result(ctx, probed, result, self.announcements.local_vips(), effects);
     }
 
     // ---- the end --------------------------------------------------------------------------------
 
-    /// The addresses among `held` that none of the `others` takes over when this agent stops.
-    pub(super) fn without_successor(
+    /// The addresses that none of the `peers` takes over when this agent stops.
+    pub(super) fn addresses_without_successor(
         &self,
-        known: &Situation,
-        (kernel, config): (&Snapshot, &NodeConfig),
-        others: &BTreeMap<String, Candidate>,
-        held: &[Address],
-    ) -> Vec<Address> {
-        let picture = PlanInput {
-            node: known.node(),
-            services: known.cluster.announced(),
-            groups: known.cluster.groups(),
-            candidates: others,
-            orders: &Orders::among(others.keys()),
-            heard: &known.facts.heard,
-            let_go: &BTreeSet::new(),
+        ctx: &Context,
+        (kernel, config): (&KernelSnapshot, &NodeConfig),
+        peers: &BTreeMap<String, Candidate>,
+        addresses: &[KernelAddress],
+    ) -> Vec<KernelAddress> {
+        let input = PlanInput {
+            node: ctx.node_name(),
+            services: ctx.cluster.managed_services(),
+            groups: ctx.cluster.groups(),
+            candidates: peers,
+            election: &ElectionCache::for_nodes(peers.keys()),
+            peer_states: &ctx.peer_view.peer_states,
+            isolated_families: &BTreeSet::new(),
             uncontested: &BTreeSet::new(),
             kernel,
             config,
-            findings: self.conflicts.findings(),
+            conflicts: self.conflicts.probe_results(),
             reserved: &BTreeMap::new(),
         };
-        let orphans = plan::without_successor(&picture, held);
-        held.iter()
+
+        let orphans = plan::vips_without_successor(&input, addresses);
+        addresses
+            .iter()
             .filter(|address| orphans.contains(&address.ip))
             .copied()
             .collect()
     }
 
     /// Forgets all VIPs, as no LBNodeAgent applies to this node.
-    pub(super) fn withdraw(&mut self, known: &Situation, agenda: &mut Agenda) {
-        for (ip, here) in std::mem::take(&mut self.announcing) {
-            for (service, _) in &here.services {
-                known.metrics.announcing(service, known.node(), ip, false);
+    pub(super) fn withdraw_all(&mut self, ctx: &Context, effects: &mut EffectQueue) {
+        for (ip, vip) in std::mem::take(&mut self.announced) {
+            for (service, _) in &vip.services {
+                ctx.metrics.set_announced(service, ctx.node_name(), ip, false);
             }
         }
-        self.plan = Plan::default();
+
+        self.plan = VipPlan::default();
         self.refused.clear();
-        self.announcements.end_local(agenda);
-        self.announcements.route(&Scope::All, []);
+        self.announcements.stop_local(effects);
+        self.announcements.update_routed(&ReconcileScope::All, []);
     }
 }
 
 /// The place of an address that this node announces.
-fn place(verdict: &Verdict) -> Option<Place> {
-    match verdict {
-        Verdict::Local(placed) | Verdict::Routed(placed) => Some((placed.address.link, placed.address.ip)),
+fn local_address(placement: &Placement) -> Option<LinkAddress> {
+    match placement {
+        Placement::Local(placed) | Placement::Routed(placed) => Some((placed.address.link, placed.address.ip)),
         _ => None,
     }
 }

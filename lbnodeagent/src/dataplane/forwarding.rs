@@ -1,15 +1,16 @@
-//! Forwarding: the node that receives a connection passes its packets to the node that serves it, whose answers go straight to the client.
+//! Forwarding: the node that receives a connection passes its packets to the node that serves it, which replies
+//! directly to the client.
 //!
-//! kube-proxy tracks a connection on the node that it was opened through. The packets of a local address arrive at one node, until another
-//! one gets the address; those of a routed address arrive where routers send them, which changes with each next hop. If every node served
-//! what it receives, connections would break with each of these changes. With forwarding, a node that dies takes only the connections with
-//! it that it served itself.
+//! kube-proxy tracks a connection on the node through which it was opened. The packets of a local address arrive at one
+//! node, until the address moves. Those of a routed address arrive where routers send them, which changes with each
+//! next hop. If every node served what it receives, each of these changes would break connections. With forwarding, a
+//! dead node breaks only the connections that it served itself.
 //!
-//! The kernel alone handles packets, also without an agent; `rules` says how. [`Forwarder`] decides what the kernel has to know, with time
-//! as a parameter, and [`nft`] writes it.
+//! The kernel alone handles packets, also without an agent; see `rules`. [`Forwarder`] decides the content of the
+//! table, with time as a parameter, and [`nft`] writes it.
 
 pub mod backend_ids;
-pub mod evidence;
+pub mod health;
 pub mod nft;
 pub mod peers;
 pub mod ports;
@@ -24,69 +25,69 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::Family;
-use decisions::placement::plan::{ForwardingMode, Verdict};
-use decisions::placement::scope::Scope;
+use decisions::placement::plan::{ForwardingMode, Placement};
+use decisions::placement::scope::ReconcileScope;
 
 use self::backend_ids::BackendsId;
-use self::evidence::{Evidence, Failure, Hop, Probe, ProbeFault};
-use self::nft::{Counter, Counts};
-use self::peers::{MAX_PEERS, Nodes, Peer, PeerList};
+use self::health::{ForwardingFailure, ForwardingHealth, HopProbe, PeerHop, ProbeFault};
+use self::nft::{CounterValues, FlowCounter};
+use self::peers::{ForwardingNodes, ForwardingPeer, MAX_PEERS, PeerList};
 use self::ports::ServedPort;
-use self::slots::Backends;
+use self::slots::BackendNodes;
 use self::vips::VipTable;
-pub use self::vips::{Port, Vip};
+pub use self::vips::{ForwardedPort, ForwardedVip};
 
 /// Lifetime of the kernel's elements unless the agent renews them.
 pub const ELEMENT_TIMEOUT: Duration = Duration::from_mins(15);
-/// Time after which they are renewed: a little before the agent checks everything anyway.
+/// Time after which elements are renewed: shortly before the agent's periodic full sync.
 const RENEW_INTERVAL: Duration = Duration::from_secs(290);
 /// The same after a repair. The table needs the mark of kube-proxy, whose rules were lost too.
-const RENEW_AFTER_REPAIR: Duration = Duration::from_secs(40);
-/// Pause after the kernel has refused an update.
+const RENEW_INTERVAL_AFTER_REPAIR: Duration = Duration::from_secs(40);
+/// Pause after the kernel has rejected an update.
 const RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// Pause after an update that could not be made yet.
 const DEFER_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between checks of the table, its counters and the hops.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which probes use the next VIP.
-const TARGET_INTERVAL: Duration = Duration::from_secs(3);
-/// How long addresses with the policy Local follow their Pods after a connection had a helper.
+const PROBE_TARGET_INTERVAL: Duration = Duration::from_secs(3);
+/// How long addresses with the policy Local follow their Pods after a connection had a conntrack helper.
 const HELPER_HOLD_DOWN: Duration = Duration::from_hours(24);
 
 /// A change of the kernel's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableUpdate {
-    /// Addresses that are new or have changed; all of them if `is_complete`.
-    pub added: BTreeMap<IpAddr, Vip>,
+    /// Addresses that are new or have changed; all of them if `is_full_sync`.
+    pub added: BTreeMap<IpAddr, ForwardedVip>,
     /// The kernel's data about addresses that are gone or have changed.
-    pub removed: BTreeMap<IpAddr, Vip>,
+    pub removed: BTreeMap<IpAddr, ForwardedVip>,
     /// Whether to renew everything: the kernel's elements expire soon, or their state is unknown.
-    pub is_complete: bool,
+    pub is_full_sync: bool,
     /// The families that have addresses.
     pub families: BTreeSet<Family>,
     /// The families that had addresses before. None if the kernel's state is unknown.
-    pub families_before: Option<BTreeSet<Family>>,
+    pub previous_families: Option<BTreeSet<Family>>,
     /// The nodes to exchange packets with.
-    pub nodes: Arc<Nodes>,
+    pub nodes: Arc<ForwardingNodes>,
     /// The results of probes of these nodes.
-    pub paths: Paths,
+    pub paths: PeerPaths,
     /// Whether `nodes` or `paths` have changed.
-    pub are_peers_new: bool,
-    /// Backends that are new; all of them if `are_backends_complete`.
-    pub backends: BTreeMap<BackendsId, Backends>,
-    /// Whether the kernel has to forget all other backends.
-    pub are_backends_complete: bool,
+    pub have_peers_changed: bool,
+    /// Backends that are new; all of them if `replaces_backends`.
+    pub backends: BTreeMap<BackendsId, BackendNodes>,
+    /// Whether to delete all other backends from the kernel.
+    pub replaces_backends: bool,
     /// The [shapes](BackendsId::shape) of all backends.
     pub shapes: BTreeSet<u32>,
-    /// The numbers of own Pods that ports have.
-    pub own_counts: BTreeSet<usize>,
+    /// The distinct numbers of local Pods that ports have.
+    pub local_pod_counts: BTreeSet<usize>,
 }
 
-/// The ways to peers, as far as probes show.
+/// The state of the paths to peers, according to probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Paths {
+pub struct PeerPaths {
     /// The hops that have passed their last probe.
-    pub verified: BTreeSet<Hop>,
+    pub verified: BTreeSet<PeerHop>,
     /// The peers whose probes do not come back.
     pub unreachable: BTreeSet<u32>,
     /// The peers that are queried for a flow, in their order. A search ends at a peer that does not answer, so the doubtful ones are last.
@@ -95,21 +96,20 @@ pub struct Paths {
 
 /// The result of a periodic check.
 #[derive(Debug, Default)]
-pub struct Check {
+pub struct ForwardingCheck {
     /// The counters of each family whose table is in the kernel.
-    pub tables: BTreeMap<Family, Counts>,
+    pub counters: BTreeMap<Family, CounterValues>,
     /// The probes that were run.
-    pub probes: Vec<(Probe, Result<(), ProbeFault>)>,
+    pub probes: Vec<(HopProbe, Result<(), ProbeFault>)>,
 }
 
-/// The last update of the kernel's table.
 #[derive(Debug)]
-struct Written {
+struct LastApplied {
     /// When all elements have to be renewed.
     renew_at: Duration,
     families: BTreeSet<Family>,
-    nodes: Arc<Nodes>,
-    paths: Paths,
+    nodes: Arc<ForwardingNodes>,
+    paths: PeerPaths,
 }
 
 /// Decides on the kernel's table.
@@ -118,56 +118,56 @@ pub struct Forwarder {
     /// This node and its peers.
     pub peers: PeerList,
     vips: VipTable,
-    evidence: Evidence,
+    evidence: ForwardingHealth,
     /// The port of a VIP with which the peers of each link and family are probed, and when the next ones are chosen.
-    targets: BTreeMap<(u32, Family), SocketAddr>,
-    next_targets: Duration,
+    probe_targets: BTreeMap<(u32, Family), SocketAddr>,
+    rotate_targets_at: Duration,
     /// The counters at the last check, and the families that the running check has to find.
-    counts: Option<BTreeMap<Family, Counts>>,
-    expected: BTreeSet<Family>,
+    last_counters: Option<BTreeMap<Family, CounterValues>>,
+    expected_families: BTreeSet<Family>,
     /// Until when addresses with the policy Local follow their Pods, because a connection had a helper.
-    helped_until: Option<Duration>,
-    /// Whether the VIPs are known. Until then the kernel goes on with the table of the process before this one.
-    is_decided: bool,
+    helper_hold_until: Option<Duration>,
+    /// Whether the VIPs are known. Until then the kernel keeps the table of the previous process.
+    is_synced: bool,
     /// Whether the peers or their paths may have changed since the last update.
     are_peers_stale: bool,
-    written: Option<Written>,
+    last_applied: Option<LastApplied>,
     has_table: bool,
     /// The time until the next renewal, if it is not the usual one.
     early_renewal: Option<Duration>,
-    /// Why the kernel has refused the last update.
+    /// Why the kernel has rejected the last update.
     error: Option<String>,
     paused_until: Option<Duration>,
 }
 
 impl Forwarder {
-    /// Updates the VIPs in `scope` from the decisions about them and from their ports, each with the nodes that serve it.
+    /// Updates the VIPs in `scope` from their placements and their ports.
     pub fn update_vips<'a>(
         &mut self,
         now: Duration,
-        scope: &Scope,
-        verdicts: &BTreeMap<IpAddr, Verdict>,
+        scope: &ReconcileScope,
+        placements: &BTreeMap<IpAddr, Placement>,
         ports: impl FnMut(&PeerList, IpAddr) -> Vec<ServedPort<'a>>,
     ) {
-        self.is_decided = true;
-        self.vips.update(now, scope, verdicts, &self.peers, ports);
-        if self.targets.len() < self.peers.local().subnets.len() {
-            self.next_targets = now;
+        self.is_synced = true;
+        self.vips.update(now, scope, placements, &self.peers, ports);
+        if self.probe_targets.len() < self.peers.local().subnets.len() {
+            self.rotate_targets_at = now;
         }
     }
 
-    /// Notes that a VIP has moved here. `from` is its former owner, if that lives.
-    pub(crate) fn take_over(&mut self, now: Duration, vip: IpAddr, from: Option<&str>) {
-        let unreachable = self.peers_with(&[ProbeFault::Dropped]);
-        let former = from.and_then(|name| self.peers.get(name));
-        let former = former.filter(|peer| !peer.seems_dead && !unreachable.contains(&peer.number));
-        self.vips.take_over(now, vip, former.map(|peer| peer.number));
-        self.next_targets = now;
+    /// Records that a VIP has moved here. `previous_owner` is none if that node is dead.
+    pub(crate) fn record_takeover(&mut self, now: Duration, vip: IpAddr, previous_owner: Option<&str>) {
+        let unreachable = self.peers_with_fault(&[ProbeFault::Dropped]);
+        let previous = previous_owner.and_then(|name| self.peers.get(name));
+        let previous = previous.filter(|peer| !peer.seems_dead && !unreachable.contains(&peer.number));
+        self.vips.record_takeover(now, vip, previous.map(|peer| peer.number));
+        self.rotate_targets_at = now;
     }
 
     /// Removes all VIPs.
     pub fn clear(&mut self) {
-        self.is_decided = true;
+        self.is_synced = true;
         self.vips.clear();
     }
 
@@ -176,7 +176,7 @@ impl Forwarder {
         self.has_table
     }
 
-    /// Why the kernel has refused the table.
+    /// Why the kernel has rejected the table.
     pub(crate) fn error(&self) -> Option<&str> {
         self.error.as_deref()
     }
@@ -191,75 +191,80 @@ impl Forwarder {
         self.vips.has_mode(mode)
     }
 
-    /// Whether a connection with a helper has lately needed its address on a node with a Pod.
-    pub(crate) const fn has_helped(&self) -> bool {
-        self.helped_until.is_some()
+    /// Whether a connection with a conntrack helper has recently needed its address on a node with a Pod.
+    pub(crate) const fn is_helper_hold_active(&self) -> bool {
+        self.helper_hold_until.is_some()
     }
 
-    /// Why this node forwards no new connection without a setting.
-    pub(crate) fn failure(&self) -> Option<Failure> {
+    /// Why this node forwards no new connection in mode Auto.
+    pub(crate) fn failure(&self) -> Option<ForwardingFailure> {
         self.evidence.failure(|hop| {
-            let is_alive = self.peer(hop.peer).is_some_and(|peer| !peer.seems_dead);
-            is_alive && self.targets.contains_key(&(hop.link, hop.family))
+            let is_alive = self.peer_by_number(hop.peer).is_some_and(|peer| !peer.seems_dead);
+            is_alive && self.probe_targets.contains_key(&(hop.link, hop.family))
         })
     }
 
-    /// Whether forwarding fails, or has failed not long ago.
-    pub(crate) fn is_doubted(&self) -> bool {
+    pub(crate) fn has_recent_failure(&self) -> bool {
         self.evidence.is_held_down() || self.failure().is_some()
     }
 
     /// Whether any hop has passed its last probe.
     pub(crate) fn is_verified(&self) -> bool {
-        self.evidence.passed().next().is_some()
+        self.evidence.verified_hops().next().is_some()
     }
 
-    /// The peer of this number.
-    pub(crate) fn peer(&self, number: u32) -> Option<&Peer> {
+    pub(crate) fn peer_by_number(&self, number: u32) -> Option<&ForwardingPeer> {
         self.peers.iter().find(|peer| peer.number == number)
     }
 
-    /// The peers whose probes fail with one of these faults.
-    fn peers_with(&self, faults: &[ProbeFault]) -> BTreeSet<u32> {
+    fn peers_with_fault(&self, faults: &[ProbeFault]) -> BTreeSet<u32> {
         let failed = self.evidence.faults().filter(|(_, fault)| faults.contains(fault));
         failed.map(|(probe, _)| probe.hop.peer).collect()
     }
 
     /// Begins a check, and returns its probes.
-    pub(crate) fn begin_check(&mut self, now: Duration, may_probe: bool) -> Vec<Probe> {
-        self.expected = self
-            .written
+    pub(crate) fn begin_check(&mut self, now: Duration, may_probe: bool) -> Vec<HopProbe> {
+        self.expected_families = self
+            .last_applied
             .as_ref()
-            .map(|written| written.families.clone())
+            .map(|last_applied| last_applied.families.clone())
             .unwrap_or_default();
-        if now >= self.next_targets {
-            self.next_targets = now + TARGET_INTERVAL;
-            self.targets = self.vips.probe_targets(&self.peers.local().subnets, &self.targets);
+        if now >= self.rotate_targets_at {
+            self.rotate_targets_at = now + PROBE_TARGET_INTERVAL;
+            self.probe_targets = self
+                .vips
+                .probe_targets(&self.peers.local().subnets, &self.probe_targets);
         }
 
-        self.evidence.retain(&self.peers.iter().flat_map(hops).collect());
-        let target = |hop: &Hop| self.targets.get(&(hop.link, hop.family)).copied();
-        let candidates = self.peers.probed().filter(|_| may_probe).flat_map(hops);
-        let candidates = candidates.filter(|hop| target(hop).is_some()).collect();
+        self.evidence
+            .retain_hops(&self.peers.iter().flat_map(peer_hops).collect());
+        let target_for = |hop: &PeerHop| self.probe_targets.get(&(hop.link, hop.family)).copied();
+        let candidates = self.peers.probeable_peers().filter(|_| may_probe).flat_map(peer_hops);
+        let candidates = candidates.filter(|hop| target_for(hop).is_some()).collect();
 
-        let due = self.evidence.due(now, &candidates).into_iter();
-        let probes = due.filter_map(|(hop, failed)| {
-            let failed = failed.filter(|failed| self.vips.contains(failed.ip()));
-            Some(Probe {
+        let due = self.evidence.due_probes(now, &candidates).into_iter();
+        let probes = due.filter_map(|(hop, failed_target)| {
+            let failed_target = failed_target.filter(|failed_target| self.vips.contains(failed_target.ip()));
+            Some(HopProbe {
                 hop,
-                target: failed.or(target(&hop))?,
+                target: failed_target.or(target_for(&hop))?,
             })
         });
         probes.collect()
     }
 
-    /// Takes the result of a check. Returns what the kernel has counted since the last one.
-    pub(crate) fn finish_check(&mut self, now: Duration, check: &Check) -> Counts {
-        if self.expected.iter().any(|family| !check.tables.contains_key(family)) && self.written.take().is_some() {
+    /// Records the result of a check. Returns the increase of the counters since the last one.
+    pub(crate) fn finish_check(&mut self, now: Duration, check: &ForwardingCheck) -> CounterValues {
+        if self
+            .expected_families
+            .iter()
+            .any(|family| !check.counters.contains_key(family))
+            && self.last_applied.take().is_some()
+        {
             tracing::warn!("another program has removed the table purelb-flows: writing it again");
-            self.early_renewal = Some(RENEW_AFTER_REPAIR);
-            self.counts = Some(BTreeMap::new());
-            return Counts::default();
+            self.early_renewal = Some(RENEW_INTERVAL_AFTER_REPAIR);
+            self.last_counters = Some(BTreeMap::new());
+            return CounterValues::default();
         }
 
         self.are_peers_stale |= !check.probes.is_empty();
@@ -268,142 +273,149 @@ impl Forwarder {
         }
 
         // The counters of a table that an earlier process wrote do not begin at 0.
-        let (before, none) = (self.counts.as_ref().unwrap_or(&check.tables), Counts::default());
-        let tables = check.tables.iter();
-        let counts: Counts = tables
-            .flat_map(|(family, counts)| counts.since(before.get(family).unwrap_or(&none)))
+        let (previous, zero) = (
+            self.last_counters.as_ref().unwrap_or(&check.counters),
+            CounterValues::default(),
+        );
+        let tables = check.counters.iter();
+        let counts: CounterValues = tables
+            .flat_map(|(family, counts)| counts.increase_since(previous.get(family).unwrap_or(&zero)))
             .collect();
-        self.counts = Some(check.tables.clone());
+        self.last_counters = Some(check.counters.clone());
         self.evidence.record_counts(now, &counts);
 
-        self.helped_until.take_if(|until| *until <= now);
-        if counts.get(Counter::Helped) > 0 {
-            self.helped_until = Some(now + HELPER_HOLD_DOWN);
+        self.helper_hold_until.take_if(|until| *until <= now);
+        if counts.get(FlowCounter::WithHelper) > 0 {
+            self.helper_hold_until = Some(now + HELPER_HOLD_DOWN);
         }
 
         // New UDP flows must not wait for answers that a firewall drops.
-        let are_searches_lost = counts.get(Counter::Resolved) < counts.get(Counter::Searched) / 2;
+        let are_searches_lost = counts.get(FlowCounter::Resolved) < counts.get(FlowCounter::Searched) / 2;
         self.vips.end_moves(if are_searches_lost { Duration::MAX } else { now });
         counts
     }
 
-    /// The next update of the kernel's table, if any. The table of a process before this one is replaced.
+    /// The next update of the kernel's table, if any. The first one replaces the table of the previous process.
     pub fn next_update(&mut self, now: Duration) -> Option<TableUpdate> {
         self.paused_until.take_if(|until| *until <= now);
-        if !self.is_decided || self.paused_until.is_some() {
+        if !self.is_synced || self.paused_until.is_some() {
             return None;
         }
 
-        let is_complete = self.written.is_none() || self.renew_at().is_some_and(|at| at <= now);
+        let is_full_sync = self.last_applied.is_none() || self.renew_at().is_some_and(|deadline| deadline <= now);
         self.are_peers_stale |= self.peers.take_changed();
-        if !is_complete && !std::mem::take(&mut self.are_peers_stale) && !self.vips.has_changed() {
+        if !is_full_sync && !std::mem::take(&mut self.are_peers_stale) && !self.vips.has_changed() {
             return None;
         }
 
         let families = self.vips.families();
         let nodes = if families.is_empty() {
-            Nodes::default()
+            ForwardingNodes::default()
         } else {
             self.peers.nodes()
         };
-        let paths = self.paths(&nodes);
-        let before = self.written.take();
-        let are_nodes_new = before.as_ref().is_none_or(|before| *before.nodes != nodes);
-        let are_peers_new = are_nodes_new || before.as_ref().is_some_and(|before| before.paths != paths);
-        if are_nodes_new {
-            self.vips.reroute(now);
+        let paths = self.compute_paths(&nodes);
+        let previous = self.last_applied.take();
+        let have_nodes_changed = previous.as_ref().is_none_or(|previous| *previous.nodes != nodes);
+        let have_peers_changed =
+            have_nodes_changed || previous.as_ref().is_some_and(|previous| previous.paths != paths);
+
+        if have_nodes_changed {
+            self.vips.record_next_hop_change(now);
         }
         if nodes.peers.iter().any(|peer| peer.node.is_leaving && !peer.seems_dead) {
             self.vips.shorten_moves(now);
         }
-        if are_peers_new {
+        if have_peers_changed {
             let is_known = |number| nodes.peers.iter().any(|peer| peer.number == number);
             self.vips
-                .retain_formers(|number| is_known(number) && !paths.unreachable.contains(&number));
+                .retain_previous_owners(|number| is_known(number) && !paths.unreachable.contains(&number));
         }
 
-        let families_before = before.as_ref().map(|before| before.families.clone());
-        let rewrites_slots = is_complete || are_nodes_new || families_before.as_ref() != Some(&families);
+        let previous_families = previous.as_ref().map(|previous| previous.families.clone());
+        let rewrites_slots = is_full_sync || have_nodes_changed || previous_families.as_ref() != Some(&families);
         let update = TableUpdate {
             families,
-            families_before,
+            previous_families,
             nodes: Arc::new(nodes),
             paths,
-            are_peers_new,
-            ..self.vips.take_changes(is_complete, rewrites_slots)
+            have_peers_changed,
+            ..self.vips.take_changes(is_full_sync, rewrites_slots)
         };
 
         let interval = self.early_renewal.take().unwrap_or(RENEW_INTERVAL);
-        let renewed = before.filter(|before| !is_complete && !before.families.is_empty());
-        self.written = Some(Written {
-            renew_at: renewed.map_or(now + interval, |before| before.renew_at),
+        let unexpired = previous.filter(|previous| !is_full_sync && !previous.families.is_empty());
+        self.last_applied = Some(LastApplied {
+            renew_at: unexpired.map_or(now + interval, |previous| previous.renew_at),
             families: update.families.clone(),
             nodes: update.nodes.clone(),
             paths: update.paths.clone(),
         });
 
         let has_vips = !update.added.is_empty() || !update.removed.is_empty();
-        let has_backends = update.are_backends_complete || !update.backends.is_empty();
-        (has_vips || has_backends || are_peers_new).then_some(update)
+        let has_backends = update.replaces_backends || !update.backends.is_empty();
+        (has_vips || has_backends || have_peers_changed).then_some(update)
     }
 
-    fn paths(&self, nodes: &Nodes) -> Paths {
-        let verified: BTreeSet<Hop> = self.evidence.passed().collect();
-        let mute = self.peers_with(&[ProbeFault::Dropped, ProbeFault::DscpRewritten]);
+    fn compute_paths(&self, nodes: &ForwardingNodes) -> PeerPaths {
+        let verified: BTreeSet<PeerHop> = self.evidence.verified_hops().collect();
+        let unresponsive = self.peers_with_fault(&[ProbeFault::Dropped, ProbeFault::DscpRewritten]);
 
-        let asked = nodes
+        let queried = nodes
             .peers
             .iter()
-            .filter(|peer| peer.has_table && !mute.contains(&peer.number));
-        let mut asked: Vec<&Peer> = asked.collect();
-        asked.sort_by_key(|peer| (peer.seems_dead, !hops(peer).any(|hop| verified.contains(&hop))));
-        Paths {
-            search_order: asked.iter().map(|peer| peer.number).collect(),
-            unreachable: self.peers_with(&[ProbeFault::Dropped]),
+            .filter(|peer| peer.has_table && !unresponsive.contains(&peer.number));
+        let mut queried: Vec<&ForwardingPeer> = queried.collect();
+        queried.sort_by_key(|peer| (peer.seems_dead, !peer_hops(peer).any(|hop| verified.contains(&hop))));
+        PeerPaths {
+            search_order: queried.iter().map(|peer| peer.number).collect(),
+            unreachable: self.peers_with_fault(&[ProbeFault::Dropped]),
             verified,
         }
     }
 
     fn renew_at(&self) -> Option<Duration> {
-        let written = self.written.as_ref().filter(|written| !written.families.is_empty());
-        written.map(|written| written.renew_at)
+        let last_applied = self
+            .last_applied
+            .as_ref()
+            .filter(|last_applied| !last_applied.families.is_empty());
+        last_applied.map(|last_applied| last_applied.renew_at)
     }
 
-    /// Notes that the kernel has applied the last update.
-    pub fn applied(&mut self) {
+    pub fn record_applied(&mut self) {
         self.has_table = self.renew_at().is_some();
         self.error = None;
     }
 
-    /// Notes that the last update could not be made yet. The next turn after a moment tries again.
-    pub(crate) fn deferred(&mut self, now: Duration) {
-        (self.written, self.has_table) = (None, false);
+    /// Records that the last update could not be made yet. A later step retries it.
+    pub(crate) fn record_deferred(&mut self, now: Duration) {
+        (self.last_applied, self.has_table) = (None, false);
         self.paused_until = Some(now + DEFER_INTERVAL);
     }
 
-    /// Notes that the kernel has refused the last update. Returns whether it had accepted the one before.
+    /// Records that the kernel has rejected the last update. Returns whether it had accepted the one before.
     ///
     /// A table that another program has changed is written again at once.
-    pub fn refused(&mut self, now: Duration, error: String) -> bool {
+    pub fn record_rejected(&mut self, now: Duration, error: String) -> bool {
         let was_written = std::mem::take(&mut self.has_table);
-        self.written = None;
+        self.last_applied = None;
         self.paused_until = Some(now + if was_written { Duration::ZERO } else { RETRY_INTERVAL });
         self.error.replace(error).is_none()
     }
 
     /// When the next update may be due. `dead_timeout` is that of [`PeerList::mark_dead`].
-    pub(crate) fn wake_at(&self, dead_timeout: Duration) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self, dead_timeout: Duration) -> Option<Duration> {
         let retry = self.paused_until.filter(|_| self.error.is_some());
-        let of_table = [self.renew_at(), self.peers.next_removal(dead_timeout)];
-        let of_table = of_table.into_iter().flatten().filter(|_| self.has_table);
-        of_table.chain(retry).min()
+        let table_deadlines = [self.renew_at(), self.peers.next_removal(dead_timeout)];
+        let table_deadlines = table_deadlines.into_iter().flatten().filter(|_| self.has_table);
+        table_deadlines.chain(retry).min()
     }
 }
 
-fn hops(peer: &Peer) -> impl Iterator<Item = Hop> {
+fn peer_hops(peer: &ForwardingPeer) -> impl Iterator<Item = PeerHop> {
     peer.addresses
         .keys()
-        .map(|(link, family)| Hop::new(*link, peer, *family))
+        .map(|(link, family)| PeerHop::new(*link, peer, *family))
 }
 
 #[cfg(test)]

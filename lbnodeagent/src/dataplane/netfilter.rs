@@ -11,7 +11,7 @@ use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{setsockopt, sockopt};
 use rtnetlink::sys::Socket;
 
-use crate::vips::kernel::{IPVS_INTERFACE, connect};
+use crate::vips::kernel::{IPVS_INTERFACE, connect_netlink};
 
 /// `NETLINK_NETFILTER`.
 const NETLINK_NETFILTER: isize = 12;
@@ -21,11 +21,11 @@ const NF_TABLES: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 /// Messages of `nf_tables`.
-pub(crate) const NEW_TABLE: u16 = NF_TABLES << 8;
-pub(crate) const DELETE_TABLE: u16 = (NF_TABLES << 8) | 0x2;
-pub(crate) const NEW_CHAIN: u16 = (NF_TABLES << 8) | 0x3;
-pub(crate) const NEW_RULE: u16 = (NF_TABLES << 8) | 0x6;
-pub(crate) const GET_RULE: u16 = (NF_TABLES << 8) | 0x7;
+pub(crate) const NFT_MSG_NEWTABLE: u16 = NF_TABLES << 8;
+pub(crate) const NFT_MSG_DELTABLE: u16 = (NF_TABLES << 8) | 0x2;
+pub(crate) const NFT_MSG_NEWCHAIN: u16 = (NF_TABLES << 8) | 0x3;
+pub(crate) const NFT_MSG_NEWRULE: u16 = (NF_TABLES << 8) | 0x6;
+pub(crate) const NFT_MSG_GETRULE: u16 = (NF_TABLES << 8) | 0x7;
 pub(crate) const DELETE_RULE: u16 = (NF_TABLES << 8) | 0x8;
 pub(crate) const NEW_SET: u16 = (NF_TABLES << 8) | 0x9;
 pub(crate) const NEW_ELEMENTS: u16 = (NF_TABLES << 8) | 0xc;
@@ -126,7 +126,7 @@ pub(crate) fn request(kind: u16, family: u8, attributes: &[Vec<u8>]) -> io::Resu
 }
 
 /// Requests a list and passes the attributes of each entry to `each`.
-pub(crate) fn list(kind: u16, family: u8, attributes: &[Vec<u8>], mut each: impl FnMut(&[u8])) -> io::Result<()> {
+pub(crate) fn dump(kind: u16, family: u8, attributes: &[Vec<u8>], mut each: impl FnMut(&[u8])) -> io::Result<()> {
     let socket = open(0)?;
     socket.send(&message(kind, REQUEST | DUMP, 1, family, 0, &attributes.concat()), 0)?;
     let mut buffer = vec![0; BUFFER];
@@ -143,7 +143,7 @@ pub(crate) fn list(kind: u16, family: u8, attributes: &[Vec<u8>], mut each: impl
 }
 
 fn open(to_send: usize) -> io::Result<Socket> {
-    let socket = connect(NETLINK_NETFILTER)?;
+    let socket = connect_netlink(NETLINK_NETFILTER)?;
     // The whole batch has to fit the buffer, with the kernel's own data beside it.
     if to_send > BUFFER {
         setsockopt(&socket, sockopt::SndBufForce, &(2 * to_send))?;
@@ -175,7 +175,7 @@ struct Message<'a> {
 impl Message<'_> {
     /// Fails if the message is an error.
     fn check(&self) -> io::Result<()> {
-        let error = number(self.body).filter(|error| self.kind == ANSWER && *error != 0);
+        let error = parse_u32(self.body).filter(|error| self.kind == ANSWER && *error != 0);
         error.map_or(Ok(()), |error| {
             Err(io::Error::from_raw_os_error(error.cast_signed().saturating_neg()))
         })
@@ -184,7 +184,7 @@ impl Message<'_> {
 
 fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
-        let length = usize::try_from(number(bytes)?).ok()?;
+        let length = usize::try_from(parse_u32(bytes)?).ok()?;
         let kind = bytes.get(4..6)?.try_into().map(u16::from_ne_bytes).ok()?;
         let body = bytes.get(HEADER..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -193,12 +193,12 @@ fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
 }
 
 /// The number that these bytes begin with, in the order of this machine.
-pub(crate) fn number(bytes: &[u8]) -> Option<u32> {
+pub(crate) fn parse_u32(bytes: &[u8]) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?))
 }
 
 /// The attributes one after the other: the kind of each, without its flags, and its value.
-pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+pub(crate) fn parse_attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let length = usize::from(bytes.get(..2)?.try_into().map(u16::from_ne_bytes).ok()?);
         let kind = bytes.get(2..4)?.try_into().map(u16::from_ne_bytes).ok()?;
@@ -209,20 +209,20 @@ pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
 }
 
 /// Whether this node tracks connections. Any rule that looks at their state turns tracking on, such as kube-proxy's.
-pub(crate) fn is_tracking() -> bool {
+pub(crate) fn is_conntrack_active() -> bool {
     let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
     count.is_ok_and(|count| count.trim().parse().is_ok_and(|count: u64| count > 0))
 }
 
 /// Whether kube-proxy runs in mode IPVS here.
-pub(crate) fn is_ipvs() -> bool {
+pub(crate) fn is_ipvs_mode() -> bool {
     if_nametoindex(IPVS_INTERFACE).is_ok()
 }
 
 /// The value of the first attribute of a kind, within that of another, and so on.
-pub(crate) fn find<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+pub(crate) fn find_attribute<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
     path.iter().try_fold(bytes, |bytes, wanted| {
-        attributes(bytes).find_map(|(kind, value)| (kind == *wanted).then_some(value))
+        parse_attributes(bytes).find_map(|(kind, value)| (kind == *wanted).then_some(value))
     })
 }
 

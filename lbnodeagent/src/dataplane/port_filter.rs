@@ -16,10 +16,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use decisions::placement::problem::{OPEN_PORTS, listed};
+use decisions::placement::problem::{OPEN_PORTS_MARKER, join_or_none};
 
 /// Lifetime of a VIP in the kernel's table. A table that no agent maintains must not close ports that Services get later.
-pub const ADDRESS_TIMEOUT: Duration = Duration::from_mins(15);
+pub const VIP_TIMEOUT: Duration = Duration::from_mins(15);
 /// Time after which the table is replaced, which renews its VIPs.
 const RENEW_INTERVAL: Duration = Duration::from_mins(5);
 /// Time after which a table that the kernel refused is tried again.
@@ -59,7 +59,7 @@ pub enum FilterChange {
 
 /// Identity of the kernel's tables, by family. It changes if another program removes a table, empties it or restores a saved one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Fingerprint([Option<nft::TableIdentity>; 2]);
+pub struct TableFingerprint([Option<nft::TableIdentity>; 2]);
 
 /// State of the kernel's table.
 #[derive(Debug, Default)]
@@ -70,62 +70,62 @@ enum TableState {
     Written {
         replaced_at: Duration,
         families: BTreeSet<Family>,
-        fingerprint: Fingerprint,
+        fingerprint: TableFingerprint,
     },
-    Refused {
-        at: Duration,
+    Rejected {
+        rejected_at: Duration,
         error: String,
     },
 }
 
-/// The wanted content of the table, and its difference to the kernel's.
+/// The desired content of the table, and its difference from the kernel's.
 #[derive(Debug, Default)]
 pub struct PortFilter {
     /// Open ports of each filtered VIP, sorted.
     vips: BTreeMap<IpAddr, Box<[OpenPort]>>,
     nodes: BTreeSet<IpAddr>,
     /// The kernel's ports of VIPs that have changed since the last write. None if the kernel does not filter the VIP.
-    outdated_vips: BTreeMap<IpAddr, Option<Box<[OpenPort]>>>,
+    stale_vips: BTreeMap<IpAddr, Option<Box<[OpenPort]>>>,
     /// The kernel's nodes, if they have changed since the last write.
-    outdated_nodes: Option<BTreeSet<IpAddr>>,
+    stale_nodes: Option<BTreeSet<IpAddr>>,
     /// Ports that count against [`MAX_EXTRA_PORTS`].
     extra_ports: usize,
     /// VIPs that are not filtered, because they have too many ports.
-    oversized: BTreeSet<IpAddr>,
+    oversized_vips: BTreeSet<IpAddr>,
     table: TableState,
 }
 
 impl PortFilter {
-    /// Closes all ports of a VIP except these. `own` are those of its Services, or None if they are too many to be read.
+    /// Closes all ports of a VIP except these. `service_ports` is None if its Services have too many ports to read.
     ///
-    /// If `own` do not fit into the table, all ports stay open. `external` get the room that is left: anybody can write `externalIPs`,
-    /// and must not turn the filter of another Service off.
-    pub fn close(
+    /// If `service_ports` do not fit into the table, all ports stay open. `external_ports` get the remaining room:
+    /// anybody can write `externalIPs`, and must not turn off the filter of another Service.
+    pub fn filter_vip(
         &mut self,
         vip: IpAddr,
-        own: Option<impl Iterator<Item = OpenPort>>,
-        external: impl Iterator<Item = OpenPort>,
+        service_ports: Option<impl Iterator<Item = OpenPort>>,
+        external_ports: impl Iterator<Item = OpenPort>,
     ) {
-        let present = self.vips.get(&vip).map_or(0, |ports| count_extra(ports));
-        let room = GUARANTEED_PORTS + MAX_EXTRA_PORTS - (self.extra_ports - present);
-        let own: Option<Vec<OpenPort>> = own.map(|own| own.take(room + 1).collect());
-        let Some(mut ports) = own.filter(|own| own.len() <= room) else {
+        let current_extra = self.vips.get(&vip).map_or(0, |ports| count_extra_ports(ports));
+        let room = GUARANTEED_PORTS + MAX_EXTRA_PORTS - (self.extra_ports - current_extra);
+        let service_ports: Option<Vec<OpenPort>> =
+            service_ports.map(|service_ports| service_ports.take(room + 1).collect());
+        let Some(mut ports) = service_ports.filter(|service_ports| service_ports.len() <= room) else {
             self.set_ports(vip, None);
-            self.oversized.insert(vip);
+            self.oversized_vips.insert(vip);
             return;
         };
 
-        ports.extend(external.take(room - ports.len()));
+        ports.extend(external_ports.take(room - ports.len()));
         ports.sort_unstable();
         ports.dedup();
         self.set_ports(vip, Some(ports.into()));
-        self.oversized.remove(&vip);
+        self.oversized_vips.remove(&vip);
     }
 
-    /// Ends the filtering of an address.
-    pub fn open(&mut self, vip: IpAddr) {
+    pub fn unfilter_vip(&mut self, vip: IpAddr) {
         self.set_ports(vip, None);
-        self.oversized.remove(&vip);
+        self.oversized_vips.remove(&vip);
     }
 
     fn set_ports(&mut self, vip: IpAddr, ports: Option<Box<[OpenPort]>>) {
@@ -133,51 +133,51 @@ impl PortFilter {
             return;
         }
 
-        self.extra_ports += ports.as_deref().map_or(0, count_extra);
-        let before = match ports {
+        self.extra_ports += ports.as_deref().map_or(0, count_extra_ports);
+        let previous = match ports {
             Some(ports) => self.vips.insert(vip, ports),
             None => self.vips.remove(&vip),
         };
-        self.extra_ports -= before.as_deref().map_or(0, count_extra);
-        self.outdated_vips.entry(vip).or_insert(before);
+        self.extra_ports -= previous.as_deref().map_or(0, count_extra_ports);
+        self.stale_vips.entry(vip).or_insert(previous);
     }
 
     /// Sets the addresses of all nodes.
     pub fn set_nodes(&mut self, nodes: BTreeSet<IpAddr>) {
         if nodes != self.nodes {
-            let before = std::mem::replace(&mut self.nodes, nodes);
-            self.outdated_nodes.get_or_insert(before);
+            let previous = std::mem::replace(&mut self.nodes, nodes);
+            self.stale_nodes.get_or_insert(previous);
         }
     }
 
-    /// All addresses that were passed to [`Self::close`], and not opened since.
+    /// All addresses that were passed to [`Self::filter_vip`], and not to [`Self::unfilter_vip`] since.
     pub fn vips(&self) -> impl Iterator<Item = IpAddr> {
-        self.vips.keys().chain(&self.oversized).copied()
+        self.vips.keys().chain(&self.oversized_vips).copied()
     }
 
-    /// Whether the kernel lacks a VIP that was closed since the last write.
+    /// Whether the kernel lacks a VIP that was added since the last write.
     pub fn has_new_vips(&self) -> bool {
-        let mut outdated = self.outdated_vips.iter();
-        outdated.any(|(vip, before)| before.is_none() && self.vips.contains_key(vip))
+        let mut stale = self.stale_vips.iter();
+        stale.any(|(vip, previous)| previous.is_none() && self.vips.contains_key(vip))
     }
 
     /// The change to make now. Pass its result to [`Self::record_result`].
     pub fn next_change(&mut self, now: Duration) -> Option<FilterChange> {
-        let outdated_vips = std::mem::take(&mut self.outdated_vips);
-        let outdated_nodes = self.outdated_nodes.take();
-        let is_due = self.due().is_some_and(|due| due <= now);
+        let stale_vips = std::mem::take(&mut self.stale_vips);
+        let stale_nodes = self.stale_nodes.take();
+        let is_due = self.next_deadline().is_some_and(|deadline| deadline <= now);
 
         match &self.table {
-            TableState::Refused { .. } if !is_due => None,
+            TableState::Rejected { .. } if !is_due => None,
             TableState::Written { families, .. } if !is_due && *families == self.families() => {
-                self.difference(outdated_vips, outdated_nodes)
+                self.build_update(stale_vips, stale_nodes)
             }
             _ => Some(FilterChange::Replace(self.elements())),
         }
     }
 
     /// Records the result of a change. After a failed update, [`Self::next_change`] replaces the table at once.
-    pub fn record_result(&mut self, now: Duration, is_replacement: bool, result: io::Result<Fingerprint>) {
+    pub fn record_result(&mut self, now: Duration, is_replacement: bool, result: io::Result<TableFingerprint>) {
         self.table = match result {
             Ok(_) if !is_replacement => return,
             Err(_) if !is_replacement => TableState::Unknown,
@@ -186,15 +186,15 @@ impl PortFilter {
                 families: self.families(),
                 fingerprint,
             },
-            Err(error) => TableState::Refused {
-                at: now,
+            Err(error) => TableState::Rejected {
+                rejected_at: now,
                 error: error.to_string(),
             },
         };
     }
 
     /// The fingerprint that the kernel's tables must keep. None if there is no table.
-    pub fn fingerprint(&self) -> Option<Fingerprint> {
+    pub fn fingerprint(&self) -> Option<TableFingerprint> {
         match &self.table {
             TableState::Written {
                 families, fingerprint, ..
@@ -203,47 +203,51 @@ impl PortFilter {
         }
     }
 
-    /// Has the table replaced by the next change.
+    /// Makes the next change replace the table.
     pub fn invalidate(&mut self) {
         self.table = TableState::Unknown;
     }
 
     /// When the table has to be replaced, even if nothing changes.
-    pub fn due(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Duration> {
         match &self.table {
             _ if self.vips.is_empty() => None,
             TableState::Unknown => None,
             TableState::Written { replaced_at, .. } => Some(*replaced_at + RENEW_INTERVAL),
-            TableState::Refused { at, .. } => Some(*at + RETRY_INTERVAL),
+            TableState::Rejected { rejected_at, .. } => Some(*rejected_at + RETRY_INTERVAL),
         }
     }
 
-    /// Why VIPs open ports of the node that they should not, and the way out.
+    /// Why VIPs expose ports of the node, and how to fix that.
     pub fn problem(&self) -> Option<String> {
-        let accept = "or set openNodePorts: true in the ServiceGroups to accept this";
-        if let TableState::Refused { error, .. } = &self.table
+        let opt_out_hint = "or set openNodePorts: true in the ServiceGroups to accept this";
+        if let TableState::Rejected { error, .. } = &self.table
             && !self.vips.is_empty()
         {
             return Some(format!(
-                "{OPEN_PORTS} on the addresses of all Services, because nf_tables refuses the port filter: {error}. Use a kernel with \
-                 nf_tables and its modules nft_ct, nft_fib_ipv4 and nft_fib_ipv6, {accept}"
+                "{OPEN_PORTS_MARKER} on the addresses of all Services, because nf_tables refuses the port filter: {error}. Use a kernel with \
+                 nf_tables and its modules nft_ct, nft_fib_ipv4 and nft_fib_ipv6, {opt_out_hint}"
             ));
         }
 
-        let oversized: Vec<&IpAddr> = self.oversized.iter().collect();
-        (!oversized.is_empty()).then(|| {
+        let oversized_vips: Vec<&IpAddr> = self.oversized_vips.iter().collect();
+        (!oversized_vips.is_empty()).then(|| {
             format!(
-                "{OPEN_PORTS} on {}, because the port filter has no room for the ports of their Services. Give Services fewer ports, \
-                 {accept}",
-                listed(&oversized)
+                "{OPEN_PORTS_MARKER} on {}, because the port filter has no room for the ports of their Services. Give Services fewer ports, \
+                 {opt_out_hint}",
+                join_or_none(&oversized_vips)
             )
         })
     }
 
     fn families(&self) -> BTreeSet<Family> {
         // IPv4 addresses sort before all others.
-        let ends = [self.vips.first_key_value(), self.vips.last_key_value()];
-        ends.into_iter().flatten().map(|(vip, _)| Family::of(*vip)).collect()
+        let first_and_last = [self.vips.first_key_value(), self.vips.last_key_value()];
+        first_and_last
+            .into_iter()
+            .flatten()
+            .map(|(vip, _)| Family::of(*vip))
+            .collect()
     }
 
     fn elements(&self) -> FilterElements {
@@ -252,51 +256,54 @@ impl PortFilter {
         FilterElements {
             addresses: self.vips.keys().copied().collect(),
             ports: ports.collect(),
-            nodes: self.with_table(self.nodes.iter()),
+            nodes: self.in_table_families(self.nodes.iter()),
         }
     }
 
     /// The addresses of those families that have a table.
-    fn with_table<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) -> Vec<IpAddr> {
+    fn in_table_families<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) -> Vec<IpAddr> {
         let families = self.families();
         let addresses = addresses.copied();
         addresses.filter(|ip| families.contains(&Family::of(*ip))).collect()
     }
 
-    fn difference(
+    fn build_update(
         &self,
-        outdated_vips: BTreeMap<IpAddr, Option<Box<[OpenPort]>>>,
-        outdated_nodes: Option<BTreeSet<IpAddr>>,
+        stale_vips: BTreeMap<IpAddr, Option<Box<[OpenPort]>>>,
+        stale_nodes: Option<BTreeSet<IpAddr>>,
     ) -> Option<FilterChange> {
         let (mut removed, mut added) = (FilterElements::default(), FilterElements::default());
-        for (vip, before) in outdated_vips {
-            let (before, after) = (before.as_deref(), self.vips.get(&vip).map(AsRef::as_ref));
-            removed.add_difference(vip, before, after);
-            added.add_difference(vip, after, before);
+        for (vip, previous) in stale_vips {
+            let (previous, current) = (previous.as_deref(), self.vips.get(&vip).map(AsRef::as_ref));
+            removed.add_difference(vip, previous, current);
+            added.add_difference(vip, current, previous);
         }
 
-        if let Some(before) = outdated_nodes {
-            removed.nodes = self.with_table(before.difference(&self.nodes));
-            added.nodes = self.with_table(self.nodes.difference(&before));
+        if let Some(previous) = stale_nodes {
+            removed.nodes = self.in_table_families(previous.difference(&self.nodes));
+            added.nodes = self.in_table_families(self.nodes.difference(&previous));
         }
+
         // Both lists are empty if they are equal.
         (removed != added).then_some(FilterChange::Update { removed, added })
     }
 }
 
 impl FilterElements {
-    /// Adds the elements that a VIP has with `ports`, and not with `other`.
-    fn add_difference(&mut self, vip: IpAddr, ports: Option<&[OpenPort]>, other: Option<&[OpenPort]>) {
+    /// Adds the elements that a VIP has with `ports`, and not with `other_ports`.
+    fn add_difference(&mut self, vip: IpAddr, ports: Option<&[OpenPort]>, other_ports: Option<&[OpenPort]>) {
         let Some(ports) = ports else { return };
-        if other.is_none() {
+        if other_ports.is_none() {
             self.addresses.push(vip);
         }
-        let is_missing = |port: &&OpenPort| other.is_none_or(|other| other.binary_search(port).is_err());
+
+        let is_missing =
+            |port: &&OpenPort| other_ports.is_none_or(|other_ports| other_ports.binary_search(port).is_err());
         self.ports
             .extend(ports.iter().filter(is_missing).map(|port| (vip, *port)));
     }
 }
 
-const fn count_extra(ports: &[OpenPort]) -> usize {
+const fn count_extra_ports(ports: &[OpenPort]) -> usize {
     ports.len().saturating_sub(GUARANTEED_PORTS)
 }

@@ -7,40 +7,40 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// IPv6 addresses that share this much are of one subnet (RFC 4291 section 2.5.4).
-const SUBNET: u32 = 64;
+/// IPv6 addresses of one subnet differ only in these last bits (RFC 4291 section 2.5.4).
+const INTERFACE_ID_BITS: u32 = 64;
 
-/// The addresses as they are now. Cheap to clone; all clones are one.
+/// Clones share the list.
 #[derive(Clone, Debug, Default)]
 pub struct PeerAllowlist(Arc<RwLock<Option<BTreeSet<IpAddr>>>>);
 
 impl PeerAllowlist {
-    /// Sets them.
     pub fn set(&self, addresses: BTreeSet<IpAddr>) {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if known.as_ref() != Some(&addresses) {
-            *known = Some(addresses);
+        let mut allowed = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        if allowed.as_ref() != Some(&addresses) {
+            *allowed = Some(addresses);
         }
     }
 
     /// Whether the list contains this address, or does not exist yet.
-    pub fn has(&self, address: IpAddr) -> bool {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        known
+    pub fn allows(&self, address: IpAddr) -> bool {
+        let allowed = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        allowed
             .as_ref()
-            .is_none_or(|known| known.contains(&address.to_canonical()))
+            .is_none_or(|allowed| allowed.contains(&address.to_canonical()))
     }
 
-    /// The same, also for IPv6 addresses in the subnet of a listed one: a node may send from a temporary address (RFC 8981).
-    pub(crate) fn has_about(&self, address: IpAddr) -> bool {
-        if self.has(address) {
+    /// Also allows IPv6 addresses in the subnet of a listed one: a node may send from a temporary address (RFC 8981).
+    pub(crate) fn allows_subnet(&self, address: IpAddr) -> bool {
+        if self.allows(address) {
             return true;
         }
+
         let IpAddr::V6(address) = address else { return false };
-        let subnet = address.to_bits() >> SUBNET;
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        known.iter().flatten().any(|known| match known {
-            IpAddr::V6(known) => known.to_bits() >> SUBNET == subnet,
+        let subnet = address.to_bits() >> INTERFACE_ID_BITS;
+        let allowed = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        allowed.iter().flatten().any(|entry| match entry {
+            IpAddr::V6(entry) => entry.to_bits() >> INTERFACE_ID_BITS == subnet,
             IpAddr::V4(_) => false,
         })
     }
@@ -55,11 +55,12 @@ mod tests {
     }
 
     #[test]
-    fn everybody_is_let_in_until_the_nodes_are_known_and_nobody_else_afterwards() {
-        let known = PeerAllowlist::default();
-        assert!(known.has(ip("192.0.2.1")) && known.has_about(ip("192.0.2.1")));
-        known.clone().set([ip("192.0.2.9"), ip("2001:db8::9")].into());
-        for (address, has, has_about) in [
+    fn allows_all_until_set_then_only_nodes() {
+        let allowlist = PeerAllowlist::default();
+        assert!(allowlist.allows(ip("192.0.2.1")) && allowlist.allows_subnet(ip("192.0.2.1")));
+
+        allowlist.clone().set([ip("192.0.2.9"), ip("2001:db8::9")].into());
+        for (address, is_allowed, is_subnet_allowed) in [
             ("192.0.2.9", true, true),
             ("::ffff:192.0.2.9", true, true),
             ("192.0.2.8", false, false),
@@ -67,10 +68,11 @@ mod tests {
             ("2001:db8::dead:beef", false, true),
             ("2001:db8:0:1::9", false, false),
         ] {
-            assert_eq!(known.has(ip(address)), has, "{address}");
-            assert_eq!(known.has_about(ip(address)), has_about, "{address}");
+            assert_eq!(allowlist.allows(ip(address)), is_allowed, "{address}");
+            assert_eq!(allowlist.allows_subnet(ip(address)), is_subnet_allowed, "{address}");
         }
-        known.set(BTreeSet::new());
-        assert!(!known.has(ip("192.0.2.9")), "no Node at all is an answer too");
+
+        allowlist.set(BTreeSet::new());
+        assert!(!allowlist.allows(ip("192.0.2.9")), "no Node at all is an answer too");
     }
 }

@@ -1,8 +1,8 @@
 //! Isolation: when a node without contact to others yields its local VIPs to other hosts, for each family separately.
 //!
-//! A node that reaches neither the API server nor any other node may be the broken one, and the others have taken over its
-//! VIPs. It must not compete with them if its segment works again in part. [`Isolation`] decides, on injected time; [`ask_api_server`]
-//! probes the API server.
+//! A node that reaches neither the API server nor another node may be the broken one, and the others have then taken
+//! over its VIPs. It must not compete with them if its segment partly works again. Pure, except for
+//! [`probe_api_server`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,100 +11,100 @@ use crds::Family;
 use kube::Client;
 use tokio::time::timeout;
 
-/// How long a node must be cut off. Its successors need less than a second; half a minute outlasts the restart of an API
-/// server or of a switch, for which nobody wants to lose the VIPs of all nodes at once.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a node must be isolated before it yields. Its successors need less than a second. Half a minute outlasts
+/// the restart of an API server or a switch, which must not cost the VIPs of all nodes at once.
+pub const ISOLATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the API server has to answer.
-const ASK_TIMEOUT: Duration = Duration::from_secs(3);
+const API_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Evidence of contact to other nodes, for one family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // Each by itself.
-pub struct Evidence {
+pub struct ContactEvidence {
     /// There are other nodes that have addresses of the family.
-    pub has_others: bool,
+    pub has_peers: bool,
     /// Gossip uses this family. Gossip never pauses, so silence is evidence even if nothing was ever received.
-    pub is_of_gossip: bool,
-    /// Packets of another node arrive by this family: gossip or the standby watch.
-    pub is_heard: bool,
+    pub is_gossip_family: bool,
+    /// Packets of another node arrive by this family: gossip or probes.
+    pub has_peer_traffic: bool,
     /// The API server answers, possibly by this family.
     pub is_api_reachable: bool,
 }
 
-impl Evidence {
+impl ContactEvidence {
     /// Whether there should be other nodes, but no packets arrive.
-    pub const fn is_alone(&self) -> bool {
-        self.has_others && !self.is_heard
+    pub const fn is_isolated(&self) -> bool {
+        self.has_peers && !self.has_peer_traffic
     }
 }
 
-/// Since when this node is cut off.
+/// Since when this node is isolated, for each family.
 #[derive(Clone, Debug, Default)]
-pub struct Isolation {
+pub struct IsolationTracker {
     since: BTreeMap<Family, Duration>,
-    /// The families by which others were heard before.
-    heard: BTreeSet<Family>,
+    /// Families by which packets of other nodes have ever arrived.
+    families_with_traffic: BTreeSet<Family>,
 }
 
 /// Decision about a node's local VIPs of one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stand {
-    /// They stay.
-    Hold,
-    /// They stay, unless the node is still isolated after this time.
-    HoldFor(Duration),
-    /// The node releases those for which another host answers.
-    LetGo,
+pub enum IsolationAction {
+    Keep,
+    /// Keep them, and check again after this time.
+    KeepFor(Duration),
+    /// Release those for which another host answers.
+    Release,
 }
 
-impl Isolation {
+impl IsolationTracker {
     /// Decides whether to release the local VIPs of a family, and if not, when to check again.
-    pub fn judge(&mut self, now: Duration, family: Family, evidence: Evidence) -> Stand {
-        if evidence.is_heard {
-            self.heard.insert(family);
+    pub fn evaluate(&mut self, now: Duration, family: Family, evidence: ContactEvidence) -> IsolationAction {
+        if evidence.has_peer_traffic {
+            self.families_with_traffic.insert(family);
         }
-        // Without VIPs of this family no node watches another one, so nothing was ever received.
-        let is_expected = evidence.is_of_gossip || self.heard.contains(&family);
-        if !evidence.is_alone() || evidence.is_api_reachable || !is_expected {
+
+        // Without VIPs of this family no node probes another one, so nothing was ever received.
+        let is_expected = evidence.is_gossip_family || self.families_with_traffic.contains(&family);
+        if !evidence.is_isolated() || evidence.is_api_reachable || !is_expected {
             self.since.remove(&family);
-            return Stand::Hold;
+            return IsolationAction::Keep;
         }
+
         let since = *self.since.entry(family).or_insert(now);
-        match (since + PATIENCE).checked_sub(now) {
-            Some(left) if !left.is_zero() => Stand::HoldFor(left),
-            _ => Stand::LetGo,
+        match (since + ISOLATION_TIMEOUT).checked_sub(now) {
+            Some(remaining) if !remaining.is_zero() => IsolationAction::KeepFor(remaining),
+            _ => IsolationAction::Release,
         }
     }
 }
 
 /// Whether the API server answers.
-pub(crate) async fn ask_api_server(client: &Client) -> bool {
-    let answer = timeout(ASK_TIMEOUT, client.apiserver_version()).await;
+pub(crate) async fn probe_api_server(client: &Client) -> bool {
+    let response = timeout(API_PROBE_TIMEOUT, client.apiserver_version()).await;
     // An error response comes from an API server too.
-    matches!(answer, Ok(Ok(_) | Err(kube::Error::Api(_))))
+    matches!(response, Ok(Ok(_) | Err(kube::Error::Api(_))))
 }
 
 /// Detects that no gossip arrives at all. If the kernel rejects the packets that this node sends, as an output filter does, memberlist
 /// considers that a local fault and no member dead: it keeps members from which nothing arrives.
 #[derive(Debug, Default)]
-pub struct GossipRx {
+pub struct GossipRxMonitor {
     bytes: Option<u64>,
-    is_deaf: bool,
+    is_silent: bool,
 }
 
-impl GossipRx {
-    /// Takes the number of bytes received so far, every few seconds. Returns whether gossip has stopped or started to arrive.
-    pub const fn listen(&mut self, bytes: u64) -> bool {
-        let is_deaf = matches!(self.bytes, Some(before) if before == bytes);
-        let is_news = self.is_deaf != is_deaf;
-        (self.bytes, self.is_deaf) = (Some(bytes), is_deaf);
-        is_news
+impl GossipRxMonitor {
+    /// Called every few seconds with the bytes received so far. Returns whether gossip has stopped or resumed.
+    pub const fn record_bytes(&mut self, bytes: u64) -> bool {
+        let is_silent = matches!(self.bytes, Some(before) if before == bytes);
+        let is_changed = self.is_silent != is_silent;
+        (self.bytes, self.is_silent) = (Some(bytes), is_silent);
+        is_changed
     }
 
     /// Whether nothing has arrived since the last check.
-    pub const fn is_deaf(&self) -> bool {
-        self.is_deaf
+    pub const fn is_silent(&self) -> bool {
+        self.is_silent
     }
 }
 
@@ -113,9 +113,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gossip_that_hears_nothing_is_deaf_until_something_comes() {
-        let mut ear = GossipRx::default();
-        let heard = [0, 150, 150, 150, 151, 151].map(|bytes| (ear.listen(bytes), ear.is_deaf()));
+    fn gossip_is_silent_until_bytes_arrive() {
+        let mut monitor = GossipRxMonitor::default();
+        let results = [0, 150, 150, 150, 151, 151].map(|bytes| (monitor.record_bytes(bytes), monitor.is_silent()));
         let expected = [
             (false, false),
             (false, false),
@@ -124,71 +124,75 @@ mod tests {
             (true, false),
             (true, true),
         ];
-        assert_eq!(heard, expected);
+        assert_eq!(results, expected);
     }
 
     #[test]
-    fn a_node_lets_go_when_both_members_and_api_server_are_gone_for_long_enough() {
+    fn releases_after_losing_peers_and_api_server() {
         let second = Duration::from_secs(1);
-        for (name, is_heard, api, expected) in [
-            ("members", true, false, Stand::Hold),
-            ("the API server", false, true, Stand::Hold),
-            ("neither", false, false, Stand::LetGo),
+        for (name, has_peer_traffic, api, expected) in [
+            ("members", true, false, IsolationAction::Keep),
+            ("the API server", false, true, IsolationAction::Keep),
+            ("neither", false, false, IsolationAction::Release),
         ] {
-            let mut isolation = Isolation::default();
-            let _ = isolation.judge(second, Family::V4, evidence(is_heard, api));
-            let judged = isolation.judge(second + PATIENCE, Family::V4, evidence(is_heard, api));
-            assert_eq!(judged, expected, "{name}");
+            let mut isolation = IsolationTracker::default();
+            let _ = isolation.evaluate(second, Family::V4, evidence(has_peer_traffic, api));
+            let action = isolation.evaluate(second + ISOLATION_TIMEOUT, Family::V4, evidence(has_peer_traffic, api));
+            assert_eq!(action, expected, "{name}");
         }
     }
 
-    fn evidence(is_heard: bool, is_api_reachable: bool) -> Evidence {
-        Evidence {
-            has_others: true,
-            is_of_gossip: true,
-            is_heard,
+    fn evidence(has_peer_traffic: bool, is_api_reachable: bool) -> ContactEvidence {
+        ContactEvidence {
+            has_peers: true,
+            is_gossip_family: true,
+            has_peer_traffic,
             is_api_reachable,
         }
     }
 
     #[test]
-    fn each_family_is_judged_by_itself_and_one_that_was_never_heard_is_not() {
+    fn families_are_isolated_independently() {
         let second = Duration::from_secs(1);
-        let of_v6 = |is_heard| Evidence {
-            is_of_gossip: false,
-            ..evidence(is_heard, false)
+        let v6_evidence = |has_peer_traffic| ContactEvidence {
+            is_gossip_family: false,
+            ..evidence(has_peer_traffic, false)
         };
-        let mut isolation = Isolation::default();
-        let mut judge = |now, v4: bool, v6: bool| {
-            let judged = [
-                isolation.judge(now, Family::V4, evidence(v4, false)),
-                isolation.judge(now, Family::V6, of_v6(v6)),
+        let mut isolation = IsolationTracker::default();
+        let mut evaluate = |now, v4: bool, v6: bool| {
+            let action = [
+                isolation.evaluate(now, Family::V4, evidence(v4, false)),
+                isolation.evaluate(now, Family::V6, v6_evidence(v6)),
             ];
-            judged.map(|judged| judged == Stand::LetGo)
+            action.map(|action| action == IsolationAction::Release)
         };
-        assert_eq!(judge(second, false, false), [false, false]);
+
+        assert_eq!(evaluate(second, false, false), [false, false]);
         assert_eq!(
-            judge(second + PATIENCE, false, false),
+            evaluate(second + ISOLATION_TIMEOUT, false, false),
             [true, false],
             "never heard by IPv6"
         );
-        assert_eq!(judge(second + PATIENCE, true, true), [false, false]);
-        assert_eq!(judge(2 * PATIENCE, true, false), [false, false]);
-        assert_eq!(judge(3 * PATIENCE, true, false), [false, true]);
-        assert_eq!(judge(3 * PATIENCE, true, true), [false, false]);
+        assert_eq!(evaluate(second + ISOLATION_TIMEOUT, true, true), [false, false]);
+        assert_eq!(evaluate(2 * ISOLATION_TIMEOUT, true, false), [false, false]);
+        assert_eq!(evaluate(3 * ISOLATION_TIMEOUT, true, false), [false, true]);
+        assert_eq!(evaluate(3 * ISOLATION_TIMEOUT, true, true), [false, false]);
     }
 
     #[test]
-    fn whoever_is_heard_starts_the_wait_anew() {
+    fn any_contact_restarts_timeout() {
         let second = Duration::from_secs(1);
-        let mut isolation = Isolation::default();
-        let mut judge = |now, api| isolation.judge(now, Family::V4, evidence(false, api));
-        assert_eq!(judge(second, false), Stand::HoldFor(PATIENCE));
+        let mut isolation = IsolationTracker::default();
+        let mut evaluate = |now, api| isolation.evaluate(now, Family::V4, evidence(false, api));
+        assert_eq!(evaluate(second, false), IsolationAction::KeepFor(ISOLATION_TIMEOUT));
         assert_eq!(
-            judge(2 * second, false),
-            Stand::HoldFor(PATIENCE.saturating_sub(second))
+            evaluate(2 * second, false),
+            IsolationAction::KeepFor(ISOLATION_TIMEOUT.saturating_sub(second))
         );
-        assert_eq!(judge(3 * second, true), Stand::Hold);
-        assert_eq!(judge(second + PATIENCE, false), Stand::HoldFor(PATIENCE));
+        assert_eq!(evaluate(3 * second, true), IsolationAction::Keep);
+        assert_eq!(
+            evaluate(second + ISOLATION_TIMEOUT, false),
+            IsolationAction::KeepFor(ISOLATION_TIMEOUT)
+        );
     }
 }

@@ -10,98 +10,105 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use crate::vips::kernel::Snapshot;
+use crate::vips::kernel::KernelSnapshot;
 
 /// How long a link must have been usable: a round of ARP and some of gossip.
-const LEAST: Duration = Duration::from_millis(1500);
+const MIN_HOLD_DOWN: Duration = Duration::from_millis(1500);
 /// Longest wait for other members.
-const MOST: Duration = Duration::from_secs(4);
+const MAX_HOLD_DOWN: Duration = Duration::from_secs(4);
 /// Wait after the first member for further ones. A node that comes back learns of all members from one, in several messages. Without
 /// this wait it would take VIPs of members that it does not know yet.
-const ALL: Duration = Duration::from_millis(300);
+const MEMBER_DISCOVERY_DELAY: Duration = Duration::from_millis(300);
 /// A subnet that is back within this time counts as unchanged: one address has replaced another.
-const REPLACED: Duration = Duration::from_millis(500);
+const ADDRESS_SWAP_WINDOW: Duration = Duration::from_millis(500);
 /// Longest time until the other members know that this node has lost a subnet, if they receive it at all.
-const HEARD_OF: Duration = Duration::from_secs(10);
+const LOSS_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 
-/// State of links and their subnets.
 #[derive(Debug, Default)]
-pub struct Steadiness {
-    since: BTreeMap<u32, State>,
-    subnets: BTreeMap<(u32, IpNet), Offered>,
-    has_begun: bool,
-    /// Since when there is another member.
-    heard: Option<Duration>,
+pub struct LinkDamper {
+    links: BTreeMap<u32, LinkState>,
+    subnets: BTreeMap<(u32, IpNet), SubnetState>,
+    is_initialized: bool,
+    /// Since when there has been another member.
+    first_peer_at: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum LinkState {
     Unusable,
-    /// Usable since a while ago.
-    New(Duration),
-    Steady,
+    UpSince(Duration),
+    Stable,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Offered {
-    Gone(Duration),
-    New(Duration),
-    Steady,
+enum SubnetState {
+    GoneSince(Duration),
+    AddedAt(Duration),
+    Stable,
 }
 
-impl Steadiness {
-    /// Makes links that came back a moment ago look as if they still had no carrier. Those that are there at the first
-    /// look are taken as they are. Withholds subnets that came back to a link a moment ago, and those that a link lost
-    /// while nobody else is heard: that makes none of their VIPs a routed one. Returns when to look again.
-    ///
-    /// `others`: whether there should be other nodes, and whether any is a member now.
-    pub(crate) fn calm(&mut self, now: Duration, snapshot: &mut Snapshot, others: Others) -> Option<Duration> {
-        self.since
+impl LinkDamper {
+    /// Marks links that came back a moment ago as without carrier, except in the first call. Withholds subnets that
+    /// came back a moment ago, and those that a link lost while no other member is known, so that their VIPs do not
+    /// become routed ones. Returns when to check again.
+    pub(crate) fn damp_links(
+        &mut self,
+        now: Duration,
+        snapshot: &mut KernelSnapshot,
+        peers: PeerPresence,
+    ) -> Option<Duration> {
+        self.links
             .retain(|index, _| snapshot.links.iter().any(|link| link.index == *index));
-        self.heard = (others == Others::Heard).then(|| self.heard.unwrap_or(now));
-        let heard = self.heard;
-        let until = |since: Duration| match others {
-            Others::None => since,
-            Others::Heard => (since + LEAST).max(heard.unwrap_or_default() + ALL).min(since + MOST),
-            Others::Missing => since + MOST,
+
+        self.first_peer_at = (peers == PeerPresence::Connected).then(|| self.first_peer_at.unwrap_or(now));
+        let first_peer_at = self.first_peer_at;
+        let hold_down_end = |since: Duration| match peers {
+            PeerPresence::NoPeers => since,
+            PeerPresence::Connected => (since + MIN_HOLD_DOWN)
+                .max(first_peer_at.unwrap_or_default() + MEMBER_DISCOVERY_DELAY)
+                .min(since + MAX_HOLD_DOWN),
+            PeerPresence::Disconnected => since + MAX_HOLD_DOWN,
         };
-        let mut look_again: Option<Duration> = None;
-        let mut steady = BTreeSet::new();
+
+        let mut recheck_in: Option<Duration> = None;
+        let mut stable_links = BTreeSet::new();
         for link in &mut snapshot.links {
-            let state = match self.since.get(&link.index) {
-                _ if !link.is_usable() => State::Unusable,
-                Some(State::Unusable) => State::New(now),
-                Some(known) => *known,
-                None if self.has_begun => State::New(now),
-                None => State::Steady,
+            let state = match self.links.get(&link.index) {
+                _ if !link.is_usable() => LinkState::Unusable,
+                Some(LinkState::Unusable) => LinkState::UpSince(now),
+                Some(previous) => *previous,
+                None if self.is_initialized => LinkState::UpSince(now),
+                None => LinkState::Stable,
             };
-            if state == State::Steady && self.since.get(&link.index) == Some(&State::Steady) {
-                steady.insert(link.index);
+            if state == LinkState::Stable && self.links.get(&link.index) == Some(&LinkState::Stable) {
+                stable_links.insert(link.index);
             }
+
             let state = match state {
-                State::New(since) if until(since) > now => {
-                    let left = until(since).saturating_sub(now);
-                    look_again = Some(look_again.map_or(left, |known| known.min(left)));
+                LinkState::UpSince(since) if hold_down_end(since) > now => {
+                    let remaining = hold_down_end(since).saturating_sub(now);
+                    recheck_in = Some(recheck_in.map_or(remaining, |earlier| earlier.min(remaining)));
                     link.has_carrier = false;
                     state
                 }
-                State::New(_) => State::Steady,
+                LinkState::UpSince(_) => LinkState::Stable,
                 _ => state,
             };
-            self.since.insert(link.index, state);
+            self.links.insert(link.index, state);
         }
-        self.has_begun = true;
-        let of_subnets = self.calm_subnets(now, snapshot, &steady, until, others);
-        look_again.into_iter().chain(of_subnets).min()
+
+        self.is_initialized = true;
+        let subnets_recheck_in = self.damp_subnets(now, snapshot, &stable_links, hold_down_end, peers);
+        recheck_in.into_iter().chain(subnets_recheck_in).min()
     }
 
-    fn calm_subnets(
+    fn damp_subnets(
         &mut self,
         now: Duration,
-        snapshot: &mut Snapshot,
-        steady: &BTreeSet<u32>,
-        until: impl Fn(Duration) -> Duration,
-        others: Others,
+        snapshot: &mut KernelSnapshot,
+        stable_links: &BTreeSet<u32>,
+        hold_down_end: impl Fn(Duration) -> Duration,
+        peers: PeerPresence,
     ) -> Option<Duration> {
         let links = snapshot.links.iter().filter(|link| !link.is_loopback);
         let offered: BTreeSet<(u32, IpNet)> = links
@@ -112,194 +119,259 @@ impl Steadiness {
                     .map(|net| (link.index, net))
             })
             .collect();
-        let is_old = |at: Duration| others == Others::Heard && now.saturating_sub(at) >= HEARD_OF;
-        self.subnets.retain(|(link, _), offered| {
-            self.since.contains_key(link) && !matches!(offered, Offered::Gone(at) if is_old(*at))
+
+        let is_old = |at: Duration| peers == PeerPresence::Connected && now.saturating_sub(at) >= LOSS_PROPAGATION_TIME;
+        self.subnets.retain(|(link, _), state| {
+            self.links.contains_key(link) && !matches!(state, SubnetState::GoneSince(at) if is_old(*at))
         });
-        for (place, known) in &mut self.subnets {
-            if !offered.contains(place) && steady.contains(&place.0) && !matches!(known, Offered::Gone(_)) {
-                *known = Offered::Gone(now);
+        for (key, state) in &mut self.subnets {
+            if !offered.contains(key) && stable_links.contains(&key.0) && !matches!(state, SubnetState::GoneSince(_)) {
+                *state = SubnetState::GoneSince(now);
             }
         }
-        let mut look_again = None;
-        for place in offered {
-            // Subnets that come with a link are as steady as the link.
-            let state = match self.subnets.get(&place) {
-                _ if !steady.contains(&place.0) => Offered::Steady,
-                None => Offered::New(now),
-                Some(Offered::Gone(at)) if now.saturating_sub(*at) >= REPLACED => Offered::New(now),
-                Some(Offered::New(since)) if until(*since) > now => Offered::New(*since),
-                Some(_) => Offered::Steady,
+
+        let mut recheck_in = None;
+        for key in offered {
+            // Subnets that come with a link are damped with the link.
+            let state = match self.subnets.get(&key) {
+                _ if !stable_links.contains(&key.0) => SubnetState::Stable,
+                None => SubnetState::AddedAt(now),
+                Some(SubnetState::GoneSince(at)) if now.saturating_sub(*at) >= ADDRESS_SWAP_WINDOW => {
+                    SubnetState::AddedAt(now)
+                }
+                Some(SubnetState::AddedAt(since)) if hold_down_end(*since) > now => SubnetState::AddedAt(*since),
+                Some(_) => SubnetState::Stable,
             };
-            if let Offered::New(since) = state
-                && until(since) > now
+
+            if let SubnetState::AddedAt(since) = state
+                && hold_down_end(since) > now
             {
-                let left = until(since).saturating_sub(now);
-                look_again = look_again.into_iter().chain([left]).min();
-                snapshot.withheld.insert(place);
+                let remaining = hold_down_end(since).saturating_sub(now);
+                recheck_in = recheck_in.into_iter().chain([remaining]).min();
+                snapshot.damped_subnets.insert(key);
             }
-            self.subnets.insert(place, state);
+            self.subnets.insert(key, state);
         }
-        if others == Others::Missing {
+
+        if peers == PeerPresence::Disconnected {
             let gone = self
                 .subnets
                 .iter()
-                .filter(|(_, state)| matches!(state, Offered::Gone(_)));
-            snapshot.withheld.extend(gone.map(|(place, _)| *place));
+                .filter(|(_, state)| matches!(state, SubnetState::GoneSince(_)));
+            snapshot.damped_subnets.extend(gone.map(|(key, _)| *key));
         }
-        look_again
+        recheck_in
     }
 }
 
-/// The other nodes.
+/// Whether there are other nodes, and whether any is a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Others {
+pub enum PeerPresence {
     /// There are none that could hold a VIP meanwhile.
-    None,
+    NoPeers,
     /// At least one is a member.
-    Heard,
+    Connected,
     /// None is a member now.
-    Missing,
+    Disconnected,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vips::kernel::{Address, Link};
+    use crate::vips::kernel::{KernelAddress, Link};
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Whether eth0 is offered, and when to look again.
-    fn look(steadiness: &mut Steadiness, now: Duration, carrier: bool, others: Others) -> (bool, Option<Duration>) {
-        let mut snapshot = Snapshot {
+    /// Returns whether eth0 is offered, and when to check again.
+    fn damp_link(
+        damper: &mut LinkDamper,
+        now: Duration,
+        carrier: bool,
+        peers: PeerPresence,
+    ) -> (bool, Option<Duration>) {
+        let mut snapshot = KernelSnapshot {
             links: vec![Link {
                 index: 2,
                 is_up: true,
                 has_carrier: carrier,
                 ..Link::default()
             }],
-            ..Snapshot::default()
+            ..KernelSnapshot::default()
         };
-        let look_again = steadiness.calm(now, &mut snapshot, others);
-        (snapshot.links[0].is_usable(), look_again)
+        let recheck_in = damper.damp_links(now, &mut snapshot, peers);
+        (snapshot.links[0].is_usable(), recheck_in)
     }
 
     #[test]
-    fn a_link_that_comes_back_is_offered_once_it_is_steady() {
-        let mut steadiness = Steadiness::default();
+    fn recovered_link_is_held_down() {
+        let mut damper = LinkDamper::default();
         assert_eq!(
-            look(&mut steadiness, SECOND, true, Others::Heard),
+            damp_link(&mut damper, SECOND, true, PeerPresence::Connected),
             (true, None),
             "at start"
         );
-        assert_eq!(look(&mut steadiness, 2 * SECOND, false, Others::Heard), (false, None));
         assert_eq!(
-            look(&mut steadiness, 10 * SECOND, true, Others::Missing),
-            (false, Some(MOST))
+            damp_link(&mut damper, 2 * SECOND, false, PeerPresence::Connected),
+            (false, None)
         );
         assert_eq!(
-            look(&mut steadiness, 11 * SECOND, true, Others::Heard),
-            (false, Some(LEAST.saturating_sub(SECOND)))
+            damp_link(&mut damper, 10 * SECOND, true, PeerPresence::Disconnected),
+            (false, Some(MAX_HOLD_DOWN))
         );
         assert_eq!(
-            look(&mut steadiness, 10 * SECOND + LEAST, true, Others::Heard),
+            damp_link(&mut damper, 11 * SECOND, true, PeerPresence::Connected),
+            (false, Some(MIN_HOLD_DOWN.saturating_sub(SECOND)))
+        );
+        assert_eq!(
+            damp_link(&mut damper, 10 * SECOND + MIN_HOLD_DOWN, true, PeerPresence::Connected),
             (true, None)
         );
         assert_eq!(
-            look(&mut steadiness, 12 * SECOND, true, Others::Missing),
+            damp_link(&mut damper, 12 * SECOND, true, PeerPresence::Disconnected),
             (true, None),
             "and stays so"
         );
-        look(&mut steadiness, 20 * SECOND, false, Others::Missing);
-        look(&mut steadiness, 21 * SECOND, true, Others::Missing);
+
+        damp_link(&mut damper, 20 * SECOND, false, PeerPresence::Disconnected);
+        damp_link(&mut damper, 21 * SECOND, true, PeerPresence::Disconnected);
         assert_eq!(
-            look(&mut steadiness, 21 * SECOND + MOST, true, Others::Missing),
+            damp_link(
+                &mut damper,
+                21 * SECOND + MAX_HOLD_DOWN,
+                true,
+                PeerPresence::Disconnected
+            ),
             (true, None)
         );
-        // The first was heard of late, and the second comes a moment later.
-        look(&mut steadiness, 30 * SECOND, false, Others::Missing);
-        look(&mut steadiness, 31 * SECOND, true, Others::Missing);
+
+        // The first member appears late, and the second a moment later.
+        damp_link(&mut damper, 30 * SECOND, false, PeerPresence::Disconnected);
+        damp_link(&mut damper, 31 * SECOND, true, PeerPresence::Disconnected);
         let first = 34 * SECOND;
-        assert_eq!(look(&mut steadiness, first, true, Others::Heard), (false, Some(ALL)));
-        assert_eq!(look(&mut steadiness, first + ALL, true, Others::Heard), (true, None));
+        assert_eq!(
+            damp_link(&mut damper, first, true, PeerPresence::Connected),
+            (false, Some(MEMBER_DISCOVERY_DELAY))
+        );
+        assert_eq!(
+            damp_link(
+                &mut damper,
+                first + MEMBER_DISCOVERY_DELAY,
+                true,
+                PeerPresence::Connected
+            ),
+            (true, None)
+        );
     }
 
-    /// Which subnets eth0 offers, and which are withheld, of those it has.
-    fn subnets(steadiness: &mut Steadiness, now: Duration, has: &[&str], others: Others) -> (String, String) {
-        let mut snapshot = Snapshot {
+    /// Returns the subnets that eth0 offers with these addresses, and those that are withheld.
+    fn damp_subnets(
+        damper: &mut LinkDamper,
+        now: Duration,
+        addresses: &[&str],
+        peers: PeerPresence,
+    ) -> (String, String) {
+        let mut snapshot = KernelSnapshot {
             links: vec![Link {
                 index: 2,
                 is_up: true,
                 has_carrier: true,
                 ..Link::default()
             }],
-            ..Snapshot::default()
+            ..KernelSnapshot::default()
         };
-        for text in has {
+        for text in addresses {
             let net: IpNet = text.parse().unwrap();
-            snapshot.addresses.push(Address::new(2, net.addr(), net.prefix_len()));
+            snapshot
+                .addresses
+                .push(KernelAddress::new(2, net.addr(), net.prefix_len()));
         }
-        steadiness.calm(now, &mut snapshot, others);
-        let shown =
+
+        damper.damp_links(now, &mut snapshot, peers);
+        let join =
             |nets: &mut dyn Iterator<Item = IpNet>| nets.map(|net| net.to_string()).collect::<Vec<_>>().join(" ");
         (
-            shown(&mut snapshot.usable_subnets(2).into_iter()),
-            shown(&mut snapshot.withheld.iter().map(|(_, net)| *net)),
+            join(&mut snapshot.usable_subnets(2).into_iter()),
+            join(&mut snapshot.damped_subnets.iter().map(|(_, net)| *net)),
         )
     }
 
     #[test]
-    fn a_subnet_that_comes_back_to_a_link_is_offered_once_it_is_steady_and_the_others_meanwhile() {
+    fn recovered_subnet_is_held_down_alone() {
         let (both, v6) = (["10.0.0.7/24", "fd00::7/64"], ["fd00::7/64"]);
-        let (v4_net, v6_net, all) = (
+        let (v4_net, v6_net, both_nets) = (
             "10.0.0.0/24".to_owned(),
             "fd00::/64".to_owned(),
             "10.0.0.0/24 fd00::/64".to_owned(),
         );
         let nothing = String::new();
-        let mut steadiness = Steadiness::default();
-        let mut look = |tenths: u64, has: &[&str], others| {
-            subnets(&mut steadiness, Duration::from_millis(tenths * 100), has, others)
+        let mut damper = LinkDamper::default();
+        let mut damp_at = |tenths: u64, addresses: &[&str], peers| {
+            damp_subnets(&mut damper, Duration::from_millis(tenths * 100), addresses, peers)
         };
+
         assert_eq!(
-            look(10, &both, Others::Heard),
-            (all.clone(), nothing.clone()),
+            damp_at(10, &both, PeerPresence::Connected),
+            (both_nets.clone(), nothing.clone()),
             "at start"
         );
-        assert_eq!(look(20, &v6, Others::Heard), (v6_net.clone(), nothing.clone()));
         assert_eq!(
-            look(21, &both, Others::Heard),
-            (all.clone(), nothing.clone()),
+            damp_at(20, &v6, PeerPresence::Connected),
+            (v6_net.clone(), nothing.clone())
+        );
+        assert_eq!(
+            damp_at(21, &both, PeerPresence::Connected),
+            (both_nets.clone(), nothing.clone()),
             "replaced"
         );
-        assert_eq!(look(30, &v6, Others::Heard), (v6_net.clone(), nothing.clone()));
+
         assert_eq!(
-            look(40, &v6, Others::Missing),
+            damp_at(30, &v6, PeerPresence::Connected),
+            (v6_net.clone(), nothing.clone())
+        );
+        assert_eq!(
+            damp_at(40, &v6, PeerPresence::Disconnected),
             (v6_net.clone(), v4_net.clone()),
             "no routed one"
         );
-        assert_eq!(look(60, &both, Others::Missing), (v6_net.clone(), v4_net.clone()));
-        assert_eq!(look(74, &both, Others::Heard), (v6_net.clone(), v4_net.clone()));
         assert_eq!(
-            look(75, &both, Others::Heard),
+            damp_at(60, &both, PeerPresence::Disconnected),
+            (v6_net.clone(), v4_net.clone())
+        );
+        assert_eq!(
+            damp_at(74, &both, PeerPresence::Connected),
+            (v6_net.clone(), v4_net.clone())
+        );
+        assert_eq!(
+            damp_at(75, &both, PeerPresence::Connected),
             (v6_net.clone(), v4_net.clone()),
             "not of all"
         );
-        assert_eq!(look(77, &both, Others::Heard), (all.clone(), nothing.clone()));
-        look(80, &v6, Others::Heard);
-        look(80 + 100, &v6, Others::Heard);
         assert_eq!(
-            look(200, &v6, Others::Missing),
+            damp_at(77, &both, PeerPresence::Connected),
+            (both_nets.clone(), nothing.clone())
+        );
+
+        damp_at(80, &v6, PeerPresence::Connected);
+        damp_at(80 + 100, &v6, PeerPresence::Connected);
+        assert_eq!(
+            damp_at(200, &v6, PeerPresence::Disconnected),
             (v6_net, nothing.clone()),
             "long ago, and all know it"
         );
-        assert_eq!(look(300, &both, Others::None), (all, nothing), "there is nobody else");
+        assert_eq!(
+            damp_at(300, &both, PeerPresence::NoPeers),
+            (both_nets, nothing),
+            "there is nobody else"
+        );
     }
 
     #[test]
-    fn where_nobody_else_could_hold_them_there_is_nothing_to_wait_for() {
-        let mut steadiness = Steadiness::default();
-        look(&mut steadiness, SECOND, false, Others::None);
-        assert_eq!(look(&mut steadiness, 2 * SECOND, true, Others::None), (true, None));
+    fn single_node_has_no_hold_down() {
+        let mut damper = LinkDamper::default();
+        damp_link(&mut damper, SECOND, false, PeerPresence::NoPeers);
+        assert_eq!(
+            damp_link(&mut damper, 2 * SECOND, true, PeerPresence::NoPeers),
+            (true, None)
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! Gossip through memberlist: which nodes are alive, and the [`Meta`] of each.
+//! Gossip through memberlist: which nodes are alive, and the [`NodeMeta`] of each.
 //!
-//! This module owns the memberlist, its settings and its keys. It turns memberlist's events into one value, the living members,
-//! published through a `watch` channel: consumers look at the state, not at events.
+//! This module owns the memberlist, its settings and its keys. It turns memberlist's events into one value, the live
+//! members, and publishes that through a `watch` channel.
 
 mod addresses;
 pub mod admission;
@@ -18,120 +18,115 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-pub use addresses::Addresses;
-use admission::Admission;
+pub use addresses::NodeAddresses;
+use admission::StreamLimiter;
 use futures::future::BoxFuture;
-pub use joining::Peers;
-pub use keys::{KeyError, Keys};
+pub use joining::PeerAddresses;
+pub use keys::{GossipKeys, KeyLengthError};
 use memberlist::delegate::{CompositeDelegate, EventDelegate, NodeDelegate, VoidDelegate};
 use memberlist::error::Error;
 use memberlist::proto::{EncryptionAlgorithm, MaybeResolvedAddress, Meta as RawMeta, NodeState};
 use memberlist::{Memberlist, Options};
 pub(crate) use meta::ForwardingFlags;
-pub use meta::{EncodedMeta, MAX_META_LEN, Meta, MetaError};
+pub use meta::{EncodedMeta, MAX_META_LEN, MetaError, NodeMeta};
 use prometheus_client::metrics::counter::Counter;
 use smol_str::SmolStr;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-pub use traffic::Traffic;
-use transport::{Routes, SocketError, Sockets};
+pub use traffic::GossipMetrics;
+use transport::{AddressBook, GossipTransport, SocketError};
 
 use crate::liveness::allowlist::PeerAllowlist;
 
 /// Port for gossip, TCP and UDP, as `PureLB` uses it.
-pub const PORT: u16 = 7934;
+pub const GOSSIP_PORT: u16 = 7934;
 
-/// Directives for the log filter that keep memberlist's own events out. It logs an error for every packet it cannot
-/// read, so anybody who can reach the port could fill the log. What matters is logged from here.
-pub const QUIET_DIRECTIVES: &str = "memberlist_core=off,memberlist_net=off,memberlist_proto=off";
+/// Turns memberlist's own log off. It logs an error for every unreadable packet, so anybody who can reach the port
+/// could fill the log. This module logs what matters.
+pub const MEMBERLIST_LOG_FILTER: &str = "memberlist_core=off,memberlist_net=off,memberlist_proto=off";
 
-/// How long [`Members::leave`] takes at most: telling the others, then closing the sockets.
+/// Limits of [`Membership::leave`]: for notifying the members, and for closing the sockets.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long [`Members::set_meta`] waits for the change to be sent out.
+/// How long [`Membership::set_meta`] waits for the change to be sent out.
 const UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 
-type Inner = Memberlist<Sockets, Delegate>;
-type Void = VoidDelegate<SmolStr, SocketAddr>;
-type Delegate = CompositeDelegate<SmolStr, SocketAddr, Void, Void, Wake, Void, ThisNode, Void>;
+type GossipList = Memberlist<GossipTransport, GossipDelegate>;
+type NoDelegate = VoidDelegate<SmolStr, SocketAddr>;
+type GossipDelegate = CompositeDelegate<
+    SmolStr,
+    SocketAddr,
+    NoDelegate,
+    NoDelegate,
+    ChangeNotifier,
+    NoDelegate,
+    LocalDelegate,
+    NoDelegate,
+>;
 
-/// The living members by node name, this node included.
-pub type Living = BTreeMap<String, Member>;
+/// By node name, this node included.
+pub type LiveMembers = BTreeMap<String, Member>;
 
-/// A living node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its node name.
     pub name: String,
     /// Address at which it receives gossip now.
     pub addr: SocketAddr,
     /// Its metadata; empty if it speaks another version.
-    pub meta: Meta,
+    pub meta: NodeMeta,
 }
 
-/// Settings of [`Members::start`].
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct GossipConfig {
     /// Name of this node, unique in the cluster.
     pub node_name: String,
-    /// This node's address and the port, TCP and UDP, by which others know it first. It may change later: see [`Members::set_meta`].
+    /// This node's address and the port, TCP and UDP, by which others know it first. It may change later: see [`Membership::set_meta`].
     pub address: SocketAddr,
     /// Addresses to listen on. IPv6 ones are left out if the kernel has no IPv6.
     pub bind: Vec<SocketAddr>,
-    /// The gossip keys.
-    pub keys: Keys,
+    pub keys: GossipKeys,
     /// The first metadata of this node.
-    pub meta: Meta,
+    pub meta: NodeMeta,
     /// Addresses that may open a stream: see [`admission`].
-    pub known: PeerAllowlist,
-    /// Counts the streams that were refused.
-    pub refused: Counter,
+    pub allowlist: PeerAllowlist,
+    pub refused_streams: Counter,
 }
 
-impl Config {
-    /// As shipped: [`PORT`] on every address of the node.
-    pub fn new(node_name: impl Into<String>, host: IpAddr, keys: Keys) -> Self {
+impl GossipConfig {
+    /// Listens on [`GOSSIP_PORT`] at every address of the node.
+    pub fn new(node_name: impl Into<String>, host: IpAddr, keys: GossipKeys) -> Self {
         Self {
             node_name: node_name.into(),
-            address: SocketAddr::new(host, PORT),
+            address: SocketAddr::new(host, GOSSIP_PORT),
             bind: vec![
-                (Ipv4Addr::UNSPECIFIED, PORT).into(),
-                (Ipv6Addr::UNSPECIFIED, PORT).into(),
+                (Ipv4Addr::UNSPECIFIED, GOSSIP_PORT).into(),
+                (Ipv6Addr::UNSPECIFIED, GOSSIP_PORT).into(),
             ],
             keys,
             // No subnets yet: a node takes part in elections only once it knows the Services.
-            meta: Meta::default(),
-            known: PeerAllowlist::default(),
-            refused: Counter::default(),
+            meta: NodeMeta::default(),
+            allowlist: PeerAllowlist::default(),
+            refused_streams: Counter::default(),
         }
     }
 }
 
-/// Errors of gossip.
 #[derive(Debug, thiserror::Error)]
-pub enum MembersError {
+pub enum GossipError {
     /// The sockets could not be opened, or the transport failed.
     #[error("gossip on {address} cannot start: {cause}")]
-    Start {
-        /// This node's address.
-        address: SocketAddr,
-        /// Memberlist's words.
-        cause: String,
-    },
+    Start { address: SocketAddr, cause: String },
     /// The address is one that no other node could reach.
     #[error("gossip needs this node's own address, not {0}")]
     Unspecified(SocketAddr),
     /// A peer could not be joined.
     #[error("cannot join {peer}: {cause}")]
     Join {
-        /// The peer's address.
         peer: SocketAddr,
-        /// How far it got.
-        obstacle: Obstacle,
-        /// Memberlist's words.
+        failure: JoinFailure,
         cause: String,
     },
     /// This node has left.
@@ -141,40 +136,40 @@ pub enum MembersError {
 
 /// Why a peer could not be joined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum JoinFailure {
     /// Its host answered that no program listens on the port.
-    Closed,
+    PortClosed,
     /// This node has no route to the address.
     Unreachable,
     /// The peer answered, but the two have no key in common.
-    Unreadable,
+    KeyMismatch,
     /// The peer did not answer in time, or closed the connection: it may be gone, about to stop, or short of CPU time.
-    Unanswered,
+    NoResponse,
 }
 
 /// Why a node that is running does not let this one join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Refusal {
+pub enum JoinRefusal {
     /// The peer accepts connections and does not answer.
-    Silence,
+    NoResponse,
     /// The peer has another key.
-    Key,
+    WrongKey,
 }
 
-/// This node's part in the gossip. Dropping it without [`Members::leave`] looks to the others like a crash.
-pub struct Members {
-    list: Inner,
-    this: ThisNode,
-    routes: Routes,
-    living: watch::Receiver<Living>,
+/// This node's part in the gossip. Dropping it without [`Membership::leave`] looks to the others like a crash.
+pub struct Membership {
+    list: GossipList,
+    local: LocalDelegate,
+    routes: AddressBook,
+    live_members: watch::Receiver<LiveMembers>,
     publisher: JoinHandle<()>,
     has_left: watch::Sender<bool>,
-    refusal: watch::Sender<Option<Refusal>>,
+    join_refusal: watch::Sender<Option<JoinRefusal>>,
     address: SocketAddr,
     name: String,
 }
 
-impl std::fmt::Debug for Members {
+impl std::fmt::Debug for Membership {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Members")
             .field("name", &self.name)
@@ -183,10 +178,10 @@ impl std::fmt::Debug for Members {
     }
 }
 
-impl Drop for Members {
+impl Drop for Membership {
     fn drop(&mut self) {
         self.publisher.abort();
-        // Memberlist's tasks hold it too: it goes on until told to stop.
+        // Memberlist's tasks hold it too, so it runs until it is shut down.
         if let Ok(runtime) = Handle::try_current() {
             let list = self.list.clone();
             runtime.spawn(async move { list.shutdown().await });
@@ -194,158 +189,172 @@ impl Drop for Members {
     }
 }
 
-impl Members {
-    /// Opens the sockets and starts to gossip, alone at first: see [`Members::join`] and [`Members::keep_joined`].
+impl Membership {
+    /// Opens the sockets and starts to gossip, alone at first: see [`Membership::join`] and [`Membership::keep_joined`].
     ///
-    /// The receiver holds the living members, this node included, and wakes on every change of one.
-    pub fn start(config: Config) -> BoxFuture<'static, Result<(Self, watch::Receiver<Living>), MembersError>> {
-        // In a box, so that who calls this does not compile memberlist again.
+    /// The receiver holds the live members, this node included, and wakes on every change.
+    pub fn start(
+        config: GossipConfig,
+    ) -> BoxFuture<'static, Result<(Self, watch::Receiver<LiveMembers>), GossipError>> {
+        // Boxed, so that the caller's crate does not compile memberlist again.
         Box::pin(Self::open(config))
     }
 
-    async fn open(config: Config) -> Result<(Self, watch::Receiver<Living>), MembersError> {
-        let Config {
+    async fn open(config: GossipConfig) -> Result<(Self, watch::Receiver<LiveMembers>), GossipError> {
+        let GossipConfig {
             node_name,
             address,
             bind,
             keys,
             meta,
-            known,
-            refused,
+            allowlist,
+            refused_streams,
         } = config;
         if address.ip().is_unspecified() {
-            return Err(MembersError::Unspecified(address));
+            return Err(GossipError::Unspecified(address));
         }
-        let wake = Wake::default();
-        let this = ThisNode {
-            admission: Admission::new(known),
+
+        let notifier = ChangeNotifier::default();
+        let local = LocalDelegate {
+            admission: StreamLimiter::new(allowlist),
             meta: Arc::default(),
         };
-        this.change(|own| own.meta = meta);
+        local.change(|state| state.meta = meta);
         let delegate = CompositeDelegate::new()
-            .with_event_delegate(wake.clone())
-            .with_node_delegate(this.clone());
-        let routes = Routes::default();
-        routes.set_own(vec![address.ip()]);
-        let sockets = transport::Options {
+            .with_event_delegate(notifier.clone())
+            .with_node_delegate(local.clone());
+
+        let routes = AddressBook::default();
+        routes.set_local(vec![address.ip()]);
+        let sockets = transport::TransportOptions {
             name: SmolStr::new(&node_name),
             address,
             bind,
-            routes: routes.clone(),
-            admission: this.admission.clone(),
-            refused,
+            address_book: routes.clone(),
+            limiter: local.admission.clone(),
+            refused_streams,
             key: keys.primary,
         };
-        let list = Inner::with_delegate(delegate, sockets, options(&keys))
+
+        let list = GossipList::with_delegate(delegate, sockets, memberlist_options(&keys))
             .await
-            .map_err(|error| MembersError::Start {
+            .map_err(|error| GossipError::Start {
                 address,
                 cause: error.to_string(),
             })?;
 
-        let (sender, living) = watch::channel(snapshot_of(&list, &routes).await);
-        let publisher = tokio::spawn(publish(list.clone(), this.clone(), routes.clone(), wake, sender));
+        let (sender, live_members) = watch::channel(read_live_members(&list, &routes).await);
+        let publisher = tokio::spawn(publish_members(
+            list.clone(),
+            local.clone(),
+            routes.clone(),
+            notifier,
+            sender,
+        ));
         let members = Self {
             list,
-            this,
+            local,
             routes,
-            living: living.clone(),
+            live_members: live_members.clone(),
             publisher,
             has_left: watch::Sender::new(false),
-            refusal: watch::Sender::new(None),
+            join_refusal: watch::Sender::new(None),
             address,
             name: node_name,
         };
-        Ok((members, living))
+        Ok((members, live_members))
     }
 
-    /// The living members now, this node included.
-    pub fn snapshot(&self) -> Living {
-        self.living.borrow().clone()
+    /// The live members, this node included.
+    pub fn snapshot(&self) -> LiveMembers {
+        self.live_members.borrow().clone()
     }
 
-    /// Why an agent that the last round of [`Members::keep_joined`] met did not let this node in, if it met one.
-    pub fn refusal(&self) -> Option<Refusal> {
-        *self.refusal.borrow()
+    /// Why an agent did not let this node join in the last round of [`Membership::keep_joined`].
+    pub fn join_refusal(&self) -> Option<JoinRefusal> {
+        *self.join_refusal.borrow()
     }
 
-    /// Name of this node.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Exchanges everything known with these peers, one after the other, which makes all of them and their members
-    /// known to each other. One result per peer.
-    pub async fn join(&self, peers: &[SocketAddr]) -> Vec<Result<(), MembersError>> {
+    /// Exchanges the full state with each peer in turn, so that all their members learn of each other. Returns one
+    /// result per peer.
+    pub async fn join(&self, peers: &[SocketAddr]) -> Vec<Result<(), GossipError>> {
         let mut results = Vec::with_capacity(peers.len());
         for peer in peers {
-            results.push(self.join_one(*peer).await);
+            results.push(self.join_peer(*peer).await);
         }
         results
     }
 
-    async fn join_one(&self, peer: SocketAddr) -> Result<(), MembersError> {
+    async fn join_peer(&self, peer: SocketAddr) -> Result<(), GossipError> {
         let joined = self.list.join(MaybeResolvedAddress::resolved(peer)).await;
         joined.map(|_| ()).map_err(|error| {
-            let obstacle = match &error {
-                Error::NotRunning => return MembersError::Left,
+            let failure = match &error {
+                Error::NotRunning => return GossipError::Left,
                 Error::Transport(SocketError(error)) if error.kind() == ErrorKind::ConnectionRefused => {
-                    Obstacle::Closed
+                    JoinFailure::PortClosed
                 }
                 Error::Transport(SocketError(error)) if error.kind() == ErrorKind::NetworkUnreachable => {
-                    Obstacle::Unreachable
+                    JoinFailure::Unreachable
                 }
                 // An agent that cannot read a stream answers so, encrypted with its own key.
-                Error::Transport(SocketError(error)) if error.kind() == ErrorKind::InvalidData => Obstacle::Unreadable,
-                Error::Remote(_) => Obstacle::Unreadable,
-                _ => Obstacle::Unanswered,
+                Error::Transport(SocketError(error)) if error.kind() == ErrorKind::InvalidData => {
+                    JoinFailure::KeyMismatch
+                }
+                Error::Remote(_) => JoinFailure::KeyMismatch,
+                _ => JoinFailure::NoResponse,
             };
             let cause = error.to_string();
-            MembersError::Join { peer, obstacle, cause }
+            GossipError::Join { peer, failure, cause }
         })
     }
 
     /// Sends new metadata of this node to the others. Returns how many subnets there was no room for. Waits until it has been sent, or
     /// half a second; either way gossip spreads it.
     ///
-    /// If this node has lost the address by which the others know it, it tells them another one of its subnets.
-    pub async fn set_meta(&self, meta: &Meta) -> Result<usize, MembersError> {
-        let moved_to = self.moved_to(meta);
-        let (left_out, is_new) = self.this.change(|own| {
-            own.meta.clone_from(meta);
-            own.meta.moved_to = moved_to;
+    /// If this node has lost the address by which the members know it, it advertises another one of its subnets.
+    pub async fn set_meta(&self, meta: &NodeMeta) -> Result<usize, GossipError> {
+        let moved_to = self.replacement_address(meta);
+        let (left_out, is_changed) = self.local.change(|state| {
+            state.meta.clone_from(meta);
+            state.meta.moved_to = moved_to;
         });
-        if is_new {
-            self.routes.set_own(vec![moved_to.unwrap_or(self.address.ip())]);
-            update(&self.list).await?;
+
+        if is_changed {
+            self.routes.set_local(vec![moved_to.unwrap_or(self.address.ip())]);
+            broadcast_meta(&self.list).await?;
         }
         Ok(left_out)
     }
 
-    /// Checks whether this node has lost the address by which the others know it, or has it again, and tells them. `node` are the
-    /// addresses that the API server knows.
-    async fn follow_address(&self, node: &[IpAddr]) {
-        let meta = self.this.meta();
-        if self.moved_to(&meta) != meta.moved_to {
+    /// Notifies the members if this node has lost the address by which they know it, or has it again. `node_addresses`
+    /// are those of its Node.
+    async fn track_local_address(&self, node_addresses: &[IpAddr]) {
+        let meta = self.local.meta();
+        if self.replacement_address(&meta) != meta.moved_to {
             let _ = self.set_meta(&meta).await;
         }
-        let now = self.this.meta().moved_to.unwrap_or(self.address.ip());
-        self.routes.set_own([&[now], node].concat());
+        let current = self.local.meta().moved_to.unwrap_or(self.address.ip());
+        self.routes.set_local([&[current], node_addresses].concat());
     }
 
-    /// The address of this node that others use instead of the first one, if that is gone: of its subnet if possible, else of its
-    /// family.
-    fn moved_to(&self, meta: &Meta) -> Option<IpAddr> {
-        let first = self.address.ip();
-        if transport::is_own(first) {
+    /// The address that members use if the initial one is gone: one of the same subnet if possible, otherwise of the
+    /// same family.
+    fn replacement_address(&self, meta: &NodeMeta) -> Option<IpAddr> {
+        let initial = self.address.ip();
+        if transport::is_local_address(initial) {
             return None;
         }
-        let distance = |subnet: &&ipnet::IpNet| (!subnet.contains(&first), subnet.addr().is_ipv4() != first.is_ipv4());
+        let distance =
+            |subnet: &&ipnet::IpNet| (!subnet.contains(&initial), subnet.addr().is_ipv4() != initial.is_ipv4());
         meta.subnets.iter().min_by_key(distance).map(ipnet::IpNet::addr)
     }
 
-    /// Tells the others that this node leaves, and closes the sockets. Takes at most half a second;
-    /// afterwards everything else answers [`MembersError::Left`].
+    /// Notifies the members that this node leaves, and closes the sockets. Takes at most half a second. Afterwards all
+    /// calls return [`GossipError::Left`].
     pub async fn leave(&self) {
         self.has_left.send_replace(true);
         if let Ok(Err(error)) = timeout(LEAVE_TIMEOUT, self.list.leave(LEAVE_TIMEOUT)).await {
@@ -361,7 +370,7 @@ impl Members {
 ///
 /// | settings | seen after |
 /// |---|---|
-/// | `Options::lan()` | 9.3 – 12.6 s: the probe waits for its TCP fall-back, bounded only by `timeout` (10 s) |
+/// | `TransportOptions::lan()` | 9.3 – 12.6 s: the probe waits for its TCP fall-back, bounded only by `timeout` (10 s) |
 /// | the same without reliable pings | 2.6 – 3.0 s |
 /// | probe 100/50 ms, suspicion 1, no reliable pings | 0.31 – 0.43 s, none wrongly dead in 45 s with four busy loops |
 /// | probe 100/50 ms, suspicion 4, no reliable pings | 0.50 – 0.94 s |
@@ -373,7 +382,7 @@ impl Members {
 /// and can refute all that time. With half of these times, and twice as much gossip, sixty agents on two processors called
 /// each other dead for ever: `make bench-watch`. Faster fail-over is not gossip's task; a standby that watches the owner
 /// does that.
-fn options(keys: &Keys) -> Options {
+fn memberlist_options(keys: &GossipKeys) -> Options {
     Options::lan()
         .with_probe_interval(Duration::from_millis(200))
         .with_probe_timeout(Duration::from_millis(100))
@@ -399,11 +408,11 @@ fn options(keys: &Keys) -> Options {
         .with_secret_keys(keys.secondary.clone())
 }
 
-/// Has memberlist send this node's metadata, as [`ThisNode`] has it now.
-async fn update(list: &Inner) -> Result<(), MembersError> {
+/// Has memberlist send this node's current metadata.
+async fn broadcast_meta(list: &GossipList) -> Result<(), GossipError> {
     // Memberlist counts its time from when it has its locks.
     match timeout(UPDATE_TIMEOUT * 2, list.update_node(UPDATE_TIMEOUT)).await {
-        Ok(Err(Error::NotRunning)) => return Err(MembersError::Left),
+        Ok(Err(Error::NotRunning)) => return Err(GossipError::Left),
         Ok(Err(error)) => tracing::debug!(%error, "metadata not sent yet"),
         Err(_) => tracing::warn!("memberlist did not accept the new metadata within a second"),
         Ok(Ok(())) => {}
@@ -411,14 +420,14 @@ async fn update(list: &Inner) -> Result<(), MembersError> {
     Ok(())
 }
 
-/// The living members. Takes note of where they are reached.
-async fn snapshot_of(list: &Inner, routes: &Routes) -> Living {
+/// Also updates the addresses at which the members are reached.
+async fn read_live_members(list: &GossipList, routes: &AddressBook) -> LiveMembers {
     let members = list.online_members().await;
-    let living = members.iter().map(|node| {
+    let live_members = members.iter().map(|node| {
         let name = node.id().to_string();
-        let meta = Meta::decode(node.meta()).unwrap_or_else(|error| {
+        let meta = NodeMeta::decode(node.meta()).unwrap_or_else(|error| {
             tracing::debug!(node = name, %error, "cannot read metadata");
-            Meta::default()
+            NodeMeta::default()
         });
         let mut addr = *node.address();
         if let Some(ip) = meta.moved_to {
@@ -426,56 +435,64 @@ async fn snapshot_of(list: &Inner, routes: &Routes) -> Living {
         }
         (name.clone(), Member { name, addr, meta })
     });
-    let living = living.collect();
+
+    let live_members = live_members.collect();
     routes.set_members(
-        &living,
+        &live_members,
         members.iter().map(|node| (node.id().as_str(), *node.address())),
     );
-    living
+    live_members
 }
 
-/// Publishes the living members whenever memberlist reports a change.
-async fn publish(list: Inner, this: ThisNode, routes: Routes, wake: Wake, sender: watch::Sender<Living>) {
+/// Publishes the live members whenever memberlist reports a change.
+async fn publish_members(
+    list: GossipList,
+    local: LocalDelegate,
+    routes: AddressBook,
+    notifier: ChangeNotifier,
+    sender: watch::Sender<LiveMembers>,
+) {
     loop {
-        wake.0.notified().await;
-        let now = snapshot_of(&list, &routes).await;
+        notifier.0.notified().await;
+        let current = read_live_members(&list, &routes).await;
         sender.send_if_modified(|before| {
-            let is_new = *before != now;
-            if is_new {
-                log_change(before, &now);
-                *before = now;
+            let is_changed = *before != current;
+            if is_changed {
+                log_member_changes(before, &current);
+                *before = current;
             }
-            is_new
+            is_changed
         });
+
         let members = list.online_members().await;
-        let with_old_macs = members.iter().any(|node| meta::needs_old_macs(node.meta()));
-        if this.change(|own| own.with_old_macs = with_old_macs).1 {
+        let with_legacy_macs = members.iter().any(|node| meta::needs_legacy_macs(node.meta()));
+        if local.change(|state| state.with_legacy_macs = with_legacy_macs).1 {
             let list = list.clone();
-            tokio::spawn(async move { update(&list).await });
+            tokio::spawn(async move { broadcast_meta(&list).await });
         }
     }
 }
 
-fn log_change(before: &Living, now: &Living) {
-    for (name, member) in now.iter().filter(|(name, _)| !before.contains_key(*name)) {
+fn log_member_changes(before: &LiveMembers, current: &LiveMembers) {
+    for (name, member) in current.iter().filter(|(name, _)| !before.contains_key(*name)) {
         tracing::info!(node = name, addr = %member.addr, "member joined");
     }
-    for (name, member) in now {
+    for (name, member) in current {
         if before.get(name).is_some_and(|before| before.addr != member.addr) {
             tracing::info!(node = name, addr = %member.addr, "member has another address");
         }
     }
-    for name in before.keys().filter(|name| !now.contains_key(*name)) {
+    for name in before.keys().filter(|name| !current.contains_key(*name)) {
         tracing::info!(node = name, "member gone");
     }
 }
 
-/// Memberlist's events: only that there was one. They come while memberlist holds its own locks, so memberlist must not be called
+/// Signals that memberlist had an event. Memberlist holds its locks during the call, so it must not be called from
 /// here.
 #[derive(Clone, Default)]
-struct Wake(Arc<Notify>);
+struct ChangeNotifier(Arc<Notify>);
 
-impl EventDelegate for Wake {
+impl EventDelegate for ChangeNotifier {
     type Id = SmolStr;
     type Address = SocketAddr;
 
@@ -492,60 +509,60 @@ impl EventDelegate for Wake {
     }
 }
 
-/// This node as memberlist asks for it. Cheap to clone; all clones are one.
+/// Gives memberlist this node's metadata, and receives its user messages. Clones share their state.
 #[derive(Clone)]
-struct ThisNode {
-    meta: Arc<RwLock<OwnMeta>>,
-    admission: Admission,
+struct LocalDelegate {
+    meta: Arc<RwLock<LocalMeta>>,
+    admission: StreamLimiter,
 }
 
 #[derive(Default)]
-struct OwnMeta {
-    meta: Meta,
-    /// See [`Meta::encode`].
-    with_old_macs: bool,
+struct LocalMeta {
+    meta: NodeMeta,
+    /// See [`NodeMeta::encode`].
+    with_legacy_macs: bool,
     encoded: RawMeta,
 }
 
-impl ThisNode {
-    fn meta(&self) -> Meta {
+impl LocalDelegate {
+    fn meta(&self) -> NodeMeta {
         self.meta.read().unwrap_or_else(PoisonError::into_inner).meta.clone()
     }
 
     /// Changes the metadata. Returns the number of subnets left out, and whether there is anything new to send.
-    fn change(&self, change: impl FnOnce(&mut OwnMeta)) -> (usize, bool) {
-        let mut own = self.meta.write().unwrap_or_else(PoisonError::into_inner);
-        change(&mut own);
-        let EncodedMeta { bytes, left_out } = own.meta.encode(own.with_old_macs);
+    fn change(&self, change: impl FnOnce(&mut LocalMeta)) -> (usize, bool) {
+        let mut state = self.meta.write().unwrap_or_else(PoisonError::into_inner);
+        change(&mut state);
+        let EncodedMeta { bytes, omitted_subnets } = state.meta.encode(state.with_legacy_macs);
         let encoded = RawMeta::try_from(bytes).unwrap_or_default();
-        let is_new = own.encoded != encoded;
-        own.encoded = encoded;
-        (left_out, is_new)
+        let is_changed = state.encoded != encoded;
+        state.encoded = encoded;
+        (omitted_subnets, is_changed)
     }
 }
 
-impl NodeDelegate for ThisNode {
+impl NodeDelegate for LocalDelegate {
     async fn node_meta(&self, _limit: usize) -> RawMeta {
-        let own = self.meta.read().unwrap_or_else(PoisonError::into_inner);
-        own.encoded.clone()
+        let state = self.meta.read().unwrap_or_else(PoisonError::into_inner);
+        state.encoded.clone()
     }
 
     /// Agents announce their streams in such messages.
     async fn notify_message(&self, message: Cow<'_, [u8]>) {
         let stream = str::from_utf8(&message).ok().and_then(|text| text.parse().ok());
         if let Some(stream) = stream {
-            self.admission.expect(stream);
+            self.admission.reserve(stream);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::QUIET_DIRECTIVES;
+    use super::MEMBERLIST_LOG_FILTER;
 
     #[test]
-    fn the_quiet_directives_are_ones_the_log_filter_understands() {
-        let filter = tracing_subscriber::EnvFilter::try_new(QUIET_DIRECTIVES).unwrap();
+    fn memberlist_log_filter_parses() {
+        let filter = tracing_subscriber::EnvFilter::try_new(MEMBERLIST_LOG_FILTER).unwrap();
         assert_eq!(
             filter.max_level_hint().map(|level| level.to_string()).as_deref(),
             Some("off")

@@ -6,8 +6,7 @@ use std::net::SocketAddr;
 use nix::errno::Errno;
 use socket2::{Domain, Socket, Type};
 
-/// Connections that wait to be accepted.
-const BACKLOG: i32 = 1024;
+const LISTEN_BACKLOG: i32 = 1024;
 
 /// Binds a socket, which never blocks. A stream socket listens.
 pub(crate) fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
@@ -16,19 +15,20 @@ pub(crate) fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
         socket.set_only_v6(true)?;
     }
     socket.set_nonblocking(true)?;
+
     if kind == Type::STREAM {
         // Connections of the process before this one may linger.
         socket.set_reuse_address(true)?;
     }
     socket.bind(&address.into())?;
     if kind == Type::STREAM {
-        socket.listen(BACKLOG)?;
+        socket.listen(LISTEN_BACKLOG)?;
     }
     Ok(socket)
 }
 
 /// Whether a socket could not be bound because the kernel has no IPv6.
-pub(crate) fn is_without_ipv6(address: SocketAddr, error: &io::Error) -> bool {
+pub(crate) fn is_ipv6_unavailable(address: SocketAddr, error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw);
     address.is_ipv6() && matches!(errno, Some(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL))
 }

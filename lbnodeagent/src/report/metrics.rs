@@ -1,4 +1,4 @@
-//! Metrics of the node agent. Names that PureLB has are PureLB's.
+//! Metrics of the node agent. Metrics that PureLB also has use its names.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crds::ServiceKey;
 use daemon::ClientMetrics;
-use decisions::placement::problem::Problem;
+use decisions::placement::problem::NodeProblem;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -14,62 +14,62 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::liveness::members::Traffic;
-use crate::liveness::standby::Counters;
-use crate::vips::neighbor::Sent;
+use crate::liveness::detector::DetectorCounters;
+use crate::liveness::members::GossipMetrics;
+use crate::vips::neighbor::AnnouncementCounters;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Announced {
+struct AnnouncedLabels {
     service: String,
     node: String,
     ip: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Steal {
+struct StealLabels {
     from: String,
     to: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfService {
+struct ServiceLabel {
     service: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct State {
+struct StateLabel {
     state: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfNeighbor {
+struct NeighborLabel {
     neighbor: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfCause {
+struct CauseLabel {
     cause: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfKind {
+struct KindLabel {
     kind: &'static str,
 }
 
-/// Why this node announces what another one announced before.
+/// Why this node has taken an address over from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Cause {
-    /// The standby watch heard nothing of its owner any more.
+pub enum TakeoverCause {
+    /// The owner stopped answering the failure detector.
     Silent,
-    /// Gossip gave its owner up.
+    /// Gossip declared the owner dead.
     Departed,
-    /// Its owner handed it over: it stops, or was told to carry no VIPs.
+    /// The owner handed the address over: it is stopping, or is configured to carry no VIPs.
     HandedOver,
-    /// This node has the better claim, and is back; or the endpoints are elsewhere now.
+    /// This node ranks higher and is back, or the endpoints have moved.
     Elected,
 }
 
-impl Cause {
+impl TakeoverCause {
     /// As a label's value and in logs.
     pub const fn name(self) -> &'static str {
         match self {
@@ -83,19 +83,19 @@ impl Cause {
 
 /// Which LBNodeAgent applies to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Selector {
-    /// None says how to announce: this node announces as if it were given nothing.
+pub enum SelectorState {
+    /// No LBNodeAgent configures announcements, so this node uses the defaults.
     Default,
-    /// One.
+    /// One applies.
     Configured,
-    /// None, though there are some.
+    /// LBNodeAgents exist, but none selects this node.
     Deselected,
-    /// One that cannot be read, or none since those that there are select by what cannot be read.
+    /// The one that applies is invalid, or none applies because of invalid selectors.
     Invalid,
 }
 
-impl Selector {
-    const ALL: [(Self, &str); 4] = [
+impl SelectorState {
+    const LABELS: [(Self, &str); 4] = [
         (Self::Default, "default"),
         (Self::Configured, "configured"),
         (Self::Deselected, "deselected"),
@@ -103,33 +103,28 @@ impl Selector {
     ];
 }
 
-/// Stands for a node's name that is no existing Node's: what is written in a Service must not make series.
-pub const UNKNOWN: &str = "<unknown>";
+/// Replaces a name that is not that of an existing Node: text in a Service must not create series.
+pub const UNKNOWN_NODE_LABEL: &str = "<unknown>";
 
 /// The node agent's metrics. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Metrics {
+pub struct AgentMetrics {
     /// Metrics that both processes have.
     pub client: ClientMetrics,
     /// Announcements sent to neighbours.
-    pub sent: Sent,
-    /// The standby watch's packets.
-    pub standby: Counters,
-    /// The gossip's.
-    pub gossip: Traffic,
-    /// Addresses added, and taken off.
+    pub announcements: AnnouncementCounters,
+    /// Packets of the failure detector.
+    pub detector: DetectorCounters,
+    /// Packets of the gossip.
+    pub gossip: GossipMetrics,
     pub additions: Counter,
-    /// See [`Metrics::additions`].
     pub withdrawals: Counter,
-    /// Renewed lifetimes of addresses, and those that could not.
     pub renewals: Counter,
-    /// See [`Metrics::renewals`].
     pub renewal_errors: Counter,
-    /// VIPs that this node began to announce by election, and those it lost to another.
+    /// VIPs that this node began to announce by election.
     pub wins: Counter,
-    /// See [`Metrics::wins`].
     pub losses: Counter,
-    /// 1 while this node is part of the gossip, or has nobody to be part with.
+    /// 1 while this node is a member of the gossip, or the only node.
     pub is_member: Gauge,
     /// Members, this node included.
     pub members: Gauge,
@@ -137,36 +132,35 @@ pub struct Metrics {
     pub subnets: Gauge,
     /// Subnets that this node has.
     pub local_subnets: Gauge,
-    /// Other nodes that are dead as far as this one knows.
+    /// Other nodes that this one considers dead.
     pub dead_nodes: Gauge,
     /// Whether this node forwards packets to the nodes that serve them.
     pub forwarding: Gauge,
-    /// Addresses of nodes watched all the time.
-    pub watched: Gauge,
-    announced: Family<Announced, Gauge>,
-    steals: Family<Steal, Counter>,
-    winner_changes: Family<OfService, Counter>,
-    selector: Family<State, Gauge>,
+    /// Addresses of nodes that are probed continuously.
+    pub probe_targets: Gauge,
+    announced: Family<AnnouncedLabels, Gauge>,
+    steals: Family<StealLabels, Counter>,
+    winner_changes: Family<ServiceLabel, Counter>,
+    selector: Family<StateLabel, Gauge>,
     configuration_problem: Gauge,
-    problems: Family<OfKind, Gauge>,
-    takeovers: Takeovers,
-    corrections: Family<OfKind, Counter>,
-    flow_segments: Family<OfKind, Counter>,
-    looks: Family<OfKind, Counter>,
-    unadvertised: Family<OfCause, Gauge>,
-    peers: Family<State, Gauge>,
-    session_up: Family<OfNeighbor, Gauge>,
-    prefixes_sent: Family<OfNeighbor, Gauge>,
+    problems: Family<KindLabel, Gauge>,
+    takeovers: TakeoverMetrics,
+    corrections: Family<KindLabel, Counter>,
+    flow_segments: Family<KindLabel, Counter>,
+    reconciles: Family<KindLabel, Counter>,
+    unadvertised: Family<CauseLabel, Gauge>,
+    peers: Family<StateLabel, Gauge>,
+    session_up: Family<NeighborLabel, Gauge>,
+    prefixes_sent: Family<NeighborLabel, Gauge>,
 }
 
-/// Addresses taken over from another node.
 #[derive(Clone, Debug)]
-struct Takeovers {
-    count: Family<OfCause, Counter>,
-    seconds: Family<OfCause, Histogram>,
+struct TakeoverMetrics {
+    count: Family<CauseLabel, Counter>,
+    seconds: Family<CauseLabel, Histogram>,
 }
 
-impl Default for Takeovers {
+impl Default for TakeoverMetrics {
     fn default() -> Self {
         Self {
             count: Family::default(),
@@ -177,11 +171,11 @@ impl Default for Takeovers {
     }
 }
 
-impl Metrics {
-    /// A registry with all of them.
+impl AgentMetrics {
     pub fn registry(&self) -> Registry {
         let mut registry = self.client.registry();
         self.register_agent(registry.sub_registry_with_prefix("lbnodeagent"));
+
         let election = registry.sub_registry_with_prefix("election");
         election.register(
             "lease_healthy",
@@ -200,13 +194,15 @@ impl Metrics {
             "Changes of the announcing node that this node saw, by Service",
             self.winner_changes.clone(),
         );
+
         let standby = registry.sub_registry_with_prefix("standby");
         standby.register(
             "watched",
             "Addresses of nodes that this one watches all the time",
-            self.watched.clone(),
+            self.probe_targets.clone(),
         );
-        self.standby.register(standby);
+        self.detector.register(standby);
+
         self.gossip.register(registry.sub_registry_with_prefix("gossip"));
         registry
     }
@@ -217,7 +213,7 @@ impl Metrics {
             "1 for each address this node announces",
             self.announced.clone(),
         );
-        self.sent.register(agent);
+        self.announcements.register(agent);
         agent.register("forwarding", "1 if it forwards to other nodes", self.forwarding.clone());
         agent.register(
             "dead_nodes",
@@ -225,11 +221,12 @@ impl Metrics {
             self.dead_nodes.clone(),
         );
         agent.register("address_additions", "Addresses added", self.additions.clone());
+
         agent.register("address_withdrawals", "Addresses taken off", self.withdrawals.clone());
         agent.register(
             "looks",
             "Evaluations of all addresses (all), or of those that a change concerns (some)",
-            self.looks.clone(),
+            self.reconciles.clone(),
         );
         agent.register(
             "address_renewals",
@@ -241,6 +238,7 @@ impl Metrics {
             "Lifetimes that could not be renewed",
             self.renewal_errors.clone(),
         );
+
         agent.register(
             "election_wins",
             "Addresses this node began to announce by election",
@@ -256,6 +254,7 @@ impl Metrics {
             "Addresses that were announced by another node according to their Service",
             self.steals.clone(),
         );
+
         agent.register(
             "selector_state",
             "1 for the state of this node's LBNodeAgent",
@@ -271,6 +270,7 @@ impl Metrics {
             "1 for each present problem of this node",
             self.problems.clone(),
         );
+
         agent.register(
             "takeovers",
             "Addresses taken over from another node, by cause",
@@ -291,6 +291,7 @@ impl Metrics {
             "Packets that forwarding has handled, by action of the kernel",
             self.flow_segments.clone(),
         );
+
         agent.register(
             "not_advertised",
             "Routed addresses here that the node's routing daemon advertises no route to, by cause",
@@ -313,9 +314,8 @@ impl Metrics {
         );
     }
 
-    /// This node announces an address of a Service, or does so no more.
-    pub fn announcing(&self, service: &ServiceKey, node: &str, ip: IpAddr, is_announced: bool) {
-        let labels = Announced {
+    pub fn set_announced(&self, service: &ServiceKey, node: &str, ip: IpAddr, is_announced: bool) {
+        let labels = AnnouncedLabels {
             service: service.to_string(),
             node: node.to_owned(),
             ip: ip.to_string(),
@@ -327,38 +327,36 @@ impl Metrics {
         }
     }
 
-    /// An address was another node's according to its Service.
-    pub(crate) fn stolen(&self, from: &str, to: &str) {
-        let labels = Steal {
+    /// Counts an address that another node announced according to its Service.
+    pub(crate) fn record_steal(&self, from: &str, to: &str) {
+        let labels = StealLabels {
             from: from.to_owned(),
             to: to.to_owned(),
         };
         self.steals.get_or_create(&labels).inc();
     }
 
-    /// A node is gone, and with it the series that name it. `this` is this node.
-    pub(crate) fn node_gone(&self, node: &str, this: &str) {
-        self.steals.remove(&Steal {
+    /// Removes the series that name a deleted node.
+    pub(crate) fn remove_node_series(&self, node: &str, local_node: &str) {
+        self.steals.remove(&StealLabels {
             from: node.to_owned(),
-            to: this.to_owned(),
+            to: local_node.to_owned(),
         });
     }
 
-    /// A Service has no address of ours any more: its series end.
-    pub fn service_gone(&self, service: &ServiceKey) {
+    /// Removes the series of a Service that has no managed address.
+    pub fn remove_service_series(&self, service: &ServiceKey) {
         let service = service.to_string();
-        self.winner_changes.remove(&OfService { service });
+        self.winner_changes.remove(&ServiceLabel { service });
     }
 
-    /// Another node announces an address of a Service than before.
-    pub(crate) fn winner_changed(&self, service: &ServiceKey) {
+    pub(crate) fn record_winner_change(&self, service: &ServiceKey) {
         let service = service.to_string();
-        self.winner_changes.get_or_create(&OfService { service }).inc();
+        self.winner_changes.get_or_create(&ServiceLabel { service }).inc();
     }
 
-    /// This node took an address over.
-    pub fn taken_over(&self, cause: Cause, time: Duration) {
-        let labels = OfCause { cause: cause.name() };
+    pub fn record_takeover(&self, cause: TakeoverCause, time: Duration) {
+        let labels = CauseLabel { cause: cause.name() };
         self.takeovers.count.get_or_create(&labels).inc();
         self.takeovers
             .seconds
@@ -367,80 +365,84 @@ impl Metrics {
     }
 
     /// Adds to a counter of the table that forwards packets.
-    pub(crate) fn flow_segments(&self, kind: &'static str, count: u64) {
-        self.flow_segments.get_or_create(&OfKind { kind }).inc_by(count);
+    pub(crate) fn record_flow_segments(&self, kind: &'static str, count: u64) {
+        self.flow_segments.get_or_create(&KindLabel { kind }).inc_by(count);
     }
 
-    /// The kernel had lost an address (`restored`), or had one nobody wanted (`leftover`).
-    pub fn corrected(&self, kind: &'static str) {
-        self.corrections.get_or_create(&OfKind { kind }).inc();
+    /// Counts an address that the kernel had lost (`restored`), or should not have had (`leftover`).
+    pub fn record_correction(&self, kind: &'static str) {
+        self.corrections.get_or_create(&KindLabel { kind }).inc();
     }
 
-    /// Everything was looked at, or some addresses.
-    pub fn looked(&self, kind: &'static str) {
-        self.looks.get_or_create(&OfKind { kind }).inc();
+    /// Counts a reconcile of `all` or of `some` addresses.
+    pub fn record_reconcile(&self, kind: &'static str) {
+        self.reconciles.get_or_create(&KindLabel { kind }).inc();
     }
 
     /// How many routed addresses each cause keeps from being advertised.
-    pub fn unadvertised(&self, counts: &BTreeMap<&'static str, usize>) {
+    pub fn set_unadvertised(&self, counts: &BTreeMap<&'static str, usize>) {
         for (cause, count) in counts {
-            let labels = OfCause { cause };
+            let labels = CauseLabel { cause };
             let count = i64::try_from(*count).unwrap_or(i64::MAX);
             self.unadvertised.get_or_create(&labels).set(count);
         }
     }
 
-    /// How many BGP neighbours are in which state.
-    pub fn peers(&self, counts: &BTreeMap<&'static str, usize>) {
+    pub fn set_bgp_peers(&self, counts: &BTreeMap<&'static str, usize>) {
         for (state, count) in counts {
             let count = i64::try_from(*count).unwrap_or(i64::MAX);
-            self.peers.get_or_create(&State { state }).set(count);
+            self.peers.get_or_create(&StateLabel { state }).set(count);
         }
     }
 
-    /// Number of prefixes that each neighbour is sent, `None` without an established session, and the same of the last time.
-    pub fn sessions(&self, sessions: &BTreeMap<String, Option<usize>>, last: &BTreeMap<String, Option<usize>>) {
-        let of = |neighbor: &String| OfNeighbor {
+    /// Sets the number of prefixes sent to each neighbor, which is `None` without an established session. Removes the
+    /// series that only `previous` has.
+    pub fn set_bgp_sessions(
+        &self,
+        set_bgp_sessions: &BTreeMap<String, Option<usize>>,
+        previous: &BTreeMap<String, Option<usize>>,
+    ) {
+        let label = |neighbor: &String| NeighborLabel {
             neighbor: neighbor.clone(),
         };
-        for (neighbor, prefixes) in sessions {
+        for (neighbor, prefixes) in set_bgp_sessions {
             self.session_up
-                .get_or_create(&of(neighbor))
+                .get_or_create(&label(neighbor))
                 .set(prefixes.is_some().into());
             if let Some(prefixes) = prefixes {
                 let prefixes = i64::try_from(*prefixes).unwrap_or(i64::MAX);
-                self.prefixes_sent.get_or_create(&of(neighbor)).set(prefixes);
+                self.prefixes_sent.get_or_create(&label(neighbor)).set(prefixes);
             }
         }
-        for neighbor in last.keys() {
-            if !sessions.contains_key(neighbor) {
-                self.session_up.remove(&of(neighbor));
+
+        for neighbor in previous.keys() {
+            if !set_bgp_sessions.contains_key(neighbor) {
+                self.session_up.remove(&label(neighbor));
             }
-            if sessions.get(neighbor).copied().flatten().is_none() {
-                self.prefixes_sent.remove(&of(neighbor));
+            if set_bgp_sessions.get(neighbor).copied().flatten().is_none() {
+                self.prefixes_sent.remove(&label(neighbor));
             }
         }
     }
 
-    /// Whether something is wrong with the LBNodeAgent that is to apply here.
-    pub fn configured(&self, has_problem: bool) {
+    pub fn set_configuration_problem(&self, has_problem: bool) {
         self.configuration_problem.set(has_problem.into());
     }
 
-    /// Sets the problems of the node, by kind.
-    pub fn problems(&self, now: &BTreeMap<Problem, Option<String>>) {
-        for (kind, problem) in now {
-            let gauge = self.problems.get_or_create(&OfKind { kind: kind.name() });
+    pub fn set_problems(&self, current: &BTreeMap<NodeProblem, Option<String>>) {
+        for (kind, problem) in current {
+            let gauge = self.problems.get_or_create(&KindLabel {
+                kind: kind.metric_label(),
+            });
             gauge.set(problem.is_some().into());
         }
     }
 
-    /// Which LBNodeAgent applies.
-    pub fn selected(&self, now: Selector) {
-        for (selector, state) in Selector::ALL {
+    pub fn set_selector_state(&self, current: SelectorState) {
+        for (selector, state) in SelectorState::LABELS {
             self.selector
-                .get_or_create(&State { state })
-                .set(i64::from(selector == now));
+                .get_or_create(&StateLabel { state })
+                .set(i64::from(selector == current));
         }
     }
 }
@@ -450,24 +452,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_announced_is_shown_while_it_is_and_names_are_those_of_purelb() {
-        let metrics = Metrics::default();
+    fn metrics_have_purelb_names_and_live_series() {
+        let metrics = AgentMetrics::default();
         for (name, is_announced) in [("a", true), ("b", true), ("a", false)] {
             let key = ServiceKey::new("default", name);
-            metrics.announcing(&key, "w11", IpAddr::from([10, 0, 0, 1]), is_announced);
+            metrics.set_announced(&key, "w11", IpAddr::from([10, 0, 0, 1]), is_announced);
         }
-        metrics.taken_over(Cause::Silent, Duration::from_millis(104));
-        metrics.selected(Selector::Default);
-        metrics.stolen("m", "w11");
-        metrics.peers(&BTreeMap::from([("established", 1), ("active", 1)]));
+
+        metrics.record_takeover(TakeoverCause::Silent, Duration::from_millis(104));
+        metrics.set_selector_state(SelectorState::Default);
+        metrics.record_steal("m", "w11");
+        metrics.set_bgp_peers(&BTreeMap::from([("established", 1), ("active", 1)]));
         let first = BTreeMap::from([
             ("r".to_owned(), Some(3)),
             ("s".to_owned(), Some(3)),
             ("t".to_owned(), None),
         ]);
-        let then = BTreeMap::from([("r".to_owned(), Some(4)), ("s".to_owned(), None)]);
-        metrics.sessions(&first, &BTreeMap::new());
-        metrics.sessions(&then, &first);
+        let second = BTreeMap::from([("r".to_owned(), Some(4)), ("s".to_owned(), None)]);
+        metrics.set_bgp_sessions(&first, &BTreeMap::new());
+        metrics.set_bgp_sessions(&second, &first);
+
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &metrics.registry()).unwrap();
         for line in [
@@ -487,26 +491,29 @@ mod tests {
         ] {
             assert!(text.contains(&format!("\n{line}\n")), "{line}\n{text}");
         }
-        for gone in ["default/a", "bgp_prefixes_sent{neighbor=\"s\"}", "neighbor=\"t\""] {
-            assert!(!text.contains(gone), "{gone}: {text}");
+
+        for removed in ["default/a", "bgp_prefixes_sent{neighbor=\"s\"}", "neighbor=\"t\""] {
+            assert!(!text.contains(removed), "{removed}: {text}");
         }
     }
 
     #[test]
-    fn series_end_with_what_they_tell_of() {
-        let metrics = Metrics::default();
+    fn series_are_removed_with_their_subject() {
+        let metrics = AgentMetrics::default();
         let count = || {
             let mut text = String::new();
             prometheus_client::encoding::text::encode(&mut text, &metrics.registry()).unwrap();
             text.lines().filter(|line| !line.starts_with('#')).count()
         };
         let before = count();
+
         let key = ServiceKey::new("default", "a");
-        metrics.winner_changed(&key);
-        metrics.stolen("m", "w11");
+        metrics.record_winner_change(&key);
+        metrics.record_steal("m", "w11");
         assert_eq!(count(), before + 2);
-        metrics.service_gone(&key);
-        metrics.node_gone("m", "w11");
+
+        metrics.remove_service_series(&key);
+        metrics.remove_node_series("m", "w11");
         assert_eq!(count(), before);
     }
 }

@@ -1,24 +1,23 @@
-//! The kernel over netlink: what it holds, what must change, and carrying that out.
+//! Links and addresses in the kernel, over netlink.
 //!
-//! Owns everything that touches links and addresses. Decides nothing about Services: which VIP belongs on which link is
-//! the planner's business, which compares its wish with a [`Snapshot`] through [`difference`] and hands the [`Change`]s
-//! to [`Kernel::apply`].
+//! This module decides nothing about Services. The planner compares the desired addresses with a snapshot, and passes
+//! the changes to [`KernelClient::apply`].
 //!
-//! Our addresses are marked in the kernel itself, see [`Mark`], so that an agent that was killed finds its addresses again and never
-//! touches anybody else's. A [`Snapshot`] is what the kernel lists. Between two of them its notifications tell what others do, and
-//! `held` what this agent did.
+//! Managed addresses are marked in the kernel itself, see [`AddressMark`]. So an agent that was killed finds its
+//! addresses again, and never changes foreign ones. Between two snapshots, notifications report the changes of other
+//! programs, and `address_cache` has those of this agent.
 
+mod address_cache;
 mod apply;
 mod connection;
 mod dummy;
-mod held;
 mod parse;
 mod requests;
 mod watch;
 
-pub use apply::{Added, Applied};
-pub use connection::{Kernel, KernelError, Mark};
-use connection::{answer, dump, tolerate_existing};
+pub use apply::{AddOutcome, AppliedChange};
+pub use connection::{AddressMark, KernelClient, KernelError};
+use connection::{await_ack, collect_responses, tolerate_existing};
 pub use decisions::placement::kernel::*;
-pub use dummy::{DummyKind, DummyLink, peer_name};
-pub(crate) use requests::connect;
+pub use dummy::{DummyKind, DummyLink, veth_peer_name};
+pub(crate) use requests::connect_netlink;

@@ -1,15 +1,15 @@
-//! Telling the neighbours on a link where a VIP lives now: gratuitous ARP and unsolicited neighbour advertisements.
+//! Announces VIPs to the neighbours on a link: gratuitous ARP and unsolicited neighbour advertisements.
 //!
-//! Owns the socket that the [`frame`]s leave through. Whether a VIP is ours to announce, and when, is decided elsewhere
-//! and given as a [`Target`], a [`Repetition`] and a question asked before each round. The kernel answers ordinary ARP
-//! and ND for the VIP by itself; this is for those who do not ask because they still remember the previous owner.
+//! This module owns the socket for the frames. The agent decides which VIPs to announce, and when. The kernel answers
+//! ordinary ARP and neighbour discovery by itself. Announcements are for neighbours that have cached the previous
+//! owner.
 
 use std::net::IpAddr;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-pub use self::announcer::{AnnounceError, Announcer};
+pub use self::announcer::{AnnounceError, NeighborAnnouncer};
 pub use decisions::placement::neighbor::*;
 
 mod announcer;
@@ -17,15 +17,14 @@ pub mod listen;
 
 /// Frames sent, and those that could not be. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Sent {
+pub struct AnnouncementCounters {
     garps: Counter,
     garp_errors: Counter,
     advertisements: Counter,
     advertisement_errors: Counter,
 }
 
-impl Sent {
-    /// Registers the counters.
+impl AnnouncementCounters {
     pub fn register(&self, registry: &mut Registry) {
         registry.register("garp_sent", "Gratuitous ARP frames sent", self.garps.clone());
         registry.register(
@@ -45,7 +44,7 @@ impl Sent {
         );
     }
 
-    fn count(&self, ip: IpAddr, is_sent: bool) {
+    fn record(&self, ip: IpAddr, is_sent: bool) {
         let counter = match (ip.is_ipv4(), is_sent) {
             (true, true) => &self.garps,
             (true, false) => &self.garp_errors,

@@ -21,14 +21,13 @@ const MAX_PREFIXES: usize = 256;
 
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 /// Type 133 without options. The kernel fills in the checksum.
-const SOLICITATION: [u8; 8] = [133, 0, 0, 0, 0, 0, 0, 0];
+const ROUTER_SOLICITATION: [u8; 8] = [133, 0, 0, 0, 0, 0, 0, 0];
 const ND_ROUTER_ADVERT: u8 = 134;
-/// Length of an advertisement before its options.
-const ADVERTISEMENT_LEN: usize = 16;
+const ADVERTISEMENT_HEADER_LEN: usize = 16;
 const ND_OPT_PREFIX_INFORMATION: u8 = 3;
 
 /// Classic BPF: load the type, compare it, and accept only advertisements.
-const ADVERTISEMENTS: [SockFilter; 4] = [
+const ADVERTISEMENT_FILTER: [SockFilter; 4] = [
     SockFilter::new(0x30, 0, 0, 0),
     SockFilter::new(0x15, 0, 1, ND_ROUTER_ADVERT as u32),
     SockFilter::new(0x06, 0, 0, u32::MAX),
@@ -39,8 +38,8 @@ const ADVERTISEMENTS: [SockFilter; 4] = [
 ///
 /// # Errors
 /// Without `NET_RAW` or IPv6.
-pub async fn solicit(expected: &BTreeSet<LinkPrefix>) -> io::Result<BTreeSet<LinkPrefix>> {
-    let socket = open()?;
+pub async fn solicit_prefixes(expected: &BTreeSet<LinkPrefix>) -> io::Result<BTreeSet<LinkPrefix>> {
+    let socket = open_icmpv6_socket()?;
     let links: BTreeSet<u32> = expected.iter().map(|(link, _)| *link).collect();
     let mut advertised = BTreeSet::new();
     let mut buffer = vec![0; 1 << 14];
@@ -48,7 +47,7 @@ pub async fn solicit(expected: &BTreeSet<LinkPrefix>) -> io::Result<BTreeSet<Lin
     for _ in 0..MAX_RTR_SOLICITATIONS {
         for link in &links {
             if let Err(error) = socket
-                .send_to(&SOLICITATION, SocketAddrV6::new(ALL_ROUTERS, 0, 0, *link))
+                .send_to(&ROUTER_SOLICITATION, SocketAddrV6::new(ALL_ROUTERS, 0, 0, *link))
                 .await
             {
                 tracing::debug!(link, %error, "router solicitation not sent");
@@ -78,9 +77,9 @@ pub async fn solicit(expected: &BTreeSet<LinkPrefix>) -> io::Result<BTreeSet<Lin
 }
 
 /// Opens a raw socket. Tokio has no type for one, and it takes the calls of a UDP socket.
-fn open() -> io::Result<UdpSocket> {
+fn open_icmpv6_socket() -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV6, Type::RAW.nonblocking(), Some(Protocol::ICMPV6))?;
-    socket.attach_filter(&ADVERTISEMENTS)?;
+    socket.attach_filter(&ADVERTISEMENT_FILTER)?;
     // Routers drop solicitations with another hop limit.
     socket.set_multicast_hops_v6(255)?;
     socket.set_multicast_loop_v6(false)?;
@@ -90,7 +89,7 @@ fn open() -> io::Result<UdpSocket> {
 /// The prefixes of an advertisement whose preferred lifetime is not 0 (RFC 4861 section 4.6.2).
 fn preferred_prefixes(advertisement: &[u8]) -> Vec<Ipv6Net> {
     let mut prefixes = Vec::new();
-    let mut options = advertisement.get(ADVERTISEMENT_LEN..).unwrap_or_default();
+    let mut options = advertisement.get(ADVERTISEMENT_HEADER_LEN..).unwrap_or_default();
     while let [_, units @ 1..=u8::MAX, ..] = options
         && let Some((option, rest)) = options.split_at_checked(usize::from(*units) * 8)
     {
@@ -121,7 +120,7 @@ mod tests {
     #[test]
     fn advertisement_yields_its_preferred_prefixes() {
         let advertisement = [
-            vec![0; ADVERTISEMENT_LEN],
+            vec![0; ADVERTISEMENT_HEADER_LEN],
             vec![1, 1, 2, 0, 0, 0, 0, 1],
             prefix_option("2001:db8:a::/64", 0),
             prefix_option("2001:db8:b::1/64", 3600),
@@ -134,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_advertisement_makes_the_parser_panic(bytes in prop::collection::vec(0..6_u8, 0..200)) {
+        fn random_advertisement_never_panics(bytes in prop::collection::vec(0..6_u8, 0..200)) {
             prop_assert!(preferred_prefixes(&bytes).len() <= bytes.len() / 32);
         }
     }

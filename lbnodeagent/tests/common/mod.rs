@@ -1,4 +1,4 @@
-//! A private network namespace for a test: made on a thread of its own, gone with it.
+//! Fixtures for tests with the real kernel, each in a private network namespace.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 #![allow(dead_code)] // Each test binary compiles this module for itself and uses its own part.
@@ -6,7 +6,7 @@
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Child, Command};
 
-use lbnodeagent::vips::kernel::{Added, Change, Kernel, KernelError, VipAddress};
+use lbnodeagent::vips::kernel::{AddOutcome, AddressChange, KernelClient, KernelError, VipAddress};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, recvfrom, socket};
@@ -42,12 +42,12 @@ pub(crate) fn ip(arguments: &str) -> String {
 
 /// The addresses of a link as `ip -j` shows them.
 pub(crate) fn ip_addresses(link: &str) -> Vec<Value> {
-    let shown: Value = serde_json::from_str(&ip(&format!("-j address show dev {link}"))).unwrap();
-    shown[0]["addr_info"].as_array().cloned().unwrap_or_default()
+    let links: Value = serde_json::from_str(&ip(&format!("-j address show dev {link}"))).unwrap();
+    links[0]["addr_info"].as_array().cloned().unwrap_or_default()
 }
 
 /// A veth pair `eth0`–`far0` in this namespace, up at both ends, `eth0` with `10.31.0.1/16` and `2001:db8::1/64`.
-pub(crate) fn veth_pair() {
+pub(crate) fn create_veth_pair() {
     ip("link add eth0 type veth peer name far0");
     ip("link set eth0 up");
     ip("link set far0 up");
@@ -55,10 +55,10 @@ pub(crate) fn veth_pair() {
     ip("address add 2001:db8::1/64 dev eth0 nodad");
 }
 
-/// Every frame that arrives in this namespace.
-pub(crate) struct Tap(OwnedFd);
+/// Captures every frame that arrives in this namespace.
+pub(crate) struct FrameCapture(OwnedFd);
 
-impl Tap {
+impl FrameCapture {
     pub(crate) fn open() -> Self {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         Self(socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll).unwrap())
@@ -66,7 +66,7 @@ impl Tap {
 
     /// The frames that arrived on a link so far and that the filter accepts.
     pub(crate) fn frames(&self, link: u32, accepts: impl Fn(&[u8]) -> bool) -> Vec<Vec<u8>> {
-        const OUTGOING: u8 = 4;
+        const PACKET_OUTGOING: u8 = 4;
         let mut frames = Vec::new();
         loop {
             let mut buffer = [0; 2048];
@@ -74,7 +74,7 @@ impl Tap {
                 Ok((length, from)) => {
                     let from = from.unwrap();
                     let frame = &buffer[..length];
-                    if from.ifindex() == link as usize && from.pkttype() != OUTGOING && accepts(frame) {
+                    if from.ifindex() == link as usize && from.pkttype() != PACKET_OUTGOING && accepts(frame) {
                         frames.push(frame.to_vec());
                     }
                 }
@@ -85,22 +85,23 @@ impl Tap {
     }
 }
 
-/// A neighbour: a process in a further namespace, with the other end of the wire.
-pub(crate) struct Neighbour(Child);
+/// A process in a further namespace, with the far end of the veth pair.
+pub(crate) struct NeighborHost(Child);
 
-impl Neighbour {
+impl NeighborHost {
     pub(crate) fn new() -> Self {
-        let neighbour = Self(Command::new("unshare").args(["--net", "sleep", "60"]).spawn().unwrap());
+        let neighbor = Self(Command::new("unshare").args(["--net", "sleep", "60"]).spawn().unwrap());
         // The child has its namespace when it has become `sleep`.
-        let comm = format!("/proc/{}/comm", neighbour.0.id());
+        let comm = format!("/proc/{}/comm", neighbor.0.id());
         while std::fs::read_to_string(&comm).unwrap().trim() != "sleep" {
             std::thread::yield_now();
         }
-        ip(&format!("link set far0 netns {}", neighbour.0.id()));
-        neighbour.ip("address add 10.31.0.2/16 dev far0");
-        neighbour.ip("address add 2001:db8::2/64 dev far0 nodad");
-        neighbour.ip("link set far0 up");
-        neighbour
+
+        ip(&format!("link set far0 netns {}", neighbor.0.id()));
+        neighbor.ip("address add 10.31.0.2/16 dev far0");
+        neighbor.ip("address add 2001:db8::2/64 dev far0 nodad");
+        neighbor.ip("link set far0 up");
+        neighbor
     }
 
     pub(crate) fn ip(&self, arguments: &str) -> String {
@@ -119,17 +120,16 @@ impl Neighbour {
     }
 }
 
-impl Drop for Neighbour {
+impl Drop for NeighborHost {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Adds one VIP.
-pub(crate) async fn add(kernel: &Kernel, vip: &VipAddress) -> Result<Added, KernelError> {
+pub(crate) async fn add_vip(kernel: &KernelClient, vip: &VipAddress) -> Result<AddOutcome, KernelError> {
     kernel
-        .apply(&[Change::Add(*vip)])
+        .apply(&[AddressChange::Add(*vip)])
         .await
         .remove(0)
         .result

@@ -4,118 +4,131 @@ use std::net::IpAddr;
 
 use crds::{Family, ServiceKey};
 
-use crate::allocation::claim::Claim;
-use crate::allocation::ipam::{Problem, Query, Want};
+use crate::allocation::claim::AddressClaim;
+use crate::allocation::ipam::{IpamError, IpamQuery, RequestedAddresses};
 use crate::allocation::ledger::Ledger;
 use crate::allocation::refusal::Refusal;
-use crate::allocation::request::Request;
+use crate::allocation::request::AddressRequest;
 
 /// Takes addresses that a group offers to a Service: the pinned one, or else all of a family.
 ///
 /// # Errors
-/// [`Refusal::Awaited`] where nothing is on offer and it is not known why; or why not.
-pub fn take(
+/// [`Refusal::Awaited`] if there is neither an offer nor an error of the provider yet; otherwise the error.
+pub fn take_offered(
     ledger: &Ledger,
-    request: &Request,
+    request: &AddressRequest,
     group: &str,
     family: Family,
     pin: Option<IpAddr>,
 ) -> Result<Vec<IpAddr>, Refusal> {
     let service = &request.service;
-    let offered = ledger.offers().of(service, group).iter().copied();
-    let is_meant = |ip: &IpAddr| match pin {
+    let offered = ledger.offers().offered_addresses(service, group).iter().copied();
+    let is_wanted = |ip: &IpAddr| match pin {
         // A pinned address is probed on the network again.
         Some(pin) => pin == *ip,
-        None => Family::of(*ip) == family && !ledger.strangers().all().contains_key(ip),
+        None => Family::of(*ip) == family && !ledger.foreign_hosts().by_address().contains_key(ip),
     };
-    let offered: Vec<IpAddr> = offered.filter(is_meant).collect();
-    let trouble = ledger
+    let offered: Vec<IpAddr> = offered.filter(is_wanted).collect();
+
+    let provider_error = ledger
         .offers()
         .account(service, group)
-        .and_then(|account| account.trouble.clone());
+        .and_then(|account| account.error.clone());
     if offered.is_empty() {
-        return Err(trouble.unwrap_or_else(|| Refusal::Awaited {
+        return Err(provider_error.unwrap_or_else(|| Refusal::Awaited {
             group: group.to_owned(),
         }));
     }
+
     for ip in &offered {
-        examine(ledger, service, &request.claim, group, *ip)?;
+        check_offer(ledger, service, &request.claim, group, *ip)?;
     }
     Ok(offered)
 }
 
-fn mistaken(ledger: &Ledger, group: &str, problem: Problem) -> Refusal {
+fn provider_refusal(ledger: &Ledger, group: &str, error: IpamError) -> Refusal {
     Refusal::Provider {
         group: group.to_owned(),
-        provider: ledger.provider_of(group),
-        problem,
+        provider: ledger.provider_name(group),
+        error,
     }
 }
 
-/// Why an address that a provider offers is not taken while a host outside the cluster has it; `None` where none has.
-pub fn of_a_host(ledger: &Ledger, group: &str, ip: IpAddr) -> Option<Refusal> {
-    let stranger = ledger.strangers().all().get(&ip)?;
-    Some(mistaken(ledger, group, Problem::Strangers(ip, stranger.clone())))
+/// The refusal of an offered address that a foreign host has; `None` if no host has it.
+pub fn foreign_host_refusal(ledger: &Ledger, group: &str, ip: IpAddr) -> Option<Refusal> {
+    let host = ledger.foreign_hosts().by_address().get(&ip)?;
+    Some(provider_refusal(
+        ledger,
+        group,
+        IpamError::UsedByForeignHost(ip, host.clone()),
+    ))
 }
 
-/// Whether a Service may take an address that a provider offers: it is no other Service's, unless shared by the
-/// rules of sharing, and in no pool of another group.
+/// Checks that a Service may take an offered address. It must be free or shareable, and in no pool of another group.
 ///
 /// # Errors
 /// Why not.
-pub fn examine(ledger: &Ledger, service: &ServiceKey, claim: &Claim, group: &str, ip: IpAddr) -> Result<(), Refusal> {
-    let mistaken = |problem| mistaken(ledger, group, problem);
-    // Taken already, and looked at then: a pool that came later takes no address away.
+pub fn check_offer(
+    ledger: &Ledger,
+    service: &ServiceKey,
+    claim: &AddressClaim,
+    group: &str,
+    ip: IpAddr,
+) -> Result<(), Refusal> {
+    let refuse = |error| provider_refusal(ledger, group, error);
+    // It was checked when it was taken. A pool that was added later releases no address.
     if ledger.addresses_of(service).contains(&ip) {
         return Ok(());
     }
     if let Some((other, _)) = ledger.pool_of(ip) {
-        return Err(mistaken(Problem::InPoolOf(ip, other.to_owned())));
+        return Err(refuse(IpamError::InOtherGroup(ip, other.to_owned())));
     }
-    match ledger.check(ip, service, claim) {
-        Err(Refusal::SharingKey { holders, .. }) => Err(mistaken(Problem::Taken(ip, holders))),
+    match ledger.check_claim(ip, service, claim) {
+        Err(Refusal::NotShared { holders, .. }) => Err(refuse(IpamError::UsedByService(ip, holders))),
         other => other,
     }
 }
 
 /// The query to a group's provider for a Service that has `current`.
-pub fn query(ledger: &Ledger, request: &Request, group: &str, current: &[IpAddr]) -> Query {
-    let strangers = ledger.strangers().all();
-    let offered = ledger.offers().of(&request.service, group).iter();
-    let offered: Vec<IpAddr> = offered.copied().filter(|ip| !strangers.contains_key(ip)).collect();
+pub fn build_query(ledger: &Ledger, request: &AddressRequest, group: &str, current: &[IpAddr]) -> IpamQuery {
+    let foreign_hosts = ledger.foreign_hosts().by_address();
+    let offered = ledger.offers().offered_addresses(&request.service, group).iter();
+    let offered: Vec<IpAddr> = offered.copied().filter(|ip| !foreign_hosts.contains_key(ip)).collect();
     let pins = request.pinned.iter().copied();
     let explicit: Vec<IpAddr> = pins
         .filter(|ip| ledger.pool_of(*ip).is_none() && !current.contains(ip) && !offered.contains(ip))
         .collect();
-    let has = |family: Family| {
-        let kept = if request.re_evaluate { &[] } else { current };
-        let mut known = kept.iter().chain(&offered).chain(&request.pinned);
-        known.any(|ip| Family::of(*ip) == family)
+
+    let has_family = |family: Family| {
+        let remaining = if request.re_evaluate { &[] } else { current };
+        let mut available = remaining.iter().chain(&offered).chain(&request.pinned);
+        available.any(|ip| Family::of(*ip) == family)
     };
     let families = if request.families.is_empty() {
         vec![Family::V4]
     } else {
         request.families.clone()
     };
-    let missing: Vec<Family> = families.iter().copied().filter(|family| !has(*family)).collect();
+    let missing: Vec<Family> = families.iter().copied().filter(|family| !has_family(*family)).collect();
+
     let shared = [Family::V4, Family::V6]
         .into_iter()
-        .filter_map(|family| ledger.bound_by_others(&request.service, &request.claim, family));
-    Query {
+        .filter_map(|family| ledger.shared_address(&request.service, &request.claim, family));
+    IpamQuery {
         pool: group.to_owned(),
         service: request.service.clone(),
         sharing_key: request.claim.sharing_key().map(ToOwned::to_owned),
-        shared: shared.filter(|ip| ledger.origin(*ip) == Some(group)).collect(),
-        want: if !explicit.is_empty() {
-            Want::Explicit(explicit)
+        shared: shared.filter(|ip| ledger.source_group(*ip) == Some(group)).collect(),
+        requested: if !explicit.is_empty() {
+            RequestedAddresses::Explicit(explicit)
         } else if missing.is_empty() {
             // The provider has assigned them already: it repeats its answer.
-            Want::Families(families)
+            RequestedAddresses::Families(families)
         } else {
-            Want::Families(missing)
+            RequestedAddresses::Families(missing)
         },
         is_held: false,
         may_degrade: request.may_degrade,
-        avoid: strangers.keys().copied().collect(),
+        avoid: foreign_hosts.keys().copied().collect(),
     }
 }

@@ -6,61 +6,68 @@ use crds::Family;
 use crds::prefix::{host_part, is_host_part};
 
 use crate::allocation::ledger::Ledger;
-use crate::allocation::request::Request;
+use crate::allocation::request::AddressRequest;
 
 /// A request and the addresses of its Service, translated to the prefixes in use.
-pub(super) struct Renumbered {
+pub(super) struct RenumberedRequest {
     /// The request, with whole addresses in place of host parts.
-    pub(super) request: Request,
+    pub(super) request: AddressRequest,
     /// The addresses, with successors in place of old ones.
     pub(super) current: Vec<IpAddr>,
     /// Addresses of old prefixes, each with whether the Service keeps it for now.
-    old: Vec<(IpAddr, bool)>,
+    old_addresses: Vec<(IpAddr, bool)>,
 }
 
-impl Renumbered {
+impl RenumberedRequest {
     /// Translates a request; `None` if no prefix concerns it.
-    pub(super) fn of(ledger: &Ledger, request: &Request, held: &[IpAddr]) -> Option<Self> {
+    pub(super) fn new(ledger: &Ledger, request: &AddressRequest, held: &[IpAddr]) -> Option<Self> {
         // A Service that requests a whole address does not follow.
-        let retired = |ip: &IpAddr| ledger.retired(*ip).filter(|_| !request.pinned.contains(ip));
+        let retired = |ip: &IpAddr| ledger.retired_address(*ip).filter(|_| !request.pinned.contains(ip));
         if !request.pinned.iter().any(|ip| is_host_part(*ip)) && held.iter().all(|ip| retired(ip).is_none()) {
             return None;
         }
+
         let staying: Vec<IpAddr> = held.iter().copied().filter(|ip| retired(ip).is_none()).collect();
-        let (mut current, mut old) = (staying.clone(), Vec::new());
+        let (mut current, mut old_addresses) = (staying.clone(), Vec::new());
         // Pools that the Service has followed, each with the prefix that it came from: the latest one counts.
         let mut followed = Vec::new();
         for (ip, retired) in held.iter().filter_map(|ip| Some((*ip, retired(ip)?))) {
-            old.push((ip, retired.is_kept && !request.re_evaluate));
+            old_addresses.push((ip, retired.keeps_old && !request.re_evaluate));
             let pool = ledger.pool_of(retired.successor);
             let has_followed = staying.iter().any(|ip| ledger.pool_of(*ip) == pool)
                 || followed
                     .iter()
-                    .any(|(known, from)| *known == pool && *from != retired.prefix);
+                    .any(|(followed_pool, old_prefix)| *followed_pool == pool && *old_prefix != retired.prefix);
             if !has_followed && ledger.is_available(retired.successor, &request.service, &request.claim) {
                 current.push(retired.successor);
                 followed.push((pool, retired.prefix));
             }
         }
+
         let mut request = request.clone();
         for pin in std::mem::take(&mut request.pinned) {
             // Without a group or a prefix, the Service keeps its address.
-            let own = || held.iter().copied().find(|ip| host_part(*ip) == pin);
-            let pin = ledger.completed(pin).or_else(own).unwrap_or(pin);
+            let held_address = || held.iter().copied().find(|ip| host_part(*ip) == pin);
+            let pin = ledger.complete_host_part(pin).or_else(held_address).unwrap_or(pin);
             if !request.pinned.contains(&pin) {
                 request.pinned.push(pin);
             }
         }
-        Some(Self { request, current, old })
+
+        Some(Self {
+            request,
+            current,
+            old_addresses,
+        })
     }
 
-    /// Appends the old addresses that stay to those that were decided. Without a new address, they stay beyond their time.
-    pub(super) fn with_old(&self, mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
+    /// Appends the old addresses that stay. Without a new address, they stay beyond their time.
+    pub(super) fn append_old_addresses(&self, mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
         let families = &self.request.families;
         if families.is_empty() || families.contains(&Family::V6) {
             let has_new = addresses.iter().any(IpAddr::is_ipv6);
-            for (ip, is_kept) in &self.old {
-                if (*is_kept || !has_new) && !addresses.contains(ip) {
+            for (ip, keeps_old) in &self.old_addresses {
+                if (*keeps_old || !has_new) && !addresses.contains(ip) {
                     addresses.push(*ip);
                 }
             }

@@ -1,7 +1,7 @@
 //! State of the kernel as plain values: links, addresses and default routes at one moment.
 //!
-//! Owns the questions asked of such a picture (which is the default interface, which subnets does a link offer). Knows
-//! nothing of netlink: tests and the planner build a [`Snapshot`] by hand.
+//! Answers queries about that state, such as the default interface and the subnets of a link. Knows nothing of netlink:
+//! tests and the planner build a [`KernelSnapshot`] by hand.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,11 +12,11 @@ use ipnet::IpNet;
 /// Where kube-proxy keeps the addresses of all Services in IPVS mode.
 pub const IPVS_INTERFACE: &str = "kube-ipvs0";
 
-/// Address protocol (`IFA_PROTO`, `linux/if_addr.h`, kernel 5.18) that marks an address as put there by this agent. 1
-/// to 3 are the kernel's own, the rest is free; `ip address show proto 0x50` lists what is ours.
+/// Address protocol (`IFA_PROTO`, `linux/if_addr.h`, kernel 5.18) that marks an address as managed by this agent. 1 to
+/// 3 are the kernel's own, the rest is free. `ip address show proto 0x50` lists the managed addresses.
 pub const ADDRESS_PROTOCOL: u8 = 0x50;
 
-/// Metric of an address's prefix route (`IFA_RT_PRIORITY`, kernel 4.18) that marks an address as ours where the kernel
+/// Metric of an address's prefix route (`IFA_RT_PRIORITY`, kernel 4.18) that marks an address as managed if the kernel
 /// keeps no protocol: the letters `PuLB`. Nobody sets it by chance, and as a metric it loses against every other route.
 pub const ADDRESS_METRIC: u32 = 0x5075_4c42;
 
@@ -30,13 +30,13 @@ pub struct Link {
     pub name: String,
     /// Type of the link in the kernel's words (`dummy`, `veth`, `vlan`); empty for hardware, which has none.
     pub kind: String,
-    /// `IFF_UP`: somebody set it up.
+    /// `IFF_UP`: administratively up.
     pub is_up: bool,
     /// `IFF_LOWER_UP`: it has a carrier. A dummy link always has.
     pub has_carrier: bool,
     /// `IFF_LOOPBACK`.
     pub is_loopback: bool,
-    /// `IFF_NOARP`: nobody resolves addresses here, so there is nobody to announce to.
+    /// `IFF_NOARP`: the link has no address resolution, so announcements are useless.
     pub is_noarp: bool,
     /// Ethernet address; `None` for links that have none of six bytes.
     pub mac: Option<[u8; 6]>,
@@ -45,7 +45,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// Whether a packet sent here can reach somebody: up and with a carrier.
+    /// Whether it is up and has a carrier.
     pub const fn is_usable(&self) -> bool {
         self.is_up && self.has_carrier
     }
@@ -54,26 +54,26 @@ impl Link {
 /// An address on an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(clippy::struct_excessive_bools)] // The kernel's flags, each of them independent.
-pub struct Address {
+pub struct KernelAddress {
     /// Index of the link that holds it.
     pub link: u32,
     /// The address itself (`IFA_LOCAL`), not a peer's.
     pub ip: IpAddr,
     /// Length of the prefix in bits.
     pub prefix_len: u8,
-    /// `IFA_PROTO`: who put it there; `None` before kernel 5.18 and for addresses that do not say.
+    /// `IFA_PROTO`: the origin of the address; `None` before kernel 5.18 and if it is not set.
     pub protocol: Option<u8>,
-    /// Whether this agent put it there: by its mark, or by [`Snapshot::claim`].
-    pub is_ours: bool,
-    /// Ours by [`Snapshot::claim`], and not marked yet.
-    pub is_claimed: bool,
+    /// Whether this agent manages it: by its mark, or by [`KernelSnapshot::adopt`].
+    pub is_managed: bool,
+    /// Managed by [`KernelSnapshot::adopt`], and not marked yet.
+    pub is_adopted: bool,
     /// Seconds until the kernel removes it; `None`: never.
     pub expires_in: Option<u32>,
     /// `IFA_F_SECONDARY` (IPv4: not the first of its subnet) or temporary (IPv6).
     pub is_secondary: bool,
     /// `IFA_F_TENTATIVE`: duplicate address detection still runs.
     pub is_tentative: bool,
-    /// `IFA_F_DADFAILED`: somebody else has it.
+    /// `IFA_F_DADFAILED`: another host has it.
     pub is_dad_failed: bool,
     /// `IFA_F_DEPRECATED`: never chosen as source of a new connection.
     pub is_deprecated: bool,
@@ -81,16 +81,16 @@ pub struct Address {
     pub has_no_prefix_route: bool,
 }
 
-impl Address {
-    /// An address without flags, as `ip address add` makes it. `is_ours` is left false.
+impl KernelAddress {
+    /// An unmanaged address without flags, as `ip address add` makes it.
     pub const fn new(link: u32, ip: IpAddr, prefix_len: u8) -> Self {
         Self {
             link,
             ip,
             prefix_len,
             protocol: None,
-            is_ours: false,
-            is_claimed: false,
+            is_managed: false,
+            is_adopted: false,
             expires_in: None,
             is_secondary: false,
             is_tentative: false,
@@ -106,12 +106,12 @@ impl Address {
     }
 
     /// Whether another address is in the same subnet of the same link.
-    pub fn is_beside(&self, other: &Self) -> bool {
+    pub fn is_in_same_subnet(&self, other: &Self) -> bool {
         self.link == other.link && self.prefix_len == other.prefix_len && self.subnet() == other.subnet()
     }
 
     /// Whether the prefix has room for this one address only: /32 or /128.
-    fn is_host(&self) -> bool {
+    fn is_host_prefix(&self) -> bool {
         self.prefix_len == Family::of(self.ip).bits()
     }
 
@@ -121,18 +121,18 @@ impl Address {
             IpAddr::V4(ip) => ip.is_link_local(),
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
+
         // A prefix that the router has deprecated works until it expires (RFC 4862). Other deprecated addresses are VIPs of some program.
         let is_expiring = self.expires_in.is_some() && self.prefix_len == crds::prefix::LENGTH;
-        let doubtful =
+        let is_unreliable =
             self.ip.is_ipv6() && (self.is_tentative || self.is_dad_failed || self.is_deprecated && !is_expiring);
-        !self.is_ours && !link_local && !doubtful
+        !self.is_managed && !link_local && !is_unreliable
     }
 }
 
 /// A default route of the main table; one entry per next hop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DefaultRoute {
-    /// Family it is for.
     pub family: Family,
     /// Link it leaves through.
     pub link: u32,
@@ -142,31 +142,29 @@ pub struct DefaultRoute {
 
 /// Links, addresses and default routes of one network namespace at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Snapshot {
+pub struct KernelSnapshot {
     /// Every link, in the kernel's order.
     pub links: Vec<Link>,
     /// Every address, in the kernel's order.
-    pub addresses: Vec<Address>,
+    pub addresses: Vec<KernelAddress>,
     /// The default routes of the main table, in the kernel's order.
     pub default_routes: Vec<DefaultRoute>,
-    /// Links that stand in for that of a default route which is gone, in the order they are tried.
-    pub stand_ins: Vec<(Family, u32)>,
-    /// Subnets that links do not offer for now, see `steadiness`.
-    pub withheld: BTreeSet<(u32, IpNet)>,
+    /// Links that count as those of default routes too, in the order they are tried.
+    pub fallback_links: Vec<(Family, u32)>,
+    /// Subnets that are not offered for now, since their link has just come up or is flapping.
+    pub damped_subnets: BTreeSet<(u32, IpNet)>,
 }
 
-impl Snapshot {
-    /// The link of this name.
-    pub fn link_named(&self, name: &str) -> Option<&Link> {
+impl KernelSnapshot {
+    pub fn link_by_name(&self, name: &str) -> Option<&Link> {
         self.links.iter().find(|link| link.name == name)
     }
 
-    /// The link of this index.
     pub fn link(&self, index: u32) -> Option<&Link> {
         self.links.iter().find(|link| link.index == index)
     }
 
-    /// Links whose name the predicate accepts, without loopback, which never reaches anybody.
+    /// Links whose name the predicate accepts, without loopback.
     pub(crate) fn links_matching(&self, accepts: impl Fn(&str) -> bool) -> impl Iterator<Item = &Link> {
         self.links
             .iter()
@@ -189,54 +187,57 @@ impl Snapshot {
     }
 
     /// The addresses of one link.
-    pub fn addresses_on(&self, link: u32) -> impl Iterator<Item = &Address> {
+    pub fn addresses_on(&self, link: u32) -> impl Iterator<Item = &KernelAddress> {
         self.addresses.iter().filter(move |address| address.link == link)
     }
 
     /// The addresses this agent put there.
-    pub fn ours(&self) -> impl Iterator<Item = &Address> {
-        self.addresses.iter().filter(|address| address.is_ours)
+    pub fn managed_addresses(&self) -> impl Iterator<Item = &KernelAddress> {
+        self.addresses.iter().filter(|address| address.is_managed)
     }
 
-    /// The addresses that nodes, and whatever else runs on them, have put there: without those of ours, those of kube-proxy in IPVS mode,
-    /// those that no other host can reach, and IPv6 ones that come and go (RFC 8981).
+    /// The addresses of the node and of other programs on it. Left out are managed addresses, those of kube-proxy in
+    /// IPVS mode, loopback and link-local ones, and temporary IPv6 ones (RFC 8981).
     pub fn foreign_addresses(&self) -> BTreeSet<IpAddr> {
         // The IPVS interface may hold thousands.
-        let ipvs = self.link_named(IPVS_INTERFACE).map(|link| link.index);
-        let passes = |address: &&Address| match address.ip {
+        let ipvs = self.link_by_name(IPVS_INTERFACE).map(|link| link.index);
+        let is_stable = |address: &&KernelAddress| match address.ip {
             IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
             IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local() && !address.is_secondary,
         };
-        let foreign = self.addresses.iter().filter(|address| !address.is_ours);
-        let foreign = foreign.filter(|address| Some(address.link) != ipvs).filter(passes);
+
+        let foreign = self.addresses.iter().filter(|address| !address.is_managed);
+        let foreign = foreign.filter(|address| Some(address.link) != ipvs).filter(is_stable);
         foreign.map(|address| address.ip).collect()
     }
 
     /// The prefixes a link offers to VIPs: those of its own addresses, truncated and without duplicates.
     ///
-    /// Left out are addresses of ours (a VIP does not vouch for its own subnet), link-local ones, and IPv6 ones that
-    /// are tentative, failed duplicate address detection, or are deprecated and in no expiring /64. A /32 or /128 counts only where its
-    /// family has nothing wider on the link.
+    /// Left out are managed addresses (a VIP does not prove its own subnet), link-local ones, and IPv6 ones that are
+    /// tentative, failed duplicate address detection, or are deprecated and in no expiring /64. A /32 or /128 counts
+    /// only if its family has nothing wider on the link.
     pub fn usable_subnets(&self, link: u32) -> BTreeSet<IpNet> {
-        let candidates: Vec<&Address> = self
+        let candidates: Vec<&KernelAddress> = self
             .addresses_on(link)
             .filter(|address| address.makes_subnet_usable())
             .collect();
+
         let has_wider = |family| {
             candidates
                 .iter()
-                .any(|address| Family::of(address.ip) == family && !address.is_host())
+                .any(|address| Family::of(address.ip) == family && !address.is_host_prefix())
         };
         let (v4, v6) = (has_wider(Family::V4), has_wider(Family::V6));
+
         candidates
             .iter()
-            .filter(|address| !address.is_host() || !(if address.ip.is_ipv4() { v4 } else { v6 }))
+            .filter(|address| !address.is_host_prefix() || !(if address.ip.is_ipv4() { v4 } else { v6 }))
             .filter_map(|address| address.subnet())
-            .filter(|subnet| !self.withheld.contains(&(link, *subnet)))
+            .filter(|subnet| !self.damped_subnets.contains(&(link, *subnet)))
             .collect()
     }
 
-    /// The node's own address in one of [`Snapshot::usable_subnets`]: the first the kernel lists, which is the one it
+    /// The node's own address in one of [`KernelSnapshot::usable_subnets`]: the first the kernel lists, which is the one it
     /// sends from.
     pub fn own_address_in(&self, link: u32, subnet: IpNet) -> Option<IpNet> {
         let own = self.addresses_on(link).filter(|address| address.makes_subnet_usable());
@@ -253,35 +254,35 @@ impl Snapshot {
 
     /// Whether a link is a port of a bridge or of a bond, whose addresses belong on the bridge or bond. A part of a VRF
     /// has its own.
-    pub fn is_port(&self, link: &Link) -> bool {
+    pub fn is_enslaved(&self, link: &Link) -> bool {
         let master = link.master.and_then(|index| self.link(index));
         master.is_some_and(|master| ["bridge", "bond", "team", "openvswitch"].contains(&master.kind.as_str()))
     }
 
-    /// Calls addresses ours that nobody marked, such as those another load balancer left behind. [`super::difference`]
-    /// then marks those that are wanted and removes the others.
-    pub fn claim(&mut self, is_ours: impl Fn(&Address) -> bool) {
-        for address in self.addresses.iter_mut().filter(|address| !address.is_ours) {
-            address.is_ours = is_ours(address);
-            address.is_claimed = address.is_ours;
+    /// Treats unmarked addresses as managed, such as those that another load balancer left behind.
+    /// [`super::diff_addresses`] then marks the desired ones and removes the others.
+    pub fn adopt(&mut self, should_adopt: impl Fn(&KernelAddress) -> bool) {
+        for address in self.addresses.iter_mut().filter(|address| !address.is_managed) {
+            address.is_managed = should_adopt(address);
+            address.is_adopted = address.is_managed;
         }
     }
 
-    /// IPv4 addresses of ours, with their link, that push the node's own address in the same subnet aside: of a subnet's
-    /// addresses the first one is primary, and the node sends from it. A VIP gets there when the node's own address is
-    /// taken off and put on again, as DHCP clients and network managers do.
-    pub(crate) fn misplaced(&self) -> BTreeSet<(u32, IpAddr)> {
+    /// Managed IPv4 addresses, with their link, that precede the node's own address in the same subnet. The first
+    /// address of a subnet is primary, and the node sends from it. A VIP becomes primary if the node's own address is
+    /// removed and added again, as DHCP clients and network managers do.
+    pub(crate) fn misplaced_primaries(&self) -> BTreeSet<(u32, IpAddr)> {
         let mut misplaced = BTreeSet::new();
-        let is_own = |address: &&Address| !address.is_ours && address.is_secondary && address.ip.is_ipv4();
+        let is_own = |address: &&KernelAddress| !address.is_managed && address.is_secondary && address.ip.is_ipv4();
         for own in self.addresses.iter().filter(is_own) {
             // The kernel lists them in their order.
-            let mut beside = self
+            let mut same_subnet = self
                 .addresses
                 .iter()
-                .filter(|address| address.is_beside(own))
+                .filter(|address| address.is_in_same_subnet(own))
                 .peekable();
-            if beside.peek().is_some_and(|primary| primary.is_ours) {
-                let before = beside.take_while(|address| address.is_ours);
+            if same_subnet.peek().is_some_and(|primary| primary.is_managed) {
+                let before = same_subnet.take_while(|address| address.is_managed);
                 misplaced.extend(before.map(|vip| (vip.link, vip.ip)));
             }
         }
@@ -293,9 +294,9 @@ impl Snapshot {
 mod tests {
     use super::*;
 
-    fn address(link: u32, text: &str) -> Address {
+    fn address(link: u32, text: &str) -> KernelAddress {
         let net: IpNet = text.parse().unwrap();
-        Address::new(link, net.addr(), net.prefix_len())
+        KernelAddress::new(link, net.addr(), net.prefix_len())
     }
 
     fn nets(texts: &[&str]) -> BTreeSet<IpNet> {
@@ -313,20 +314,21 @@ mod tests {
     }
 
     #[test]
-    fn a_deprecated_prefix_is_usable_until_it_expires() {
-        let expiring = |text| Address {
+    fn deprecated_prefix_is_usable_until_expiry() {
+        let expiring = |text| KernelAddress {
             is_deprecated: true,
             expires_in: Some(7200),
             ..address(2, text)
         };
-        let snapshot = Snapshot {
+        let snapshot = KernelSnapshot {
             addresses: vec![
                 expiring("2001:db8:1::1/64"),
                 expiring("2001:db8:2::9/64"),
                 address(2, "2001:db8:2::1/64"),
             ],
-            ..Snapshot::default()
+            ..KernelSnapshot::default()
         };
+
         let [old, new] = ["2001:db8:1::/64", "2001:db8:2::/64"].map(|net| net.parse().unwrap());
         assert_eq!(snapshot.usable_subnets(2), [old, new].into());
         assert!(snapshot.is_deprecated(old) && !snapshot.is_deprecated(new));
@@ -334,13 +336,14 @@ mod tests {
     }
 
     #[test]
-    fn usable_subnets_are_those_of_the_nodes_own_working_addresses() {
-        let flagged = |text: &str, change: fn(&mut Address)| {
+    fn usable_subnets_need_working_own_address() {
+        let flagged = |text: &str, change: fn(&mut KernelAddress)| {
             let mut address = address(2, text);
             change(&mut address);
             address
         };
-        let rows: [(&str, Vec<Address>, &[&str]); 11] = [
+
+        let rows: [(&str, Vec<KernelAddress>, &[&str]); 11] = [
             ("truncated", vec![address(2, "10.0.0.7/24")], &["10.0.0.0/24"]),
             ("nothing", vec![], &[]),
             ("another link's", vec![address(3, "10.0.0.7/24")], &[]),
@@ -351,7 +354,10 @@ mod tests {
             ),
             (
                 "ours does not count",
-                vec![address(2, "10.0.0.7/24"), flagged("10.9.0.1/24", |a| a.is_ours = true)],
+                vec![
+                    address(2, "10.0.0.7/24"),
+                    flagged("10.9.0.1/24", |address| address.is_managed = true),
+                ],
                 &["10.0.0.0/24"],
             ),
             (
@@ -362,16 +368,16 @@ mod tests {
             (
                 "tentative, failed and deprecated IPv6 do not count",
                 vec![
-                    flagged("2001:db8:1::1/64", |a| a.is_tentative = true),
-                    flagged("2001:db8:2::1/64", |a| a.is_dad_failed = true),
-                    flagged("2001:db8:3::1/64", |a| a.is_deprecated = true),
+                    flagged("2001:db8:1::1/64", |address| address.is_tentative = true),
+                    flagged("2001:db8:2::1/64", |address| address.is_dad_failed = true),
+                    flagged("2001:db8:3::1/64", |address| address.is_deprecated = true),
                     address(2, "2001:db8:4::1/64"),
                 ],
                 &["2001:db8:4::/64"],
             ),
             (
                 "deprecated IPv4 counts: its routes stay",
-                vec![flagged("10.0.0.7/24", |a| a.is_deprecated = true)],
+                vec![flagged("10.0.0.7/24", |address| address.is_deprecated = true)],
                 &["10.0.0.0/24"],
             ),
             (
@@ -390,17 +396,18 @@ mod tests {
                 &["10.1.0.1/32", "2001:db8::/64"],
             ),
         ];
+
         for (name, addresses, expected) in rows {
-            let snapshot = Snapshot {
+            let snapshot = KernelSnapshot {
                 addresses,
-                ..Snapshot::default()
+                ..KernelSnapshot::default()
             };
             assert_eq!(snapshot.usable_subnets(2), nets(expected), "{name}");
         }
     }
 
     #[test]
-    fn the_default_interface_is_that_of_the_lowest_metric_of_its_family() {
+    fn default_interface_has_lowest_metric() {
         let route = |family, link, metric| DefaultRoute { family, link, metric };
         let rows: [(&str, Vec<DefaultRoute>, Option<&str>); 5] = [
             ("no route", vec![], None),
@@ -421,20 +428,21 @@ mod tests {
                 None,
             ),
         ];
+
         for (name, default_routes, expected) in rows {
-            let snapshot = Snapshot {
+            let snapshot = KernelSnapshot {
                 links: vec![link(2, "eth0"), link(3, "eth1")],
                 default_routes,
-                ..Snapshot::default()
+                ..KernelSnapshot::default()
             };
-            let found = snapshot.default_interface(Family::V4).map(|link| link.name.as_str());
-            assert_eq!(found, expected, "{name}");
+            let interface = snapshot.default_interface(Family::V4).map(|link| link.name.as_str());
+            assert_eq!(interface, expected, "{name}");
         }
     }
 
     #[test]
-    fn links_are_matched_by_name_and_loopback_never_is() {
-        let snapshot = Snapshot {
+    fn link_matching_skips_loopback() {
+        let snapshot = KernelSnapshot {
             links: vec![
                 Link {
                     is_loopback: true,
@@ -443,8 +451,9 @@ mod tests {
                 link(2, "eth0"),
                 link(3, "wlan0"),
             ],
-            ..Snapshot::default()
+            ..KernelSnapshot::default()
         };
+
         let names: Vec<&str> = snapshot
             .links_matching(|name| name != "wlan0")
             .map(|link| link.name.as_str())
@@ -453,15 +462,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_claimed_is_ours_and_stays_so() {
-        let mut snapshot = Snapshot {
+    fn adopted_address_stays_managed() {
+        let mut snapshot = KernelSnapshot {
             addresses: vec![address(2, "10.0.0.7/24"), address(3, "10.1.0.1/32")],
-            ..Snapshot::default()
+            ..KernelSnapshot::default()
         };
-        snapshot.claim(|address| address.link == 3);
-        snapshot.claim(|_| false);
-        assert!(snapshot.addresses[1].is_claimed);
-        let ours: Vec<IpAddr> = snapshot.ours().map(|address| address.ip).collect();
-        assert_eq!(ours, ["10.1.0.1".parse::<IpAddr>().unwrap()]);
+
+        snapshot.adopt(|address| address.link == 3);
+        snapshot.adopt(|_| false);
+        assert!(snapshot.addresses[1].is_adopted);
+        let managed: Vec<IpAddr> = snapshot.managed_addresses().map(|address| address.ip).collect();
+        assert_eq!(managed, ["10.1.0.1".parse::<IpAddr>().unwrap()]);
     }
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub type Mac = [u8; 6];
 
 /// An Ethernet address as `ip neighbour` shows it.
-pub fn shown(mac: Mac) -> String {
+pub fn format_mac(mac: Mac) -> String {
     crds::conflict::Mac(mac).to_string()
 }
 
@@ -22,36 +22,36 @@ pub(crate) const ARP_FRAME_LEN: usize = 42;
 /// Length of a neighbour solicitation frame without options in bytes: Ethernet 14, IPv6 40, `ICMPv6` 24.
 pub(crate) const NS_FRAME_LEN: usize = 78;
 /// Length of a neighbour solicitation frame with the sender's link-layer address in bytes: the same, and 8.
-pub(crate) const NS_FROM_FRAME_LEN: usize = 86;
+pub(crate) const UNICAST_NS_FRAME_LEN: usize = 86;
 /// Length of a neighbour advertisement frame in bytes: Ethernet 14, IPv6 40, `ICMPv6` 24, option 8.
 pub(crate) const NA_FRAME_LEN: usize = 86;
 
 /// A gratuitous ARP request: broadcast, sender and target protocol address the VIP, target hardware address zero.
 ///
-/// RFC 826 for the format, RFC 5227 section 2.3 ("ARP announcement") for the content. Makes everybody who has an entry
-/// for the VIP update it.
+/// RFC 826 for the format, RFC 5227 section 2.3 ("ARP announcement") for the content. Every host with an entry for the
+/// VIP updates it.
 pub fn gratuitous_arp_request(mac: Mac, ip: Ipv4Addr) -> [u8; ARP_FRAME_LEN] {
-    arp(1, mac, [0; 6], ip)
+    gratuitous_arp(1, mac, [0; 6], ip)
 }
 
-/// An ARP probe: a request with the sender protocol address zero, which spoils nobody's cache (RFC 5227 section 2.1.1).
-/// Whoever holds the address answers. To everybody, or to one host that is to say whether it does.
+/// An ARP probe: a request with the sender protocol address zero, which changes no host's cache (RFC 5227 section
+/// 2.1.1). The holder of the address answers. It is broadcast, unless `to` names one host.
 pub fn arp_probe(mac: Mac, ip: Ipv4Addr, to: Option<Mac>) -> [u8; ARP_FRAME_LEN] {
     arp_frame(to.unwrap_or(BROADCAST), 1, (mac, Ipv4Addr::UNSPECIFIED), ([0; 6], ip))
 }
 
-/// A gratuitous ARP reply: the same, but with the sender's own address as target hardware address (RFC 5944 section
-/// 4.6). For those who update only from replies.
+/// A gratuitous ARP reply: like the request, but with the sender's own address as target hardware address (RFC 5944
+/// section 4.6). Some hosts update their cache only from replies.
 pub fn gratuitous_arp_reply(mac: Mac, ip: Ipv4Addr) -> [u8; ARP_FRAME_LEN] {
-    arp(2, mac, mac, ip)
+    gratuitous_arp(2, mac, mac, ip)
 }
 
-fn arp(operation: u8, sender: Mac, target: Mac, ip: Ipv4Addr) -> [u8; ARP_FRAME_LEN] {
+fn gratuitous_arp(operation: u8, sender: Mac, target: Mac, ip: Ipv4Addr) -> [u8; ARP_FRAME_LEN] {
     arp_frame(BROADCAST, operation, (sender, ip), (target, ip))
 }
 
 fn arp_frame(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> [u8; ARP_FRAME_LEN] {
-    let mut frame = Frame::new();
+    let mut frame = FrameWriter::new();
     frame.put(&to).put(&sender.0).put(&[0x08, 0x06]);
     // Hardware type Ethernet, protocol type IPv4, their address lengths, operation.
     frame.put(&[0, 1, 0x08, 0x00, 6, 4, 0, operation]);
@@ -70,7 +70,8 @@ pub fn unsolicited_na(mac: Mac, ip: Ipv6Addr, is_router: bool) -> [u8; NA_FRAME_
     const ROUTER: u8 = 0x80;
     const OVERRIDE: u8 = 0x20;
     let flags = if is_router { ROUTER | OVERRIDE } else { OVERRIDE };
-    let mut message = Frame::<32>::new();
+
+    let mut message = FrameWriter::<32>::new();
     // Type 136, code 0, checksum to come, flags and reserved bits, target, option 2 of one unit of eight bytes.
     message
         .put(&[136, 0, 0, 0, flags, 0, 0, 0])
@@ -81,7 +82,7 @@ pub fn unsolicited_na(mac: Mac, ip: Ipv6Addr, is_router: bool) -> [u8; NA_FRAME_
     let [_, _, high, low, ..] = &mut message.bytes;
     [*high, *low] = checksum.to_be_bytes();
 
-    let mut frame = Frame::new();
+    let mut frame = FrameWriter::new();
     frame.put(&ALL_NODES_MAC).put(&mac).put(&[0x86, 0xdd]);
     // Version 6, payload of 32 bytes, next header ICMPv6, hop limit 255.
     frame
@@ -92,21 +93,21 @@ pub fn unsolicited_na(mac: Mac, ip: Ipv6Addr, is_router: bool) -> [u8; NA_FRAME_
     frame.bytes
 }
 
-/// The neighbour solicitation of duplicate address detection: from the unspecified address to the solicited-node group
-/// of the address, without options, hop limit 255 (RFC 4862 section 5.4.2, RFC 4861 section 4.3). Whoever holds the
-/// address advertises it to all nodes. To the group's Ethernet address, or to that of one host that is to say whether it
-/// does.
+/// The neighbor solicitation of duplicate address detection: from the unspecified address to the solicited-node group
+/// of the address, without options, hop limit 255 (RFC 4862 section 5.4.2, RFC 4861 section 4.3). The holder of the
+/// address advertises it to all nodes. It goes to the group's Ethernet address, unless `to` names one host.
 pub fn dad_solicitation(mac: Mac, ip: Ipv6Addr, to: Option<Mac>) -> [u8; NS_FRAME_LEN] {
     let [.., x, y, z] = ip.octets();
     // ff02::1:ff00:0/104 and the last 24 bits (RFC 4291 section 2.7.1); 33:33 and the last 32 (RFC 2464 section 7).
     let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, x, y, z]);
-    let mut message = Frame::<24>::new();
+
+    let mut message = FrameWriter::<24>::new();
     message.put(&[135, 0, 0, 0, 0, 0, 0, 0]).put(&ip.octets());
     let checksum = icmpv6_checksum(Ipv6Addr::UNSPECIFIED, group, &message.bytes);
     let [_, _, high, low, ..] = &mut message.bytes;
     [*high, *low] = checksum.to_be_bytes();
 
-    let mut frame = Frame::new();
+    let mut frame = FrameWriter::new();
     frame
         .put(&to.unwrap_or([0x33, 0x33, 0xff, x, y, z]))
         .put(&mac)
@@ -119,73 +120,74 @@ pub fn dad_solicitation(mac: Mac, ip: Ipv6Addr, to: Option<Mac>) -> [u8; NS_FRAM
     frame.bytes
 }
 
-/// A neighbour solicitation to one host that is to say whether it has an address, as neighbour unreachability detection
-/// sends it (RFC 4861 section 7.3): from an address of the asker, to the address in question, with the source link-layer
-/// address option, hop limit 255. The answer goes to the asker alone.
-pub fn solicitation(mac: Mac, own: Ipv6Addr, ip: Ipv6Addr, to: Mac) -> [u8; NS_FROM_FRAME_LEN] {
-    let mut message = Frame::<32>::new();
+/// A unicast neighbor solicitation, as neighbor unreachability detection sends it (RFC 4861 section 7.3): from `source`
+/// to the probed address, with the source link-layer address option, hop limit 255. The answer goes only to the sender.
+pub fn unicast_solicitation(mac: Mac, source: Ipv6Addr, ip: Ipv6Addr, to: Mac) -> [u8; UNICAST_NS_FRAME_LEN] {
+    let mut message = FrameWriter::<32>::new();
     message
         .put(&[135, 0, 0, 0, 0, 0, 0, 0])
         .put(&ip.octets())
         .put(&[1, 1])
         .put(&mac);
-    let checksum = icmpv6_checksum(own, ip, &message.bytes);
+    let checksum = icmpv6_checksum(source, ip, &message.bytes);
     let [_, _, high, low, ..] = &mut message.bytes;
     [*high, *low] = checksum.to_be_bytes();
 
-    let mut frame = Frame::new();
+    let mut frame = FrameWriter::new();
     frame.put(&to).put(&mac).put(&[0x86, 0xdd]);
     frame
         .put(&[0x60, 0, 0, 0, 0, 32, 58, 255])
-        .put(&own.octets())
+        .put(&source.octets())
         .put(&ip.octets());
     frame.put(&message.bytes);
     frame.bytes
 }
 
-/// Which address a frame claims, and for whom: the sender of an ARP packet, the sought address of an ARP probe (who asks
-/// for it so wants it, RFC 5227 section 2.1.1), and likewise of neighbour advertisements and of solicitations of
-/// duplicate address detection. `None` for all else, and for what is malformed.
-pub fn claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
+/// The address that a frame claims, and the claiming host. This is the sender address of an ARP packet, or the target
+/// of an ARP probe (RFC 5227 section 2.1.1), a neighbor advertisement or a solicitation of duplicate address detection.
+/// `None` for other and malformed frames.
+pub fn parse_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     let (ethernet, packet) = frame.split_first_chunk::<14>()?;
     match ethernet {
-        [.., 0x08, 0x06] => arp_claim(packet),
-        [_, _, _, _, _, _, source @ .., 0x86, 0xdd] => icmpv6_claim(packet, *source.first_chunk()?),
+        [.., 0x08, 0x06] => parse_arp_claim(packet),
+        [_, _, _, _, _, _, source @ .., 0x86, 0xdd] => parse_icmpv6_claim(packet, *source.first_chunk()?),
         _ => None,
     }
 }
 
-fn arp_claim(packet: &[u8]) -> Option<(IpAddr, Mac)> {
+fn parse_arp_claim(packet: &[u8]) -> Option<(IpAddr, Mac)> {
     let ([0, 1, 0x08, 0, 6, 4, 0, operation], rest) = packet.split_first_chunk::<8>()? else {
         return None;
     };
     let (mac, rest) = rest.split_first_chunk::<6>()?;
     let (sender, rest) = rest.split_first_chunk::<4>()?;
     let (_, rest) = rest.split_first_chunk::<6>()?;
-    let sought = rest.first_chunk::<4>()?;
+    let target = rest.first_chunk::<4>()?;
+
     match (Ipv4Addr::from(*sender), operation) {
-        (Ipv4Addr::UNSPECIFIED, 1) => Some((Ipv4Addr::from(*sought).into(), *mac)),
+        (Ipv4Addr::UNSPECIFIED, 1) => Some((Ipv4Addr::from(*target).into(), *mac)),
         (Ipv4Addr::UNSPECIFIED, _) => None,
         (ip, _) => Some((ip.into(), *mac)),
     }
 }
 
-/// Neighbour discovery is believed only with hop limit 255, which no router lets pass (RFC 4861 section 7.1).
-fn icmpv6_claim(packet: &[u8], mac: Mac) -> Option<(IpAddr, Mac)> {
+/// Neighbor discovery is valid only with hop limit 255, which no router lets pass (RFC 4861 section 7.1).
+fn parse_icmpv6_claim(packet: &[u8], mac: Mac) -> Option<(IpAddr, Mac)> {
     let (header, message) = packet.split_first_chunk::<40>()?;
     let (head, rest) = message.split_first_chunk::<8>()?;
     let target = IpAddr::from(Ipv6Addr::from(*rest.first_chunk::<16>()?));
     let [0x60..=0x6f, _, _, _, _, _, 58, 255, source @ ..] = header else {
         return None;
     };
-    let is_from_nobody = source.starts_with(&[0; 16]);
+
+    let is_unspecified_source = source.starts_with(&[0; 16]);
     match head {
-        [135, 0, ..] if is_from_nobody => Some((target, mac)),
-        // The link-layer address it tells is what others will send to.
+        [135, 0, ..] if is_unspecified_source => Some((target, mac)),
+        // Other hosts will send to the link-layer address in the option.
         [136, 0, ..] => {
             let option = rest.get(16..24).and_then(|option| option.first_chunk::<8>());
             match option {
-                Some([2, 1, told @ ..]) => Some((target, *told)),
+                Some([2, 1, advertised @ ..]) => Some((target, *advertised)),
                 _ => Some((target, mac)),
             }
         }
@@ -197,7 +199,7 @@ fn icmpv6_claim(packet: &[u8], mac: Mac) -> Option<(IpAddr, Mac)> {
 /// 8.1).
 fn icmpv6_checksum<const N: usize>(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8; N]) -> u16 {
     const NEXT_HEADER: u32 = 58;
-    let words = |bytes: &[u8]| -> u32 {
+    let sum_words = |bytes: &[u8]| -> u32 {
         bytes
             .chunks(2)
             .map(|pair| match pair {
@@ -206,11 +208,12 @@ fn icmpv6_checksum<const N: usize>(source: Ipv6Addr, destination: Ipv6Addr, mess
             })
             .sum()
     };
-    let mut sum = words(&source.octets())
-        + words(&destination.octets())
+
+    let mut sum = sum_words(&source.octets())
+        + sum_words(&destination.octets())
         + u32::try_from(N).unwrap_or_default()
         + NEXT_HEADER
-        + words(message);
+        + sum_words(message);
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }
@@ -218,12 +221,12 @@ fn icmpv6_checksum<const N: usize>(source: Ipv6Addr, destination: Ipv6Addr, mess
 }
 
 /// Bytes written one after the other into a frame of known length.
-struct Frame<const N: usize> {
+struct FrameWriter<const N: usize> {
     bytes: [u8; N],
     written: usize,
 }
 
-impl<const N: usize> Frame<N> {
+impl<const N: usize> FrameWriter<N> {
     const fn new() -> Self {
         Self {
             bytes: [0; N],
@@ -248,7 +251,7 @@ mod tests {
 
     const MAC: Mac = [0x02, 0x42, 0xac, 0x11, 0x00, 0x02];
 
-    fn bytes(hex: &str) -> Vec<u8> {
+    fn from_hex(hex: &str) -> Vec<u8> {
         let digits: Vec<u8> = hex.bytes().filter(u8::is_ascii_hexdigit).collect();
         digits
             .chunks(2)
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_byte_for_byte_what_the_rfcs_say() {
+    fn frames_match_rfc_layouts() {
         let v4 = Ipv4Addr::new(10, 31, 188, 64);
         let v6: Ipv6Addr = "2001:db8::64".parse().unwrap();
         let rows = [
@@ -312,7 +315,7 @@ mod tests {
             ),
             (
                 "neighbour unreachability detection, RFC 4861 section 7.3",
-                solicitation(MAC, "2001:db8::11".parse().unwrap(), v6, [2; 6]).to_vec(),
+                unicast_solicitation(MAC, "2001:db8::11".parse().unwrap(), v6, [2; 6]).to_vec(),
                 "020202020202 0242ac110002 86dd
                  60000000 0020 3a ff
                  20010db8000000000000000000000011
@@ -333,33 +336,35 @@ mod tests {
                  02 01 0242ac110002",
             ),
         ];
+
         for (name, frame, expected) in rows {
-            assert_eq!(frame, bytes(expected), "{name}");
+            assert_eq!(frame, from_hex(expected), "{name}");
         }
     }
 
     /// Name of the row, a frame, and its claim.
-    type Row<'a> = (&'a str, &'a [u8], Option<(IpAddr, Mac)>);
+    type TestRow<'a> = (&'a str, &'a [u8], Option<(IpAddr, Mac)>);
 
     #[test]
-    fn a_claim_is_read_from_whatever_makes_one() {
+    fn claims_are_parsed_from_all_frame_types() {
         let v4 = Ipv4Addr::new(10, 31, 188, 64);
         let v6: Ipv6Addr = "2001:db8::64".parse().unwrap();
         let other = [2; 6];
-        let mut question = arp_probe(MAC, v4, None);
-        question[28..32].copy_from_slice(&[10, 31, 0, 9]);
-        let mut from_afar = unsolicited_na(MAC, v6, false);
-        from_afar[21] = 254;
+        let mut request = arp_probe(MAC, v4, None);
+        request[28..32].copy_from_slice(&[10, 31, 0, 9]);
+        let mut routed = unsolicited_na(MAC, v6, false);
+        routed[21] = 254;
         let mut forwarded = unsolicited_na(MAC, v6, false);
         forwarded[6..12].copy_from_slice(&other);
         let mut without_option = unsolicited_na(MAC, v6, false).to_vec();
         without_option.truncate(78);
-        let asker = IpAddr::from([10, 31, 0, 9]);
-        let rows: [Row; 10] = [
+        let sender = IpAddr::from([10, 31, 0, 9]);
+
+        let rows: [TestRow; 10] = [
             ("announcement", &gratuitous_arp_request(MAC, v4), Some((v4.into(), MAC))),
             ("reply", &gratuitous_arp_reply(MAC, v4), Some((v4.into(), MAC))),
             ("probe", &arp_probe(MAC, v4, None), Some((v4.into(), MAC))),
-            ("a question claims who asks", &question, Some((asker, MAC))),
+            ("a question claims who asks", &request, Some((sender, MAC))),
             ("advertisement", &unsolicited_na(MAC, v6, false), Some((v6.into(), MAC))),
             ("advertisement through a proxy", &forwarded, Some((v6.into(), MAC))),
             (
@@ -372,22 +377,23 @@ mod tests {
                 &dad_solicitation(MAC, v6, None),
                 Some((v6.into(), MAC)),
             ),
-            ("through a router", &from_afar, None),
+            ("through a router", &routed, None),
             ("nothing", &[], None),
         ];
+
         for (name, frame, expected) in rows {
-            assert_eq!(claim(frame), expected, "{name}");
+            assert_eq!(parse_claim(frame), expected, "{name}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn no_frame_makes_the_reader_panic(kind in 0..2_usize, rest in proptest::collection::vec(proptest::num::u8::ANY, 0..100)) {
+        fn parser_never_panics(kind in 0..2_usize, rest in proptest::collection::vec(proptest::num::u8::ANY, 0..100)) {
             let mut frame = vec![0; 12];
             frame.extend([[0x08, 0x06], [0x86, 0xdd]][kind]);
             frame.extend(rest);
             for length in 0..frame.len() {
-                let _ = claim(&frame[..length]);
+                let _ = parse_claim(&frame[..length]);
             }
         }
     }

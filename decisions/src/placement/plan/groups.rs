@@ -8,28 +8,28 @@ use crds::servicegroup::{Group, NodeRules};
 use kube::core::Selector;
 
 use super::labels::LabelDigests;
-use crate::placement::election::Orders;
+use crate::placement::election::ElectionCache;
 
 /// Valid groups by name.
 #[derive(Debug, Default)]
-pub struct Groups {
-    all: BTreeMap<String, Group>,
-    /// Of groups that do not treat all nodes alike.
-    rankings: BTreeMap<String, Ranking>,
+pub struct GroupIndex {
+    by_name: BTreeMap<String, Group>,
+    /// Only for groups with a selector or preferences.
+    rankings: BTreeMap<String, NodeRanking>,
     /// Labels of all nodes.
     labels: BTreeMap<String, LabelDigests>,
 }
 
 /// The nodes that a group selects, in the order of its preferences.
 #[derive(Debug, Default)]
-pub struct Ranking {
-    /// Nodes of equal weight stand for election together, those of the highest weight first.
-    classes: Vec<Orders>,
-    /// The class of each node.
-    places: HashMap<String, usize>,
+pub struct NodeRanking {
+    /// Nodes of equal weight are elected together, those of the highest weight first.
+    tiers: Vec<ElectionCache>,
+    /// The tier of each node.
+    tier_by_node: HashMap<String, usize>,
 }
 
-impl Ranking {
+impl NodeRanking {
     fn new(rules: &NodeRules, labels: &BTreeMap<String, LabelDigests>) -> Self {
         let mut by_weight: BTreeMap<u32, Vec<&String>> = BTreeMap::new();
         for (node, labels) in labels {
@@ -37,53 +37,53 @@ impl Ranking {
                 by_weight.entry(weight).or_default().push(node);
             }
         }
+
         let mut ranking = Self::default();
-        for (place, nodes) in by_weight.into_values().rev().enumerate() {
-            ranking.classes.push(Orders::among(nodes.iter().copied()));
+        for (tier, nodes) in by_weight.into_values().rev().enumerate() {
+            ranking.tiers.push(ElectionCache::for_nodes(nodes.iter().copied()));
             ranking
-                .places
-                .extend(nodes.into_iter().map(|node| (node.clone(), place)));
+                .tier_by_node
+                .extend(nodes.into_iter().map(|node| (node.clone(), tier)));
         }
         ranking
     }
 
     /// The selected nodes in their order for a VIP.
-    pub fn of(&self, ip: IpAddr) -> impl Iterator<Item = &str> {
-        self.classes.iter().flat_map(move |nodes| nodes.of(ip))
+    pub fn ranked_nodes(&self, ip: IpAddr) -> impl Iterator<Item = &str> {
+        self.tiers.iter().flat_map(move |nodes| nodes.ranked_nodes(ip))
     }
 
-    /// The place of a node, 0 for the most preferred ones; `None` if it is not selected.
-    pub fn place(&self, node: &str) -> Option<usize> {
-        self.places.get(node).copied()
+    /// The tier of a node, 0 for the most preferred ones; `None` if it is not selected.
+    pub fn tier_of(&self, node: &str) -> Option<usize> {
+        self.tier_by_node.get(node).copied()
     }
 }
 
-impl Groups {
-    /// Groups, and the labels of all nodes.
-    pub fn new(all: BTreeMap<String, Group>, labels: BTreeMap<String, LabelDigests>) -> Self {
-        let ranked = all.iter().filter(|(_, group)| !group.nodes.is_empty());
-        let rankings = ranked.map(|(name, group)| (name.clone(), Ranking::new(&group.nodes, &labels)));
+impl GroupIndex {
+    pub fn new(by_name: BTreeMap<String, Group>, labels: BTreeMap<String, LabelDigests>) -> Self {
+        let ranked = by_name.iter().filter(|(_, group)| !group.nodes.is_empty());
+        let rankings = ranked.map(|(name, group)| (name.clone(), NodeRanking::new(&group.nodes, &labels)));
         Self {
             rankings: rankings.collect(),
-            all,
+            by_name,
             labels,
         }
     }
 
     /// The nodes that a group selects; `None` if it treats all alike.
-    pub fn ranking(&self, group: &str) -> Option<&Ranking> {
+    pub fn ranking(&self, group: &str) -> Option<&NodeRanking> {
         self.rankings.get(group)
     }
 
     /// Whether each group selects and prefers the same nodes as before.
-    pub(crate) fn ranks_like(&self, other: &Self) -> bool {
-        let places = |groups: &Self| -> Vec<_> {
+    pub(crate) fn has_same_rankings(&self, other: &Self) -> bool {
+        let tiers = |groups: &Self| -> Vec<_> {
             let rankings = groups.rankings.iter();
             rankings
-                .map(|(name, ranking)| (name.clone(), ranking.places.clone()))
+                .map(|(name, ranking)| (name.clone(), ranking.tier_by_node.clone()))
                 .collect()
         };
-        places(self) == places(other)
+        tiers(self) == tiers(other)
     }
 
     /// Whether a selector selects a node.
@@ -95,24 +95,27 @@ impl Groups {
 
     /// Whether a node has all of these labels.
     pub(crate) fn has_labels(&self, node: &str, labels: &[(impl AsRef<str>, impl AsRef<str>)]) -> bool {
-        let known = self.labels.get(node);
-        known.is_some_and(|known| {
+        let digests = self.labels.get(node);
+        digests.is_some_and(|digests| {
             let mut labels = labels.iter();
-            labels.all(|(name, value)| known.has(name.as_ref(), Some(value.as_ref())))
+            labels.all(|(name, value)| digests.has_label(name.as_ref(), Some(value.as_ref())))
         })
     }
 
     /// The nodes that have all of these labels.
-    pub(crate) fn nodes_with(&self, labels: &[(impl AsRef<str>, impl AsRef<str>)]) -> impl Iterator<Item = &str> {
+    pub(crate) fn nodes_with_labels(
+        &self,
+        labels: &[(impl AsRef<str>, impl AsRef<str>)],
+    ) -> impl Iterator<Item = &str> {
         let nodes = self.labels.keys().map(String::as_str);
         nodes.filter(move |node| self.has_labels(node, labels))
     }
 }
 
-impl Deref for Groups {
+impl Deref for GroupIndex {
     type Target = BTreeMap<String, Group>;
 
     fn deref(&self) -> &Self::Target {
-        &self.all
+        &self.by_name
     }
 }

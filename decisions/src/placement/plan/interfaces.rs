@@ -7,187 +7,205 @@ use crds::Family;
 use ipnet::IpNet;
 use smol_str::SmolStr;
 
-use super::Placed;
-use crate::placement::config::{Choice, NodeConfig};
-use crate::placement::kernel::{Link, Snapshot, VipAddress};
-use crate::placement::neighbor::Target;
+use super::InterfaceAddress;
+use crate::placement::config::{InterfaceSelector, NodeConfig};
+use crate::placement::kernel::{KernelSnapshot, Link, VipAddress};
+use crate::placement::neighbor::AnnounceTarget;
 use crate::placement::neighbor::frame::Mac;
 
 /// The subnets in which this node can announce, found once for all VIPs.
-pub(super) struct Offers {
+pub(super) struct LocalSubnets {
     /// Each with its interface, in the order they are tried.
-    offers: Vec<Offer>,
-    /// Subnets of interfaces that are down or without carrier, and those that are withheld.
-    down: BTreeSet<IpNet>,
+    interfaces: Vec<InterfaceSubnets>,
+    /// Subnets of interfaces that are down, without carrier, or damped.
+    down_subnets: BTreeSet<IpNet>,
 }
 
-struct Offer {
+struct InterfaceSubnets {
     family: Family,
     link: u32,
     name: SmolStr,
     subnets: BTreeSet<IpNet>,
 }
 
-impl Offers {
-    pub(super) fn of(kernel: &Snapshot, config: &NodeConfig) -> Self {
-        let offers = [Family::V4, Family::V6].into_iter().flat_map(|family| {
-            let links = interfaces(kernel, config, family).into_iter();
-            links.map(move |link| Offer {
+impl LocalSubnets {
+    pub(super) fn new(kernel: &KernelSnapshot, config: &NodeConfig) -> Self {
+        let entries = [Family::V4, Family::V6].into_iter().flat_map(|family| {
+            let links = usable_interfaces(kernel, config, family).into_iter();
+            links.map(move |link| InterfaceSubnets {
                 family,
                 link: link.index,
                 name: link.name.as_str().into(),
                 subnets: kernel.usable_subnets(link.index),
             })
         });
+
         let down = kernel
             .links
             .iter()
-            .filter(|link| !link.is_usable() && link.name != config.dummy);
+            .filter(|link| !link.is_usable() && link.name != config.dummy_interface);
+
         Self {
-            offers: offers.collect(),
-            down: down
+            interfaces: entries.collect(),
+            down_subnets: down
                 .flat_map(|link| kernel.usable_subnets(link.index))
-                .chain(kernel.withheld.iter().map(|(_, net)| *net))
+                .chain(kernel.damped_subnets.iter().map(|(_, net)| *net))
                 .collect(),
         }
     }
 
-    /// Whether a VIP's subnet is on an interface of this node that is down or without carrier, or withheld there.
-    pub(super) fn is_near_down_link(&self, vip: IpAddr) -> bool {
-        self.down.iter().any(|net| net.contains(&vip))
+    /// Whether a VIP's subnet is on an interface of this node that is down, without carrier, or damped.
+    pub(super) fn is_on_down_link(&self, vip: IpAddr) -> bool {
+        self.down_subnets.iter().any(|net| net.contains(&vip))
     }
 
     /// Where this node puts a local VIP: the first of its interfaces with the VIP's subnet, with that mask.
-    pub(super) fn place(&self, config: &NodeConfig, vip: IpAddr) -> Option<Placed> {
-        let offers = self.offers.iter().filter(|offer| offer.family == Family::of(vip));
-        offers.into_iter().find_map(|offer| {
+    pub(super) fn address_for(&self, config: &NodeConfig, vip: IpAddr) -> Option<InterfaceAddress> {
+        let entries = self
+            .interfaces
+            .iter()
+            .filter(|interface| interface.family == Family::of(vip));
+        entries.into_iter().find_map(|interface| {
             // The narrowest of several, as the kernel routes.
-            let near = offer.subnets.iter().filter(|net| net.contains(&vip));
-            let subnet = near.max_by_key(|net| net.prefix_len())?;
-            let address = VipAddress::local(offer.link, vip, subnet.prefix_len());
-            Some(Placed {
-                address: config.local_addresses.local(address),
-                interface: offer.name.clone(),
+            let containing = interface.subnets.iter().filter(|net| net.contains(&vip));
+            let subnet = containing.max_by_key(|net| net.prefix_len())?;
+            let address = VipAddress::local(interface.link, vip, subnet.prefix_len());
+            Some(InterfaceAddress {
+                address: config.local_addresses.apply_to_local(address),
+                interface: interface.name.clone(),
             })
         })
     }
 }
 
-/// The interfaces that default routes were last seen on: a router that goes takes no VIP with it.
+/// The last interface of each family's default route, so that VIPs stay when a router disappears.
 #[derive(Clone, Debug, Default)]
-pub struct Usual(BTreeMap<Family, u32>);
+pub struct DefaultRouteHistory(BTreeMap<Family, u32>);
 
-impl Usual {
-    /// Adds the interfaces that count as those of default routes besides: those that have one of the node's addresses, `own`, which no bridge or
-    /// tunnel of Pods does, and for a family without a default route the one that it last led through. So no default route that comes, as that of
-    /// a VPN or of a second network, takes VIPs with it either.
-    pub fn stand_in(&mut self, kernel: &mut Snapshot, own: &[IpAddr]) {
+impl DefaultRouteHistory {
+    /// Adds the fallback interfaces, which count like those of default routes. These are the interfaces with one of
+    /// `node_ips`, which excludes bridges and tunnels of Pods, and the last interface of a default route that is gone.
+    /// So a new default route, as of a VPN or a second network, moves no VIPs.
+    pub fn add_fallback_interfaces(&mut self, kernel: &mut KernelSnapshot, node_ips: &[IpAddr]) {
         for family in [Family::V4, Family::V6] {
             let route = kernel.default_interface(family).map(|link| link.index);
             if let Some(link) = route {
                 self.0.insert(family, link);
             }
+
             let last = self.0.get(&family).copied().filter(|_| route.is_none());
-            let carriers = kernel
+            let node_addresses = kernel
                 .addresses
                 .iter()
-                .filter(|address| !address.is_ours && own.contains(&address.ip));
-            let links = last.into_iter().chain(carriers.map(|address| address.link));
-            let stand_ins: Vec<_> = links.map(|link| (family, link)).collect();
-            kernel.stand_ins.extend(stand_ins);
+                .filter(|address| !address.is_managed && node_ips.contains(&address.ip));
+            let links = last.into_iter().chain(node_addresses.map(|address| address.link));
+            let fallbacks: Vec<_> = links.map(|link| (family, link)).collect();
+            kernel.fallback_links.extend(fallbacks);
         }
     }
 }
 
 /// The interfaces of this node that its configuration names for a family, in the order they are tried.
-fn named<'a>(kernel: &'a Snapshot, config: &NodeConfig, family: Family) -> Vec<&'a Link> {
-    let mut links: Vec<&Link> = match &config.local {
-        Choice::Default => {
-            let stand_ins = kernel.stand_ins.iter().filter(|(of, _)| *of == family);
-            let stand_ins = stand_ins.filter_map(|(_, index)| kernel.link(*index));
-            kernel.default_interfaces(family).into_iter().chain(stand_ins).collect()
+fn configured_interfaces<'a>(kernel: &'a KernelSnapshot, config: &NodeConfig, family: Family) -> Vec<&'a Link> {
+    let mut links: Vec<&Link> = match &config.local_interfaces {
+        InterfaceSelector::Default => {
+            let fallbacks = kernel
+                .fallback_links
+                .iter()
+                .filter(|(link_family, _)| *link_family == family);
+            let fallbacks = fallbacks.filter_map(|(_, index)| kernel.link(*index));
+            kernel.default_interfaces(family).into_iter().chain(fallbacks).collect()
         }
-        Choice::Matching(pattern) => kernel.links_matching(|name| pattern.is_match(name)).collect(),
+        InterfaceSelector::Matching(pattern) => kernel.links_matching(|name| pattern.is_match(name)).collect(),
     };
-    links.extend(config.extra.iter().filter_map(|name| kernel.link_named(name)));
+    links.extend(
+        config
+            .extra_interfaces
+            .iter()
+            .filter_map(|name| kernel.link_by_name(name)),
+    );
     links
 }
 
 /// Selected interfaces that may hold local VIPs: up and with a carrier, never the dummy.
-pub(super) fn interfaces<'a>(kernel: &'a Snapshot, config: &NodeConfig, family: Family) -> Vec<&'a Link> {
-    let mut links = named(kernel, config, family);
+pub(super) fn usable_interfaces<'a>(kernel: &'a KernelSnapshot, config: &NodeConfig, family: Family) -> Vec<&'a Link> {
+    let mut links = configured_interfaces(kernel, config, family);
     let mut seen = BTreeSet::new();
-    let fits = |link: &Link| link.is_usable() && !kernel.is_port(link) && link.name != config.dummy;
-    links.retain(|link| fits(link) && seen.insert(link.index));
+    let is_usable = |link: &Link| link.is_usable() && !kernel.is_enslaved(link) && link.name != config.dummy_interface;
+    links.retain(|link| is_usable(link) && seen.insert(link.index));
     links
 }
 
 /// The interfaces whose subnets this node can announce, by name, each with the node's own addresses there.
-pub fn offered(kernel: &Snapshot, config: &NodeConfig) -> BTreeMap<String, BTreeSet<IpNet>> {
-    let mut offered: BTreeMap<String, BTreeSet<IpNet>> = BTreeMap::new();
+pub fn subnets_by_interface(kernel: &KernelSnapshot, config: &NodeConfig) -> BTreeMap<String, BTreeSet<IpNet>> {
+    let mut by_interface: BTreeMap<String, BTreeSet<IpNet>> = BTreeMap::new();
     for family in [Family::V4, Family::V6] {
-        for link in interfaces(kernel, config, family) {
+        for link in usable_interfaces(kernel, config, family) {
             let subnets = kernel.usable_subnets(link.index).into_iter();
             let own = subnets.map(|subnet| kernel.own_address_in(link.index, subnet).unwrap_or(subnet));
             let mut own = own.filter(|net| Family::of(net.addr()) == family).peekable();
             if own.peek().is_some() {
-                offered.entry(link.name.clone()).or_default().extend(own);
+                by_interface.entry(link.name.clone()).or_default().extend(own);
             }
         }
     }
-    offered
+    by_interface
 }
 
-/// The subnets this node can announce, each with this node's own address there: what it tells the others.
-pub fn subnets(kernel: &Snapshot, config: &NodeConfig) -> BTreeSet<IpNet> {
-    offered(kernel, config).into_values().flatten().collect()
+/// The subnets that this node can announce, each with its own address there. It publishes them by gossip.
+pub fn local_subnets(kernel: &KernelSnapshot, config: &NodeConfig) -> BTreeSet<IpNet> {
+    subnets_by_interface(kernel, config).into_values().flatten().collect()
 }
 
-/// The interfaces that the configuration names or that have an address of the node's own, and why those that hold no local VIP do not.
-pub fn left_out<'a>(kernel: &'a Snapshot, config: &NodeConfig) -> Vec<(&'a Link, String)> {
-    let offered = offered(kernel, config);
-    let named: BTreeSet<u32> = [Family::V4, Family::V6]
+/// The interfaces that cannot hold local VIPs though they are configured or have an address of the node, each with the
+/// reason.
+pub fn unused_interfaces<'a>(kernel: &'a KernelSnapshot, config: &NodeConfig) -> Vec<(&'a Link, String)> {
+    let by_interface = subnets_by_interface(kernel, config);
+    let configured: BTreeSet<u32> = [Family::V4, Family::V6]
         .into_iter()
-        .flat_map(|family| named(kernel, config, family))
+        .flat_map(|family| configured_interfaces(kernel, config, family))
         .map(|link| link.index)
         .collect();
-    let why = |link: &Link| {
-        if link.name == config.dummy {
+
+    let reason = |link: &Link| {
+        if link.name == config.dummy_interface {
             return "it is for routed addresses".to_owned();
         }
-        if !named.contains(&link.index) {
-            return match &config.local {
-                Choice::Default => {
+        if !configured.contains(&link.index) {
+            return match &config.local_interfaces {
+                InterfaceSelector::Default => {
                     "localInterface is default, no default route leads there, and it has no address of the Node"
                         .to_owned()
                 }
-                Choice::Matching(pattern) => format!("localInterface \"{pattern}\" does not match it"),
+                InterfaceSelector::Matching(pattern) => format!("localInterface \"{pattern}\" does not match it"),
             };
         }
+
         match link.master.and_then(|index| kernel.link(index)) {
-            Some(master) if kernel.is_port(link) => format!("it is a part of {}", master.name),
+            Some(master) if kernel.is_enslaved(link) => format!("it is a part of {}", master.name),
             _ if !link.is_up => "it is down".to_owned(),
             _ if !link.has_carrier => "it has no carrier".to_owned(),
-            _ if kernel.withheld.iter().any(|(index, _)| *index == link.index) => {
+            _ if kernel.damped_subnets.iter().any(|(index, _)| *index == link.index) => {
                 "its link has just come up, or is flapping".to_owned()
             }
             _ => "the node has no address with a subnet on it".to_owned(),
         }
     };
+
     let links = kernel
         .links
         .iter()
-        .filter(|link| !link.is_loopback && !offered.contains_key(&link.name));
-    let is_of_interest = |link: &&Link| named.contains(&link.index) || !kernel.usable_subnets(link.index).is_empty();
-    links.filter(is_of_interest).map(|link| (link, why(link))).collect()
+        .filter(|link| !link.is_loopback && !by_interface.contains_key(&link.name));
+    let is_relevant = |link: &&Link| configured.contains(&link.index) || !kernel.usable_subnets(link.index).is_empty();
+    links.filter(is_relevant).map(|link| (link, reason(link))).collect()
 }
 
 /// The Ethernet addresses at which this node's own addresses in these subnets are reached.
-pub fn macs(kernel: &Snapshot, subnets: &BTreeSet<IpNet>) -> BTreeMap<IpAddr, Mac> {
-    let own = kernel.addresses.iter().filter(|address| !address.is_ours);
+pub fn local_macs(kernel: &KernelSnapshot, subnets: &BTreeSet<IpNet>) -> BTreeMap<IpAddr, Mac> {
+    let own = kernel.addresses.iter().filter(|address| !address.is_managed);
     let own = own.filter(|address| subnets.iter().any(|net| net.addr() == address.ip));
     own.filter_map(|address| {
-        let target = Target::new(kernel.link(address.link)?, address.ip)?;
+        let target = AnnounceTarget::new(kernel.link(address.link)?, address.ip)?;
         Some((address.ip, target.mac))
     })
     .collect()

@@ -1,5 +1,5 @@
-//! Labels of a Node, as digests: every agent keeps those of all nodes, and nobody knows which labels a selector will name next. Reading
-//! all Nodes again for each new name would cost the API server more, and anybody who may annotate a Service could cause it.
+//! Labels of a Node, as digests. Every agent keeps those of all nodes, since a selector may name any label. Listing all
+//! Nodes again for each new label would load the API server, and anybody who may annotate a Service could cause it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,17 +7,17 @@ use std::sync::Arc;
 use kube::core::{Expression, Selector};
 use sha2::{Digest, Sha256};
 
-/// Labels of a Node that are read: its own kubelet can write them.
-const MOST: usize = 128;
+/// A Node's own kubelet can write labels, so their number is limited.
+const MAX_LABELS: usize = 128;
 
 /// Digests of the names of labels, and of the names with their values, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelDigests(Arc<[u64]>);
 
 impl LabelDigests {
-    /// The first labels by name.
-    pub fn of(labels: &BTreeMap<String, String>) -> Self {
-        let labels = labels.iter().take(MOST);
+    /// Digests the first [`MAX_LABELS`] labels by name.
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> Self {
+        let labels = labels.iter().take(MAX_LABELS);
         let mut digests: Vec<u64> = labels
             .flat_map(|(name, value)| [digest(name, None), digest(name, Some(value))])
             .collect();
@@ -26,7 +26,7 @@ impl LabelDigests {
     }
 
     /// Whether the node has a label with this value, or with any.
-    pub fn has(&self, name: &str, value: Option<&str>) -> bool {
+    pub fn has_label(&self, name: &str, value: Option<&str>) -> bool {
         self.0.binary_search(&digest(name, value)).is_ok()
     }
 
@@ -34,17 +34,17 @@ impl LabelDigests {
     pub(crate) fn match_selector(&self, selector: &Selector) -> bool {
         let mut expressions = selector.clone().into_iter();
         expressions.all(|expression| match expression {
-            Expression::In(name, values) => values.iter().any(|value| self.has(&name, Some(value))),
-            Expression::NotIn(name, values) => !values.iter().any(|value| self.has(&name, Some(value))),
-            Expression::Equal(name, value) => self.has(&name, Some(&value)),
-            Expression::NotEqual(name, value) => !self.has(&name, Some(&value)),
-            Expression::Exists(name) => self.has(&name, None),
-            Expression::DoesNotExist(name) => !self.has(&name, None),
+            Expression::In(name, values) => values.iter().any(|value| self.has_label(&name, Some(value))),
+            Expression::NotIn(name, values) => !values.iter().any(|value| self.has_label(&name, Some(value))),
+            Expression::Equal(name, value) => self.has_label(&name, Some(&value)),
+            Expression::NotEqual(name, value) => !self.has_label(&name, Some(&value)),
+            Expression::Exists(name) => self.has_label(&name, None),
+            Expression::DoesNotExist(name) => !self.has_label(&name, None),
         })
     }
 }
 
-/// No name has a `=` in it. Equal digests of different labels cannot be found on purpose, as protected labels would be forged with them.
+/// No name contains `=`. The hash must resist collisions, or protected labels could be forged.
 fn digest(name: &str, value: Option<&str>) -> u64 {
     let mut hash = Sha256::new();
     hash.update(name.as_bytes());
@@ -76,18 +76,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn digests_are_selected_as_the_labels_are(
+        fn digests_match_selectors_like_labels(
             labels in proptest::collection::btree_map("[abc]", "[xy]{0,1}", 0..3),
             expressions in proptest::collection::vec(any_expression(), 0..3),
         ) {
             let selector: Selector = expressions.into_iter().collect();
-            prop_assert_eq!(LabelDigests::of(&labels).match_selector(&selector), selector.matches(&labels));
+            prop_assert_eq!(LabelDigests::from_labels(&labels).match_selector(&selector), selector.matches(&labels));
         }
     }
 
     #[test]
-    fn of_very_many_labels_the_first_are_kept() {
+    fn label_count_is_limited() {
         let many = (0..10_000).map(|n| (format!("{n:05}"), "x".repeat(1_000))).collect();
-        assert_eq!(LabelDigests::of(&many).0.len(), 2 * MOST);
+        assert_eq!(LabelDigests::from_labels(&many).0.len(), 2 * MAX_LABELS);
     }
 }

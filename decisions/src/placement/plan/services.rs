@@ -1,40 +1,38 @@
-//! The Services with addresses of ours, by their names and by their addresses.
+//! The Services with managed addresses, by name and by address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::ServiceKey;
 
-use super::Announced;
+use super::ManagedService;
 
-/// The Services with addresses of ours. Whatever changes one says of which VIPs anew has to be decided.
+/// The Services with managed addresses. Each change returns the VIPs that must be planned again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Services {
-    by_key: BTreeMap<ServiceKey, Announced>,
+pub struct ServiceIndex {
+    by_key: BTreeMap<ServiceKey, ManagedService>,
     /// Services of each VIP, sorted.
     by_vip: BTreeMap<IpAddr, Vec<ServiceKey>>,
     /// How many Services have a cluster address.
     cluster_ips: BTreeMap<IpAddr, usize>,
 }
 
-impl FromIterator<(ServiceKey, Announced)> for Services {
-    fn from_iter<I: IntoIterator<Item = (ServiceKey, Announced)>>(all: I) -> Self {
+impl FromIterator<(ServiceKey, ManagedService)> for ServiceIndex {
+    fn from_iter<I: IntoIterator<Item = (ServiceKey, ManagedService)>>(entries: I) -> Self {
         let mut services = Self::default();
-        for (key, announced) in all {
-            services.set(key, announced);
+        for (key, service) in entries {
+            services.insert(key, service);
         }
         services
     }
 }
 
-impl Services {
-    /// A Service, if it has addresses of ours.
-    pub fn get(&self, key: &ServiceKey) -> Option<&Announced> {
+impl ServiceIndex {
+    pub fn get(&self, key: &ServiceKey) -> Option<&ManagedService> {
         self.by_key.get(key)
     }
 
-    /// All of them, by name.
-    pub fn iter(&self) -> impl Iterator<Item = (&ServiceKey, &Announced)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&ServiceKey, &ManagedService)> {
         self.by_key.iter()
     }
 
@@ -49,12 +47,12 @@ impl Services {
     }
 
     /// Whether a Service has this VIP.
-    pub fn has(&self, vip: IpAddr) -> bool {
+    pub fn has_vip(&self, vip: IpAddr) -> bool {
         self.by_vip.contains_key(&vip)
     }
 
     /// The Services that have a VIP, in the order of their names.
-    pub fn users(&self, vip: IpAddr) -> impl Iterator<Item = (&ServiceKey, &Announced)> {
+    pub fn services_with_vip(&self, vip: IpAddr) -> impl Iterator<Item = (&ServiceKey, &ManagedService)> {
         let keys = self.by_vip.get(&vip).into_iter().flatten();
         keys.filter_map(|key| Some((key, self.by_key.get(key)?)))
     }
@@ -64,42 +62,47 @@ impl Services {
         self.cluster_ips.contains_key(&ip)
     }
 
-    /// Takes in what a Service is now, and returns the VIPs that this is of consequence to.
-    pub fn set(&mut self, key: ServiceKey, now: Announced) -> BTreeSet<IpAddr> {
-        if self.by_key.get(&key) == Some(&now) {
+    /// Adds or updates a Service, and returns the affected VIPs.
+    pub fn insert(&mut self, key: ServiceKey, service: ManagedService) -> BTreeSet<IpAddr> {
+        if self.by_key.get(&key) == Some(&service) {
             return BTreeSet::new();
         }
-        let mut touched = self.remove(&key);
-        for vip in &now.vips {
-            let users = self.by_vip.entry(*vip).or_default();
-            if let Err(at) = users.binary_search(&key) {
+
+        let mut affected = self.remove(&key);
+        for vip in &service.vips {
+            let keys = self.by_vip.entry(*vip).or_default();
+            if let Err(index) = keys.binary_search(&key) {
                 // Nearly all have one.
-                users.reserve_exact(1);
-                users.insert(at, key.clone());
+                keys.reserve_exact(1);
+                keys.insert(index, key.clone());
             }
         }
-        for ip in &now.cluster_ips {
+
+        for ip in &service.cluster_ips {
             *self.cluster_ips.entry(*ip).or_default() += 1;
         }
-        touched.extend(&now.vips);
-        touched.extend(now.cluster_ips.iter().filter(|ip| self.has(**ip)));
-        self.by_key.insert(key, now);
-        touched
+
+        affected.extend(&service.vips);
+        affected.extend(service.cluster_ips.iter().filter(|ip| self.has_vip(**ip)));
+        self.by_key.insert(key, service);
+        affected
     }
 
-    /// Forgets a Service, and returns the VIPs that this is of consequence to.
+    /// Removes a Service, and returns the affected VIPs.
     pub fn remove(&mut self, key: &ServiceKey) -> BTreeSet<IpAddr> {
         let Some(before) = self.by_key.remove(key) else {
             return BTreeSet::new();
         };
+
         for vip in &before.vips {
-            if let Some(users) = self.by_vip.get_mut(vip) {
-                users.retain(|user| user != key);
-                if users.is_empty() {
+            if let Some(keys) = self.by_vip.get_mut(vip) {
+                keys.retain(|other| other != key);
+                if keys.is_empty() {
                     self.by_vip.remove(vip);
                 }
             }
         }
+
         for ip in &before.cluster_ips {
             if let Some(count) = self.cluster_ips.get_mut(ip) {
                 *count -= 1;
@@ -108,8 +111,9 @@ impl Services {
                 }
             }
         }
-        let mut touched: BTreeSet<IpAddr> = before.vips.into_iter().collect();
-        touched.extend(before.cluster_ips.into_iter().filter(|ip| self.has(*ip)));
-        touched
+
+        let mut affected: BTreeSet<IpAddr> = before.vips.into_iter().collect();
+        affected.extend(before.cluster_ips.into_iter().filter(|ip| self.has_vip(*ip)));
+        affected
     }
 }

@@ -1,134 +1,142 @@
-//! The cut cable: for how long a client loses a VIP when its node dies, and what its way back costs.
+//! The unplugged cable: how long a client loses a VIP when its node dies, and when the node returns.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, Node, Probe, Protocol, Report, wait_until};
+use e2e::{Lab, LabNode, ProbeProtocol, ProbeReport, TrafficProbe, wait_until};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 
-use crate::screen::Screen;
+use crate::screen::DemoScreen;
 use crate::vips::{
-    BACKENDS, Description, LOCAL, NAMESPACE, VIPS, curl, neighbour, neighbour_line, neighbour_table, owner,
+    BACKENDS, LOCAL_VIP, NAMESPACE, ServiceDescription, VIPS, curl, format_neighbor, neighbor_entry, neighbor_table,
+    owner_node,
 };
 
-/// How often the client asks.
-const INTERVAL: Duration = Duration::from_millis(10);
-/// How long a VIP may be on its way.
-const DEADLINE: Duration = Duration::from_secs(15);
-/// So many answers before and after a move show that all is well.
-const ENOUGH: usize = 50;
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a VIP may take to move.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Responses that the probe waits for before and after a move.
+const MIN_RESPONSES: usize = 50;
 
 /// Cuts the cable of the owner of a VIP and plugs it in again, while a client keeps asking.
-pub(crate) async fn run(lab: &Lab, screen: &mut Screen) -> Result<()> {
-    let first = owner(lab, LOCAL).await?;
+pub(crate) async fn run(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
+    let original_owner = owner_node(lab, LOCAL_VIP).await?;
     screen
-        .step(
-            &format!("{} loses its cable", first.ns),
+        .run_step(
+            &format!("{} loses its cable", original_owner.ns),
             &format!(
                 "A client asks {} every {} ms, over a new connection each time, while its owner {} is cut off.",
-                LOCAL.address,
-                INTERVAL.as_millis(),
-                first.ns
+                LOCAL_VIP.address,
+                PROBE_INTERVAL.as_millis(),
+                original_owner.ns
             ),
-            async |screen| cut(lab, screen, first).await,
+            async |screen| unplug_owner(lab, screen, original_owner).await,
         )
         .await?;
+
     screen
-        .step(
-            &format!("{} comes back", first.ns),
+        .run_step(
+            &format!("{} comes back", original_owner.ns),
             "The same client while the cable is plugged in again and the VIP moves back.",
-            async |screen| uncut(lab, screen, first).await,
+            async |screen| plug_in_owner(lab, screen, original_owner).await,
         )
         .await
 }
 
-async fn cut(lab: &Lab, screen: &mut Screen, first: &Node) -> Result<String> {
-    // Kubernetes takes its time to notice that a node is dead, and its web servers with it; that is not what is measured.
-    set_backends_ready(lab, first, false).await?;
-    screen.note(&format!(
+async fn unplug_owner(lab: &Lab, screen: &mut DemoScreen, original_owner: &LabNode) -> Result<String> {
+    // Kubernetes takes long to detect a dead node and its Pods. That time must not be measured.
+    set_backends_ready(lab, original_owner, false).await?;
+    screen.print_note(&format!(
         "The web server on {} is unready first: what is lost below is lost for the VIP alone.",
-        first.ns
+        original_owner.ns
     ));
+
     let probe = start_probe(lab).await?;
-    screen.command("switch", &format!("ip link set dev {} down", first.ns));
-    lab.cut(&first.ns).await?;
-    let second = moved(lab, |node| node.ns != first.ns).await?;
+    screen.print_command("switch", &format!("ip link set dev {} down", original_owner.ns));
+    lab.unplug(&original_owner.ns).await?;
+    let new_owner = wait_for_move(lab, |node| node.ns != original_owner.ns).await?;
     let report = stop_probe(probe).await?;
-    screen.output([
+    screen.print_output([
         format!("{report}"),
-        format!("The client was without the VIP for {}.", milliseconds(&report)),
+        format!("The client was without the VIP for {}.", format_outage(&report)),
     ]);
-    show_owner(lab, screen, second).await?;
+    show_owner(lab, screen, new_owner).await?;
     Ok(format!(
         "{} moved to {}, lost for {} ({} requests of {})",
-        LOCAL.address,
-        second.ns,
-        milliseconds(&report),
+        LOCAL_VIP.address,
+        new_owner.ns,
+        format_outage(&report),
         report.lost,
         report.sent
     ))
 }
 
-async fn uncut(lab: &Lab, screen: &mut Screen, first: &Node) -> Result<String> {
+async fn plug_in_owner(lab: &Lab, screen: &mut DemoScreen, original_owner: &LabNode) -> Result<String> {
     let probe = start_probe(lab).await?;
-    screen.command("switch", &format!("ip link set dev {} up", first.ns));
-    lab.uncut(&first.ns).await?;
-    moved(lab, |node| node.ns == first.ns).await?;
+    screen.print_command("switch", &format!("ip link set dev {} up", original_owner.ns));
+    lab.plug_in(&original_owner.ns).await?;
+    wait_for_move(lab, |node| node.ns == original_owner.ns).await?;
     let report = stop_probe(probe).await?;
-    screen.output([format!("{report}")]);
-    show_owner(lab, screen, first).await?;
-    set_backends_ready(lab, first, true).await?;
-    let table = wait_until("the client finds every local VIP at its owner", DEADLINE, async || {
-        neighbour_table(lab).await
-    })
+
+    screen.print_output([format!("{report}")]);
+    show_owner(lab, screen, original_owner).await?;
+
+    set_backends_ready(lab, original_owner, true).await?;
+    let table = wait_until(
+        "the client finds every local VIP at its owner",
+        MOVE_TIMEOUT,
+        async || neighbor_table(lab).await,
+    )
     .await?;
-    screen.command("client", "ip neigh show dev eth0");
-    screen.output(table.iter().map(neighbour_line));
+    screen.print_command("client", "ip neigh show dev eth0");
+    screen.print_output(table.iter().map(format_neighbor));
+
     for vip in &VIPS {
-        wait_until(&format!("{} answers", vip.address), DEADLINE, async || {
+        wait_until(&format!("{} answers", vip.address), MOVE_TIMEOUT, async || {
             curl(lab, vip).await
         })
         .await?;
     }
-    screen.note("All six VIPs answer again.\n");
+    screen.print_note("All six VIPs answer again.\n");
+
     Ok(format!(
         "{} moved back to {}, lost for {} ({} requests of {})",
-        LOCAL.address,
-        first.ns,
-        milliseconds(&report),
+        LOCAL_VIP.address,
+        original_owner.ns,
+        format_outage(&report),
         report.lost,
         report.sent
     ))
 }
 
-fn milliseconds(report: &Report) -> String {
-    format!("{} ms", report.longest_silence.as_millis())
+fn format_outage(report: &ProbeReport) -> String {
+    format!("{} ms", report.longest_outage.as_millis())
 }
 
 /// A probe of the VIP from the client, once it has been answered often enough.
-async fn start_probe(lab: &Lab) -> Result<Probe> {
-    let probe = Probe::start(
+async fn start_probe(lab: &Lab) -> Result<TrafficProbe> {
+    let probe = TrafficProbe::start(
         lab,
-        LOCAL.client(),
-        Protocol::Http,
-        LOCAL.address.parse()?,
+        LOCAL_VIP.client_ns(),
+        ProbeProtocol::Http,
+        LOCAL_VIP.address.parse()?,
         80,
-        INTERVAL,
+        PROBE_INTERVAL,
     )?;
-    answered(&probe, ENOUGH).await?;
+    wait_for_responses(&probe, MIN_RESPONSES).await?;
     Ok(probe)
 }
 
 /// Stops a probe once it has been answered often enough again, and returns its result.
-async fn stop_probe(probe: Probe) -> Result<Report> {
-    answered(&probe, probe.report().answered + ENOUGH).await?;
+async fn stop_probe(probe: TrafficProbe) -> Result<ProbeReport> {
+    wait_for_responses(&probe, probe.report().answered + MIN_RESPONSES).await?;
     probe.stop().await
 }
 
-async fn answered(probe: &Probe, count: usize) -> Result<()> {
-    wait_until(&format!("{} answers", LOCAL.address), DEADLINE, async || {
+async fn wait_for_responses(probe: &TrafficProbe, count: usize) -> Result<()> {
+    wait_until(&format!("{} answers", LOCAL_VIP.address), MOVE_TIMEOUT, async || {
         let report = probe.report();
         ensure!(report.answered >= count, "{report}");
         Ok(())
@@ -137,15 +145,15 @@ async fn answered(probe: &Probe, count: usize) -> Result<()> {
 }
 
 /// Waits until the VIP is where it should be for the client, on the interface and in the annotation; returns the node.
-async fn moved(lab: &Lab, is_expected: impl Fn(&Node) -> bool) -> Result<&Node> {
-    wait_until("the VIP has moved", DEADLINE, async || {
-        let node = owner(lab, LOCAL).await?;
+async fn wait_for_move(lab: &Lab, is_expected: impl Fn(&LabNode) -> bool) -> Result<&LabNode> {
+    wait_until("the VIP has moved", MOVE_TIMEOUT, async || {
+        let node = owner_node(lab, LOCAL_VIP).await?;
         ensure!(is_expected(node), "the annotation names {}", node.ns);
-        let entry = neighbour(lab, LOCAL.address).await?;
+        let entry = neighbor_entry(lab, LOCAL_VIP.address).await?;
         ensure!(entry.contains(&node.mac()), "{}'s MAC is not in {entry:?}", node.ns);
-        let shown = lab.exec(&node.ns, ["ip", "addr", "show", "eth0"]).await?;
+        let output = lab.exec(&node.ns, ["ip", "addr", "show", "eth0"]).await?;
         ensure!(
-            shown.contains(&format!(" {}/", LOCAL.address)),
+            output.contains(&format!(" {}/", LOCAL_VIP.address)),
             "{} does not hold it",
             node.ns
         );
@@ -154,14 +162,16 @@ async fn moved(lab: &Lab, is_expected: impl Fn(&Node) -> bool) -> Result<&Node> 
     .await
 }
 
-/// Shows, for the client, the Service and the cluster's users, who has the VIP now.
-async fn show_owner(lab: &Lab, screen: &mut Screen, node: &Node) -> Result<()> {
-    screen.command("client", &format!("ip neigh show dev eth0 {}", LOCAL.address));
-    let entry = neighbour(lab, LOCAL.address).await?;
-    screen.output([neighbour_line(&(entry, node.ns.clone()))]);
-    let message = wait_until("the Service's last event tells", DEADLINE, async || {
-        let expected = format!("Node {} announcing {} on interface eth0", node.name, LOCAL.address);
-        let description = Description::with(lab, LOCAL, &[("AnnouncingLocal", &expected)]).await?;
+/// Shows the new owner in the client's neighbor table and in the Service.
+async fn show_owner(lab: &Lab, screen: &mut DemoScreen, node: &LabNode) -> Result<()> {
+    screen.print_command("client", &format!("ip neigh show dev eth0 {}", LOCAL_VIP.address));
+    let entry = neighbor_entry(lab, LOCAL_VIP.address).await?;
+    screen.print_output([format_neighbor(&(entry, node.ns.clone()))]);
+
+    let message = wait_until("the Service's last event tells", MOVE_TIMEOUT, async || {
+        let expected = format!("Node {} announcing {} on interface eth0", node.name, LOCAL_VIP.address);
+        let description =
+            ServiceDescription::fetch_with_events(lab, LOCAL_VIP, &[("AnnouncingLocal", &expected)]).await?;
         let (_, last) = description
             .events
             .iter()
@@ -171,18 +181,19 @@ async fn show_owner(lab: &Lab, screen: &mut Screen, node: &Node) -> Result<()> {
         Ok(expected)
     })
     .await?;
-    screen.command(
+
+    screen.print_command(
         "root",
-        &format!("kubectl describe svc -n {NAMESPACE} {}", LOCAL.service),
+        &format!("kubectl describe svc -n {NAMESPACE} {}", LOCAL_VIP.service),
     );
-    screen.note(&format!("{}: {},eth0", crds::annotations::ANNOUNCING_IPV4, node.name));
-    screen.event("AnnouncingLocal", &message);
-    screen.say("");
+    screen.print_note(&format!("{}: {},eth0", crds::annotations::ANNOUNCING_IPV4, node.name));
+    screen.print_event("AnnouncingLocal", &message);
+    screen.print_line("");
     Ok(())
 }
 
 /// Makes a node's web servers ready or not, and waits until requests get there again, or no longer.
-async fn set_backends_ready(lab: &Lab, node: &Node, ready: bool) -> Result<()> {
+async fn set_backends_ready(lab: &Lab, node: &LabNode, ready: bool) -> Result<()> {
     let (selector, count) = BACKENDS;
     let pods: Api<Pod> = Api::namespaced(lab.client(), NAMESPACE);
     for pod in pods.list(&ListParams::default().labels(selector)).await? {
@@ -190,15 +201,17 @@ async fn set_backends_ready(lab: &Lab, node: &Node, ready: bool) -> Result<()> {
             lab.set_pod_ready(NAMESPACE, &pod.name_any(), ready).await?;
         }
     }
+
     if ready {
-        return lab.ready_pods(NAMESPACE, selector, count).await.map(drop);
+        return lab.wait_for_ready_pods(NAMESPACE, selector, count).await.map(drop);
     }
-    let what = format!("no kube-proxy sends requests to {}", node.ns);
-    wait_until(&what, DEADLINE, async || {
+
+    let description = format!("no kube-proxy sends requests to {}", node.ns);
+    wait_until(&description, MOVE_TIMEOUT, async || {
         for via in lab.nodes() {
             for _ in 0..20 {
-                let answer = lab.get(&via.ns, &LOCAL.url()).await?;
-                ensure!(answer.node != node.name, "{} does", via.ns);
+                let response = lab.http_get(&via.ns, &LOCAL_VIP.url()).await?;
+                ensure!(response.node != node.name, "{} does", via.ns);
             }
         }
         Ok(())

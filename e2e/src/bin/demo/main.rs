@@ -1,11 +1,10 @@
 //! `make demo` and `make lab`: the product at work on a real cluster, for people to watch and to play with.
 //!
-//! The demo checks whatever it shows, and fails when something is not as it says. [`screen`] is how things look, [`tour`] what
-//! is shown in which order, [`failover`] the cut cable, [`vips`] what is looked at, [`play`] the shell and the commands to
-//! play with.
+//! The demo checks everything that it shows, and fails if a check fails. [`screen`] formats the output, [`tour`] has
+//! the steps, [`failover`] the unplugged cable, [`vips`] the Services, and [`interactive`] the shell.
 
 mod failover;
-mod play;
+mod interactive;
 mod screen;
 mod tour;
 mod vips;
@@ -16,10 +15,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Parser;
 use clap::builder::FalseyValueParser;
-use e2e::{Lab, Options};
+use e2e::{Lab, LabOptions};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::screen::Screen;
+use crate::screen::DemoScreen;
 
 /// Shows Services of type LoadBalancer on a real three-node Kubernetes cluster in network namespaces, and a failover.
 #[derive(Parser)]
@@ -32,90 +31,94 @@ struct Flags {
     shell: bool,
 }
 
-/// How it ended.
-enum End {
-    /// By itself; of a shell that read its commands from a file, with this exit code.
+enum DemoOutcome {
+    /// Normally, with the exit code of a shell that read its commands from a file.
     Finished(u8),
-    /// By Ctrl-C or another signal, whose number this is.
+    /// By the signal with this number.
     Interrupted(u8),
 }
 
 fn main() -> ExitCode {
     let flags = Flags::parse();
-    let mut screen = Screen::new();
+    let mut screen = DemoScreen::new();
     let outcome = if flags.shell {
-        shell(&screen)
+        run_shell(&screen)
     } else {
-        demo(flags.keep, &mut screen)
+        run_demo(flags.keep, &mut screen)
     };
+
     match outcome {
-        Ok(End::Finished(code)) => ExitCode::from(code),
-        Ok(End::Interrupted(number)) => {
-            screen.say("\nInterrupted: the cluster is gone.");
-            ExitCode::from(128 + number)
+        Ok(DemoOutcome::Finished(code)) => ExitCode::from(code),
+        Ok(DemoOutcome::Interrupted(signal_number)) => {
+            screen.print_line("\nInterrupted: the cluster is gone.");
+            ExitCode::from(128 + signal_number)
         }
         Err(error) => {
-            screen.failure(&error);
+            screen.print_failure(&error);
             ExitCode::FAILURE
         }
     }
 }
 
-fn options(name: &str) -> Options {
-    Options {
+fn lab_options(name: &str) -> LabOptions {
+    LabOptions {
         name: Some(name.to_owned()),
-        is_api_server_its_own: true,
-        ..Options::default()
+        dedicated_api_server: true,
+        ..LabOptions::default()
     }
 }
 
 /// The whole tour, and with `keep` the wait for Ctrl-C.
-fn demo(keep: bool, screen: &mut Screen) -> Result<End> {
+fn run_demo(keep: bool, screen: &mut DemoScreen) -> Result<DemoOutcome> {
     // Built where they are missing, which takes minutes and is no part of the show.
-    e2e::binaries()?;
-    tour::open(screen);
-    Lab::run(options("demo"), async |lab| {
-        let mut interruption = Interruption::new()?;
-        if let Some(number) = interruption.during(tour::run(&lab, screen)).await? {
-            return Ok(End::Interrupted(number));
+    e2e::kubernetes_dir()?;
+    tour::print_intro(screen);
+
+    Lab::run(lab_options("demo"), async |lab| {
+        let mut signals = ShutdownSignals::new()?;
+        if let Some(signal_number) = signals.run_until_signal(tour::run(&lab, screen)).await? {
+            return Ok(DemoOutcome::Interrupted(signal_number));
         }
+
         if keep {
-            play::invite(&lab, screen)?;
-            interruption.next().await;
-            screen.say("");
+            interactive::print_hints(&lab, screen)?;
+            signals.recv().await;
+            screen.print_line("");
         }
-        screen.say("The cluster is gone; nothing is left behind.");
-        Ok(End::Finished(0))
+        screen.print_line("The cluster is gone; nothing is left behind.");
+        Ok(DemoOutcome::Finished(0))
     })
 }
 
 /// A lab with the product and a shell in it.
-fn shell(screen: &Screen) -> Result<End> {
-    e2e::binaries()?;
-    screen.say("A cluster of three nodes comes up, with allocator and node agents …");
-    Lab::run(options("shell"), async |lab| {
-        let mut interruption = Interruption::new()?;
+fn run_shell(screen: &DemoScreen) -> Result<DemoOutcome> {
+    e2e::kubernetes_dir()?;
+    screen.print_line("A cluster of three nodes comes up, with allocator and node agents …");
+
+    Lab::run(lab_options("shell"), async |lab| {
+        let mut signals = ShutdownSignals::new()?;
         let mut code = 0;
         let session = async {
             lab.install().await.context("installing")?;
             let _product = lab.start_product().await.context("starting the product")?;
-            code = play::shell(&lab).await?;
+            code = interactive::run_shell(&lab).await?;
             Ok(())
         };
-        let end = interruption.during(session).await?;
-        screen.say("The lab is gone.");
-        Ok(end.map_or(End::Finished(code), End::Interrupted))
+
+        let interrupted_by = signals.run_until_signal(session).await?;
+        screen.print_line("The lab is gone.");
+        Ok(interrupted_by.map_or(DemoOutcome::Finished(code), DemoOutcome::Interrupted))
     })
 }
 
 /// The signals that ask for an end.
-struct Interruption {
+struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
     hang_up: Signal,
 }
 
-impl Interruption {
+impl ShutdownSignals {
     fn new() -> Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -125,7 +128,7 @@ impl Interruption {
     }
 
     /// Waits for a signal and returns its number.
-    async fn next(&mut self) -> u8 {
+    async fn recv(&mut self) -> u8 {
         tokio::select! {
             _ = self.interrupt.recv() => 2,
             _ = self.terminate.recv() => 15,
@@ -133,16 +136,16 @@ impl Interruption {
         }
     }
 
-    /// Works until done or interrupted; a failure in the moment of a signal is the signal's.
-    async fn during(&mut self, work: impl Future<Output = Result<()>>) -> Result<Option<u8>> {
+    /// Runs `work` until it ends or a signal arrives. A failure at the time of a signal is attributed to the signal.
+    async fn run_until_signal(&mut self, work: impl Future<Output = Result<()>>) -> Result<Option<u8>> {
         let outcome = tokio::select! {
             biased;
-            number = self.next() => return Ok(Some(number)),
+            signal_number = self.recv() => return Ok(Some(signal_number)),
             outcome = work => outcome,
         };
         let Err(error) = outcome else { return Ok(None) };
-        match tokio::time::timeout(Duration::from_millis(100), self.next()).await {
-            Ok(number) => Ok(Some(number)),
+        match tokio::time::timeout(Duration::from_millis(100), self.recv()).await {
+            Ok(signal_number) => Ok(Some(signal_number)),
             Err(_) => Err(error),
         }
     }

@@ -7,21 +7,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use crds::annotations;
-use e2e::{Frr, Lab, Node, wait_until};
+use e2e::{FrrRouter, Lab, LabNode, wait_until};
 
 use crate::failover;
-use crate::screen::{Screen, Style};
+use crate::screen::{AnsiStyle, DemoScreen};
 use crate::vips::{
-    BACKENDS, Description, LOCAL, NAMESPACE, ROUTED, VIPS, curl, entry, local_vips, neighbour_line, neighbour_table,
-    owner, routed_vips, service,
+    BACKENDS, LOCAL_VIP, NAMESPACE, ROUTED_VIP, ServiceDescription, VIPS, curl, format_neighbor, get_service,
+    ingress_node_for, local_vips, neighbor_table, owner_node, routed_vips,
 };
 
-/// How long anything may take to come about.
-const SOON: Duration = Duration::from_secs(20);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many requests are sent to see how they spread.
-const REQUESTS: usize = 40;
+const SPREAD_REQUESTS: usize = 40;
 
-const PICTURE: &str = "\
+const NETWORK_DIAGRAM: &str = "\
 outside ───── router ──────┬────────────┬────────────┬────────────┐     one LAN, 10.31.0.0/16
 172.31.0.2    FRR          │            │            │            │
                            m           w11          w12         client
@@ -29,123 +28,132 @@ outside ───── router ──────┬─────────�
                       API server   kube-proxy    kube-proxy
                       kube-proxy   BIRD          BIRD";
 
-const CLUSTER: (&str, &str) = (
+const CLUSTER_STEP: (&str, &str) = (
     "A Kubernetes cluster",
     "Three nodes, a router and two clients, each in a network namespace of this machine; etcd, the API server, the \
      controllers and kube-proxy are the real ones.",
 );
 
 /// The words before the first step, and its heading: what follows takes seconds.
-pub(crate) fn open(screen: &mut Screen) {
+pub(crate) fn print_intro(screen: &mut DemoScreen) {
     for vip in &VIPS {
-        screen.highlight(vip.address, Style::Green);
+        screen.highlight(vip.address, AnsiStyle::Green);
     }
     for node in ["m", "w11", "w12"] {
-        screen.highlight(node, Style::Yellow);
+        screen.highlight(node, AnsiStyle::Yellow);
     }
-    screen.say("From a LoadBalancer Service to an address that answers. Everything below is real and checked.");
-    screen.begin(CLUSTER.0, CLUSTER.1);
+    screen.print_line("From a LoadBalancer Service to an address that answers. Everything below is real and checked.");
+    screen.begin_step(CLUSTER_STEP.0, CLUSTER_STEP.1);
 }
 
 /// Everything, from the cluster that has just come up to the summary.
-pub(crate) async fn run(lab: &Lab, screen: &mut Screen) -> Result<()> {
-    cluster(lab, screen).await.context(CLUSTER.0)?;
+pub(crate) async fn run(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
+    show_cluster(lab, screen).await.context(CLUSTER_STEP.0)?;
     screen
-        .step(
+        .run_step(
             "Installed",
             "One kubectl apply on the empty cluster, then the allocator on m and a node agent on every node, each with the \
              rights of its ServiceAccount only.",
-            async |screen| install(lab, screen).await,
+            async |screen| show_install(lab, screen).await,
         )
         .await?;
+
     screen
-        .step(
+        .run_step(
             "Two ServiceGroups, six Services",
             "Look at EXTERNAL-IP: layer2-ippool gave its first three addresses and one that was asked for, bgp-ippool its \
              first and one that was asked for. There are no node ports.",
-            async |screen| services(lab, screen).await,
+            async |screen| show_services(lab, screen).await,
         )
         .await?;
+
     screen
-        .step(
+        .run_step(
             "What the Services say",
             "Look at the annotations and events of one local and one routed Service: one node announces the local VIP, \
              all nodes the routed one.",
-            async |screen| descriptions(lab, screen).await,
+            async |screen| show_descriptions(lab, screen).await,
         )
         .await?;
-    routers(lab, screen).await?;
+
+    show_routing(lab, screen).await?;
     screen
-        .step(
+        .run_step(
             "Every VIP answers",
             "The web servers answer with the address they saw, which is that of the node that serves the request. Local \
              VIPs are asked from the LAN, routed ones from behind the router.",
-            async |screen| answers(lab, screen).await,
+            async |screen| show_responses(lab, screen).await,
         )
         .await?;
+
     screen
-        .step(
+        .run_step(
             "Local VIPs: the neighbours of a client",
             "Look at the MAC addresses: each local VIP is at one node.",
-            async |screen| neighbours(lab, screen).await,
+            async |screen| show_neighbors(lab, screen).await,
         )
         .await?;
+
     screen
-        .step(
+        .run_step(
             "VIPs in the kernel",
             "Local VIPs are on the owner's eth0 with the interface's own mask; routed VIPs are on kube-lb0 of every node.",
-            async |screen| addresses(lab, screen).await,
+            async |screen| show_addresses(lab, screen).await,
         )
         .await?;
+
     screen
-        .step(
+        .run_step(
             "Requests spread over the nodes",
             "Every request below has a source port of its own, which selects the node that serves it.",
-            async |screen| spread(lab, screen).await,
+            async |screen| show_spread(lab, screen).await,
         )
         .await?;
+
     failover::run(lab, screen).await?;
-    screen.summary();
+    screen.print_summary();
     Ok(())
 }
 
-async fn cluster(lab: &Lab, screen: &mut Screen) -> Result<()> {
-    screen.output(PICTURE.lines());
-    screen.command("root", "kubectl get nodes");
-    screen.output(lab.kubectl(["get", "nodes"]).await?.lines());
+async fn show_cluster(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
+    screen.print_output(NETWORK_DIAGRAM.lines());
+    screen.print_command("root", "kubectl get nodes");
+    screen.print_output(lab.kubectl(["get", "nodes"]).await?.lines());
     lab.check_processes()?;
-    let (_, took) = lab.timeline().last().copied().context("an empty timeline")?;
-    screen.end(CLUSTER.0, "3 nodes".to_owned(), took);
+    let (_, elapsed) = lab.timeline().last().copied().context("an empty timeline")?;
+    screen.end_step(CLUSTER_STEP.0, "3 nodes".to_owned(), elapsed);
     Ok(())
 }
 
-async fn install(lab: &Lab, screen: &mut Screen) -> Result<String> {
-    screen.command("root", "kubectl apply -f install.yaml");
+async fn show_install(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+    screen.print_command("root", "kubectl apply -f install.yaml");
     let applied = lab.install_with_kubectl().await?;
     let created = applied.lines().filter(|line| line.ends_with(" created")).count();
     ensure!(
         created == applied.lines().count(),
         "not everything was created:\n{applied}"
     );
-    screen.output(applied.lines());
+    screen.print_output(applied.lines());
+
     let product = lab.start_product().await?;
     for (node, agent) in &product.agents {
-        wait_until(&format!("the agent on {node} is at work"), SOON, async || {
-            product.allocator.check()?;
-            agent.check()?;
+        wait_until(&format!("the agent on {node} is at work"), SETTLE_TIMEOUT, async || {
+            product.allocator.ensure_running()?;
+            agent.ensure_running()?;
             lab.exec(node, ["ip", "link", "show", "kube-lb0"]).await
         })
         .await?;
-        screen.note(&format!("{node}: the node agent has made kube-lb0"));
+        screen.print_note(&format!("{node}: the node agent has made kube-lb0"));
     }
-    screen.say("");
+
+    screen.print_line("");
     Ok(format!(
         "{created} objects created at the first try, {} node agents",
         product.agents.len()
     ))
 }
 
-async fn services(lab: &Lab, screen: &mut Screen) -> Result<String> {
+async fn show_services(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
     for file in [
         "backends.yaml",
         "layer2-ippool.yaml",
@@ -154,24 +162,25 @@ async fn services(lab: &Lab, screen: &mut Screen) -> Result<String> {
         "pinned-service.yaml",
         "routed-services.yaml",
     ] {
-        screen.command("root", &format!("kubectl apply -f e2e/walkthrough/{file}"));
+        screen.print_command("root", &format!("kubectl apply -f e2e/walkthrough/{file}"));
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("walkthrough").join(file);
         lab.kubectl(["apply", "-f", &path.to_string_lossy()]).await?;
     }
-    lab.ready_pods(NAMESPACE, BACKENDS.0, BACKENDS.1).await?;
-    wait_until("every Service has its address", SOON, async || {
+
+    lab.wait_for_ready_pods(NAMESPACE, BACKENDS.0, BACKENDS.1).await?;
+    wait_until("every Service has its address", SETTLE_TIMEOUT, async || {
         for vip in &VIPS {
-            let service = service(lab, vip).await?;
+            let service = get_service(lab, vip).await?;
             let status = service.status.unwrap_or_default().load_balancer.unwrap_or_default();
-            let got: Vec<_> = status
+            let addresses: Vec<_> = status
                 .ingress
                 .unwrap_or_default()
                 .into_iter()
-                .filter_map(|at| at.ip)
+                .filter_map(|ingress| ingress.ip)
                 .collect();
             ensure!(
-                got == [vip.address],
-                "{} has {got:?} instead of {}",
+                addresses == [vip.address],
+                "{} has {addresses:?} instead of {}",
                 vip.service,
                 vip.address
             );
@@ -179,59 +188,64 @@ async fn services(lab: &Lab, screen: &mut Screen) -> Result<String> {
         Ok(())
     })
     .await?;
-    screen.command("root", &format!("kubectl get svc -n {NAMESPACE}"));
-    let shown = lab.kubectl(["get", "svc", "-n", NAMESPACE]).await?;
+
+    screen.print_command("root", &format!("kubectl get svc -n {NAMESPACE}"));
+    let output = lab.kubectl(["get", "svc", "-n", NAMESPACE]).await?;
     for vip in &VIPS {
         ensure!(
-            shown.contains(vip.address),
-            "kubectl does not show {}:\n{shown}",
+            output.contains(vip.address),
+            "kubectl does not show {}:\n{output}",
             vip.address
         );
     }
+
     ensure!(
-        shown.lines().skip(1).all(|line| line.contains(" 80/TCP ")),
-        "there are node ports:\n{shown}"
+        output.lines().skip(1).all(|line| line.contains(" 80/TCP ")),
+        "there are node ports:\n{output}"
     );
-    screen.output(shown.lines());
+    screen.print_output(output.lines());
     Ok(format!("{} Services have the addresses they should", VIPS.len()))
 }
 
-async fn descriptions(lab: &Lab, screen: &mut Screen) -> Result<String> {
-    let local = wait_until("the local Service is announced", SOON, async || {
-        let owner = owner(lab, LOCAL).await?;
-        let message = format!("Node {} announcing {} on interface eth0", owner.name, LOCAL.address);
-        Description::with(
+async fn show_descriptions(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+    let local = wait_until("the local Service is announced", SETTLE_TIMEOUT, async || {
+        let owner = owner_node(lab, LOCAL_VIP).await?;
+        let message = format!("Node {} announcing {} on interface eth0", owner.name, LOCAL_VIP.address);
+        ServiceDescription::fetch_with_events(
             lab,
-            LOCAL,
-            &[("AddressAssigned", LOCAL.address), ("AnnouncingLocal", &message)],
+            LOCAL_VIP,
+            &[("AddressAssigned", LOCAL_VIP.address), ("AnnouncingLocal", &message)],
         )
         .await
     })
     .await?;
-    let routed = wait_until("all nodes announce the routed Service", SOON, async || {
+
+    let routed = wait_until("all nodes announce the routed Service", SETTLE_TIMEOUT, async || {
         let messages = lab
             .nodes()
             .iter()
             .map(|node| {
                 format!(
                     "Announcing {} from node {} interface kube-lb0",
-                    ROUTED.address, node.name
+                    ROUTED_VIP.address, node.name
                 )
             })
             .collect::<Vec<_>>();
-        let mut expected = vec![("AddressAssigned", ROUTED.address)];
+        let mut expected = vec![("AddressAssigned", ROUTED_VIP.address)];
         expected.extend(messages.iter().map(|message| ("AnnouncingNonLocal", message.as_str())));
-        Description::with(lab, ROUTED, &expected).await
+        ServiceDescription::fetch_with_events(lab, ROUTED_VIP, &expected).await
     })
     .await?;
+
     let announcing = annotations::ANNOUNCING_IPV4;
     ensure!(
         !routed.annotations.iter().any(|line| line.contains(announcing)),
         "the routed Service has an annotation {announcing}"
     );
-    for (vip, description) in [(LOCAL, &local), (ROUTED, &routed)] {
-        screen.command("root", &format!("kubectl describe svc -n {NAMESPACE} {}", vip.service));
-        description.show(screen);
+
+    for (vip, description) in [(LOCAL_VIP, &local), (ROUTED_VIP, &routed)] {
+        screen.print_command("root", &format!("kubectl describe svc -n {NAMESPACE} {}", vip.service));
+        description.print(screen);
     }
     Ok(format!(
         "the local VIP is announced by 1 node, the routed one by {}",
@@ -240,9 +254,9 @@ async fn descriptions(lab: &Lab, screen: &mut Screen) -> Result<String> {
 }
 
 /// BGP, from which the router learns the way to the routed VIPs.
-async fn routers(lab: &Lab, screen: &mut Screen) -> Result<()> {
+async fn show_routing(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
     screen
-        .step(
+        .run_step(
             "Routed VIPs: the router's next hops",
             "BIRD on w11 and w12 tells the router (FRR) what kube-lb0 holds: each routed VIP has both as next hops, and \
              no local VIP is among the routes.",
@@ -251,19 +265,19 @@ async fn routers(lab: &Lab, screen: &mut Screen) -> Result<()> {
                     lab.start_bird(node).await?;
                 }
                 let frr = lab.start_frr(&["w11", "w12"]).await?;
-                next_hops(lab, &frr, screen).await
+                show_next_hops(lab, &frr, screen).await
             },
         )
         .await
 }
 
-async fn next_hops(lab: &Lab, frr: &Frr, screen: &mut Screen) -> Result<String> {
+async fn show_next_hops(lab: &Lab, frr: &FrrRouter, screen: &mut DemoScreen) -> Result<String> {
     let expected = [lab.node("w11")?.ipv4, lab.node("w12")?.ipv4].map(IpAddr::from);
     for vip in routed_vips() {
         let destination = format!("{}/32", vip.address);
         wait_until(
             &format!("the router has both next hops of {destination}"),
-            SOON,
+            SETTLE_TIMEOUT,
             async || {
                 let hops = lab.next_hops("router", &destination).await?;
                 ensure!(hops == expected, "it has {hops:?}");
@@ -272,6 +286,7 @@ async fn next_hops(lab: &Lab, frr: &Frr, screen: &mut Screen) -> Result<String> 
         )
         .await?;
     }
+
     for vip in local_vips() {
         let hops = lab.next_hops("router", &format!("{}/32", vip.address)).await?;
         ensure!(
@@ -280,15 +295,17 @@ async fn next_hops(lab: &Lab, frr: &Frr, screen: &mut Screen) -> Result<String> 
             vip.address
         );
     }
-    screen.command("router", "vtysh -c 'show ip route bgp'");
-    let shown = frr.vtysh("show ip route bgp").await?;
-    let routes = shown.lines().filter(|line| line.contains("via "));
-    screen.output(routes);
+
+    screen.print_command("router", "vtysh -c 'show ip route bgp'");
+    let output = frr.vtysh("show ip route bgp").await?;
+    let routes = output.lines().filter(|line| line.contains("via "));
+    screen.print_output(routes);
     for vip in routed_vips() {
-        screen.command("router", &format!("ip route show {}", vip.address));
-        let shown = lab.exec("router", ["ip", "route", "show", vip.address]).await?;
-        screen.output(shown.lines());
+        screen.print_command("router", &format!("ip route show {}", vip.address));
+        let output = lab.exec("router", ["ip", "route", "show", vip.address]).await?;
+        screen.print_output(output.lines());
     }
+
     Ok(format!(
         "{} next hops for each of {} routed VIPs",
         expected.len(),
@@ -296,66 +313,69 @@ async fn next_hops(lab: &Lab, frr: &Frr, screen: &mut Screen) -> Result<String> 
     ))
 }
 
-async fn answers(lab: &Lab, screen: &mut Screen) -> Result<String> {
+async fn show_responses(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
     for vip in &VIPS {
-        let what = format!("{} answers to curl", vip.address);
+        let description = format!("{} answers to curl", vip.address);
         // kube-proxy may still be on its way.
-        let got = wait_until(&what, SOON, async || {
-            let got = curl(lab, vip).await?;
-            let (node, pod) = (&got.entered_by, &got.answered_by);
+        let response = wait_until(&description, SETTLE_TIMEOUT, async || {
+            let response = curl(lab, vip).await?;
+            let (node, pod) = (&response.ingress_node, &response.backend_node);
             ensure!(node == pod, "{node} has served it by a Pod on {pod}");
-            Ok(got)
+            Ok(response)
         })
         .await?;
-        screen.command(vip.client(), &format!("curl {}", vip.url()));
-        screen.note(&format!("{:<22} served by {}", got.body, got.answered_by));
+
+        screen.print_command(vip.client_ns(), &format!("curl {}", vip.url()));
+        screen.print_note(&format!("{:<22} served by {}", response.body, response.backend_node));
     }
-    screen.say("");
+    screen.print_line("");
     Ok(format!("{} of {} answer", VIPS.len(), VIPS.len()))
 }
 
-async fn neighbours(lab: &Lab, screen: &mut Screen) -> Result<String> {
-    screen.command("client", "ip neigh show dev eth0");
-    let table = neighbour_table(lab).await?;
+async fn show_neighbors(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+    screen.print_command("client", "ip neigh show dev eth0");
+    let table = neighbor_table(lab).await?;
     let mut counts = BTreeMap::<_, usize>::new();
     for (_, node) in &table {
         *counts.entry(node).or_default() += 1;
     }
+
     let counts: Vec<_> = counts
         .iter()
         .map(|(node, count)| format!("{count} at {node}"))
         .collect();
-    screen.output(table.iter().map(neighbour_line));
+    screen.print_output(table.iter().map(format_neighbor));
     Ok(format!("VIPs: {}", counts.join(", ")))
 }
 
-async fn addresses(lab: &Lab, screen: &mut Screen) -> Result<String> {
-    let owner = owner(lab, LOCAL).await?;
+async fn show_addresses(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+    let owner = owner_node(lab, LOCAL_VIP).await?;
     for node in lab.nodes() {
         let lines = ipv4_lines(lab, node, "eth0").await?;
         for vip in local_vips() {
-            let is_there = lines.iter().any(|line| line.contains(&format!(" {}/16 ", vip.address)));
-            let is_owner = crate::vips::owner(lab, vip).await?.ns == node.ns;
+            let is_present = lines.iter().any(|line| line.contains(&format!(" {}/16 ", vip.address)));
+            let is_owner = crate::vips::owner_node(lab, vip).await?.ns == node.ns;
             ensure!(
-                is_there == is_owner,
-                "{} on eth0 of {}: {is_there}",
+                is_present == is_owner,
+                "{} on eth0 of {}: {is_present}",
                 vip.address,
                 node.ns
             );
         }
         if node.ns == owner.ns {
-            screen.command(&node.ns, "ip addr show eth0");
-            screen.output(lines);
+            screen.print_command(&node.ns, "ip addr show eth0");
+            screen.print_output(lines);
         }
     }
+
     for node in lab.nodes() {
         let lines = ipv4_lines(lab, node, "kube-lb0").await?;
         for vip in routed_vips() {
-            let is_there = lines.iter().any(|line| line.contains(&format!(" {}/32 ", vip.address)));
-            ensure!(is_there, "{} is not on kube-lb0 of {}", vip.address, node.ns);
+            let is_present = lines.iter().any(|line| line.contains(&format!(" {}/32 ", vip.address)));
+            ensure!(is_present, "{} is not on kube-lb0 of {}", vip.address, node.ns);
         }
-        screen.command(&node.ns, "ip addr show kube-lb0");
-        screen.output(lines);
+        screen.print_command(&node.ns, "ip addr show kube-lb0");
+        screen.print_output(lines);
     }
     Ok(format!(
         "{} VIPs on one eth0 each, {} on every kube-lb0",
@@ -365,33 +385,38 @@ async fn addresses(lab: &Lab, screen: &mut Screen) -> Result<String> {
 }
 
 /// The lines with IPv4 addresses of what `ip addr show` prints.
-async fn ipv4_lines(lab: &Lab, node: &Node, interface: &str) -> Result<Vec<String>> {
-    let shown = lab.exec(&node.ns, ["ip", "addr", "show", interface]).await?;
-    let lines = shown.lines().filter(|line| line.trim_start().starts_with("inet "));
+async fn ipv4_lines(lab: &Lab, node: &LabNode, interface: &str) -> Result<Vec<String>> {
+    let output = lab.exec(&node.ns, ["ip", "addr", "show", interface]).await?;
+    let lines = output.lines().filter(|line| line.trim_start().starts_with("inet "));
     Ok(lines.map(str::to_owned).collect())
 }
 
-async fn spread(lab: &Lab, screen: &mut Screen) -> Result<String> {
+async fn show_spread(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
     let mut counts = BTreeMap::<String, usize>::new();
-    screen.command(
-        ROUTED.client(),
-        &format!("for i in {{1..{REQUESTS}}}; do curl {}; done", ROUTED.url()),
+    screen.print_command(
+        ROUTED_VIP.client_ns(),
+        &format!("for i in {{1..{SPREAD_REQUESTS}}}; do curl {}; done", ROUTED_VIP.url()),
     );
-    for _ in 0..REQUESTS {
-        let answer = lab.get(ROUTED.client(), &ROUTED.url()).await?;
-        let source = answer.client.context("an answer that does not say from whom")?;
-        *counts.entry(entry(lab, source.ip())?.ns.clone()).or_default() += 1;
+
+    for _ in 0..SPREAD_REQUESTS {
+        let response = lab.http_get(ROUTED_VIP.client_ns(), &ROUTED_VIP.url()).await?;
+        let source = response.client.context("an answer that does not say from whom")?;
+        *counts
+            .entry(ingress_node_for(lab, source.ip())?.ns.clone())
+            .or_default() += 1;
     }
-    screen.output(
+
+    screen.print_output(
         counts
             .iter()
             .map(|(node, count)| format!("{node:<4} {count:>3} {}", "■".repeat(*count))),
     );
+
     let nodes: Vec<_> = counts.keys().map(String::as_str).collect();
     ensure!(nodes == ["m", "w11", "w12"], "the requests were served by {nodes:?}");
     let counts: Vec<_> = counts
         .iter()
         .map(|(node, count)| format!("{count} by {node}"))
         .collect();
-    Ok(format!("{REQUESTS} requests, {}", counts.join(", ")))
+    Ok(format!("{SPREAD_REQUESTS} requests, {}", counts.join(", ")))
 }

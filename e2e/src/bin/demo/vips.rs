@@ -1,53 +1,51 @@
-//! The walkthrough's Services and their VIPs, and what can be seen of one from everywhere.
+//! The walkthrough's Services and their VIPs, and queries about them.
 
 use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
 use crds::annotations;
-use e2e::{Lab, Node};
+use e2e::{Lab, LabNode};
 use k8s_openapi::api::core::v1::Service;
 use kube::{Api, ResourceExt};
 
-use crate::screen::Screen;
+use crate::screen::DemoScreen;
 
 /// The namespace of the walkthrough's Services.
 pub(crate) const NAMESPACE: &str = "nginx-quic";
 /// The label of the walkthrough's web servers, and how many there are.
 pub(crate) const BACKENDS: (&str, usize) = ("app=nginx-lb", 4);
 /// A Service of the walkthrough and the address it is to get.
-pub(crate) struct Vip {
-    /// The Service's name.
+pub(crate) struct DemoVip {
     pub(crate) service: &'static str,
-    /// Its address.
     pub(crate) address: &'static str,
-    /// Is it local, so that one node answers for it on the LAN, or routed, so that all do?
+    /// Whether one node announces it on the LAN. Otherwise it is routed to all nodes.
     pub(crate) is_local: bool,
 }
 
 /// The walkthrough's six Services.
-pub(crate) const VIPS: [Vip; 6] = [
-    vip("nginx-lb-service", "10.31.188.64", true),
-    vip("nginx-lb2-service", "10.31.188.65", true),
-    vip("nginx-lb3-service", "10.31.188.66", true),
-    vip("nginx-lb4-service", "10.31.188.100", true),
-    vip("nginx-lb5-service", "10.189.0.0", false),
-    vip("nginx-lb6-service", "10.189.100.100", false),
+pub(crate) const VIPS: [DemoVip; 6] = [
+    demo_vip("nginx-lb-service", "10.31.188.64", true),
+    demo_vip("nginx-lb2-service", "10.31.188.65", true),
+    demo_vip("nginx-lb3-service", "10.31.188.66", true),
+    demo_vip("nginx-lb4-service", "10.31.188.100", true),
+    demo_vip("nginx-lb5-service", "10.189.0.0", false),
+    demo_vip("nginx-lb6-service", "10.189.100.100", false),
 ];
-/// The local one and the routed one that are looked at more closely.
-pub(crate) const LOCAL: &Vip = &VIPS[0];
-pub(crate) const ROUTED: &Vip = &VIPS[4];
+/// The local and the routed VIP that the demo shows in detail.
+pub(crate) const LOCAL_VIP: &DemoVip = &VIPS[0];
+pub(crate) const ROUTED_VIP: &DemoVip = &VIPS[4];
 
-const fn vip(service: &'static str, address: &'static str, is_local: bool) -> Vip {
-    Vip {
+const fn demo_vip(service: &'static str, address: &'static str, is_local: bool) -> DemoVip {
+    DemoVip {
         service,
         address,
         is_local,
     }
 }
 
-impl Vip {
+impl DemoVip {
     /// Where its clients are: on the same LAN, or behind the router.
-    pub(crate) fn client(&self) -> &'static str {
+    pub(crate) fn client_ns(&self) -> &'static str {
         if self.is_local { "client" } else { "outside" }
     }
 
@@ -56,16 +54,16 @@ impl Vip {
     }
 }
 
-pub(crate) fn local_vips() -> impl Iterator<Item = &'static Vip> {
+pub(crate) fn local_vips() -> impl Iterator<Item = &'static DemoVip> {
     VIPS.iter().filter(|vip| vip.is_local)
 }
 
-pub(crate) fn routed_vips() -> impl Iterator<Item = &'static Vip> {
+pub(crate) fn routed_vips() -> impl Iterator<Item = &'static DemoVip> {
     VIPS.iter().filter(|vip| !vip.is_local)
 }
 
 /// A Service of the walkthrough as the API server has it.
-pub(crate) async fn service(lab: &Lab, vip: &Vip) -> Result<Service> {
+pub(crate) async fn get_service(lab: &Lab, vip: &DemoVip) -> Result<Service> {
     let api: Api<Service> = Api::namespaced(lab.client(), NAMESPACE);
     api.get(vip.service)
         .await
@@ -73,33 +71,37 @@ pub(crate) async fn service(lab: &Lab, vip: &Vip) -> Result<Service> {
 }
 
 /// The interesting part of `kubectl describe` for a Service.
-pub(crate) struct Description {
+pub(crate) struct ServiceDescription {
     pub(crate) annotations: Vec<String>,
     /// Reason and message of each event.
     pub(crate) events: Vec<(String, String)>,
 }
 
-impl Description {
-    /// That of a Service, if it has these events, each with a reason and a part of its message.
-    pub(crate) async fn with(lab: &Lab, vip: &Vip, expected: &[(&str, &str)]) -> Result<Self> {
-        let shown = lab.kubectl(["describe", "svc", "-n", NAMESPACE, vip.service]).await?;
-        let found = Self::read(&shown);
+impl ServiceDescription {
+    /// Describes a Service. Fails unless it has these events, each given as a reason and a part of the message.
+    pub(crate) async fn fetch_with_events(lab: &Lab, vip: &DemoVip, expected: &[(&str, &str)]) -> Result<Self> {
+        let output = lab.kubectl(["describe", "svc", "-n", NAMESPACE, vip.service]).await?;
+        let description = Self::parse(&output);
         for (reason, message) in expected {
             ensure!(
-                found.events.iter().any(|(r, m)| r == reason && m.contains(message)),
-                "{} has no event {reason} with {message:?}:\n{shown}",
+                description
+                    .events
+                    .iter()
+                    .any(|(actual_reason, actual_message)| actual_reason == reason && actual_message.contains(message)),
+                "{} has no event {reason} with {message:?}:\n{output}",
                 vip.service
             );
         }
-        Ok(found)
+        Ok(description)
     }
 
-    fn read(shown: &str) -> Self {
-        let (before, events) = shown.split_once("\nEvents:").unwrap_or((shown, ""));
+    fn parse(output: &str) -> Self {
+        let (before, events) = output.split_once("\nEvents:").unwrap_or((output, ""));
         let annotations = before
             .lines()
-            .filter_map(|line| line.find("purelb.io/").and_then(|at| line.get(at..)))
+            .filter_map(|line| line.find("purelb.io/").and_then(|index| line.get(index..)))
             .map(str::to_owned);
+
         let events = events.lines().filter_map(|line| {
             // Type, reason, age, reporter and message are two spaces apart or more; an age such as `3s (x2 over 4s)` is not.
             let mut columns = line.splitn(2, "purelb-");
@@ -107,48 +109,49 @@ impl Description {
             let message = columns.next()?.split_once(' ')?.1.trim();
             Some((reason.to_owned(), message.to_owned()))
         });
+
         Self {
             annotations: annotations.collect(),
             events: events.collect(),
         }
     }
 
-    pub(crate) fn show(&self, screen: &Screen) {
+    pub(crate) fn print(&self, screen: &DemoScreen) {
         for annotation in &self.annotations {
-            screen.note(annotation);
+            screen.print_note(annotation);
         }
         for (reason, message) in &self.events {
-            screen.event(reason, message);
+            screen.print_event(reason, message);
         }
-        screen.say("");
+        screen.print_line("");
     }
 }
 
 /// The node that a local Service's annotation names.
-pub(crate) async fn owner<'a>(lab: &'a Lab, vip: &Vip) -> Result<&'a Node> {
-    let service = service(lab, vip).await?;
+pub(crate) async fn owner_node<'a>(lab: &'a Lab, vip: &DemoVip) -> Result<&'a LabNode> {
+    let service = get_service(lab, vip).await?;
     let (key, interface) = (annotations::ANNOUNCING_IPV4, "eth0");
     let value = service
         .annotations()
         .get(key)
         .with_context(|| format!("{} has no annotation {key}", vip.service))?;
-    let (name, on) = value.split_once(',').context("an annotation without an interface")?;
-    ensure!(on == interface, "{key} of {} is {value}", vip.service);
+    let (name, actual_interface) = value.split_once(',').context("an annotation without an interface")?;
+    ensure!(actual_interface == interface, "{key} of {} is {value}", vip.service);
     lab.node(name)
 }
 
 /// Answer of a VIP to curl.
-pub(crate) struct Curled {
+pub(crate) struct CurlResponse {
     /// The client's address and port as the web server saw it.
     pub(crate) body: String,
     /// The namespace of the node that let the request in.
-    pub(crate) entered_by: String,
+    pub(crate) ingress_node: String,
     /// The namespace of the web server's node.
-    pub(crate) answered_by: String,
+    pub(crate) backend_node: String,
 }
 
 /// Asks a VIP with curl from where its clients are.
-pub(crate) async fn curl(lab: &Lab, vip: &Vip) -> Result<Curled> {
+pub(crate) async fn curl(lab: &Lab, vip: &DemoVip) -> Result<CurlResponse> {
     let url = vip.url();
     let argv = [
         "curl",
@@ -160,34 +163,36 @@ pub(crate) async fn curl(lab: &Lab, vip: &Vip) -> Result<Curled> {
         "--include",
         &url,
     ];
-    let shown = lab.exec(vip.client(), argv).await?;
-    let answering = shown
+    let output = lab.exec(vip.client_ns(), argv).await?;
+
+    let backend_node = output
         .lines()
         .find_map(|line| line.strip_prefix("x-node: "))
         .context("an answer that does not say where from")?;
-    let body = shown.lines().last().context("an empty answer")?.trim();
+    let body = output.lines().last().context("an empty answer")?.trim();
     let (source, _) = body.rsplit_once(':').with_context(|| format!("the answer {body:?}"))?;
-    Ok(Curled {
+
+    Ok(CurlResponse {
         body: body.to_owned(),
-        entered_by: entry(lab, source.parse()?)?.ns.clone(),
-        answered_by: lab.node(answering.trim())?.ns.clone(),
+        ingress_node: ingress_node_for(lab, source.parse()?)?.ns.clone(),
+        backend_node: lab.node(backend_node.trim())?.ns.clone(),
     })
 }
 
 /// The node that let a request in, which puts its own address in place of the client's (externalTrafficPolicy Cluster).
-pub(crate) fn entry(lab: &Lab, source: IpAddr) -> Result<&Node> {
+pub(crate) fn ingress_node_for(lab: &Lab, source: IpAddr) -> Result<&LabNode> {
     lab.nodes()
         .iter()
         .find(|node| source == node.ipv4)
         .with_context(|| format!("{source}, which the web server saw, is no node's address"))
 }
 
-/// The client's neighbour entry of each local VIP and its owner's namespace; fails where the two are not the same node.
-pub(crate) async fn neighbour_table(lab: &Lab) -> Result<Vec<(String, String)>> {
+/// The client's neighbor entry and the owner's namespace for each local VIP. Fails if they name different nodes.
+pub(crate) async fn neighbor_table(lab: &Lab) -> Result<Vec<(String, String)>> {
     let mut table = Vec::new();
     for vip in local_vips() {
-        let owner = owner(lab, vip).await?;
-        let entry = neighbour(lab, vip.address).await?;
+        let owner = owner_node(lab, vip).await?;
+        let entry = neighbor_entry(lab, vip.address).await?;
         ensure!(
             entry.contains(&owner.mac()),
             "{} owns {}, the client has {entry}",
@@ -200,16 +205,16 @@ pub(crate) async fn neighbour_table(lab: &Lab) -> Result<Vec<(String, String)>> 
 }
 
 /// A neighbour entry, and the node it leads to.
-pub(crate) fn neighbour_line((entry, node): &(String, String)) -> String {
+pub(crate) fn format_neighbor((entry, node): &(String, String)) -> String {
     format!("{entry:<58}  → {node}")
 }
 
 /// The client's neighbour entry of an address, as `ip neigh` shows it.
-pub(crate) async fn neighbour(lab: &Lab, address: &str) -> Result<String> {
-    let shown = lab
+pub(crate) async fn neighbor_entry(lab: &Lab, address: &str) -> Result<String> {
+    let output = lab
         .exec("client", ["ip", "neigh", "show", "dev", "eth0", address])
         .await?;
-    let line = shown.lines().next().map(str::trim);
+    let line = output.lines().next().map(str::trim);
     line.map(str::to_owned)
         .with_context(|| format!("the client has no neighbour {address}"))
 }

@@ -36,28 +36,29 @@ use std::time::Duration;
 
 use crds::Family;
 
-use super::{Pods, Port, Wanted};
+use super::{BypassedPorts, PortPods, VipPort};
 use crate::dataplane::netfilter::table::{
-    Hook, NEW, OF_PROTOCOL, PORT, PROTOCOL, Set, Table, continues, count_here, drop_it, element, has_state, is_in,
-    joined, meta, octets, original, pods_of, port,
+    ChainHook, NEW, NftTable, OF_PROTOCOL, PORT, PROTOCOL, SetSpec, address_bytes, count_here, drop_packet,
+    has_ct_state, is_in_set, is_tcp_without_syn, joined, meta, original, pod_elements, port_key, set_element,
 };
 use crate::dataplane::netfilter::{
-    Batch, GET_RULE, attribute, attributes, be32, expression, find, is_ipvs, list, number, protocol, register,
+    Batch, NFT_MSG_GETRULE, attribute, be32, dump, expression, find_attribute, is_ipvs_mode, parse_attributes,
+    parse_u32, protocol, register,
 };
 
-const TABLE: &[u8] = b"purelb-bypass\0";
-const LIVING: &[u8] = b"living\0";
-const DEAD: &[u8] = b"dead\0";
-const GONE: &[u8] = b"gone\0";
-const PREROUTING: &[u8] = b"prerouting\0";
-const FORWARD: &[u8] = b"forward\0";
+const TABLE_NAME: &[u8] = b"purelb-bypass\0";
+const LIVE_PODS_MAP: &[u8] = b"living\0";
+const DEAD_PODS_SET: &[u8] = b"dead\0";
+const RESET_PODS_SET: &[u8] = b"gone\0";
+const PREROUTING_CHAIN: &[u8] = b"prerouting\0";
+const FORWARD_CHAIN: &[u8] = b"forward\0";
 /// kube-proxy's default mark for packets to masquerade (`--iptables-masquerade-bit`).
-const MASQUERADE: u32 = 0x4000;
+const DEFAULT_MASQUERADE_MARK: u32 = 0x4000;
 
 /// The bits of a packet's mark by which this node's kube-proxy masquerades. None if no kube-proxy translates by `nf_tables` or iptables
 /// here, as in mode IPVS, or if eBPF replaces it.
-pub fn masquerade(family: Family) -> Option<u32> {
-    if is_ipvs() {
+pub fn masquerade_mark(family: Family) -> Option<u32> {
+    if is_ipvs_mode() {
         return None;
     }
     // In mode nftables only older releases have a chain that sets the mark; all have the one that masquerades and clears it.
@@ -68,14 +69,17 @@ pub fn masquerade(family: Family) -> Option<u32> {
     let found = read.into_iter().find_map(|(table, chain)| {
         let mut rules = Vec::new();
         let of = [attribute(1, table), attribute(2, chain)];
-        list(GET_RULE, protocol(family), &of, |rule| rules.push(mark_of(rule))).ok()?;
-        (!rules.is_empty()).then(|| rules.into_iter().flatten().next().unwrap_or(MASQUERADE))
+        dump(NFT_MSG_GETRULE, protocol(family), &of, |rule| {
+            rules.push(parse_mark(rule))
+        })
+        .ok()?;
+        (!rules.is_empty()).then(|| rules.into_iter().flatten().next().unwrap_or(DEFAULT_MASQUERADE_MARK))
     });
-    found.or_else(|| is_legacy(family).then_some(MASQUERADE))
+    found.or_else(|| has_legacy_nat_table(family).then_some(DEFAULT_MASQUERADE_MARK))
 }
 
 /// Whether the legacy iptables translate here. Their rules cannot be listed through `nf_tables`.
-fn is_legacy(family: Family) -> bool {
+fn has_legacy_nat_table(family: Family) -> bool {
     let names = match family {
         Family::V4 => "/proc/net/ip_tables_names",
         Family::V6 => "/proc/net/ip6_tables_names",
@@ -84,14 +88,17 @@ fn is_legacy(family: Family) -> bool {
 }
 
 /// The bits that a rule sets in the mark.
-fn mark_of(rule: &[u8]) -> Option<u32> {
-    let expressions = attributes(find(rule, &[4])?);
-    let mut data = expressions.filter_map(|(_, expression)| Some((find(expression, &[1])?, find(expression, &[2])?)));
+fn parse_mark(rule: &[u8]) -> Option<u32> {
+    let expressions = parse_attributes(find_attribute(rule, &[4])?);
+    let mut data = expressions
+        .filter_map(|(_, expression)| Some((find_attribute(expression, &[1])?, find_attribute(expression, &[2])?)));
     data.find_map(|(name, data)| match name {
         // `struct xt_mark_tginfo2`: the mark, then the mask.
-        b"target\0" if find(data, &[1]).is_some_and(|name| name == b"MARK\0") => number(find(data, &[3])?),
+        b"target\0" if find_attribute(data, &[1]).is_some_and(|name| name == b"MARK\0") => {
+            parse_u32(find_attribute(data, &[3])?)
+        }
         // Clears some bits of the mark, then sets or inverts these.
-        b"bitwise\0" => number(find(data, &[5, 1])?).filter(|bits| *bits != 0),
+        b"bitwise\0" => parse_u32(find_attribute(data, &[5, 1])?).filter(|bits| *bits != 0),
         _ => None,
     })
 }
@@ -102,40 +109,47 @@ fn mark_of(rule: &[u8]) -> Option<u32> {
 ///
 /// # Errors
 /// If the right to do so, or a part of `nf_tables`, is missing.
-pub fn replace(wanted: &Wanted, marks: impl Fn(Family) -> Option<u32>, timeout: Duration) -> io::Result<Vec<Family>> {
+pub fn replace_tables(
+    bypassed: &BypassedPorts,
+    marks: impl Fn(Family) -> Option<u32>,
+    timeout: Duration,
+) -> io::Result<Vec<Family>> {
     let mut batch = Batch::new();
-    let mut done = Vec::new();
+    let mut written_families = Vec::new();
     for family in [Family::V4, Family::V6] {
-        let table = Table { name: TABLE, family };
-        table.delete(&mut batch);
-        if wanted.keys().any(|port| Family::of(port.vip) == family)
+        let table = NftTable {
+            name: TABLE_NAME,
+            family,
+        };
+        table.delete_table(&mut batch);
+        if bypassed.keys().any(|port| Family::of(port.vip) == family)
             && let Some(mark) = marks(family)
         {
-            Side { table, mark, timeout }.add(wanted, &mut batch);
-            done.push(family);
+            FamilyTable { table, mark, timeout }.create(bypassed, &mut batch);
+            written_families.push(family);
         }
     }
     batch.commit()?;
-    Ok(done)
+    Ok(written_families)
 }
 
 /// Picks some of the Pods of a port.
-type Lost = fn(&Pods) -> &[IpAddr];
+type PodSelector = fn(&PortPods) -> &[IpAddr];
 
 /// The table of one family.
-struct Side {
-    table: Table,
+struct FamilyTable {
+    table: NftTable,
     mark: u32,
     timeout: Duration,
 }
 
-impl Side {
-    fn add(&self, wanted: &Wanted, batch: &mut Batch) {
+impl FamilyTable {
+    fn create(&self, bypassed: &BypassedPorts, batch: &mut Batch) {
         let (table, timeout) = (self.table, self.timeout);
-        let ports = || wanted.iter().filter(|(port, _)| Family::of(port.vip) == table.family);
-        table.create(batch);
-        let (address, length) = table.address();
-        let set = |name, number, key, value| Set {
+        let ports = || bypassed.iter().filter(|(port, _)| Family::of(port.vip) == table.family);
+        table.add_table(batch);
+        let (address, length) = table.address_type();
+        let set = |name, number, key, value| SetSpec {
             name,
             number,
             key,
@@ -143,35 +157,42 @@ impl Side {
             timeout,
             room: None,
         };
-        let (slot, place) = table.of_pods();
-        table.set(batch, &set(LIVING, 1, slot, Some(place)));
-        table.add(
+        let (slot, place) = table.pod_map_types();
+        table.add_set(batch, &set(LIVE_PODS_MAP, 1, slot, Some(place)));
+        table.add_elements(
             batch,
-            LIVING,
-            ports().flat_map(|(port, pods)| pods_of(&key(port), &pods.living)),
+            LIVE_PODS_MAP,
+            ports().flat_map(|(port, pods)| pod_elements(&vip_port_key(port), &pods.live)),
         );
         let pod = (joined(&[address, PROTOCOL, PORT, address]), 2 * length + 8);
-        let lost: [(u32, &'static [u8], Lost); 2] = [(2, DEAD, |pods| &pods.dead), (3, GONE, |pods| &pods.gone)];
+        let lost: [(u32, &'static [u8], PodSelector); 2] = [
+            (2, DEAD_PODS_SET, |pods| &pods.dead),
+            (3, RESET_PODS_SET, |pods| &pods.resetting),
+        ];
         for (number, name, lost) in lost {
-            table.set(batch, &set(name, number, pod, None));
+            table.add_set(batch, &set(name, number, pod, None));
             let pods = ports().flat_map(|(port, pods)| lost(pods).iter().map(move |pod| (port, *pod)));
-            let pods = pods.map(|(port, pod)| element(&[key(port), octets(pod)].concat(), None));
-            table.add(batch, name, pods);
+            let pods = pods.map(|(port, pod)| set_element(&[vip_port_key(port), address_bytes(pod)].concat(), None));
+            table.add_elements(batch, name, pods);
         }
-        let hook = |kind, number, priority| Hook { kind, number, priority };
-        table.chain(batch, PREROUTING, Some(hook(b"nat\0", 0, -105)));
-        table.chain(batch, FORWARD, Some(hook(b"filter\0", 2, -5)));
-        let counts: BTreeSet<usize> = ports().map(|(_, pods)| pods.living.len()).collect();
+        let hook = |kind, number, priority| ChainHook { kind, number, priority };
+        table.add_chain(batch, PREROUTING_CHAIN, Some(hook(b"nat\0", 0, -105)));
+        table.add_chain(batch, FORWARD_CHAIN, Some(hook(b"filter\0", 2, -5)));
+        let counts: BTreeSet<usize> = ports().map(|(_, pods)| pods.live.len()).collect();
         for count in counts.into_iter().filter(|count| *count > 0) {
-            table.rule(batch, PREROUTING, &table.to_pod(LIVING, count, self.mark));
+            table.add_rule(
+                batch,
+                PREROUTING_CHAIN,
+                &table.dnat_to_pod(LIVE_PODS_MAP, count, self.mark),
+            );
         }
-        table.rule(batch, FORWARD, &self.reset());
-        table.rule(batch, FORWARD, &self.drop_new());
+        table.add_rule(batch, FORWARD_CHAIN, &self.reset_rule());
+        table.add_rule(batch, FORWARD_CHAIN, &self.drop_new_rule());
     }
 
     /// Goes on if the connection came to a port of a VIP and goes to one of its Pods in this set.
-    fn is_to(&self, set: &[u8]) -> Vec<u8> {
-        let width = self.table.width();
+    fn is_to_pod_in(&self, set: &[u8]) -> Vec<u8> {
+        let width = self.table.address_registers();
         let [vip, protocol, port, pod] = [0, width, width + 1, width + 2].map(register);
         let address = match self.table.family {
             Family::V4 => 20,
@@ -181,24 +202,39 @@ impl Side {
             original(vip, address),
             meta(protocol, OF_PROTOCOL),
             original(port, 12),
-            self.table.destination(pod),
-            is_in(set, vip),
+            self.table.load_destination(pod),
+            is_in_set(set, vip),
         ]
         .concat()
     }
 
-    fn drop_new(&self) -> [Vec<u8>; 4] {
-        [has_state(NEW), self.is_to(DEAD), count_here(), drop_it()]
+    fn drop_new_rule(&self) -> [Vec<u8>; 4] {
+        [
+            has_ct_state(NEW),
+            self.is_to_pod_in(DEAD_PODS_SET),
+            count_here(),
+            drop_packet(),
+        ]
     }
 
-    fn reset(&self) -> [Vec<u8>; 4] {
+    fn reset_rule(&self) -> [Vec<u8>; 4] {
         // NFT_REJECT_TCP_RST is 1.
         let reject = expression(b"reject\0", &[be32(1, 1), attribute(2, &[0])]);
-        [continues(), self.is_to(GONE), count_here(), reject]
+        [
+            is_tcp_without_syn(),
+            self.is_to_pod_in(RESET_PODS_SET),
+            count_here(),
+            reject,
+        ]
     }
 }
 
 /// A port of a VIP as the first part of a key.
-fn key(of: &Port) -> Vec<u8> {
-    [&octets(of.vip)[..], &[of.protocol, 0, 0, 0], &port(of.port)].concat()
+fn vip_port_key(vip_port: &VipPort) -> Vec<u8> {
+    [
+        &address_bytes(vip_port.vip)[..],
+        &[vip_port.protocol, 0, 0, 0],
+        &port_key(vip_port.port),
+    ]
+    .concat()
 }

@@ -1,6 +1,6 @@
 use super::*;
-use crate::liveness::members::{Member, Meta};
-use crate::liveness::standby::Watched;
+use crate::liveness::detector::ProbeTarget;
+use crate::liveness::members::{Member, NodeMeta};
 
 const NOW: Duration = Duration::from_secs(100);
 const SECOND: Duration = Duration::from_secs(1);
@@ -12,144 +12,176 @@ fn ip(text: &str) -> IpAddr {
 }
 
 /// The Pods of a Service with a port 80, on nodes of these names. `!` before a name marks a terminating Pod.
-fn slice(pods: &[(&str, &str)]) -> Usable {
-    let place = |(address, node): &(&str, &str)| slice::Place {
+fn endpoint_slice(pods: &[(&str, &str)]) -> SliceEndpoints {
+    let endpoint = |(address, node): &(&str, &str)| endpoint_slice::Endpoint {
         address: ip(address),
-        node: (!node.is_empty()).then(|| NodeId::of(node.trim_start_matches('!'))),
+        node: (!node.is_empty()).then(|| NodeId::from_name(node.trim_start_matches('!'))),
         is_ready: !node.starts_with('!'),
     };
-    Usable {
-        endpoints: pods.iter().map(place).collect(),
-        ports: [port(8080)].into(),
-        is_whole: true,
-        ..Usable::default()
+    SliceEndpoints {
+        endpoints: pods.iter().map(endpoint).collect(),
+        ports: [http_port(8080)].into(),
+        is_complete: true,
+        ..SliceEndpoints::default()
     }
 }
 
-fn port(port: u16) -> slice::Port {
-    slice::Port {
+fn http_port(http_port: u16) -> endpoint_slice::NamedPort {
+    endpoint_slice::NamedPort {
         name: "http".into(),
         protocol: 6,
-        port,
+        port: http_port,
     }
 }
 
-fn service() -> Announced {
-    Announced {
+fn service() -> ManagedService {
+    ManagedService {
         vips: [ip(VIP), ip("fd00::64")].into(),
-        ports: [port(80)].into(),
-        ..Announced::default()
+        ports: [http_port(80)].into(),
+        ..ManagedService::default()
     }
 }
 
-fn dead(nodes: &[&str], gone: &[&str]) -> Dead {
-    let ids = |names: &[&str]| names.iter().map(|name| NodeId::of(name)).collect();
-    Dead {
+fn dead_nodes(nodes: &[&str], resetting: &[&str]) -> DeadNodes {
+    let ids = |names: &[&str]| names.iter().map(|name| NodeId::from_name(name)).collect();
+    DeadNodes {
         nodes: ids(nodes),
-        gone: ids(gone),
+        resetting: ids(resetting),
     }
 }
 
-/// How many living, dead and gone Pods all ports have together.
-fn sizes(wanted: &Wanted) -> (usize, usize, usize) {
-    let add = |(living, dead, gone): (usize, usize, usize), pods: &Arc<Pods>| {
+/// The numbers of live, dead and resetting Pods of all ports together.
+fn count_pods(bypassed: &BypassedPorts) -> (usize, usize, usize) {
+    let add = |(live, dead, resetting): (usize, usize, usize), pods: &Arc<PortPods>| {
         (
-            living + pods.living.len(),
+            live + pods.live.len(),
             dead + pods.dead.len(),
-            gone + pods.gone.len(),
+            resetting + pods.resetting.len(),
         )
     };
-    wanted.values().fold((0, 0, 0), add)
+    bypassed.values().fold((0, 0, 0), add)
 }
 
 /// The same for a Service with these Pods.
-fn counted(service: &Announced, pods: &[(&str, &str)], dead: &Dead) -> (usize, usize, usize) {
-    let wanted = of_service(service, &[&slice(pods)], dead, MOST);
-    for (port, pods) in &wanted {
+fn count_service_pods(service: &ManagedService, pods: &[(&str, &str)], dead: &DeadNodes) -> (usize, usize, usize) {
+    let bypassed = ports_to_bypass(service, &[&endpoint_slice(pods)], dead, MAX_ENTRIES);
+    for (port, pods) in &bypassed {
         assert_eq!((port.vip, port.protocol, port.port), (ip(VIP), 6, 80));
         assert!(
-            pods.living
+            pods.live
                 .iter()
                 .all(|(pod, port)| *pod != ip("10.0.0.1") && *port == 8080)
         );
     }
-    sizes(&wanted)
+    count_pods(&bypassed)
 }
 
-const THREE: [(&str, &str); 3] = [("10.0.0.1", "a"), ("10.0.0.2", "b"), ("10.0.0.3", "c")];
+const THREE_PODS: [(&str, &str); 3] = [("10.0.0.1", "a"), ("10.0.0.2", "b"), ("10.0.0.3", "c")];
 
 #[test]
-fn new_connections_go_to_pods_of_living_nodes() {
+fn new_connections_go_to_live_pods() {
     let many: Vec<String> = (0..200).map(|i| format!("10.1.0.{i}")).collect();
-    let many = many.iter().map(|ip| (ip.as_str(), "b")).chain([THREE[0]]);
+    let many = many.iter().map(|ip| (ip.as_str(), "b")).chain([THREE_PODS[0]]);
     let many: Vec<(&str, &str)> = many.collect();
-    let outside = [("10.0.0.1", "a"), ("192.0.2.1", "")];
-    let ending = [("10.0.0.1", "!a"), ("10.0.0.2", "!b")];
-    let one_ending = [("10.0.0.1", "a"), ("10.0.0.2", "!b"), ("10.0.0.3", "c")];
+    let external = [("10.0.0.1", "a"), ("192.0.2.1", "")];
+    let all_terminating = [("10.0.0.1", "!a"), ("10.0.0.2", "!b")];
+    let one_terminating = [("10.0.0.1", "a"), ("10.0.0.2", "!b"), ("10.0.0.3", "c")];
+
     for (name, pods, dead, expected) in [
-        ("none is dead", &THREE[..], dead(&[], &[]), (0, 0, 0)),
-        ("another node is", &THREE, dead(&["x"], &[]), (0, 0, 0)),
-        ("one is", &THREE, dead(&["a"], &[]), (2, 1, 0)),
-        ("two are, one for long", &THREE, dead(&["a", "b"], &["b"]), (1, 2, 1)),
-        ("all are", &THREE, dead(&["a", "b", "c"], &["a"]), (0, 0, 0)),
+        ("none is dead", &THREE_PODS[..], dead_nodes(&[], &[]), (0, 0, 0)),
+        ("another node is", &THREE_PODS, dead_nodes(&["x"], &[]), (0, 0, 0)),
+        ("one is", &THREE_PODS, dead_nodes(&["a"], &[]), (2, 1, 0)),
+        (
+            "two are, one for long",
+            &THREE_PODS,
+            dead_nodes(&["a", "b"], &["b"]),
+            (1, 2, 1),
+        ),
+        ("all are", &THREE_PODS, dead_nodes(&["a", "b", "c"], &["a"]), (0, 0, 0)),
         (
             "nobody dies outside the cluster",
-            &outside,
-            dead(&["a"], &[]),
+            &external,
+            dead_nodes(&["a"], &[]),
             (1, 1, 0),
         ),
-        ("what ends, as all do", &ending, dead(&["a"], &[]), (1, 1, 0)),
-        ("what ends, as not all do", &one_ending, dead(&["a"], &[]), (1, 1, 0)),
-        ("more than enough", &many, dead(&["a"], &[]), (MOST_LIVING, 1, 0)),
+        (
+            "what ends, as all do",
+            &all_terminating,
+            dead_nodes(&["a"], &[]),
+            (1, 1, 0),
+        ),
+        (
+            "what ends, as not all do",
+            &one_terminating,
+            dead_nodes(&["a"], &[]),
+            (1, 1, 0),
+        ),
+        (
+            "more than enough",
+            &many,
+            dead_nodes(&["a"], &[]),
+            (MAX_LIVE_PODS, 1, 0),
+        ),
     ] {
-        assert_eq!(counted(&service(), pods, &dead), expected, "{name}");
+        assert_eq!(count_service_pods(&service(), pods, &dead), expected, "{name}");
     }
 }
 
 #[test]
-fn where_kube_proxy_has_its_reasons_it_goes_on_to_choose() {
-    let dead = dead(&["a"], &["a"]);
-    let with = |change: fn(&mut Announced)| {
+fn local_sticky_restricted_stay_with_kube_proxy() {
+    let dead = dead_nodes(&["a"], &["a"]);
+    let count_with = |change: fn(&mut ManagedService)| {
         let mut service = service();
         change(&mut service);
-        counted(&service, &THREE, &dead)
+        count_service_pods(&service, &THREE_PODS, &dead)
     };
-    assert_eq!(with(|_| {}), (2, 1, 1));
+
+    assert_eq!(count_with(|_| {}), (2, 1, 1));
     assert_eq!(
-        with(|service| service.is_traffic_local = true),
+        count_with(|service| service.is_traffic_local = true),
         (0, 1, 1),
         "policy Local"
     );
-    assert_eq!(with(|service| service.is_sticky = true), (0, 1, 1), "affinity");
-    assert_eq!(with(|service| service.is_restricted = true), (0, 1, 1), "ranges");
+    assert_eq!(count_with(|service| service.is_sticky = true), (0, 1, 1), "affinity");
+    assert_eq!(count_with(|service| service.is_restricted = true), (0, 1, 1), "ranges");
     assert_eq!(
-        with(|service| service.ports[0].protocol = 17),
+        count_with(|service| service.ports[0].protocol = 17),
         (0, 0, 0),
         "another port"
     );
 }
 
 #[test]
-fn where_not_all_pods_are_known_none_is_chosen() {
-    let mut slice = slice(&[("10.0.0.1", "a"), ("10.0.0.2", "b")]);
-    slice.is_whole = false;
-    let wanted = of_service(&service(), &[&slice], &dead(&["a"], &[]), MOST);
-    assert_eq!(sizes(&wanted), (0, 1, 0), "{wanted:?}");
+fn truncated_slice_selects_no_live_pod() {
+    let mut slice = endpoint_slice(&[("10.0.0.1", "a"), ("10.0.0.2", "b")]);
+    slice.is_complete = false;
+    let bypassed = ports_to_bypass(&service(), &[&slice], &dead_nodes(&["a"], &[]), MAX_ENTRIES);
+    assert_eq!(count_pods(&bypassed), (0, 1, 0), "{bypassed:?}");
 }
 
 #[test]
-fn slices_of_both_families_and_of_other_ports_are_told_apart() {
-    let six = slice(&[("fd00::1", "a"), ("fd00::2", "b")]);
-    let mut other = slice(&[("10.0.0.4", "b")]);
-    other.ports = [port(9090)].into();
-    let four = slice(&[("10.0.0.1", "a"), ("10.0.0.2", "b")]);
-    let wanted = of_service(&service(), &[&six, &other, &four], &dead(&["a"], &[]), MOST);
-    let pods = |living: &[(&str, u16)], dead: &str| Pods {
-        living: living.iter().map(|(pod, port)| (ip(pod), *port)).collect(),
+fn slices_are_matched_by_family_and_port() {
+    let ipv6_slice = endpoint_slice(&[("fd00::1", "a"), ("fd00::2", "b")]);
+    let mut other = endpoint_slice(&[("10.0.0.4", "b")]);
+    other.ports = [http_port(9090)].into();
+    let ipv4_slice = endpoint_slice(&[("10.0.0.1", "a"), ("10.0.0.2", "b")]);
+
+    let bypassed = ports_to_bypass(
+        &service(),
+        &[&ipv6_slice, &other, &ipv4_slice],
+        &dead_nodes(&["a"], &[]),
+        MAX_ENTRIES,
+    );
+    let pods = |live: &[(&str, u16)], dead: &str| PortPods {
+        live: live.iter().map(|(pod, port)| (ip(pod), *port)).collect(),
         dead: vec![ip(dead)],
-        gone: Vec::new(),
+        resetting: Vec::new(),
     };
-    let found: Vec<(IpAddr, Pods)> = wanted.iter().map(|(port, pods)| (port.vip, (**pods).clone())).collect();
+
+    let found: Vec<(IpAddr, PortPods)> = bypassed
+        .iter()
+        .map(|(port, pods)| (port.vip, (**pods).clone()))
+        .collect();
     assert_eq!(
         found,
         [
@@ -161,118 +193,125 @@ fn slices_of_both_families_and_of_other_ports_are_told_apart() {
 
 /// Services that share a VIP: the author of one lists Pods of the other in an EndpointSlice.
 #[test]
-fn endpoints_of_one_port_say_nothing_about_another_port_of_the_vip() {
+fn forged_slice_does_not_affect_other_port() {
     let mut other = service();
-    other.ports = [port(81)].into();
-    let own = slice(&[("10.0.0.2", "b"), ("10.0.0.3", "c")]);
-    let forged = slice(&[("10.0.0.2", "a"), ("10.9.0.1", "b")]);
-    let mut bypass = Bypass::default();
-    bypass.take(dead(&["a"], &["a"]));
-    bypass.decide(&ServiceKey::new("shop", "web"), Some(&service()), [&own].into_iter());
-    assert!(bypass.decide(&ServiceKey::new("evil", "x"), Some(&other), [&forged].into_iter()));
-    let wanted = bypass.wanted(true).unwrap();
-    let ports: Vec<u16> = wanted.keys().map(|port| port.port).collect();
+    other.ports = [http_port(81)].into();
+    let own = endpoint_slice(&[("10.0.0.2", "b"), ("10.0.0.3", "c")]);
+    let forged = endpoint_slice(&[("10.0.0.2", "a"), ("10.9.0.1", "b")]);
+
+    let mut bypass = PodBypass::default();
+    bypass.set_dead_nodes(dead_nodes(&["a"], &["a"]));
+    bypass.reconcile_service(&ServiceKey::new("shop", "web"), Some(&service()), [&own].into_iter());
+    assert!(bypass.reconcile_service(&ServiceKey::new("evil", "x"), Some(&other), [&forged].into_iter()));
+
+    let bypassed = bypass.desired_ports(true).unwrap();
+    let ports: Vec<u16> = bypassed.keys().map(|port| port.port).collect();
     assert_eq!(ports, [81]);
-    assert_eq!(sizes(&wanted), (1, 1, 1));
+    assert_eq!(count_pods(&bypassed), (1, 1, 1));
 }
 
 /// A Service with so many ports, each with a name, and slices for all of them with 100 ports and 100 endpoints each.
-fn large(ports: u16) -> (Announced, Vec<Usable>) {
-    let named = |number: u16| slice::Port {
+fn large_service(ports: u16) -> (ManagedService, Vec<SliceEndpoints>) {
+    let named = |number: u16| endpoint_slice::NamedPort {
         name: format!("p{number}").into(),
         protocol: 6,
         port: number,
     };
-    let all: Vec<slice::Port> = (1..=ports).map(named).collect();
-    let slices = all.chunks(100).map(|ports| {
+    let all_ports: Vec<endpoint_slice::NamedPort> = (1..=ports).map(named).collect();
+
+    let slices = all_ports.chunks(100).map(|ports| {
         let pods: Vec<String> = (0..100).map(|n| format!("10.1.0.{n}")).collect();
         let pods = pods.iter().zip(["a", "b"].into_iter().cycle());
-        let mut slice = slice(&pods.map(|(ip, node)| (ip.as_str(), node)).collect::<Vec<_>>());
+        let mut slice = endpoint_slice(&pods.map(|(ip, node)| (ip.as_str(), node)).collect::<Vec<_>>());
         slice.ports = ports.into();
         slice
     });
     let slices = slices.collect();
-    let service = Announced {
-        ports: all.into(),
+
+    let service = ManagedService {
+        ports: all_ports.into(),
         ..service()
     };
     (service, slices)
 }
 
 #[test]
-fn ports_and_pods_beyond_the_limits_are_left_to_kube_proxy() {
-    let mut bypass = Bypass::default();
-    bypass.take(dead(&["a"], &[]));
-    let web = slice(&THREE);
+fn excess_ports_and_pods_stay_with_kube_proxy() {
+    let mut bypass = PodBypass::default();
+    bypass.set_dead_nodes(dead_nodes(&["a"], &[]));
+    let web = endpoint_slice(&THREE_PODS);
     let key = |number: usize| ServiceKey::new("evil", format!("s{number:03}"));
-    for (ports, expected) in [(10, 10), (100, 100), (8_000, MOST_PORTS)] {
-        let (service, slices) = large(ports);
-        bypass.decide(&key(0), Some(&service), slices.iter());
-        let wanted = bypass.wanted(true).unwrap();
+
+    for (ports, expected) in [(10, 10), (100, 100), (8_000, MAX_BYPASSED_PORTS)] {
+        let (service, slices) = large_service(ports);
+        bypass.reconcile_service(&key(0), Some(&service), slices.iter());
+        let bypassed = bypass.desired_ports(true).unwrap();
         assert!(
-            wanted.len() <= expected && wanted.len() >= expected.min(100),
+            bypassed.len() <= expected && bypassed.len() >= expected.min(100),
             "{}",
-            wanted.len()
+            bypassed.len()
         );
-        assert!(entries(&wanted) <= MOST_OF_SERVICE);
+        assert!(count_entries(&bypassed) <= MAX_ENTRIES_PER_SERVICE);
     }
-    // Their author has many.
-    let (service, slices) = large(1_000);
+
+    // One author creates many such Services.
+    let (service, slices) = large_service(1_000);
     for number in 0..12 {
-        bypass.decide(&key(number), Some(&service), slices.iter());
-        let kept: usize = bypass.parts.values().map(entries).sum();
+        bypass.reconcile_service(&key(number), Some(&service), slices.iter());
+        let entry_count: usize = bypass.by_service.values().map(count_entries).sum();
         assert!(
-            kept <= MOST && kept == bypass.size,
-            "{kept}, and {} counted",
-            bypass.size
+            entry_count <= MAX_ENTRIES && entry_count == bypass.entry_count,
+            "{entry_count}, and {} counted",
+            bypass.entry_count
         );
     }
+
     for number in 0..12 {
-        bypass.decide(&key(number), None, std::iter::empty());
+        bypass.reconcile_service(&key(number), None, std::iter::empty());
     }
-    assert_eq!(bypass.size, 0);
-    assert!(bypass.decide(&key(0), Some(&self::service()), [&web].into_iter()));
+    assert_eq!(bypass.entry_count, 0);
+    assert!(bypass.reconcile_service(&key(0), Some(&self::service()), [&web].into_iter()));
 }
 
 /// As the endpoint controller writes them: all ports are in one slice, of which the agent keeps the first hundred.
 #[test]
-fn connections_to_dead_pods_are_dropped_for_each_of_a_thousand_ports() {
-    let (service, mut slices) = large(1_000);
+fn dead_pods_are_dropped_on_thousand_ports() {
+    let (service, mut slices) = large_service(1_000);
     slices.truncate(1);
-    slices[0].is_whole = false;
-    slices[0].endpoints = slice(&THREE).endpoints;
-    let wanted = of_service(&service, &[&slices[0]], &dead(&["a"], &["a"]), MOST);
-    assert_eq!((wanted.len(), sizes(&wanted)), (1_000, (0, 1_000, 1_000)));
+    slices[0].is_complete = false;
+    slices[0].endpoints = endpoint_slice(&THREE_PODS).endpoints;
+    let bypassed = ports_to_bypass(&service, &[&slices[0]], &dead_nodes(&["a"], &["a"]), MAX_ENTRIES);
+    assert_eq!((bypassed.len(), count_pods(&bypassed)), (1_000, (0, 1_000, 1_000)));
 }
 
-fn living(names: &[&str]) -> Living {
+fn live_members(names: &[&str]) -> LiveMembers {
     let member = |name: &&str| {
         let member = Member {
             name: (*name).to_owned(),
             addr: "10.0.0.1:7934".parse().unwrap(),
-            meta: Meta::default(),
+            meta: NodeMeta::default(),
         };
         ((*name).to_owned(), member)
     };
     names.iter().map(member).collect()
 }
 
-fn heard(verdicts: &[(&str, u32, Verdict)]) -> Verdicts {
-    let known = |(node, link, verdict): &(&str, u32, Verdict)| {
-        let watched = Watched {
+fn peer_states(states: &[(&str, u32, PeerState)]) -> PeerStates {
+    let entry = |(node, link, state): &(&str, u32, PeerState)| {
+        let target = ProbeTarget {
             node: (*node).to_owned(),
             link: *link,
             address: ip("10.0.0.1"),
         };
-        (watched, *verdict)
+        (target, *state)
     };
-    verdicts.iter().map(known).collect()
+    states.iter().map(entry).collect()
 }
 
 #[test]
-fn a_node_is_dead_that_is_heard_no_more_and_does_not_answer() {
-    let silent = [("a", 1, Verdict::Silent)];
-    for (name, present, verdicts, answer, expected) in [
+fn silent_node_without_probe_reply_is_dead() {
+    let silent = [("a", 1, PeerState::Silent)];
+    for (name, is_member, states, answer, expected) in [
         ("a member", true, &[][..], None, false),
         ("one that the watch hears no more", true, &silent, None, true),
         ("which answers", true, &silent, Some(true), false),
@@ -280,7 +319,7 @@ fn a_node_is_dead_that_is_heard_no_more_and_does_not_answer() {
         (
             "one that is heard elsewhere",
             true,
-            &[("a", 1, Verdict::Silent), ("a", 2, Verdict::Node)],
+            &[("a", 1, PeerState::Silent), ("a", 2, PeerState::Node)],
             None,
             false,
         ),
@@ -288,91 +327,128 @@ fn a_node_is_dead_that_is_heard_no_more_and_does_not_answer() {
         ("whose kernel answers", false, &[], Some(true), false),
         ("and whose does not", false, &[], Some(false), true),
     ] {
-        let mut nodes = Nodes::default();
-        let is_node = |_: &str| true;
-        nodes.look(NOW, "this", &living(&["this", "a"]), &Verdicts::new(), is_node);
-        let there = if present { &["this", "a"][..] } else { &["this"] };
+        let mut detector = DeadNodeDetector::default();
+        let node_exists = |_: &str| true;
+        detector.update_suspects(
+            NOW,
+            "this",
+            &live_members(&["this", "a"]),
+            &PeerStates::new(),
+            node_exists,
+        );
+
+        let member_names = if is_member { &["this", "a"][..] } else { &["this"] };
         let now = NOW + SECOND;
-        nodes.look(now, "this", &living(there), &heard(verdicts), is_node);
-        let answers = answer.map(|answer| ("a".to_owned(), (now, answer)));
-        let answers: Answers = answers.into_iter().collect();
-        let (dead, _) = nodes.dead(now, &answers, RESET_AFTER);
-        assert_eq!(nodes.names(&dead).eq(["a"]), expected, "{name}");
-        assert!(dead.gone.is_empty(), "{name}");
-        // A Node that is gone is nobody's.
-        nodes.look(now, "this", &living(&["this"]), &heard(verdicts), |_| false);
-        assert!(nodes.suspects().is_empty(), "{name}");
+        detector.update_suspects(
+            now,
+            "this",
+            &live_members(member_names),
+            &peer_states(states),
+            node_exists,
+        );
+        let results = answer.map(|answer| ("a".to_owned(), (now, answer)));
+        let results: SuspectProbeResults = results.into_iter().collect();
+
+        let (dead, _) = detector.find_dead_nodes(now, &results, RESET_AFTER);
+        assert_eq!(detector.dead_names(&dead).eq(["a"]), expected, "{name}");
+        assert!(dead.resetting.is_empty(), "{name}");
+
+        // A deleted Node is no suspect.
+        detector.update_suspects(now, "this", &live_members(&["this"]), &peer_states(states), |_| false);
+        assert!(detector.suspects().is_empty(), "{name}");
     }
 }
 
 #[test]
-fn open_connections_are_given_up_later_and_an_answer_to_an_earlier_suspicion_is_none() {
-    let mut nodes = Nodes::default();
-    let is_node = |_: &str| true;
-    let (all, this) = (living(&["this", "a"]), living(&["this"]));
-    nodes.look(NOW, "this", &all, &Verdicts::new(), is_node);
-    nodes.look(NOW, "this", &this, &Verdicts::new(), is_node);
-    let answers = |at| Answers::from([("a".to_owned(), (at, false))]);
-    let (dead, again) = nodes.dead(NOW + SECOND, &answers(NOW), RESET_AFTER);
-    assert_eq!((dead.nodes.len(), dead.gone.len(), again), (1, 0, Some(SECOND * 29)));
-    let (dead, again) = nodes.dead(NOW + SECOND * 30, &answers(NOW), RESET_AFTER);
-    assert_eq!((dead.gone.len(), again), (1, None));
-    let (dead, again) = nodes.dead(NOW + SECOND * 99, &answers(NOW), None);
+fn reset_needs_delay_and_current_probe_result() {
+    let mut detector = DeadNodeDetector::default();
+    let node_exists = |_: &str| true;
+    let (all_members, only_local) = (live_members(&["this", "a"]), live_members(&["this"]));
+    detector.update_suspects(NOW, "this", &all_members, &PeerStates::new(), node_exists);
+    detector.update_suspects(NOW, "this", &only_local, &PeerStates::new(), node_exists);
+    let results = |since| SuspectProbeResults::from([("a".to_owned(), (since, false))]);
+
+    let (dead, recheck_in) = detector.find_dead_nodes(NOW + SECOND, &results(NOW), RESET_AFTER);
     assert_eq!(
-        (dead.nodes.len(), dead.gone.len(), again),
+        (dead.nodes.len(), dead.resetting.len(), recheck_in),
+        (1, 0, Some(SECOND * 29))
+    );
+    let (dead, recheck_in) = detector.find_dead_nodes(NOW + SECOND * 30, &results(NOW), RESET_AFTER);
+    assert_eq!((dead.resetting.len(), recheck_in), (1, None));
+    let (dead, recheck_in) = detector.find_dead_nodes(NOW + SECOND * 99, &results(NOW), None);
+    assert_eq!(
+        (dead.nodes.len(), dead.resetting.len(), recheck_in),
         (1, 0, None),
         "never, if so told"
     );
-    // Back, and gone again.
-    nodes.look(NOW + SECOND * 99, "this", &all, &Verdicts::new(), is_node);
-    assert!(nodes.suspects().is_empty());
-    nodes.look(NOW + SECOND * 100, "this", &this, &Verdicts::new(), is_node);
-    assert!(nodes.dead(NOW + SECOND * 100, &answers(NOW), RESET_AFTER).0.is_empty());
+
+    // The node returns, and fails again.
+    detector.update_suspects(NOW + SECOND * 99, "this", &all_members, &PeerStates::new(), node_exists);
+    assert!(detector.suspects().is_empty());
+    detector.update_suspects(NOW + SECOND * 100, "this", &only_local, &PeerStates::new(), node_exists);
+    assert!(
+        detector
+            .find_dead_nodes(NOW + SECOND * 100, &results(NOW), RESET_AFTER)
+            .0
+            .is_empty()
+    );
 }
 
 #[test]
-fn a_node_that_was_dead_lives_when_its_agent_is_heard_or_its_kernel_has_answered_for_long() {
-    let mut nodes = Nodes::default();
-    let is_node = |_: &str| true;
-    let (all, this) = (living(&["this", "a"]), living(&["this"]));
-    nodes.look(NOW, "this", &all, &Verdicts::new(), is_node);
-    nodes.look(NOW, "this", &this, &Verdicts::new(), is_node);
-    let answers = |answer| Answers::from([("a".to_owned(), (NOW, answer))]);
+fn dead_node_recovers_by_agent_or_after_delay() {
+    let mut detector = DeadNodeDetector::default();
+    let node_exists = |_: &str| true;
+    let (all_members, only_local) = (live_members(&["this", "a"]), live_members(&["this"]));
+    detector.update_suspects(NOW, "this", &all_members, &PeerStates::new(), node_exists);
+    detector.update_suspects(NOW, "this", &only_local, &PeerStates::new(), node_exists);
+    let results = |answer| SuspectProbeResults::from([("a".to_owned(), (NOW, answer))]);
     let mut dead = |seconds, answer| {
-        let (dead, again) = nodes.dead(NOW + SECOND * seconds, &answers(answer), RESET_AFTER);
-        (dead.nodes.len(), dead.gone.len(), again)
+        let (dead, recheck_in) = detector.find_dead_nodes(NOW + SECOND * seconds, &results(answer), RESET_AFTER);
+        (dead.nodes.len(), dead.resetting.len(), recheck_in)
     };
+
     assert_eq!(dead(40, false), (1, 1, None));
-    assert_eq!(dead(41, true), (1, 0, Some(RETURN)), "nothing is reset any more");
+    assert_eq!(
+        dead(41, true),
+        (1, 0, Some(RECOVERY_DELAY)),
+        "nothing is reset any more"
+    );
     assert_eq!(dead(50, false), (1, 1, None), "not for long");
-    assert_eq!(dead(51, true), (1, 0, Some(RETURN)));
+    assert_eq!(dead(51, true), (1, 0, Some(RECOVERY_DELAY)));
     assert_eq!(dead(81, true), (0, 0, None));
     assert_eq!(dead(82, true), (0, 0, None));
     assert_eq!(dead(83, false), (1, 1, None));
-    nodes.look(NOW + SECOND * 84, "this", &all, &Verdicts::new(), is_node);
-    assert!(nodes.suspects().is_empty() && nodes.returning.is_empty());
+
+    detector.update_suspects(NOW + SECOND * 84, "this", &all_members, &PeerStates::new(), node_exists);
+    assert!(detector.suspects().is_empty() && detector.recovering.is_empty());
 }
 
 #[test]
-fn what_a_process_before_told_stays_until_this_one_knows() {
+fn previous_table_stays_until_synced() {
     let key = ServiceKey::new("default", "web");
-    let slice = slice(&[("10.0.0.1", "a"), ("10.0.0.2", "b")]);
-    let mut bypass = Bypass::default();
-    assert_eq!(bypass.wanted(false), None);
-    assert!(bypass.take(dead(&["a"], &[])));
-    assert!(!bypass.take(dead(&["a"], &[])));
-    assert!(bypass.decide(&key, Some(&service()), [&slice].into_iter()));
+    let slice = endpoint_slice(&[("10.0.0.1", "a"), ("10.0.0.2", "b")]);
+    let mut bypass = PodBypass::default();
+    assert_eq!(bypass.desired_ports(false), None);
+
+    assert!(bypass.set_dead_nodes(dead_nodes(&["a"], &[])));
+    assert!(!bypass.set_dead_nodes(dead_nodes(&["a"], &[])));
+    assert!(bypass.reconcile_service(&key, Some(&service()), [&slice].into_iter()));
     assert!(
-        !bypass.decide(&key, Some(&service()), [&slice].into_iter()),
+        !bypass.reconcile_service(&key, Some(&service()), [&slice].into_iter()),
         "nothing new"
     );
-    let wanted = bypass.wanted(false).unwrap();
-    assert_eq!(sizes(&wanted), (1, 1, 0));
-    // Its Pods leave service.
-    let without = self::slice(&[("10.0.0.2", "b")]);
-    assert!(bypass.decide(&key, Some(&service()), [&without].into_iter()));
-    assert_eq!(bypass.wanted(false), Some(Arc::default()), "known to be nothing");
-    assert!(bypass.decide(&key, Some(&service()), [&slice].into_iter()));
-    assert!(bypass.decide(&key, None, std::iter::empty()), "the Service goes");
-    assert_eq!(Bypass::default().wanted(true), Some(Arc::default()));
+    let bypassed = bypass.desired_ports(false).unwrap();
+    assert_eq!(count_pods(&bypassed), (1, 1, 0));
+
+    // The dead Pod leaves the slice.
+    let without = self::endpoint_slice(&[("10.0.0.2", "b")]);
+    assert!(bypass.reconcile_service(&key, Some(&service()), [&without].into_iter()));
+    assert_eq!(bypass.desired_ports(false), Some(Arc::default()), "known to be nothing");
+
+    assert!(bypass.reconcile_service(&key, Some(&service()), [&slice].into_iter()));
+    assert!(
+        bypass.reconcile_service(&key, None, std::iter::empty()),
+        "the Service goes"
+    );
+    assert_eq!(PodBypass::default().desired_ports(true), Some(Arc::default()));
 }

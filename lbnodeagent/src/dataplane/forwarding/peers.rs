@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use decisions::placement::slice::NodeId;
+use decisions::placement::endpoint_slice::NodeId;
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 
-use crate::liveness::members::{Living, Member};
+use crate::liveness::members::{LiveMembers, Member};
 use crate::vips::neighbor::frame::Mac;
 
 /// How long a node without an agent stays a peer: less than its kernel's elements last, since clients get resets from a node without them.
@@ -19,29 +19,27 @@ pub const MAX_PEERS: usize = 128;
 
 /// A node that serves connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Node {
-    /// Its name.
+pub struct BackendNode {
     pub name: String,
-    /// Its name, as EndpointSlices are kept.
+    /// Its ID in cached EndpointSlices.
     pub id: Option<NodeId>,
     /// A digest of its name, the same on all nodes.
     pub(super) seed: u64,
     /// Whether it may take new connections: it is not drained, and its kube-proxy works.
-    pub serves: bool,
+    pub is_serving: bool,
     /// Whether its agent stops. The node may be about to shut down.
     pub is_leaving: bool,
 }
 
-impl Node {
-    /// The node of this name.
-    pub fn new(name: &str, serves: bool) -> Self {
+impl BackendNode {
+    pub fn new(name: &str, is_serving: bool) -> Self {
         let digest = Sha256::digest(name);
         let seed = digest.first_chunk().copied().map_or(0, u64::from_be_bytes);
         Self {
             name: name.to_owned(),
-            id: Some(NodeId::of(name)),
+            id: Some(NodeId::from_name(name)),
             seed,
-            serves,
+            is_serving,
             is_leaving: false,
         }
     }
@@ -49,9 +47,8 @@ impl Node {
 
 /// A node that shares a subnet with this one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Peer {
-    /// The node.
-    pub node: Node,
+pub struct ForwardingPeer {
+    pub node: BackendNode,
     /// Its number in the kernel's table, never 0. It follows from the name, so remembered flows outlast a restart of the agent.
     pub number: u32,
     /// Its address on each link of this node, by the link's index and the family.
@@ -66,39 +63,40 @@ pub struct Peer {
     pub seems_dead: bool,
 }
 
-impl Peer {
+impl ForwardingPeer {
     /// Its addresses of a family, each with the index of the link.
-    pub fn hops(&self, family: Family) -> impl Iterator<Item = (u32, IpAddr)> {
-        let of_family = self.addresses.iter().filter(move |((_, of), _)| *of == family);
-        of_family.map(|((link, _), address)| (*link, *address))
+    pub fn link_addresses(&self, family: Family) -> impl Iterator<Item = (u32, IpAddr)> {
+        let in_family = self
+            .addresses
+            .iter()
+            .filter(move |((_, address_family), _)| *address_family == family);
+        in_family.map(|((link, _), address)| (*link, *address))
     }
 }
 
 /// The nodes in the kernel's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Nodes {
-    /// This node.
-    pub this: Node,
-    /// The others, by name.
-    pub peers: Vec<Peer>,
-    /// The indices of the interfaces by which clients outside reach this node. Those of Pods are none of them.
+pub struct ForwardingNodes {
+    pub local: BackendNode,
+    /// Sorted by name.
+    pub peers: Vec<ForwardingPeer>,
+    /// The indices of the interfaces on which external clients reach this node. Interfaces of Pods are not among them.
     pub links: BTreeSet<u32>,
 }
 
 /// This node's side of the segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalNode {
-    /// The node.
-    pub node: Node,
+    pub node: BackendNode,
     /// Its own addresses with their prefix length, each with the index of its link.
     pub subnets: BTreeMap<IpNet, u32>,
-    /// See [`Nodes::links`].
+    /// See [`ForwardingNodes::links`].
     pub links: BTreeSet<u32>,
 }
 
 #[derive(Debug)]
-struct KnownPeer {
-    peer: Peer,
+struct PeerEntry {
+    peer: ForwardingPeer,
     /// Since when it is no member, or a member without an address on a shared subnet.
     missing_since: Option<Duration>,
     /// Whether its agent runs, has written its table, and is of a release whose table answers probes.
@@ -109,7 +107,7 @@ struct KnownPeer {
 #[derive(Debug, Default)]
 pub struct PeerList {
     local: LocalNode,
-    known: BTreeMap<String, KnownPeer>,
+    entries: BTreeMap<String, PeerEntry>,
     /// Peers that seem dead, though gossip may not have noticed, and since when.
     dead_since: BTreeMap<String, Duration>,
     has_changed: bool,
@@ -117,12 +115,12 @@ pub struct PeerList {
 
 impl PeerList {
     /// Updates this node, and the peers from the list of members.
-    pub fn update(&mut self, now: Duration, local: LocalNode, living: &Living) {
+    pub fn update(&mut self, now: Duration, local: LocalNode, members: &LiveMembers) {
         self.has_changed |= local != self.local;
         self.local = local;
 
         let mut present = BTreeSet::new();
-        for (name, member) in living {
+        for (name, member) in members {
             // A member that has just started has no metadata yet.
             let is_unknown = member.meta.generation == 0 || self.dead_since.contains_key(name);
             if *name != self.local.node.name && !is_unknown && self.update_peer(member) {
@@ -130,56 +128,58 @@ impl PeerList {
             }
         }
 
-        for (name, known) in &mut self.known {
+        for (name, entry) in &mut self.entries {
             let is_missing = !present.contains(name.as_str());
-            known.missing_since = is_missing.then(|| known.missing_since.unwrap_or(now));
+            entry.missing_since = is_missing.then(|| entry.missing_since.unwrap_or(now));
         }
-        self.remove(|_, known| known.missing_since.is_some_and(|at| now >= at + ABSENCE_TIMEOUT));
+        self.remove_where(|_, entry| entry.missing_since.is_some_and(|since| now >= since + ABSENCE_TIMEOUT));
     }
 
     /// Returns whether the member has an address on a shared subnet.
     fn update_peer(&mut self, member: &Member) -> bool {
         let (name, meta) = (&member.name, &member.meta);
-        let mut peer = self.reach(member);
+        let mut peer = self.peer_on_shared_subnets(member);
         if peer.addresses.is_empty() {
             // An interface is down, or its kube-proxy does not work. It still tracks its connections.
-            if let Some(known) = self.known.get_mut(name) {
-                self.has_changed |= std::mem::take(&mut known.peer.node.serves);
+            if let Some(entry) = self.entries.get_mut(name) {
+                self.has_changed |= std::mem::take(&mut entry.peer.node.is_serving);
             }
             return false;
         }
 
-        let before = self.known.remove(name).map(|known| known.peer);
-        peer.node = Node {
+        let previous = self.entries.remove(name).map(|entry| entry.peer);
+        peer.node = BackendNode {
             is_leaving: meta.is_leaving,
-            ..Node::new(name, !meta.is_drained)
+            ..BackendNode::new(name, !meta.is_drained)
         };
-        peer.number = before
+        peer.number = previous
             .as_ref()
-            .map_or_else(|| self.free_number(&peer.node), |peer| peer.number);
-        // While an agent starts, its kernel goes on with the table of the process before.
-        peer.has_table = meta.is_answering || (meta.is_starting && before.as_ref().is_some_and(|peer| peer.has_table));
+            .map_or_else(|| self.next_free_number(&peer.node), |peer| peer.number);
+        // While an agent starts, its kernel keeps the table of the previous process.
+        peer.has_table =
+            meta.has_forwarding_table || (meta.is_starting && previous.as_ref().is_some_and(|peer| peer.has_table));
 
-        self.has_changed |= before.as_ref() != Some(&peer);
-        let known = KnownPeer {
+        self.has_changed |= previous.as_ref() != Some(&peer);
+        let entry = PeerEntry {
             peer,
             missing_since: None,
-            answers_probes: meta.is_answering && meta.answers_probes,
+            answers_probes: meta.has_forwarding_table && meta.answers_probes,
         };
-        self.known.insert(name.clone(), known);
+        self.entries.insert(name.clone(), entry);
         true
     }
 
     /// A member's addresses on the subnets of this node.
-    fn reach(&self, member: &Member) -> Peer {
-        let mut peer = Peer {
+    fn peer_on_shared_subnets(&self, member: &Member) -> ForwardingPeer {
+        let mut peer = ForwardingPeer {
             subnets: member.meta.subnets.clone(),
-            ..Peer::default()
+            ..ForwardingPeer::default()
         };
+
         for subnet in &member.meta.subnets {
             let address = subnet.addr();
-            let mut own = self.local.subnets.iter();
-            let shared = own.find(|(own, _)| own.trunc() == subnet.trunc() && own.addr() != address);
+            let mut local_subnets = self.local.subnets.iter();
+            let shared = local_subnets.find(|(local, _)| local.trunc() == subnet.trunc() && local.addr() != address);
             if let (Some((_, link)), Some(mac)) = (shared, member.meta.macs.get(&address)) {
                 peer.addresses.entry((*link, Family::of(address))).or_insert(address);
                 peer.macs.insert(*mac);
@@ -188,9 +188,9 @@ impl PeerList {
         peer
     }
 
-    fn free_number(&self, node: &Node) -> u32 {
+    fn next_free_number(&self, node: &BackendNode) -> u32 {
         let first = u32::try_from(node.seed >> 33).unwrap_or(0) + 1;
-        let is_free = |number: &u32| self.known.values().all(|known| known.peer.number != *number);
+        let is_free = |number: &u32| self.entries.values().all(|entry| entry.peer.number != *number);
         (first..=u32::MAX).find(is_free).unwrap_or(first)
     }
 
@@ -198,22 +198,22 @@ impl PeerList {
     /// the peer may be alive; then clients get a reset.
     pub(crate) fn mark_dead(&mut self, now: Duration, timeout: Duration, is_dead: impl Fn(&str) -> bool) {
         self.dead_since.retain(|name, _| is_dead(name));
-        for (name, known) in &mut self.known {
+        for (name, entry) in &mut self.entries {
             let seems_dead = is_dead(name);
             if seems_dead {
                 self.dead_since.entry(name.clone()).or_insert(now);
             }
-            self.has_changed |= std::mem::replace(&mut known.peer.seems_dead, seems_dead) != seems_dead;
+            self.has_changed |= std::mem::replace(&mut entry.peer.seems_dead, seems_dead) != seems_dead;
         }
 
         let dead_since = self.dead_since.clone();
-        self.remove(|name, _| dead_since.get(name).is_some_and(|at| now >= *at + timeout));
+        self.remove_where(|name, _| dead_since.get(name).is_some_and(|since| now >= *since + timeout));
     }
 
-    fn remove(&mut self, is_over: impl Fn(&str, &KnownPeer) -> bool) {
-        let count = self.known.len();
-        self.known.retain(|name, known| !is_over(name, known));
-        self.has_changed |= self.known.len() != count;
+    fn remove_where(&mut self, is_expired: impl Fn(&str, &PeerEntry) -> bool) {
+        let count = self.entries.len();
+        self.entries.retain(|name, entry| !is_expired(name, entry));
+        self.has_changed |= self.entries.len() != count;
     }
 
     /// Whether anything has changed since the last call.
@@ -221,36 +221,33 @@ impl PeerList {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// This node.
     pub const fn local(&self) -> &LocalNode {
         &self.local
     }
 
-    /// The peer of this name.
-    pub fn get(&self, name: &str) -> Option<&Peer> {
-        self.known.get(name).map(|known| &known.peer)
+    pub fn get(&self, name: &str) -> Option<&ForwardingPeer> {
+        self.entries.get(name).map(|entry| &entry.peer)
     }
 
-    /// All peers.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Peer> {
-        self.known.values().map(|known| &known.peer)
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &ForwardingPeer> {
+        self.entries.values().map(|entry| &entry.peer)
     }
 
     /// The peers that should answer a probe.
-    pub(super) fn probed(&self) -> impl Iterator<Item = &Peer> {
-        let known = self.known.values().take(MAX_PEERS);
-        let running = known.filter(|known| known.answers_probes && known.missing_since.is_none());
-        running.map(|known| &known.peer).filter(|peer| !peer.seems_dead)
+    pub(super) fn probeable_peers(&self) -> impl Iterator<Item = &ForwardingPeer> {
+        let entries = self.entries.values().take(MAX_PEERS);
+        let running = entries.filter(|entry| entry.answers_probes && entry.missing_since.is_none());
+        running.map(|entry| &entry.peer).filter(|peer| !peer.seems_dead)
     }
 
     /// The nodes for the kernel's table.
-    pub(super) fn nodes(&self) -> Nodes {
-        let peers = self.iter().zip(0..).map(|(peer, rank)| Peer {
+    pub(super) fn nodes(&self) -> ForwardingNodes {
+        let peers = self.iter().zip(0..).map(|(peer, rank)| ForwardingPeer {
             has_table: peer.has_table && rank < MAX_PEERS,
             ..peer.clone()
         });
-        Nodes {
-            this: self.local.node.clone(),
+        ForwardingNodes {
+            local: self.local.node.clone(),
             peers: peers.collect(),
             links: self.local.links.clone(),
         }
@@ -258,12 +255,12 @@ impl PeerList {
 
     /// When the next peer is removed. `timeout` is that of [`Self::mark_dead`].
     pub(super) fn next_removal(&self, timeout: Duration) -> Option<Duration> {
-        let missing = self.known.values().filter_map(|known| known.missing_since);
+        let missing = self.entries.values().filter_map(|entry| entry.missing_since);
         let dead = self
             .dead_since
             .iter()
-            .filter(|(name, _)| self.known.contains_key(*name));
-        let missing = missing.map(|at| at + ABSENCE_TIMEOUT);
-        missing.chain(dead.map(|(_, at)| *at + timeout)).min()
+            .filter(|(name, _)| self.entries.contains_key(*name));
+        let missing = missing.map(|since| since + ABSENCE_TIMEOUT);
+        missing.chain(dead.map(|(_, since)| *since + timeout)).min()
     }
 }

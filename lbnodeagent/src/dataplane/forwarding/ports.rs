@@ -4,29 +4,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::Family;
-use decisions::placement::plan::{Announced, ForwardingMode};
-use decisions::placement::slice::{self, NodeId, TCP, UDP, Usable};
+use decisions::placement::endpoint_slice::{self, NodeId, SliceEndpoints, TCP, UDP};
+use decisions::placement::plan::{ForwardingMode, ManagedService};
 
-use super::slots::Backends;
+use super::slots::BackendNodes;
 
 /// Ports of a VIP. Authors of Services decide how many there are.
-pub const MAX_PORTS_PER_VIP: usize = crds::slim::MOST_PORTS;
+pub const MAX_PORTS_PER_VIP: usize = crds::slim::MAX_PORTS;
 /// Pods of this node that connections to a port are spread over. If there are more, kube-proxy chooses among all Pods.
-pub(super) const MAX_OWN_PODS: usize = 32;
-/// Names of nodes in the [`Backends`] of all ports of a Service, and in all different ones.
-pub(super) const MAX_NAMES: usize = 1 << 17;
+pub(super) const MAX_LOCAL_PODS: usize = 32;
+/// Nodes in the [`BackendNodes`] of all ports of a Service, and in all distinct ones.
+pub(super) const MAX_BACKEND_NODES: usize = 1 << 17;
 /// EndpointSlices that are searched for a Service, counted again for each port.
-pub(super) const MAX_SEARCHES: usize = 1 << 14;
-/// The port of HTTP/3.
-const HTTPS: u16 = 443;
+pub(super) const MAX_SLICE_SEARCHES: usize = 1 << 14;
+const HTTP3_PORT: u16 = 443;
 
-/// The facts beside a Service that decide which nodes serve one of its VIPs.
+/// The facts besides the Service that decide which nodes serve one of its VIPs.
 #[derive(Clone, Copy, Debug)]
 pub struct VipContext<'a> {
-    /// The address.
     pub vip: IpAddr,
-    /// This node.
-    pub this: NodeId,
+    pub local_node: NodeId,
     /// The nodes that could announce the address, as far as they are this node or its peers.
     pub eligible: &'a BTreeSet<NodeId>,
     /// The setting of the Service's groups.
@@ -38,30 +35,33 @@ pub struct VipContext<'a> {
 /// A port of a VIP with the nodes that serve it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServedPort<'a> {
-    /// The port.
-    pub port: &'a slice::Port,
+    pub port: &'a endpoint_slice::NamedPort,
     /// The setting of its groups.
     pub mode: ForwardingMode,
     /// None if its Service has too many ports and endpoints.
-    pub backends: Option<Backends>,
+    pub backends: Option<BackendNodes>,
     /// This node's own Pods, each with its port. Empty if kube-proxy chooses the Pod.
-    pub own: Vec<(IpAddr, u16)>,
+    pub local_pods: Vec<(IpAddr, u16)>,
 }
 
 /// The Pods in the slices of a port.
-struct Pods<'a> {
-    slices: Vec<&'a Usable>,
-    backends: Backends,
+struct SlicePods<'a> {
+    slices: Vec<&'a SliceEndpoints>,
+    backends: BackendNodes,
     /// This node's own Pods, each with the index of its slice.
-    own: Vec<(usize, IpAddr)>,
+    local_pods: Vec<(usize, IpAddr)>,
 }
 
 /// The TCP and UDP ports of a Service, each with the nodes that serve it.
-pub fn serve<'a>(service: &'a Announced, slices: &[&Usable], context: &VipContext<'_>) -> Vec<ServedPort<'a>> {
+pub fn served_ports<'a>(
+    service: &'a ManagedService,
+    slices: &[&SliceEndpoints],
+    context: &VipContext<'_>,
+) -> Vec<ServedPort<'a>> {
     let mut served = Vec::new();
     // Nearly always, all ports have the same slices. There may be thousands of ports and of endpoints.
-    let mut last: Option<Pods> = None;
-    let (mut searches, mut names) = (0, 0);
+    let mut cached: Option<SlicePods> = None;
+    let (mut searches, mut node_count) = (0, 0);
 
     let ports = service.ports.iter().take(MAX_PORTS_PER_VIP);
     for port in ports.filter(|port| matches!(port.protocol, TCP | UDP)) {
@@ -69,31 +69,31 @@ pub fn serve<'a>(service: &'a Announced, slices: &[&Usable], context: &VipContex
             port,
             mode: context.mode,
             backends: None,
-            own: Vec::new(),
+            local_pods: Vec::new(),
         };
         searches += slices.len();
-        if searches > MAX_SEARCHES || names > MAX_NAMES {
+        if searches > MAX_SLICE_SEARCHES || node_count > MAX_BACKEND_NODES {
             served.push(entry);
             continue;
         }
 
-        let of_port = slices
+        let port_slices = slices
             .iter()
             .filter_map(|slice| Some((*slice, target_port(slice, port)?)));
-        let (of_port, numbers): (Vec<&Usable>, Vec<u16>) = of_port.unzip();
-        last.take_if(|last| !are_same(&last.slices, &of_port));
-        let pods = last.get_or_insert_with(|| find_pods(service, of_port, context));
-        names += pods.backends.weights.len();
+        let (port_slices, target_ports): (Vec<&SliceEndpoints>, Vec<u16>) = port_slices.unzip();
+        cached.take_if(|cached| !are_same_slices(&cached.slices, &port_slices));
+        let pods = cached.get_or_insert_with(|| find_pods(service, port_slices, context));
+        node_count += pods.backends.weights.len();
 
-        if is_unsafe(port, context.mode) && !pods.backends.is_remote_only {
-            entry.backends = Some(Backends::default());
-        } else if names <= MAX_NAMES {
+        if is_unsafe_to_forward(port, context.mode) && !pods.backends.is_remote_only {
+            entry.backends = Some(BackendNodes::default());
+        } else if node_count <= MAX_BACKEND_NODES {
             entry.backends = Some(pods.backends.clone());
-            let own = pods
-                .own
+            let local_pods = pods
+                .local_pods
                 .iter()
-                .filter_map(|(slice, pod)| Some((*pod, *numbers.get(*slice)?)));
-            entry.own = own.collect();
+                .filter_map(|(slice, pod)| Some((*pod, *target_ports.get(*slice)?)));
+            entry.local_pods = local_pods.collect();
         }
         served.push(entry);
     }
@@ -101,82 +101,89 @@ pub fn serve<'a>(service: &'a Announced, slices: &[&Usable], context: &VipContex
 }
 
 /// Whether a port is QUIC's, by its number or its name.
-pub(super) fn is_quic(port: &slice::Port) -> bool {
+pub(super) fn is_quic(port: &endpoint_slice::NamedPort) -> bool {
     let is_named = port.name.split('-').any(|word| matches!(word, "quic" | "http3" | "h3"));
-    port.protocol == UDP && (port.port == HTTPS || is_named)
+    port.protocol == UDP && (port.port == HTTP3_PORT || is_named)
 }
 
 /// Whether forwarding could break a port unnoticed. UDP has no handshake that shows a failure; clients of QUIC fall back to TCP, which has.
-fn is_unsafe(port: &slice::Port, mode: ForwardingMode) -> bool {
-    port.needs_helper() || (mode == ForwardingMode::Auto && port.protocol == UDP && !is_quic(port))
+fn is_unsafe_to_forward(port: &endpoint_slice::NamedPort, mode: ForwardingMode) -> bool {
+    port.needs_conntrack_helper() || (mode == ForwardingMode::Auto && port.protocol == UDP && !is_quic(port))
 }
 
-/// The port of the Pods of a slice behind a port of the Service. Of a slice with many ports not all are kept.
-fn target_port(slice: &Usable, port: &slice::Port) -> Option<u16> {
+/// The target port of a Service's port in a slice. A slice with many ports is truncated and may lack it.
+fn target_port(slice: &SliceEndpoints, port: &endpoint_slice::NamedPort) -> Option<u16> {
     let mut ports = slice.ports.iter();
-    let found = ports.find(|there| there.name == port.name && there.protocol == port.protocol);
-    found.map(|there| there.port).or((!slice.is_whole).then_some(port.port))
+    let found = ports.find(|slice_port| slice_port.name == port.name && slice_port.protocol == port.protocol);
+    found
+        .map(|slice_port| slice_port.port)
+        .or((!slice.is_complete).then_some(port.port))
 }
 
-fn are_same(one: &[&Usable], other: &[&Usable]) -> bool {
-    one.len() == other.len() && one.iter().zip(other).all(|(one, other)| std::ptr::eq(*one, *other))
+fn are_same_slices(left: &[&SliceEndpoints], right: &[&SliceEndpoints]) -> bool {
+    left.len() == right.len() && left.iter().zip(right).all(|(left, right)| std::ptr::eq(*left, *right))
 }
 
-fn find_pods<'a>(service: &Announced, slices: Vec<&'a Usable>, context: &VipContext<'_>) -> Pods<'a> {
-    let with_pods = count_pods(&slices, Family::of(context.vip));
-    let is_remote_only = service.is_traffic_local && !with_pods.is_empty() && !with_pods.contains_key(&context.this);
+fn find_pods<'a>(service: &ManagedService, slices: Vec<&'a SliceEndpoints>, context: &VipContext<'_>) -> SlicePods<'a> {
+    let pod_counts = count_pods(&slices, Family::of(context.vip));
+    let is_remote_only =
+        service.is_traffic_local && !pod_counts.is_empty() && !pod_counts.contains_key(&context.local_node);
     // kube-proxy follows topology hints from the node that serves a connection. The policy Local ignores them.
     let has_hints = !service.is_traffic_local && slices.iter().any(|slice| slice.has_hints);
     let forwards = match context.mode {
         ForwardingMode::Never => false,
-        _ if has_hints || !slices.iter().any(|slice| slice.is_any) => false,
+        _ if has_hints || !slices.iter().any(|slice| slice.has_usable) => false,
         _ if service.has_other_proxy => is_remote_only,
         ForwardingMode::Always => true,
         // The fallback to this node would move a sticky client to another Pod.
         ForwardingMode::Auto => is_remote_only || (context.has_evidence && !service.is_sticky),
     };
 
-    let mut own = Vec::new();
+    let mut local_pods = Vec::new();
     let weights = if !forwards {
         BTreeMap::new()
     } else if service.is_traffic_local {
-        prefer_eligible(with_pods, context.eligible)
-    } else if uses_own_pods(service, &slices, context) {
-        own = own_pods(&slices, context);
-        with_pods
+        prefer_eligible(pod_counts, context.eligible)
+    } else if uses_local_pods(service, &slices, context) {
+        local_pods = find_local_pods(&slices, context);
+        pod_counts
     } else {
         context.eligible.iter().map(|node| (*node, 1)).collect()
     };
 
-    let backends = Backends {
+    let backends = BackendNodes {
         is_sticky: forwards && service.is_sticky,
         is_forced: forwards && context.mode == ForwardingMode::Always,
         is_remote_only,
         weights,
     };
-    Pods { slices, backends, own }
+    SlicePods {
+        slices,
+        backends,
+        local_pods,
+    }
 }
 
-fn endpoints(slice: &Usable, family: Family) -> impl Iterator<Item = &slice::Place> {
+fn endpoints_in_family(slice: &SliceEndpoints, family: Family) -> impl Iterator<Item = &endpoint_slice::Endpoint> {
     let endpoints = slice.endpoints.iter();
     endpoints.filter(move |endpoint| Family::of(endpoint.address) == family)
 }
 
 /// The number of Pods on each node. As with kube-proxy, terminating ones serve if none is ready.
-fn count_pods(slices: &[&Usable], family: Family) -> BTreeMap<NodeId, u32> {
-    let all = || slices.iter().flat_map(|slice| endpoints(slice, family));
-    let is_any_ready = all().any(|endpoint| endpoint.is_ready);
+fn count_pods(slices: &[&SliceEndpoints], family: Family) -> BTreeMap<NodeId, u32> {
+    let all_endpoints = || slices.iter().flat_map(|slice| endpoints_in_family(slice, family));
+    let is_any_ready = all_endpoints().any(|endpoint| endpoint.is_ready);
 
     let mut counts = BTreeMap::new();
-    for endpoint in all().filter(|endpoint| endpoint.is_ready || !is_any_ready) {
+    for endpoint in all_endpoints().filter(|endpoint| endpoint.is_ready || !is_any_ready) {
         if let Some(node) = endpoint.node {
             *counts.entry(node).or_default() += 1;
         }
     }
 
-    // Of a slice with many endpoints not all are kept, but all of their nodes.
-    let cut = slices.iter().filter(|slice| !slice.is_whole);
-    for slice in cut.filter(|slice| endpoints(slice, family).next().is_some()) {
+    // A slice with many endpoints is truncated, but still lists the nodes of all of them.
+    let truncated = slices.iter().filter(|slice| !slice.is_complete);
+    for slice in truncated.filter(|slice| endpoints_in_family(slice, family).next().is_some()) {
         for node in if is_any_ready { &slice.ready } else { &slice.serving } {
             counts.entry(*node).or_insert(1);
         }
@@ -185,38 +192,44 @@ fn count_pods(slices: &[&Usable], family: Family) -> BTreeMap<NodeId, u32> {
 }
 
 /// The nodes that could announce the address. If none of them has a Pod, another node is better than no answer.
-fn prefer_eligible(mut with_pods: BTreeMap<NodeId, u32>, eligible: &BTreeSet<NodeId>) -> BTreeMap<NodeId, u32> {
-    if with_pods.keys().any(|node| eligible.contains(node)) {
-        with_pods.retain(|node, _| eligible.contains(node));
+fn prefer_eligible(mut pod_counts: BTreeMap<NodeId, u32>, eligible: &BTreeSet<NodeId>) -> BTreeMap<NodeId, u32> {
+    if pod_counts.keys().any(|node| eligible.contains(node)) {
+        pod_counts.retain(|node, _| eligible.contains(node));
     }
-    with_pods
+    pod_counts
 }
 
 /// Whether each node serves the policy Cluster by its own Pods. Otherwise all nodes serve, and kube-proxy chooses among all Pods: only it
 /// knows which client belongs to which Pod and which clients are allowed, and only it reaches Pods of other nodes.
-fn uses_own_pods(service: &Announced, slices: &[&Usable], context: &VipContext<'_>) -> bool {
-    let all = || {
+fn uses_local_pods(service: &ManagedService, slices: &[&SliceEndpoints], context: &VipContext<'_>) -> bool {
+    let all_endpoints = || {
         slices
             .iter()
-            .flat_map(|slice| endpoints(slice, Family::of(context.vip)))
+            .flat_map(|slice| endpoints_in_family(slice, Family::of(context.vip)))
     };
-    let is_eligible = |endpoint: &slice::Place| endpoint.node.is_some_and(|node| context.eligible.contains(&node));
+    let is_eligible =
+        |endpoint: &endpoint_slice::Endpoint| endpoint.node.is_some_and(|node| context.eligible.contains(&node));
 
     !service.is_sticky
         && !service.is_restricted
-        && slices.iter().all(|slice| slice.is_whole)
-        && all().all(is_eligible)
-        && all().any(|endpoint| endpoint.is_ready)
+        && slices.iter().all(|slice| slice.is_complete)
+        && all_endpoints().all(is_eligible)
+        && all_endpoints().any(|endpoint| endpoint.is_ready)
 }
 
-fn own_pods(slices: &[&Usable], context: &VipContext<'_>) -> Vec<(usize, IpAddr)> {
-    let own = slices.iter().enumerate().flat_map(|(index, slice)| {
-        let all = endpoints(slice, Family::of(context.vip));
-        let own = all.filter(|endpoint| endpoint.is_ready && endpoint.node == Some(context.this));
-        own.map(move |endpoint| (index, endpoint.address))
+fn find_local_pods(slices: &[&SliceEndpoints], context: &VipContext<'_>) -> Vec<(usize, IpAddr)> {
+    let local_pods = slices.iter().enumerate().flat_map(|(index, slice)| {
+        let all_endpoints = endpoints_in_family(slice, Family::of(context.vip));
+        let local_pods =
+            all_endpoints.filter(|endpoint| endpoint.is_ready && endpoint.node == Some(context.local_node));
+        local_pods.map(move |endpoint| (index, endpoint.address))
     });
-    let own: Vec<_> = own.take(MAX_OWN_PODS + 1).collect();
-    if own.len() > MAX_OWN_PODS { Vec::new() } else { own }
+    let local_pods: Vec<_> = local_pods.take(MAX_LOCAL_PODS + 1).collect();
+    if local_pods.len() > MAX_LOCAL_PODS {
+        Vec::new()
+    } else {
+        local_pods
+    }
 }
 
 #[cfg(test)]
@@ -225,154 +238,177 @@ mod tests {
 
     const NODES: [&str; 4] = ["a", "b", "c", "d"];
 
-    fn port(name: &str, protocol: u8, port: u16) -> slice::Port {
+    fn port(name: &str, protocol: u8, port: u16) -> endpoint_slice::NamedPort {
         let name = name.into();
-        slice::Port { name, protocol, port }
+        endpoint_slice::NamedPort { name, protocol, port }
     }
 
     /// A slice of the port `http`. Each Pod is its node's name, and whether it is ready.
-    fn slice(pods: &[(&str, bool)]) -> Usable {
-        let endpoints = pods.iter().zip(1..).map(|((node, is_ready), host)| slice::Place {
-            address: [10, 244, 0, host].into(),
-            node: Some(NodeId::of(node)),
-            is_ready: *is_ready,
-        });
-        Usable {
+    fn http_slice(pods: &[(&str, bool)]) -> SliceEndpoints {
+        let endpoints = pods
+            .iter()
+            .zip(1..)
+            .map(|((node, is_ready), host)| endpoint_slice::Endpoint {
+                address: [10, 244, 0, host].into(),
+                node: Some(NodeId::from_name(node)),
+                is_ready: *is_ready,
+            });
+        SliceEndpoints {
             ports: [port("http", TCP, 8080)].into(),
             endpoints: endpoints.collect(),
-            is_any: !pods.is_empty(),
-            is_whole: true,
-            ..Usable::default()
+            has_usable: !pods.is_empty(),
+            is_complete: true,
+            ..SliceEndpoints::default()
         }
     }
 
     /// A Service on node a.
-    struct Case {
-        service: Announced,
-        slices: Vec<Usable>,
+    struct ServiceFixture {
+        service: ManagedService,
+        slices: Vec<SliceEndpoints>,
         eligible: &'static [&'static str],
         mode: ForwardingMode,
         has_evidence: bool,
     }
 
-    impl Case {
+    impl ServiceFixture {
         /// Two Pods on a, one on b, and a terminating one on c.
         fn new() -> Self {
             Self {
-                service: Announced {
+                service: ManagedService {
                     ports: [port("http", TCP, 80)].into(),
-                    ..Announced::default()
+                    ..ManagedService::default()
                 },
-                slices: vec![slice(&[("a", true), ("a", true), ("b", true), ("c", false)])],
+                slices: vec![http_slice(&[("a", true), ("a", true), ("b", true), ("c", false)])],
                 eligible: &NODES,
                 mode: ForwardingMode::Auto,
                 has_evidence: true,
             }
         }
 
-        fn serve(&self) -> Vec<ServedPort<'_>> {
+        fn served_ports(&self) -> Vec<ServedPort<'_>> {
             let context = VipContext {
                 vip: [10, 0, 0, 9].into(),
-                this: NodeId::of("a"),
-                eligible: &self.eligible.iter().map(|name| NodeId::of(name)).collect(),
+                local_node: NodeId::from_name("a"),
+                eligible: &self.eligible.iter().map(|name| NodeId::from_name(name)).collect(),
                 mode: self.mode,
                 has_evidence: self.has_evidence,
             };
-            serve(&self.service, &self.slices.iter().collect::<Vec<_>>(), &context)
+            served_ports(&self.service, &self.slices.iter().collect::<Vec<_>>(), &context)
         }
 
         /// A letter for each share of a node, a `+` for each own Pod, and a `!` if this node cannot serve.
         fn outcome(&self) -> String {
-            let served = self.serve().remove(0);
+            let served = self.served_ports().remove(0);
             let backends = served.backends.unwrap();
-            let weight = |name: &str| backends.weights.get(&NodeId::of(name)).copied().unwrap_or(0);
+            let weight = |name: &str| backends.weights.get(&NodeId::from_name(name)).copied().unwrap_or(0);
             let shares = NODES.map(|name| name.repeat(weight(name).try_into().unwrap()));
-            shares.concat() + &"+".repeat(served.own.len()) + &"!".repeat(backends.is_remote_only.into())
+            shares.concat() + &"+".repeat(served.local_pods.len()) + &"!".repeat(backends.is_remote_only.into())
         }
     }
 
-    type Change = fn(&mut Case);
+    type FixtureChange = fn(&mut ServiceFixture);
 
-    const LOCAL: Change = |case| case.service.is_traffic_local = true;
-    const STICKY: Change = |case| case.service.is_sticky = true;
-    const ALWAYS: Change = |case| case.mode = ForwardingMode::Always;
-    const NEVER: Change = |case| case.mode = ForwardingMode::Never;
-    const NO_EVIDENCE: Change = |case| case.has_evidence = false;
-    const HINTS: Change = |case| case.slices[0].has_hints = true;
-    const FTP: Change = |case| case.service.ports[0].port = 21;
-    const DATAGRAMS: Change = |case| (case.service.ports[0].protocol, case.slices[0].ports[0].protocol) = (UDP, UDP);
-    const ELSEWHERE: Change = |case| case.slices = vec![slice(&[("b", true), ("d", true)])];
-    const EDGE_NODES: Change = |case| case.eligible = &["a", "c"];
+    const POLICY_LOCAL: FixtureChange = |fixture| fixture.service.is_traffic_local = true;
+    const STICKY: FixtureChange = |fixture| fixture.service.is_sticky = true;
+    const MODE_ALWAYS: FixtureChange = |fixture| fixture.mode = ForwardingMode::Always;
+    const MODE_NEVER: FixtureChange = |fixture| fixture.mode = ForwardingMode::Never;
+    const NO_EVIDENCE: FixtureChange = |fixture| fixture.has_evidence = false;
+    const TOPOLOGY_HINTS: FixtureChange = |fixture| fixture.slices[0].has_hints = true;
+    const FTP_PORT: FixtureChange = |fixture| fixture.service.ports[0].port = 21;
+    const UDP_PORT: FixtureChange =
+        |fixture| (fixture.service.ports[0].protocol, fixture.slices[0].ports[0].protocol) = (UDP, UDP);
+    const REMOTE_PODS: FixtureChange = |fixture| fixture.slices = vec![http_slice(&[("b", true), ("d", true)])];
+    const EDGE_NODES: FixtureChange = |fixture| fixture.eligible = &["a", "c"];
 
     #[test]
-    fn setting_policy_and_pods_decide_which_nodes_serve() {
-        let rows: [(&[Change], &str); 27] = [
+    fn mode_policy_and_pods_select_backends() {
+        let rows: [(&[FixtureChange], &str); 27] = [
             (&[], "aab++"),
-            (&[LOCAL], "aab"),
-            (&[ELSEWHERE], "bd"),
-            (&[|case| case.service.is_restricted = true], "abcd"),
-            (&[|case| case.slices = vec![slice(&[])]], ""),
-            (&[LOCAL, |case| case.slices = vec![slice(&[("c", false)])]], "c!"),
-            (&[NEVER], ""),
-            (&[NEVER, LOCAL, ELSEWHERE], "!"),
+            (&[POLICY_LOCAL], "aab"),
+            (&[REMOTE_PODS], "bd"),
+            (&[|fixture| fixture.service.is_restricted = true], "abcd"),
+            (&[|fixture| fixture.slices = vec![http_slice(&[])]], ""),
+            (
+                &[POLICY_LOCAL, |fixture| {
+                    fixture.slices = vec![http_slice(&[("c", false)])]
+                }],
+                "c!",
+            ),
+            (&[MODE_NEVER], ""),
+            (&[MODE_NEVER, POLICY_LOCAL, REMOTE_PODS], "!"),
             (&[NO_EVIDENCE], ""),
-            (&[NO_EVIDENCE, ALWAYS], "aab++"),
-            (&[NO_EVIDENCE, LOCAL, ELSEWHERE], "bd!"),
+            (&[NO_EVIDENCE, MODE_ALWAYS], "aab++"),
+            (&[NO_EVIDENCE, POLICY_LOCAL, REMOTE_PODS], "bd!"),
             (&[STICKY], ""),
-            (&[STICKY, ALWAYS], "abcd"),
-            (&[STICKY, LOCAL, ELSEWHERE], "bd!"),
-            (&[HINTS, ALWAYS], ""),
-            (&[ALWAYS, |case| case.service.has_other_proxy = true], ""),
-            (&[HINTS, LOCAL], "aab"),
-            (&[FTP, ALWAYS], ""),
-            (&[FTP, LOCAL, ELSEWHERE], "bd!"),
-            (&[DATAGRAMS], ""),
-            (&[DATAGRAMS, ALWAYS], "aab++"),
-            (&[LOCAL, ELSEWHERE, DATAGRAMS], "bd!"),
-            (&[DATAGRAMS, |case| case.service.ports[0].port = HTTPS], "aab++"),
-            (&[EDGE_NODES, ALWAYS], "ac"),
-            (&[EDGE_NODES, LOCAL], "aa"),
-            (&[EDGE_NODES, LOCAL, ELSEWHERE], "bd!"),
-            (&[LOCAL, ELSEWHERE, |case| case.eligible = &["a", "b"]], "b!"),
+            (&[STICKY, MODE_ALWAYS], "abcd"),
+            (&[STICKY, POLICY_LOCAL, REMOTE_PODS], "bd!"),
+            (&[TOPOLOGY_HINTS, MODE_ALWAYS], ""),
+            (&[MODE_ALWAYS, |fixture| fixture.service.has_other_proxy = true], ""),
+            (&[TOPOLOGY_HINTS, POLICY_LOCAL], "aab"),
+            (&[FTP_PORT, MODE_ALWAYS], ""),
+            (&[FTP_PORT, POLICY_LOCAL, REMOTE_PODS], "bd!"),
+            (&[UDP_PORT], ""),
+            (&[UDP_PORT, MODE_ALWAYS], "aab++"),
+            (&[POLICY_LOCAL, REMOTE_PODS, UDP_PORT], "bd!"),
+            (
+                &[UDP_PORT, |fixture| fixture.service.ports[0].port = HTTP3_PORT],
+                "aab++",
+            ),
+            (&[EDGE_NODES, MODE_ALWAYS], "ac"),
+            (&[EDGE_NODES, POLICY_LOCAL], "aa"),
+            (&[EDGE_NODES, POLICY_LOCAL, REMOTE_PODS], "bd!"),
+            (
+                &[POLICY_LOCAL, REMOTE_PODS, |fixture| fixture.eligible = &["a", "b"]],
+                "b!",
+            ),
         ];
         for (row, (changes, expected)) in rows.into_iter().enumerate() {
-            let mut case = Case::new();
+            let mut fixture = ServiceFixture::new();
             for change in changes {
-                change(&mut case);
+                change(&mut fixture);
             }
-            assert_eq!(case.outcome(), expected, "row {row}");
+            assert_eq!(fixture.outcome(), expected, "row {row}");
         }
     }
 
     #[test]
-    fn each_port_has_the_pods_of_its_own_slices() {
-        let mut case = Case::new();
-        ALWAYS(&mut case);
-        case.service.ports = [port("http", TCP, 80), port("dns", UDP, 53), port("sctp", 132, 9)].into();
-        case.slices.push(Usable {
+    fn ports_get_pods_of_their_own_slices() {
+        let mut fixture = ServiceFixture::new();
+        MODE_ALWAYS(&mut fixture);
+        fixture.service.ports = [port("http", TCP, 80), port("dns", UDP, 53), port("sctp", 132, 9)].into();
+        fixture.slices.push(SliceEndpoints {
             ports: [port("dns", UDP, 5353)].into(),
-            ..slice(&[("a", true)])
+            ..http_slice(&[("a", true)])
         });
 
-        let served = case.serve();
+        let served = fixture.served_ports();
         let targets = served
             .iter()
-            .map(|port| port.own.iter().map(|(_, port)| *port).collect());
+            .map(|port| port.local_pods.iter().map(|(_, port)| *port).collect());
         assert_eq!(targets.collect::<Vec<Vec<u16>>>(), [vec![8080, 8080], vec![5353]]);
     }
 
     #[test]
-    fn nodes_and_slices_are_limited_for_each_service() {
-        for (nodes, slices, expected) in [(128, 10, 900), (250, 1, MAX_NAMES / 250), (1, 100, MAX_SEARCHES / 100)] {
+    fn nodes_and_slices_are_limited_per_service() {
+        for (nodes, slices, expected) in [
+            (128, 10, 900),
+            (250, 1, MAX_BACKEND_NODES / 250),
+            (1, 100, MAX_SLICE_SEARCHES / 100),
+        ] {
             let names: Vec<String> = (0..nodes).map(|number| format!("node{number}")).collect();
             let pods: Vec<_> = names.iter().map(|name| (name.as_str(), true)).collect();
-            let mut case = Case::new();
-            case.service.ports = (100..1_000).map(|number| port("http", TCP, number)).collect();
-            case.slices = vec![slice(&pods); slices];
-            LOCAL(&mut case);
+            let mut fixture = ServiceFixture::new();
+            fixture.service.ports = (100..1_000).map(|number| port("http", TCP, number)).collect();
+            fixture.slices = vec![http_slice(&pods); slices];
+            POLICY_LOCAL(&mut fixture);
 
             assert_eq!(
-                case.serve().iter().filter(|port| port.backends.is_some()).count(),
+                fixture
+                    .served_ports()
+                    .iter()
+                    .filter(|port| port.backends.is_some())
+                    .count(),
                 expected
             );
         }

@@ -3,13 +3,15 @@
 //! They run right after connection tracking, before any firewall could drop a packet of a connection that this node does not track, and
 //! before kube-proxy would choose a Pod for it.
 //!
-//! **New connections** go to the peer of their slot, over the link on which they arrived, and are remembered. Without a setting the hop must
-//! have passed a probe. While no connection has completed over it in the last seconds, it gets one trial and a random sample of the TCP
-//! connections, and no UDP flow. This node serves the others, and each SYN that a client repeats.
+//! **New connections** go to the peer of their slot, over the link on which they arrived, and are remembered. In mode
+//! Auto the hop must have passed a probe. While no connection has completed over it in the last seconds, it gets one
+//! trial and a random sample of the TCP connections, and no UDP flow. This node serves the others, and each SYN that a
+//! client repeats.
 //!
-//! **Later packets** go to the remembered peer. After an address has moved, or a flow was idle for minutes, they go to the peer of their
-//! slot or to the former owner. A peer returns a packet whose connection it does not track. This node then queries one peer after the other,
-//! and remembers the one that tracks it. If none does, kube-proxy tells the client.
+//! **Later packets** go to the remembered peer. After an address has moved, or a flow was idle for minutes, they go to
+//! the peer of their slot or to the previous owner. A peer returns a packet whose connection it does not track. This
+//! node then queries one peer after the other, and remembers the one that tracks it. If none does, kube-proxy rejects
+//! the packet.
 //!
 //! Rules keep a number in the packet's priority: first that of the port's backends, then that of a peer. `nft` cannot list a rule that looks
 //! up the result of another look-up. Each forwarding lowers the TTL, so no packet circles for ever.
@@ -20,15 +22,19 @@ use crds::Family;
 
 use super::backend_ids::BackendsId;
 use super::nft::{
-    ALIVE, CLIENTS, Counter, ECHOES, FALLBACKS, FIRST, FLOWS, FORMER, HOPS, KEPT, LINKS, MOVED, NEAR, NEXT, NODES,
-    PEERS, PENDING, PODS, PROVEN, QUIC, SAMPLES, SEARCHES, SENDERS, SERVICES, TRIALS, UNREACHABLE_PEERS, VERIFIED,
+    EXTERNAL_LINKS_SET, FALLBACK_CLIENTS_SET, FLOWS_MAP, FlowCounter, HOP_ADDRESSES_MAP, LIVE_HOPS_SET, LIVE_PEERS_SET,
+    LOCAL_HANDSHAKES_MAP, LOCAL_PODS_MAP, MOVED_VIPS_SET, NEXT_PEER_MAP, PEER_ADDRESSES_MAP, PEER_MACS_SET,
+    PEERS_BY_MAC_MAP, PENDING_FLOWS_MAP, PREVIOUS_OWNERS_MAP, PROBE_ECHOES_MAP, PROVEN_HOPS_SET, QUIC_PORTS_SET,
+    SAMPLED_FLOWS_SET, SEARCHED_FLOWS_SET, SERVICES_MAP, SLOT_PEERS_MAP, STICKY_CLIENTS_MAP, TRIAL_HOPS_SET,
+    UNREACHABLE_PEERS_SET, VERIFIED_HOPS_SET,
 };
 use super::probe;
 use crate::dataplane::netfilter::table::{
-    AT_MOST, EQUAL, Hook, LINK, MORE, NETWORK, OF_INTERFACE, OF_INTERFACE_TYPE, OF_PRIORITY, OF_PROTOCOL, OTHER, TCP,
-    TRANSPORT, Table, UDP, accept, bitwise, compare, continues, copy_to, count, drop_it, exceeds, exceeds_bytes,
-    forget, go_to, has_helper, has_state, hash, is_confirmed, is_in, is_kept_for, is_not_in, is_protocol, jump, keep,
-    load, look_up, meta, octets, one_in, payload, return_to_caller, set_meta, write,
+    AT_MOST, ChainHook, EQUAL, LINK, MORE, NETWORK, NftTable, OF_INTERFACE, OF_INTERFACE_TYPE, OF_PRIORITY,
+    OF_PROTOCOL, OTHER, TCP, TRANSPORT, UDP, accept, address_bytes, bitwise, compare, compare_ct_expiration, copy_to,
+    count, delete_from_set, drop_packet, exceeds_byte_rate, exceeds_packet_rate, go_to, has_ct_helper, has_ct_state,
+    hash, is_ct_confirmed, is_in_set, is_not_in_set, is_protocol, is_tcp_without_syn, jump, load, lookup_map, meta,
+    payload, return_to_caller, sample_one_in, set_meta, update_set, write,
 };
 use crate::dataplane::netfilter::{Batch, register};
 
@@ -55,12 +61,13 @@ const OWN: &[u8] = b"own\0";
 
 /// Packets and bytes a second that a node returns to peers: a sender outside must not have nodes multiply its traffic. Clients repeat what
 /// is dropped.
-const MAX_RETURNED: u32 = 20_000;
+const MAX_RETURNED_PACKETS: u32 = 20_000;
 const MAX_RETURNED_BYTES: u64 = 10_000_000;
-/// A node queries as often as so many peers answer at most. Otherwise a flood would cost it a query for each peer and packet.
+/// A node sends only as many queries as this many peers can answer. Otherwise a flood would cost it a query for each
+/// peer and packet.
 const MAX_BUSY_PEERS: u32 = 5;
 /// The largest packet that the kernel joins from segments: it passes a limit by bytes at least once.
-const MAX_JOINED_PACKET: u32 = 1 << 16;
+const MAX_GRO_PACKET_BYTES: u32 = 1 << 16;
 /// Datagrams of unknown flows a second for which peers are queried. Further ones begin new flows.
 const MAX_SEARCHED_DATAGRAMS: u32 = 2_000;
 /// One of so many connections is forwarded over a hop that is on trial.
@@ -71,32 +78,32 @@ const MIN_TTL: u8 = 5;
 const SEARCH_TTL: u8 = 250;
 
 /// The priority of a new flow for which kube-proxy chooses among all Pods.
-const ANY_POD: u32 = 1;
-/// Values in [`KEPT`].
-const HELD: u32 = 1;
-const RESCUED: u32 = 2;
+const ANY_POD_PRIORITY: u32 = 1;
+/// Values in [`LOCAL_HANDSHAKES_MAP`].
+const REASON_HELD: u32 = 1;
+const REASON_RESCUED: u32 = 2;
 
 /// The protocols ICMP for IPv4 and IPv6, and the errors among their types: "destination unreachable", which with IPv4 is also "fragmentation
 /// needed", and with IPv6 "packet too big" besides.
 const ICMP: u8 = 1;
-const UNREACHABLE: u8 = 3;
+const ICMP_DEST_UNREACH: u8 = 3;
 const ICMPV6: u8 = 58;
-const TOO_BIG: u8 = 2;
+const ICMPV6_PKT_TOOBIG: u8 = 2;
 
 const ARPHRD_ETHER: u16 = 1;
-/// States for `has_state`.
+/// States for `has_ct_state`.
 const INVALID: u32 = 0x1;
 const ESTABLISHED: u32 = 0x2;
 const RELATED: u32 = 0x4;
 const UNTRACKED: u32 = 0x40;
 /// Connection tracking keeps open connections for longer than so many milliseconds, and closing or closed ones for at most that time
 /// (`nf_conntrack_tcp_timeout_time_wait`).
-const CLOSING_TIMEOUT: u32 = 121_000;
+const CLOSING_TIMEOUT_MS: u32 = 121_000;
 
 /// Messages between the kernels of nodes, in the DSCP of a packet: code points of pool 2, for local use (RFC 2474 section 6), that differ from
 /// each other in the same two bits. All releases use these values.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Signal {
+enum DscpSignal {
     /// No message.
     None = 0,
     /// Queries a peer for the packet's flow.
@@ -110,7 +117,7 @@ enum Signal {
 }
 
 /// The common bits of all messages, and their mask.
-const ANY_SIGNAL: (u8, u8) = (0b10_0011, 0b11_0011);
+const SIGNAL_BITS_AND_MASK: (u8, u8) = (0b10_0011, 0b11_0011);
 
 /// Registers: keys begin in the first, and may take eleven. A value or an address follows them. The last is for comparisons.
 const KEY: u32 = register(0);
@@ -125,434 +132,435 @@ macro_rules! rules {
     ($rules:ident, $chain:expr; $($($expression:expr),+;)+) => {
         $(
             let expressions = [$($expression),+];
-            $rules.table.rule($rules.batch, $chain, &expressions);
+            $rules.table.add_rule($rules.batch, $chain, &expressions);
         )+
     };
 }
 
 /// Writes the chains of one family.
-pub(super) struct Rules<'a> {
-    table: Table,
+pub(super) struct ChainWriter<'a> {
+    table: NftTable,
     batch: &'a mut Batch,
 }
 
-impl<'a> Rules<'a> {
-    pub(super) const fn new(table: Table, batch: &'a mut Batch) -> Self {
+impl<'a> ChainWriter<'a> {
+    pub(super) const fn new(table: NftTable, batch: &'a mut Batch) -> Self {
         Self { table, batch }
     }
 
     pub(super) fn create_chains(&mut self) {
         for name in CHAINS {
-            self.table.chain(self.batch, name, None);
+            self.table.add_chain(self.batch, name, None);
         }
 
-        let hook = |kind, priority| Hook {
+        let hook = |kind, priority| ChainHook {
             kind,
             number: 0,
             priority,
         };
         // Connection tracking is at -200.
-        self.table.chain(self.batch, PREROUTING, Some(hook(b"filter\0", -199)));
+        self.table
+            .add_chain(self.batch, PREROUTING, Some(hook(b"filter\0", -199)));
         // Before kube-proxy, and before new connections bypass Pods of dead nodes (-105).
-        self.table.chain(self.batch, OWN, Some(hook(b"nat\0", -106)));
+        self.table.add_chain(self.batch, OWN, Some(hook(b"nat\0", -106)));
     }
 
     /// Writes the chains that do not depend on Services.
     pub(super) fn write_fixed_chains(&mut self) {
-        self.classify();
-        self.begin_flows();
-        self.weigh_evidence();
-        self.keep_clients();
-        self.continue_flows();
-        self.search();
-        self.answer_peers();
-        self.pass_errors_on();
-        self.echo_probes();
-        self.deliver();
+        self.write_classify_chains();
+        self.write_new_flow_chains();
+        self.write_evidence_chains();
+        self.write_sticky_chains();
+        self.write_open_flow_chains();
+        self.write_search_chains();
+        self.write_peer_reply_chains();
+        self.write_icmp_error_chains();
+        self.write_probe_chains();
+        self.write_delivery_chains();
     }
 
     /// Writes the chain that replaces the number of backends by the peer of the packet's slot, or by 0 for this node.
     pub(super) fn write_slot_chain(&mut self, shapes: &BTreeSet<u32>) {
-        self.table.clear_chain(self.batch, SLOT);
+        self.table.flush_chain(self.batch, SLOT);
         for shape in shapes.iter().rev().copied().map(BackendsId) {
-            let is_of_shape = priority_bits(BackendsId::STICKY | BackendsId::SLOTS, shape.0);
-            rules! { self, SLOT; is_of_shape, priority_from(self.slot(shape), FIRST), return_to_caller(); }
+            let is_of_shape = has_priority_bits(BackendsId::STICKY_FLAG | BackendsId::SLOT_COUNT_MASK, shape.0);
+            rules! { self, SLOT; is_of_shape, lookup_priority(self.load_slot_key(shape), SLOT_PEERS_MAP), return_to_caller(); }
         }
         rules! { self, SLOT; set_priority(0); }
     }
 
     /// Writes the chain that sends the new connections that this node serves to its own Pods: a rule for each number of Pods.
-    pub(super) fn write_own_chain(&mut self, counts: &BTreeSet<usize>, mark: Option<u32>) {
-        self.table.clear_chain(self.batch, OWN);
-        rules! { self, OWN; is_priority(EQUAL, ANY_POD), set_priority(0), accept(); }
+    pub(super) fn write_local_pods_chain(&mut self, counts: &BTreeSet<usize>, mark: Option<u32>) {
+        self.table.flush_chain(self.batch, OWN);
+        rules! { self, OWN; compare_priority(EQUAL, ANY_POD_PRIORITY), set_priority(0), accept(); }
         for (count, mark) in counts.iter().filter_map(|count| Some((*count, mark?))) {
-            let to_pod = self.table.to_pod(PODS, count, mark).concat();
-            rules! { self, OWN; meta(KEY, OF_INTERFACE), is_in(LINKS, KEY), to_pod; }
+            let to_pod = self.table.dnat_to_pod(LOCAL_PODS_MAP, count, mark).concat();
+            rules! { self, OWN; meta(KEY, OF_INTERFACE), is_in_set(EXTERNAL_LINKS_SET, KEY), to_pod; }
         }
     }
 
-    fn classify(&mut self) {
-        let probe_source = octets(probe::source(self.table.family));
+    fn write_classify_chains(&mut self) {
+        let probe_source = address_bytes(probe::source_address(self.table.family));
         rules! { self, PREROUTING;
-            self.table.source(KEY), compare(KEY, EQUAL, &probe_source), go_to(PROBES);
+            self.table.load_source(KEY), compare(KEY, EQUAL, &probe_source), go_to(PROBES);
             self.load_backends(), go_to(PACKETS);
-            self.is_error(), priority_from(self.subject_port(0), SERVICES), go_to(ERRORS);
+            self.is_icmp_error(), lookup_priority(self.load_icmp_port_key(0), SERVICES_MAP), go_to(ERRORS);
         }
         rules! { self, PACKETS;
             is_from_peer(), go_to(FROM_PEERS);
-            self.has_any_signal(), self.signal(Signal::None);
-            has_state(ESTABLISHED | RELATED | UNTRACKED), go_to(TRACKED);
-            self.is_ttl(AT_MOST, MIN_TTL), go_to(HERE);
-            continues(), go_to(CONTINUING);
+            self.has_any_signal(), self.set_signal(DscpSignal::None);
+            has_ct_state(ESTABLISHED | RELATED | UNTRACKED), go_to(TRACKED);
+            self.compare_ttl(AT_MOST, MIN_TTL), go_to(HERE);
+            is_tcp_without_syn(), go_to(CONTINUING);
             is_protocol(UDP), go_to(DATAGRAMS);
             // The rest are SYNs. Those of Pods come by other interfaces.
-            has_state(INVALID), go_to(HERE);
-            is_confirmed(), go_to(HERE);
-            self.forget_flow(FLOWS);
-            is_from_inside(), go_to(HERE);
-            priority_from(self.flow(), PENDING), go_to(REPEATED);
+            has_ct_state(INVALID), go_to(HERE);
+            is_ct_confirmed(), go_to(HERE);
+            self.forget_flow(FLOWS_MAP);
+            is_from_internal_link(), go_to(HERE);
+            lookup_priority(self.load_flow_key(), PENDING_FLOWS_MAP), go_to(REPEATED);
             go_to(BEGIN);
         }
     }
 
     /// The first packet of a flow.
-    fn begin_flows(&mut self) {
+    fn write_new_flow_chains(&mut self) {
         rules! { self, BEGIN;
-            priority_bits(BackendsId::SLOTS, 0), go_to(SERVE);
-            has_flag(BackendsId::REMOTE_ONLY), go_to(REMOTE_ONLY);
+            has_priority_bits(BackendsId::SLOT_COUNT_MASK, 0), go_to(SERVE);
+            has_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(REMOTE_ONLY);
             // A helper expects the related connections on the node that has seen the first one.
-            has_helper(), go_to(SERVE);
-            has_flag(BackendsId::FORCED), go_to(FORCED);
+            has_ct_helper(), go_to(SERVE);
+            has_flag(BackendsId::FORCED_FLAG), go_to(FORCED);
             go_to(BY_EVIDENCE);
         }
         rules! { self, FORCED;
             jump(CHOOSE);
-            hop(), is_in(NEAR, KEY), go_to(ASSIGN);
+            load_hop_key(), is_in_set(LIVE_HOPS_SET, KEY), go_to(ASSIGN);
             go_to(SERVE);
         }
         // This node cannot serve the flow, so it forwards also without evidence, over another link, and with a full memory.
         rules! { self, REMOTE_ONLY;
-            has_helper(), tally(Counter::Helped);
+            has_ct_helper(), increment(FlowCounter::WithHelper);
             jump(CHOOSE);
-            is_priority(EQUAL, 0), self.forget_client(), self.load_backends(), jump(CHOOSE);
-            is_priority(EQUAL, 0), go_to(SERVE);
-            is_protocol(TCP), self.remember_flow(PENDING);
-            is_protocol(UDP), self.remember_flow(FLOWS);
-            tally(Counter::Sent), go_to(SEND);
+            compare_priority(EQUAL, 0), self.forget_client(), self.load_backends(), jump(CHOOSE);
+            compare_priority(EQUAL, 0), go_to(SERVE);
+            is_protocol(TCP), self.remember_flow(PENDING_FLOWS_MAP);
+            is_protocol(UDP), self.remember_flow(FLOWS_MAP);
+            increment(FlowCounter::Forwarded), go_to(SEND);
         }
         rules! { self, ASSIGN;
-            is_protocol(TCP), self.remember_flow(PENDING), tally(Counter::Sent), go_to(SEND);
-            is_protocol(UDP), self.remember_flow(FLOWS), tally(Counter::Sent), go_to(SEND);
+            is_protocol(TCP), self.remember_flow(PENDING_FLOWS_MAP), increment(FlowCounter::Forwarded), go_to(SEND);
+            is_protocol(UDP), self.remember_flow(FLOWS_MAP), increment(FlowCounter::Forwarded), go_to(SEND);
             go_to(SERVE);
         }
     }
 
     /// Trials, samples and repeated SYNs, and the counters from which the agent learns how they end.
-    fn weigh_evidence(&mut self) {
+    fn write_evidence_chains(&mut self) {
         rules! { self, BY_EVIDENCE;
-            self.table.source(KEY), is_in(FALLBACKS, KEY), go_to(SERVE);
+            self.table.load_source(KEY), is_in_set(FALLBACK_CLIENTS_SET, KEY), go_to(SERVE);
             jump(SLOT);
-            is_protocol(UDP), hop(), is_not_in(PROVEN, KEY), go_to(PLAIN);
-            hop(), is_not_in(VERIFIED, KEY), go_to(SERVE);
-            hop(), is_in(PROVEN, KEY), go_to(ASSIGN);
-            hop(), is_not_in(TRIALS, KEY), keep(TRIALS, KEY, None), go_to(ASSIGN);
-            one_in(SAMPLE_RATE), self.flow(), keep(SAMPLES, KEY, None), tally(Counter::Sampled), go_to(ASSIGN);
-            set_priority(HELD), self.remember_flow(KEPT), tally(Counter::Held);
+            is_protocol(UDP), load_hop_key(), is_not_in_set(PROVEN_HOPS_SET, KEY), go_to(PLAIN);
+            load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET, KEY), go_to(SERVE);
+            load_hop_key(), is_in_set(PROVEN_HOPS_SET, KEY), go_to(ASSIGN);
+            load_hop_key(), is_not_in_set(TRIAL_HOPS_SET, KEY), update_set(TRIAL_HOPS_SET, KEY, None), go_to(ASSIGN);
+            sample_one_in(SAMPLE_RATE), self.load_flow_key(), update_set(SAMPLED_FLOWS_SET, KEY, None), increment(FlowCounter::Sampled), go_to(ASSIGN);
+            set_priority(REASON_HELD), self.remember_flow(LOCAL_HANDSHAKES_MAP), increment(FlowCounter::Held);
             go_to(SERVE);
         }
         // Without any TCP traffic this lasts, and the own Pods must not get all flows.
         rules! { self, PLAIN;
-            self.has_any_signal(), self.signal(Signal::None);
-            set_priority(ANY_POD), accept();
+            self.has_any_signal(), self.set_signal(DscpSignal::None);
+            set_priority(ANY_POD_PRIORITY), accept();
         }
         // A SYN that was lost with a dead peer is no evidence.
         rules! { self, REPEATED;
-            self.forget_flow(PENDING);
-            is_alive(), jump(UNANSWERED);
-            self.load_backends(), has_flag(BackendsId::REMOTE_ONLY | BackendsId::FORCED), go_to(BEGIN);
+            self.forget_flow(PENDING_FLOWS_MAP);
+            is_live_peer(), jump(UNANSWERED);
+            self.load_backends(), has_flag(BackendsId::REMOTE_ONLY_FLAG | BackendsId::FORCED_FLAG), go_to(BEGIN);
             go_to(HERE);
         }
         rules! { self, UNANSWERED;
-            self.load_backends(), has_flag(BackendsId::FORCED), return_to_caller();
-            has_flag(BackendsId::REMOTE_ONLY), tally(Counter::Unanswered), return_to_caller();
-            set_priority(RESCUED), self.remember_flow(KEPT);
+            self.load_backends(), has_flag(BackendsId::FORCED_FLAG), return_to_caller();
+            has_flag(BackendsId::REMOTE_ONLY_FLAG), increment(FlowCounter::Unanswered), return_to_caller();
+            set_priority(REASON_RESCUED), self.remember_flow(LOCAL_HANDSHAKES_MAP);
         }
 
         // Any later packet shows that the client has got an answer.
         rules! { self, COMPLETED;
-            self.remember_flow(FLOWS);
-            self.forget_flow(PENDING), tally(Counter::Completed);
-            hop(), keep(PROVEN, KEY, None), forget(TRIALS, KEY, None);
-            self.flow(), is_in(SAMPLES, KEY), tally(Counter::SampledCompleted);
-            tally(Counter::Sent), jump(COPY);
+            self.remember_flow(FLOWS_MAP);
+            self.forget_flow(PENDING_FLOWS_MAP), increment(FlowCounter::Completed);
+            load_hop_key(), update_set(PROVEN_HOPS_SET, KEY, None), delete_from_set(TRIAL_HOPS_SET, KEY, None);
+            self.load_flow_key(), is_in_set(SAMPLED_FLOWS_SET, KEY), increment(FlowCounter::SampledCompleted);
+            increment(FlowCounter::Forwarded), jump(COPY);
             // The priority is 0 now, as for the slots of this node.
-            hop(), keep(PROVEN, KEY, None);
-            drop_it();
+            load_hop_key(), update_set(PROVEN_HOPS_SET, KEY, None);
+            drop_packet();
         }
         rules! { self, TRACKED;
-            continues(), priority_from(self.flow(), KEPT), go_to(KEPT_COMPLETED);
+            is_tcp_without_syn(), lookup_priority(self.load_flow_key(), LOCAL_HANDSHAKES_MAP), go_to(KEPT_COMPLETED);
             set_priority(0), accept();
         }
         rules! { self, KEPT_COMPLETED;
-            is_priority(EQUAL, HELD), tally(Counter::HeldCompleted);
-            is_priority(EQUAL, RESCUED), tally(Counter::Rescued), self.table.source(KEY), keep(FALLBACKS, KEY, None);
-            self.forget_flow(KEPT), go_to(HERE);
+            compare_priority(EQUAL, REASON_HELD), increment(FlowCounter::HeldCompleted);
+            compare_priority(EQUAL, REASON_RESCUED), increment(FlowCounter::Rescued), self.table.load_source(KEY), update_set(FALLBACK_CLIENTS_SET, KEY, None);
+            self.forget_flow(LOCAL_HANDSHAKES_MAP), go_to(HERE);
         }
     }
 
     /// Like [`SLOT`], but a sticky client keeps its node while that lives.
-    fn keep_clients(&mut self) {
+    fn write_sticky_chains(&mut self) {
         rules! { self, CHOOSE;
-            priority_bits(BackendsId::STICKY, 0), go_to(SLOT);
-            priority_from(self.client(), CLIENTS), go_to(KNOWN_CLIENT);
+            has_priority_bits(BackendsId::STICKY_FLAG, 0), go_to(SLOT);
+            lookup_priority(self.load_client_key(), STICKY_CLIENTS_MAP), go_to(KNOWN_CLIENT);
             jump(SLOT);
             self.remember_client();
         }
         rules! { self, KNOWN_CLIENT;
-            is_priority(EQUAL, 0), self.remember_client(), return_to_caller();
-            is_alive(), self.remember_client(), return_to_caller();
+            compare_priority(EQUAL, 0), self.remember_client(), return_to_caller();
+            is_live_peer(), self.remember_client(), return_to_caller();
             self.forget_client(), self.load_backends(), jump(SLOT);
             self.remember_client();
         }
     }
 
     /// Packets from clients that connection tracking does not know.
-    fn continue_flows(&mut self) {
+    fn write_open_flow_chains(&mut self) {
         rules! { self, CONTINUING;
-            priority_from(self.flow(), FLOWS), priority(VALUE), keep(FLOWS, KEY, Some(VALUE)), go_to(REMEMBERED);
-            priority_from(self.flow(), PENDING), go_to(COMPLETED);
+            lookup_priority(self.load_flow_key(), FLOWS_MAP), load_priority(VALUE), update_set(FLOWS_MAP, KEY, Some(VALUE)), go_to(REMEMBERED);
+            lookup_priority(self.load_flow_key(), PENDING_FLOWS_MAP), go_to(COMPLETED);
             jump(SLOT);
-            is_priority(OTHER, 0), tally(Counter::Sent), go_to(SEND);
-            self.load_former(), tally(Counter::Sent), go_to(SEND);
+            compare_priority(OTHER, 0), increment(FlowCounter::Forwarded), go_to(SEND);
+            self.load_previous_owner(), increment(FlowCounter::Forwarded), go_to(SEND);
             go_to(SEARCH);
         }
         // SEND returns if the peer is gone.
         rules! { self, REMEMBERED;
-            tally(Counter::Sent), jump(SEND);
-            self.forget_flow(FLOWS), go_to(SEARCH);
+            increment(FlowCounter::Forwarded), jump(SEND);
+            self.forget_flow(FLOWS_MAP), go_to(SEARCH);
         }
 
         // Only QUIC shows whether a datagram begins a flow.
         rules! { self, DATAGRAMS;
-            self.continues_quic(), go_to(CONTINUING);
-            priority_from(self.flow(), FLOWS), go_to(SESSION);
+            self.is_quic_short_header(), go_to(CONTINUING);
+            lookup_priority(self.load_flow_key(), FLOWS_MAP), go_to(SESSION);
             go_to(NEW_SESSION);
         }
         // A client with a fixed port would keep a session alive that no longer reaches its peer.
         rules! { self, UNREACHED;
-            self.load_backends(), priority_bits(BackendsId::FORCED | BackendsId::REMOTE_ONLY, 0), self.forget_flow(FLOWS), go_to(NEW_SESSION);
-            priority_from(self.flow(), FLOWS);
+            self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG | BackendsId::REMOTE_ONLY_FLAG, 0), self.forget_flow(FLOWS_MAP), go_to(NEW_SESSION);
+            lookup_priority(self.load_flow_key(), FLOWS_MAP);
         }
         rules! { self, SESSION;
-            priority(KEY), is_in(UNREACHABLE_PEERS, KEY), jump(UNREACHED);
-            is_alive(), self.remember_flow(FLOWS), tally(Counter::Sent), go_to(SEND);
-            self.forget_flow(FLOWS), self.load_backends(), go_to(NEW_SESSION);
+            load_priority(KEY), is_in_set(UNREACHABLE_PEERS_SET, KEY), jump(UNREACHED);
+            is_live_peer(), self.remember_flow(FLOWS_MAP), increment(FlowCounter::Forwarded), go_to(SEND);
+            self.forget_flow(FLOWS_MAP), self.load_backends(), go_to(NEW_SESSION);
         }
         rules! { self, NEW_SESSION;
-            is_confirmed(), go_to(HERE);
-            is_from_inside(), go_to(HERE);
-            self.table.destination(KEY), is_not_in(MOVED, KEY), go_to(BEGIN);
-            exceeds(MAX_SEARCHED_DATAGRAMS.into(), MAX_SEARCHED_DATAGRAMS), go_to(BEGIN);
-            tally(Counter::Searched), go_to(SEARCH);
+            is_ct_confirmed(), go_to(HERE);
+            is_from_internal_link(), go_to(HERE);
+            self.table.load_destination(KEY), is_not_in_set(MOVED_VIPS_SET, KEY), go_to(BEGIN);
+            exceeds_packet_rate(MAX_SEARCHED_DATAGRAMS.into(), MAX_SEARCHED_DATAGRAMS), go_to(BEGIN);
+            increment(FlowCounter::Searched), go_to(SEARCH);
         }
     }
 
     /// Queries one peer after the other for a flow.
-    fn search(&mut self) {
+    fn write_search_chains(&mut self) {
         rules! { self, SEARCH;
-            self.flow(), keep(SEARCHES, KEY, None), self.set_ttl(SEARCH_TTL), set_priority(0), go_to(ASK_NEXT);
-            tally(Counter::Limited), drop_it();
+            self.load_flow_key(), update_set(SEARCHED_FLOWS_SET, KEY, None), self.set_ttl(SEARCH_TTL), set_priority(0), go_to(ASK_NEXT);
+            increment(FlowCounter::RateLimited), drop_packet();
         }
         rules! { self, ASK_NEXT;
-            priority_from(priority(KEY), NEXT), go_to(ASK);
+            lookup_priority(load_priority(KEY), NEXT_PEER_MAP), go_to(ASK);
             go_to(NOT_FOUND);
         }
-        self.limit(ASK, MAX_BUSY_PEERS);
+        self.write_rate_limit(ASK, MAX_BUSY_PEERS);
         // Peers that seem dead are last, and may never answer. A new flow must not wait for them, nor a port that is not forwarded.
         rules! { self, ASK;
-            self.signal(Signal::Query);
-            is_alive(), tally(Counter::Asked), go_to(SEND);
-            self.load_backends(), priority_bits(BackendsId::SLOTS, 0), go_to(NOT_FOUND);
-            continues(), go_to(ASK_DEAD);
-            self.continues_quic(), go_to(ASK_DEAD);
+            self.set_signal(DscpSignal::Query);
+            is_live_peer(), increment(FlowCounter::Queried), go_to(SEND);
+            self.load_backends(), has_priority_bits(BackendsId::SLOT_COUNT_MASK, 0), go_to(NOT_FOUND);
+            is_tcp_without_syn(), go_to(ASK_DEAD);
+            self.is_quic_short_header(), go_to(ASK_DEAD);
             go_to(NOT_FOUND);
         }
         rules! { self, ASK_DEAD;
             set_priority(0);
             is_from_peer(), load_sender();
-            priority_from(priority(KEY), NEXT), tally(Counter::Asked), go_to(SEND);
+            lookup_priority(load_priority(KEY), NEXT_PEER_MAP), increment(FlowCounter::Queried), go_to(SEND);
             go_to(NOT_FOUND);
         }
         rules! { self, FOUND;
-            is_protocol(UDP), tally(Counter::Resolved);
-            self.forget_flow(FLOWS), tally(Counter::Learned), self.remember_flow(FLOWS);
-            drop_it();
+            is_protocol(UDP), increment(FlowCounter::Resolved);
+            self.forget_flow(FLOWS_MAP), increment(FlowCounter::Learned), self.remember_flow(FLOWS_MAP);
+            drop_packet();
         }
         rules! { self, NOT_FOUND;
-            self.signal(Signal::NotHere), self.load_backends();
-            continues(), go_to(LOST);
-            self.continues_quic(), go_to(LOST);
-            tally(Counter::Resolved), go_to(BEGIN);
+            self.set_signal(DscpSignal::NotHere), self.load_backends();
+            is_tcp_without_syn(), go_to(LOST);
+            self.is_quic_short_header(), go_to(LOST);
+            increment(FlowCounter::Resolved), go_to(BEGIN);
         }
         // An invalid packet may belong to a healthy connection. Any other node than the one that tracks it would reset it.
         rules! { self, LOST;
-            tally(Counter::Given), priority_from(self.flow(), FLOWS), is_alive(), go_to(SEND);
-            has_state(INVALID), go_to(SERVE);
-            // The former owner may have no table that answers queries.
-            self.load_former(), hop(), is_not_in(VERIFIED, KEY), go_to(SEND);
-            self.load_backends(), priority_bits(BackendsId::REMOTE_ONLY, 0), go_to(SERVE);
+            increment(FlowCounter::Untracked), lookup_priority(self.load_flow_key(), FLOWS_MAP), is_live_peer(), go_to(SEND);
+            has_ct_state(INVALID), go_to(SERVE);
+            // The previous owner may have no table that answers queries.
+            self.load_previous_owner(), load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET, KEY), go_to(SEND);
+            self.load_backends(), has_priority_bits(BackendsId::REMOTE_ONLY_FLAG, 0), go_to(SERVE);
             jump(SLOT);
-            is_alive(), go_to(SEND);
+            is_live_peer(), go_to(SEND);
             go_to(SERVE);
         }
     }
 
-    fn answer_peers(&mut self) {
-        let is_searching = [self.flow(), is_in(SEARCHES, KEY), load_sender()].concat();
+    fn write_peer_reply_chains(&mut self) {
+        let is_searching = [self.load_flow_key(), is_in_set(SEARCHED_FLOWS_SET, KEY), load_sender()].concat();
         rules! { self, FROM_PEERS;
-            self.is_ttl(AT_MOST, MIN_TTL), self.has_any_signal(), drop_it();
-            self.has_signal(Signal::Query), go_to(QUERIES);
-            self.has_signal(Signal::Return), go_to(RETURNED);
-            self.has_signal(Signal::NotHere), is_searching.clone(), go_to(ASK_NEXT);
-            self.has_signal(Signal::NotHere), go_to(SERVE);
-            self.has_signal(Signal::Here), is_searching, go_to(FOUND);
-            self.has_signal(Signal::Here), drop_it();
-            has_state(ESTABLISHED | RELATED | UNTRACKED), go_to(HERE);
-            self.is_ttl(AT_MOST, MIN_TTL), go_to(HERE);
-            continues(), go_to(RETURN);
-            self.continues_quic(), go_to(RETURN);
-            is_confirmed(), go_to(HERE);
-            has_flag(BackendsId::REMOTE_ONLY), go_to(RETURN);
+            self.compare_ttl(AT_MOST, MIN_TTL), self.has_any_signal(), drop_packet();
+            self.has_signal(DscpSignal::Query), go_to(QUERIES);
+            self.has_signal(DscpSignal::Return), go_to(RETURNED);
+            self.has_signal(DscpSignal::NotHere), is_searching.clone(), go_to(ASK_NEXT);
+            self.has_signal(DscpSignal::NotHere), go_to(SERVE);
+            self.has_signal(DscpSignal::Here), is_searching, go_to(FOUND);
+            self.has_signal(DscpSignal::Here), drop_packet();
+            has_ct_state(ESTABLISHED | RELATED | UNTRACKED), go_to(HERE);
+            self.compare_ttl(AT_MOST, MIN_TTL), go_to(HERE);
+            is_tcp_without_syn(), go_to(RETURN);
+            self.is_quic_short_header(), go_to(RETURN);
+            is_ct_confirmed(), go_to(HERE);
+            has_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(RETURN);
             go_to(HERE);
         }
 
-        self.limit(RETURN, 1);
-        rules! { self, RETURN; tally(Counter::Answered), self.signal(Signal::Return), load_sender(), go_to(SEND); }
+        self.write_rate_limit(RETURN, 1);
+        rules! { self, RETURN; increment(FlowCounter::Answered), self.set_signal(DscpSignal::Return), load_sender(), go_to(SEND); }
 
         // A peer returns a new flow if its last Pod has gone. The flow gets one more chance.
         rules! { self, RETURNED;
-            has_state(ESTABLISHED), go_to(SERVE);
-            continues(), go_to(SEARCH);
-            self.continues_quic(), go_to(SEARCH);
-            self.forget_flow(FLOWS), self.forget_flow(PENDING), self.forget_client(), self.signal(Signal::NotHere);
-            has_flag(BackendsId::REMOTE_ONLY | BackendsId::STICKY), go_to(BEGIN);
+            has_ct_state(ESTABLISHED), go_to(SERVE);
+            is_tcp_without_syn(), go_to(SEARCH);
+            self.is_quic_short_header(), go_to(SEARCH);
+            self.forget_flow(FLOWS_MAP), self.forget_flow(PENDING_FLOWS_MAP), self.forget_client(), self.set_signal(DscpSignal::NotHere);
+            has_flag(BackendsId::REMOTE_ONLY_FLAG | BackendsId::STICKY_FLAG), go_to(BEGIN);
             go_to(SERVE);
         }
 
         // A closed connection is not claimed: the client may have used its port again.
-        self.limit(QUERIES, 1);
+        self.write_rate_limit(QUERIES, 1);
         rules! { self, QUERIES;
-            tally(Counter::Answered), load_sender();
-            is_protocol(UDP), is_confirmed(), go_to(AFFIRM);
-            has_state(ESTABLISHED | RELATED), is_kept_for(MORE, CLOSING_TIMEOUT), go_to(AFFIRM);
-            self.signal(Signal::NotHere), go_to(SEND);
+            increment(FlowCounter::Answered), load_sender();
+            is_protocol(UDP), is_ct_confirmed(), go_to(AFFIRM);
+            has_ct_state(ESTABLISHED | RELATED), compare_ct_expiration(MORE, CLOSING_TIMEOUT_MS), go_to(AFFIRM);
+            self.set_signal(DscpSignal::NotHere), go_to(SEND);
         }
         rules! { self, AFFIRM;
-            self.signal(Signal::Here), jump(COPY);
+            self.set_signal(DscpSignal::Here), jump(COPY);
             go_to(SERVE);
         }
     }
 
     /// ICMP errors go to the remembered peer of the flow that they are about. Otherwise a copy passes all peers until one tracks the flow.
-    fn pass_errors_on(&mut self) {
-        let to_first_peer = [set_priority(0), priority_from(priority(KEY), NEXT)].concat();
+    fn write_icmp_error_chains(&mut self) {
+        let to_first_peer = [set_priority(0), lookup_priority(load_priority(KEY), NEXT_PEER_MAP)].concat();
         rules! { self, ERRORS;
-            self.is_ttl(AT_MOST, MIN_TTL), go_to(SERVE);
+            self.compare_ttl(AT_MOST, MIN_TTL), go_to(SERVE);
             is_from_peer(), go_to(ERRORS_FROM_PEERS);
-            self.has_any_signal(), self.signal(Signal::None);
-            has_state(RELATED | UNTRACKED), go_to(HERE);
-            priority_from(self.subject_flow(), FLOWS), tally(Counter::Sent), jump(SEND);
-            to_first_peer, self.set_ttl(SEARCH_TTL), tally(Counter::Asked), jump(COPY);
+            self.has_any_signal(), self.set_signal(DscpSignal::None);
+            has_ct_state(RELATED | UNTRACKED), go_to(HERE);
+            lookup_priority(self.load_icmp_flow_key(), FLOWS_MAP), increment(FlowCounter::Forwarded), jump(SEND);
+            to_first_peer, self.set_ttl(SEARCH_TTL), increment(FlowCounter::Queried), jump(COPY);
             go_to(HERE);
         }
-        self.limit(ERRORS_FROM_PEERS, MAX_BUSY_PEERS);
+        self.write_rate_limit(ERRORS_FROM_PEERS, MAX_BUSY_PEERS);
         rules! { self, ERRORS_FROM_PEERS;
-            has_state(RELATED), go_to(SERVE);
-            self.has_signal(Signal::Return), load_sender(), priority_from(priority(KEY), NEXT), self.signal(Signal::None), go_to(SEND);
-            self.has_any_signal(), drop_it();
+            has_ct_state(RELATED), go_to(SERVE);
+            self.has_signal(DscpSignal::Return), load_sender(), lookup_priority(load_priority(KEY), NEXT_PEER_MAP), self.set_signal(DscpSignal::None), go_to(SEND);
+            self.has_any_signal(), drop_packet();
             go_to(RETURN);
         }
     }
 
-    /// Forwards the agent's probes, returns those of peers, and notes the own ones that have come back. The TTL tells them apart, since a
-    /// switch may have rewritten the DSCP.
-    fn echo_probes(&mut self) {
+    /// Forwards the agent's probes, returns those of peers, and records the local ones that have come back. The TTL
+    /// distinguishes them, since a switch may have rewritten the DSCP.
+    fn write_probe_chains(&mut self) {
         let hop = [payload(KEY, TRANSPORT, 8, 4), payload(KEY + 1, TRANSPORT, 4, 4)].concat();
         let is_local = [
             meta(SCRATCH, OF_INTERFACE),
-            compare(SCRATCH, EQUAL, &probe::LOOPBACK.to_ne_bytes()),
+            compare(SCRATCH, EQUAL, &probe::LOOPBACK_IFINDEX.to_ne_bytes()),
         ]
         .concat();
         rules! { self, PROBES;
-            is_local, is_protocol(TCP), self.signal(Signal::Query), hop.clone(), look_up(HOPS, KEY, VALUE), copy_to(VALUE);
+            is_local, is_protocol(TCP), self.set_signal(DscpSignal::Query), hop.clone(), lookup_map(HOP_ADDRESSES_MAP, KEY, VALUE), copy_to(VALUE);
             is_from_peer(), is_protocol(TCP), jump(PROBES_FROM_PEERS);
-            drop_it();
+            drop_packet();
         }
 
-        let is_question = self.is_ttl(EQUAL, probe::TTL - 1);
-        let is_echo = self.is_ttl(EQUAL, probe::TTL - 2);
+        let is_request = self.compare_ttl(EQUAL, probe::PROBE_TTL - 1);
+        let is_echo = self.compare_ttl(EQUAL, probe::PROBE_TTL - 2);
         let echo = [
             is_protocol(TCP),
             hop,
             payload(KEY + 2, TRANSPORT, 14, 2),
-            priority(VALUE),
+            load_priority(VALUE),
         ]
         .concat();
-        self.limit(PROBES_FROM_PEERS, 1);
+        self.write_rate_limit(PROBES_FROM_PEERS, 1);
         rules! { self, PROBES_FROM_PEERS;
-            is_question.clone(), self.has_signal(Signal::Query), self.signal(Signal::NotHere), load_sender(), go_to(SEND);
-            is_question, self.signal(Signal::None), load_sender(), go_to(SEND);
+            is_request.clone(), self.has_signal(DscpSignal::Query), self.set_signal(DscpSignal::NotHere), load_sender(), go_to(SEND);
+            is_request, self.set_signal(DscpSignal::None), load_sender(), go_to(SEND);
             // A peer without a table routes the packet back unchanged.
-            self.has_signal(Signal::Query), drop_it();
+            self.has_signal(DscpSignal::Query), drop_packet();
             set_priority(0);
-            self.has_signal(Signal::NotHere), set_priority(1);
-            is_echo, echo, keep(ECHOES, KEY, Some(VALUE));
+            self.has_signal(DscpSignal::NotHere), set_priority(1);
+            is_echo, echo, update_set(PROBE_ECHOES_MAP, KEY, Some(VALUE));
         }
     }
 
-    /// The ends of a packet's way. A peer gets it over the link on which it arrived, if the peer is there.
-    fn deliver(&mut self) {
-        for (chain, verdict) in [(SEND, drop_it()), (COPY, return_to_caller())] {
+    /// The ends of a packet's path. A peer gets it over the link on which it arrived, if the peer is on that link.
+    fn write_delivery_chains(&mut self) {
+        for (chain, verdict) in [(SEND, drop_packet()), (COPY, return_to_caller())] {
             rules! { self, chain;
-                hop(), look_up(HOPS, KEY, VALUE), set_priority(0), copy_to(VALUE), verdict.clone();
-                priority(KEY), look_up(NODES, KEY, VALUE), set_priority(0), copy_to(VALUE), verdict;
+                load_hop_key(), lookup_map(HOP_ADDRESSES_MAP, KEY, VALUE), set_priority(0), copy_to(VALUE), verdict.clone();
+                load_priority(KEY), lookup_map(PEER_ADDRESSES_MAP, KEY, VALUE), set_priority(0), copy_to(VALUE), verdict;
             }
         }
         rules! { self, SERVE;
-            self.has_any_signal(), self.signal(Signal::None);
+            self.has_any_signal(), self.set_signal(DscpSignal::None);
             go_to(HERE);
         }
         rules! { self, HERE; set_priority(0), accept(); }
     }
 
     /// Drops packets beyond what so many peers return.
-    fn limit(&mut self, chain: &[u8], peers: u32) {
-        let (packets, bytes) = (peers * MAX_RETURNED, u64::from(peers) * MAX_RETURNED_BYTES);
+    fn write_rate_limit(&mut self, chain: &[u8], peers: u32) {
+        let (packets, bytes) = (peers * MAX_RETURNED_PACKETS, u64::from(peers) * MAX_RETURNED_BYTES);
         rules! { self, chain;
-            exceeds(packets.into(), packets), tally(Counter::Limited), drop_it();
-            exceeds_bytes(bytes, MAX_JOINED_PACKET), tally(Counter::Limited), drop_it();
+            exceeds_packet_rate(packets.into(), packets), increment(FlowCounter::RateLimited), drop_packet();
+            exceeds_byte_rate(bytes, MAX_GRO_PACKET_BYTES), increment(FlowCounter::RateLimited), drop_packet();
         }
     }
 }
 
 /// Expressions that depend on the family.
-impl Rules<'_> {
+impl ChainWriter<'_> {
     /// Loads the VIP, the protocol and the port, from the register with this index on.
-    fn port(&self, first: u32) -> Expr {
-        let after = register(first + self.table.width());
-        let address = self.table.destination(register(first));
+    fn load_port_key(&self, first: u32) -> Expr {
+        let after = register(first + self.table.address_registers());
+        let address = self.table.load_destination(register(first));
         [address, meta(after, OF_PROTOCOL), payload(after + 1, TRANSPORT, 2, 2)].concat()
     }
 
     /// The same of the packet that an ICMP error is about: one that a node sent to the client.
-    fn subject_port(&self, first: u32) -> Expr {
-        let after = register(first + self.table.width());
+    fn load_icmp_port_key(&self, first: u32) -> Expr {
+        let after = register(first + self.table.address_registers());
         let (address, protocol, port) = match self.table.family {
             Family::V4 => (20, 17, 28),
             Family::V6 => (16, 14, 48),
         };
         [
-            payload(register(first), TRANSPORT, address, self.table.address().1),
+            payload(register(first), TRANSPORT, address, self.table.address_type().1),
             payload(after, TRANSPORT, protocol, 1),
             payload(after + 1, TRANSPORT, port, 2),
         ]
@@ -560,88 +568,121 @@ impl Rules<'_> {
     }
 
     /// Loads the key of a flow: the client's address and port, and the port of the VIP.
-    fn flow(&self) -> Expr {
-        let width = self.table.width();
+    fn load_flow_key(&self) -> Expr {
+        let width = self.table.address_registers();
         [
-            self.table.source(KEY),
+            self.table.load_source(KEY),
             payload(KEY + width, TRANSPORT, 0, 2),
-            self.port(width + 1),
+            self.load_port_key(width + 1),
         ]
         .concat()
     }
 
-    fn subject_flow(&self) -> Expr {
-        let width = self.table.width();
+    fn load_icmp_flow_key(&self) -> Expr {
+        let width = self.table.address_registers();
         let (address, port) = match self.table.family {
             Family::V4 => (24, 30),
             Family::V6 => (32, 50),
         };
-        let address = payload(KEY, TRANSPORT, address, self.table.address().1);
+        let address = payload(KEY, TRANSPORT, address, self.table.address_type().1);
         [
             address,
             payload(KEY + width, TRANSPORT, port, 2),
-            self.subject_port(width + 1),
+            self.load_icmp_port_key(width + 1),
         ]
         .concat()
     }
 
     /// Loads the key of a sticky client: its address, and the port of the VIP.
-    fn client(&self) -> Expr {
-        [self.table.source(KEY), self.port(self.table.width())].concat()
+    fn load_client_key(&self) -> Expr {
+        [
+            self.table.load_source(KEY),
+            self.load_port_key(self.table.address_registers()),
+        ]
+        .concat()
     }
 
     /// Loads the key of the packet's slot. The client's port does not count for sticky backends.
-    fn slot(&self, shape: BackendsId) -> Expr {
+    fn load_slot_key(&self, shape: BackendsId) -> Expr {
         let from = register(4);
-        let (mut client, mut length) = (self.table.source(from), self.table.address().1);
-        if !shape.has(BackendsId::STICKY) {
-            client.extend(payload(from + self.table.width(), TRANSPORT, 0, 2));
+        let (mut client, mut length) = (self.table.load_source(from), self.table.address_type().1);
+        if !shape.has_flag(BackendsId::STICKY_FLAG) {
+            client.extend(payload(from + self.table.address_registers(), TRANSPORT, 0, 2));
             length += 4;
         }
-        [priority(KEY), client, hash(from, length, shape.slots().into(), KEY + 1)].concat()
+        [
+            load_priority(KEY),
+            client,
+            hash(from, length, shape.slot_count().into(), KEY + 1),
+        ]
+        .concat()
     }
 
     /// Sets the priority to the number of the port's backends. Matches only ports of Services.
     fn load_backends(&self) -> Expr {
-        priority_from(self.port(0), SERVICES)
+        lookup_priority(self.load_port_key(0), SERVICES_MAP)
     }
 
-    /// Sets the priority to the VIP's former owner. Matches if there is one that does not seem dead.
-    fn load_former(&self) -> Expr {
-        [priority_from(self.table.destination(KEY), FORMER), is_alive()].concat()
+    /// Sets the priority to the VIP's previous owner. Matches if there is one that does not seem dead.
+    fn load_previous_owner(&self) -> Expr {
+        [
+            lookup_priority(self.table.load_destination(KEY), PREVIOUS_OWNERS_MAP),
+            is_live_peer(),
+        ]
+        .concat()
     }
 
     /// Maps the flow to the priority, or restarts its timeout. Matches if the map has room.
     fn remember_flow(&self, map: &[u8]) -> Expr {
-        [self.flow(), priority(VALUE), keep(map, KEY, Some(VALUE))].concat()
+        [
+            self.load_flow_key(),
+            load_priority(VALUE),
+            update_set(map, KEY, Some(VALUE)),
+        ]
+        .concat()
     }
 
     fn forget_flow(&self, map: &[u8]) -> Expr {
-        [self.flow(), priority(VALUE), forget(map, KEY, Some(VALUE))].concat()
+        [
+            self.load_flow_key(),
+            load_priority(VALUE),
+            delete_from_set(map, KEY, Some(VALUE)),
+        ]
+        .concat()
     }
 
     fn remember_client(&self) -> Expr {
-        [self.client(), priority(VALUE), keep(CLIENTS, KEY, Some(VALUE))].concat()
+        [
+            self.load_client_key(),
+            load_priority(VALUE),
+            update_set(STICKY_CLIENTS_MAP, KEY, Some(VALUE)),
+        ]
+        .concat()
     }
 
     fn forget_client(&self) -> Expr {
-        [self.client(), priority(VALUE), forget(CLIENTS, KEY, Some(VALUE))].concat()
+        [
+            self.load_client_key(),
+            load_priority(VALUE),
+            delete_from_set(STICKY_CLIENTS_MAP, KEY, Some(VALUE)),
+        ]
+        .concat()
     }
 
-    fn is_ttl(&self, how: u32, ttl: u8) -> Expr {
-        [self.table.hops(SCRATCH), compare(SCRATCH, how, &[ttl])].concat()
+    fn compare_ttl(&self, op: u32, ttl: u8) -> Expr {
+        [self.table.load_ttl(SCRATCH), compare(SCRATCH, op, &[ttl])].concat()
     }
 
     /// IPv4's checksum is corrected by words, so there this writes the byte after the TTL too.
     fn set_ttl(&self, ttl: u8) -> Expr {
         match self.table.family {
-            Family::V4 => self.rewrite(8, [0, 0xff], [ttl, 0]),
+            Family::V4 => self.rewrite_header(8, [0, 0xff], [ttl, 0]),
             Family::V6 => [load(SCRATCH, &[ttl]), write(SCRATCH, Family::V6, 7, 1)].concat(),
         }
     }
 
     /// Changes two bytes of the IP header: keeps the bits of `mask`, and sets `bits`.
-    fn rewrite(&self, offset: u32, mask: [u8; 2], bits: [u8; 2]) -> Expr {
+    fn rewrite_header(&self, offset: u32, mask: [u8; 2], bits: [u8; 2]) -> Expr {
         let write = write(SCRATCH, self.table.family, offset, 2);
         [
             payload(SCRATCH, NETWORK, offset, 2),
@@ -651,19 +692,19 @@ impl Rules<'_> {
         .concat()
     }
 
-    fn signal(&self, signal: Signal) -> Expr {
+    fn set_signal(&self, set_signal: DscpSignal) -> Expr {
         match self.table.family {
-            Family::V4 => self.rewrite(0, [0xff, 0x03], [0, (signal as u8) << 2]),
-            Family::V6 => self.rewrite(0, [0xf0, 0x3f], in_traffic_class(signal as u8)),
+            Family::V4 => self.rewrite_header(0, [0xff, 0x03], [0, (set_signal as u8) << 2]),
+            Family::V6 => self.rewrite_header(0, [0xf0, 0x3f], ipv6_dscp_bytes(set_signal as u8)),
         }
     }
 
-    fn has_signal(&self, signal: Signal) -> Expr {
+    fn has_signal(&self, signal: DscpSignal) -> Expr {
         self.has_dscp(signal as u8, 0x3f)
     }
 
     fn has_any_signal(&self) -> Expr {
-        self.has_dscp(ANY_SIGNAL.0, ANY_SIGNAL.1)
+        self.has_dscp(SIGNAL_BITS_AND_MASK.0, SIGNAL_BITS_AND_MASK.1)
     }
 
     fn has_dscp(&self, bits: u8, mask: u8) -> Expr {
@@ -675,34 +716,33 @@ impl Rules<'_> {
             ],
             Family::V6 => [
                 payload(SCRATCH, NETWORK, 0, 2),
-                bitwise(SCRATCH, &in_traffic_class(mask), &[0; 2]),
-                compare(SCRATCH, EQUAL, &in_traffic_class(bits)),
+                bitwise(SCRATCH, &ipv6_dscp_bytes(mask), &[0; 2]),
+                compare(SCRATCH, EQUAL, &ipv6_dscp_bytes(bits)),
             ],
         };
         parts.concat()
     }
 
-    /// Matches an ICMP error about another packet.
-    fn is_error(&self) -> Expr {
-        let (protocol, how, kind) = match self.table.family {
-            Family::V4 => (ICMP, EQUAL, UNREACHABLE),
-            Family::V6 => (ICMPV6, AT_MOST, TOO_BIG),
+    fn is_icmp_error(&self) -> Expr {
+        let (protocol, op, kind) = match self.table.family {
+            Family::V4 => (ICMP, EQUAL, ICMP_DEST_UNREACH),
+            Family::V6 => (ICMPV6, AT_MOST, ICMPV6_PKT_TOOBIG),
         };
         [
             is_protocol(protocol),
             payload(SCRATCH, TRANSPORT, 0, 1),
-            compare(SCRATCH, how, &[kind]),
+            compare(SCRATCH, op, &[kind]),
         ]
         .concat()
     }
 
     /// Matches a datagram of QUIC with a short header, which is not the first one (RFC 9000 section 17.3.1).
-    fn continues_quic(&self) -> Expr {
+    fn is_quic_short_header(&self) -> Expr {
         [
             is_protocol(UDP),
-            self.table.destination(KEY),
-            payload(KEY + self.table.width(), TRANSPORT, 2, 2),
-            is_in(QUIC, KEY),
+            self.table.load_destination(KEY),
+            payload(KEY + self.table.address_registers(), TRANSPORT, 2, 2),
+            is_in_set(QUIC_PORTS_SET, KEY),
             payload(SCRATCH, TRANSPORT, 8, 1),
             bitwise(SCRATCH, &[0xc0], &[0]),
             compare(SCRATCH, EQUAL, &[0x40]),
@@ -711,11 +751,11 @@ impl Rules<'_> {
     }
 }
 
-fn tally(counter: Counter) -> Expr {
+fn increment(counter: FlowCounter) -> Expr {
     count(&counter.c_name())
 }
 
-fn priority(to: u32) -> Expr {
+fn load_priority(to: u32) -> Expr {
     meta(to, OF_PRIORITY)
 }
 
@@ -724,45 +764,45 @@ fn set_priority(value: u32) -> Expr {
 }
 
 /// Looks up the key that these expressions load, and sets the priority to the result. The key stays in its registers.
-fn priority_from(key: Expr, map: &[u8]) -> Expr {
-    [key, look_up(map, KEY, VALUE), set_meta(OF_PRIORITY, VALUE)].concat()
+fn lookup_priority(key: Expr, map: &[u8]) -> Expr {
+    [key, lookup_map(map, KEY, VALUE), set_meta(OF_PRIORITY, VALUE)].concat()
 }
 
-fn is_priority(how: u32, value: u32) -> Expr {
-    [priority(SCRATCH), compare(SCRATCH, how, &value.to_ne_bytes())].concat()
+fn compare_priority(op: u32, value: u32) -> Expr {
+    [load_priority(SCRATCH), compare(SCRATCH, op, &value.to_ne_bytes())].concat()
 }
 
-fn masked_priority(mask: u32) -> Expr {
-    [priority(SCRATCH), bitwise(SCRATCH, &mask.to_ne_bytes(), &[0; 4])].concat()
+fn load_masked_priority(mask: u32) -> Expr {
+    [load_priority(SCRATCH), bitwise(SCRATCH, &mask.to_ne_bytes(), &[0; 4])].concat()
 }
 
 /// Matches if the priority has these bits under the mask.
-fn priority_bits(mask: u32, bits: u32) -> Expr {
-    [masked_priority(mask), compare(SCRATCH, EQUAL, &bits.to_ne_bytes())].concat()
+fn has_priority_bits(mask: u32, bits: u32) -> Expr {
+    [load_masked_priority(mask), compare(SCRATCH, EQUAL, &bits.to_ne_bytes())].concat()
 }
 
 /// Matches if the number of the backends has any of these flags.
 fn has_flag(flags: u32) -> Expr {
-    [masked_priority(flags), compare(SCRATCH, OTHER, &[0; 4])].concat()
+    [load_masked_priority(flags), compare(SCRATCH, OTHER, &[0; 4])].concat()
 }
 
 /// Loads the key of the hop to the peer in the priority, over the link on which the packet arrived.
-fn hop() -> Expr {
-    [meta(KEY, OF_INTERFACE), priority(KEY + 1)].concat()
+fn load_hop_key() -> Expr {
+    [meta(KEY, OF_INTERFACE), load_priority(KEY + 1)].concat()
 }
 
 /// Matches if the priority is a peer that does not seem dead.
-fn is_alive() -> Expr {
-    [priority(KEY), is_in(ALIVE, KEY)].concat()
+fn is_live_peer() -> Expr {
+    [load_priority(KEY), is_in_set(LIVE_PEERS_SET, KEY)].concat()
 }
 
-fn is_from_inside() -> Expr {
-    [meta(KEY, OF_INTERFACE), is_not_in(LINKS, KEY)].concat()
+fn is_from_internal_link() -> Expr {
+    [meta(KEY, OF_INTERFACE), is_not_in_set(EXTERNAL_LINKS_SET, KEY)].concat()
 }
 
 /// Sets the priority to the peer that sent the packet.
 fn load_sender() -> Expr {
-    priority_from(payload(KEY, LINK, 6, 6), PEERS)
+    lookup_priority(payload(KEY, LINK, 6, 6), PEERS_BY_MAC_MAP)
 }
 
 fn is_from_peer() -> Expr {
@@ -770,12 +810,12 @@ fn is_from_peer() -> Expr {
         meta(SCRATCH, OF_INTERFACE_TYPE),
         compare(SCRATCH, EQUAL, &ARPHRD_ETHER.to_ne_bytes()),
         payload(KEY, LINK, 6, 6),
-        is_in(SENDERS, KEY),
+        is_in_set(PEER_MACS_SET, KEY),
     ]
     .concat()
 }
 
 /// The DSCP in the first two bytes of an IPv6 header.
-const fn in_traffic_class(code: u8) -> [u8; 2] {
+const fn ipv6_dscp_bytes(code: u8) -> [u8; 2] {
     [code >> 2, (code & 3) << 6]
 }

@@ -7,8 +7,9 @@ use std::time::Duration;
 use crds::Family;
 
 use super::{
-    APPEND, Batch, CREATE, DELETE_ELEMENTS, DELETE_RULE, DELETE_TABLE, NEW_CHAIN, NEW_ELEMENTS, NEW_OBJECT, NEW_RULE,
-    NEW_SET, NEW_TABLE, TOGETHER, VERDICT, attribute, be32, expression, nested, protocol, register,
+    APPEND, Batch, CREATE, DELETE_ELEMENTS, DELETE_RULE, NEW_ELEMENTS, NEW_OBJECT, NEW_SET, NFT_MSG_DELTABLE,
+    NFT_MSG_NEWCHAIN, NFT_MSG_NEWRULE, NFT_MSG_NEWTABLE, TOGETHER, VERDICT, attribute, be32, expression, nested,
+    protocol, register,
 };
 
 /// Flags of a set: it is a map, its elements have timeouts, packets add to it.
@@ -44,19 +45,19 @@ pub(crate) const UDP: u8 = 17;
 /// A flag of TCP.
 pub(crate) const SYN: u8 = 0x2;
 
-/// A state of a connection for [`has_state`]: it begins.
+/// A state of a connection for [`has_ct_state`]: it begins.
 pub(crate) const NEW: u32 = 0x8;
 
 /// A table of one family. Names end with a zero byte.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Table {
+pub(crate) struct NftTable {
     pub(crate) name: &'static [u8],
     pub(crate) family: Family,
 }
 
 /// The place in the packet's way at which a chain runs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Hook {
+pub(crate) struct ChainHook {
     pub(crate) kind: &'static [u8],
     /// 0 is prerouting, 2 forward.
     pub(crate) number: u32,
@@ -65,7 +66,7 @@ pub(crate) struct Hook {
 
 /// A set, or with `value` a map.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Set {
+pub(crate) struct SetSpec {
     pub(crate) name: &'static [u8],
     /// Distinguishes it from other sets of the same batch.
     pub(crate) number: u32,
@@ -78,72 +79,72 @@ pub(crate) struct Set {
     pub(crate) room: Option<u32>,
 }
 
-impl Table {
+impl NftTable {
     fn attribute(self) -> Vec<u8> {
         attribute(1, self.name)
     }
 
-    pub(crate) fn create(self, batch: &mut Batch) {
-        batch.add(NEW_TABLE, CREATE, protocol(self.family), &[self.attribute()]);
+    pub(crate) fn add_table(self, batch: &mut Batch) {
+        batch.add(NFT_MSG_NEWTABLE, CREATE, protocol(self.family), &[self.attribute()]);
     }
 
     /// Removes the table. Creates it first, since deleting a missing table would fail the whole batch.
-    pub(crate) fn delete(self, batch: &mut Batch) {
-        self.create(batch);
-        batch.add(DELETE_TABLE, 0, protocol(self.family), &[self.attribute()]);
+    pub(crate) fn delete_table(self, batch: &mut Batch) {
+        self.add_table(batch);
+        batch.add(NFT_MSG_DELTABLE, 0, protocol(self.family), &[self.attribute()]);
     }
 
     /// Adds a chain. Without a hook, only other chains lead to it.
-    pub(crate) fn chain(self, batch: &mut Batch, name: &[u8], hook: Option<Hook>) {
+    pub(crate) fn add_chain(self, batch: &mut Batch, name: &[u8], hook: Option<ChainHook>) {
         let mut parts = vec![self.attribute(), attribute(3, name)];
         if let Some(hook) = hook {
             let place = [be32(1, hook.number), attribute(2, &hook.priority.to_be_bytes())];
             parts.extend([nested(4, &place), attribute(7, hook.kind)]);
         }
-        batch.add(NEW_CHAIN, CREATE, protocol(self.family), &parts);
+        batch.add(NFT_MSG_NEWCHAIN, CREATE, protocol(self.family), &parts);
     }
 
-    pub(crate) fn rule(self, batch: &mut Batch, chain: &[u8], expressions: &[Vec<u8>]) {
+    pub(crate) fn add_rule(self, batch: &mut Batch, chain: &[u8], expressions: &[Vec<u8>]) {
         let parts = [self.attribute(), attribute(2, chain), nested(4, expressions)];
-        batch.add(NEW_RULE, CREATE | APPEND, protocol(self.family), &parts);
+        batch.add(NFT_MSG_NEWRULE, CREATE | APPEND, protocol(self.family), &parts);
     }
 
     /// Removes the rules of all chains.
-    pub(crate) fn clear_rules(self, batch: &mut Batch) {
+    pub(crate) fn flush_rules(self, batch: &mut Batch) {
         batch.add(DELETE_RULE, 0, protocol(self.family), &[self.attribute()]);
     }
 
     /// Removes all rules of a chain.
-    pub(crate) fn clear_chain(self, batch: &mut Batch, chain: &[u8]) {
+    pub(crate) fn flush_chain(self, batch: &mut Batch, chain: &[u8]) {
         let parts = [self.attribute(), attribute(2, chain)];
         batch.add(DELETE_RULE, 0, protocol(self.family), &parts);
     }
 
-    pub(crate) fn set(self, batch: &mut Batch, set: &Set) {
-        let milliseconds = u64::try_from(set.timeout.as_millis()).unwrap_or(u64::MAX);
+    pub(crate) fn add_set(self, batch: &mut Batch, add_set: &SetSpec) {
+        let milliseconds = u64::try_from(add_set.timeout.as_millis()).unwrap_or(u64::MAX);
         let expires = if milliseconds == 0 { 0 } else { TIMEOUT };
-        let flags = expires | set.value.map_or(0, |_| MAP) | set.room.map_or(0, |_| DYNAMIC);
-        let mut parts = vec![self.attribute(), attribute(2, set.name), be32(3, flags)];
-        parts.extend([be32(4, set.key.0), be32(5, set.key.1)]);
-        let value = set.value.into_iter();
+        let flags = expires | add_set.value.map_or(0, |_| MAP) | add_set.room.map_or(0, |_| DYNAMIC);
+        let mut parts = vec![self.attribute(), attribute(2, add_set.name), be32(3, flags)];
+        parts.extend([be32(4, add_set.key.0), be32(5, add_set.key.1)]);
+        let value = add_set.value.into_iter();
         parts.extend(value.flat_map(|(type_, length)| [be32(6, type_), be32(7, length)]));
-        parts.extend(set.room.map(|room| nested(9, &[be32(1, room)])));
-        parts.push(be32(10, set.number));
+        parts.extend(add_set.room.map(|room| nested(9, &[be32(1, room)])));
+        parts.push(be32(10, add_set.number));
         parts.extend((expires != 0).then(|| attribute(11, &milliseconds.to_be_bytes())));
         batch.add(NEW_SET, CREATE, protocol(self.family), &parts);
     }
 
-    pub(crate) fn add(self, batch: &mut Batch, set: &[u8], elements: impl IntoIterator<Item = Vec<u8>>) {
+    pub(crate) fn add_elements(self, batch: &mut Batch, set: &[u8], elements: impl IntoIterator<Item = Vec<u8>>) {
         self.elements(batch, NEW_ELEMENTS, CREATE, set, elements);
     }
 
     /// Removes elements of a set. A missing one fails the batch.
-    pub(crate) fn remove(self, batch: &mut Batch, set: &[u8], elements: impl IntoIterator<Item = Vec<u8>>) {
+    pub(crate) fn delete_elements(self, batch: &mut Batch, set: &[u8], elements: impl IntoIterator<Item = Vec<u8>>) {
         self.elements(batch, DELETE_ELEMENTS, 0, set, elements);
     }
 
     /// Removes all elements of a set.
-    pub(crate) fn clear_set(self, batch: &mut Batch, set: &[u8]) {
+    pub(crate) fn flush_set(self, batch: &mut Batch, set: &[u8]) {
         let parts = [self.attribute(), attribute(2, set)];
         batch.add(DELETE_ELEMENTS, 0, protocol(self.family), &parts);
     }
@@ -165,13 +166,13 @@ impl Table {
     }
 
     /// Adds a counter for [`count`].
-    pub(crate) fn counter(self, batch: &mut Batch, name: &[u8]) {
+    pub(crate) fn add_counter(self, batch: &mut Batch, name: &[u8]) {
         let parts = [self.attribute(), attribute(2, name), be32(3, COUNTER), nested(4, &[])];
         batch.add(NEW_OBJECT, CREATE, protocol(self.family), &parts);
     }
 
     /// The type and length of an address as a part of a key.
-    pub(crate) const fn address(self) -> (u32, u32) {
+    pub(crate) const fn address_type(self) -> (u32, u32) {
         match self.family {
             Family::V4 => (IPV4, 4),
             Family::V6 => (IPV6, 16),
@@ -179,12 +180,12 @@ impl Table {
     }
 
     /// How many registers an address takes.
-    pub(crate) const fn width(self) -> u32 {
-        self.address().1 / 4
+    pub(crate) const fn address_registers(self) -> u32 {
+        self.address_type().1 / 4
     }
 
     /// Loads the source.
-    pub(crate) fn source(self, to: u32) -> Vec<u8> {
+    pub(crate) fn load_source(self, to: u32) -> Vec<u8> {
         match self.family {
             Family::V4 => payload(to, NETWORK, 12, 4),
             Family::V6 => payload(to, NETWORK, 8, 16),
@@ -192,24 +193,24 @@ impl Table {
     }
 
     /// Loads the destination.
-    pub(crate) fn destination(self, to: u32) -> Vec<u8> {
+    pub(crate) fn load_destination(self, to: u32) -> Vec<u8> {
         match self.family {
             Family::V4 => payload(to, NETWORK, 16, 4),
             Family::V6 => payload(to, NETWORK, 24, 16),
         }
     }
 
-    /// The types and lengths of the key and the value of a map of Pods, for [`Self::to_pod`] and [`pods_of`].
-    pub(crate) fn of_pods(self) -> ((u32, u32), (u32, u32)) {
-        let (address, length) = self.address();
+    /// The types and lengths of the key and the value of a map of Pods, for [`Self::dnat_to_pod`] and [`pod_elements`].
+    pub(crate) fn pod_map_types(self) -> ((u32, u32), (u32, u32)) {
+        let (address, length) = self.address_type();
         let key = (joined(&[address, PROTOCOL, PORT, MARK]), length + 12);
         (key, (joined(&[address, PORT]), length + 4))
     }
 
     /// Translates a new connection to a port with so many Pods in the map to one of them, and has kube-proxy masquerade it by its mark.
-    pub(crate) fn to_pod(self, map: &[u8], count: usize, mark: u32) -> [Vec<u8>; 9] {
+    pub(crate) fn dnat_to_pod(self, map: &[u8], count: usize, mark: u32) -> [Vec<u8>; 9] {
         let count = u32::try_from(count).unwrap_or(1);
-        let width = self.width();
+        let width = self.address_registers();
         let [address, protocol, port, slot] = [0, width, width + 1, width + 2].map(register);
         let (to, scratch) = (register(8), register(15));
         let numgen = [be32(1, slot), be32(2, count), be32(3, 1), be32(4, first_slot(count))];
@@ -218,11 +219,11 @@ impl Table {
         let family = super::protocol(self.family).into();
         let nat = [be32(1, 1), be32(2, family), be32(3, to), be32(5, to + width)];
         [
-            self.destination(address),
+            self.load_destination(address),
             meta(protocol, OF_PROTOCOL),
             payload(port, TRANSPORT, 2, 2),
             expression(b"numgen\0", &numgen),
-            look_up(map, address, to),
+            lookup_map(map, address, to),
             meta(scratch, OF_MARK),
             bitwise(scratch, &keep, &set),
             set_meta(OF_MARK, scratch),
@@ -231,7 +232,7 @@ impl Table {
     }
 
     /// Loads the packet's remaining hops.
-    pub(crate) fn hops(self, to: u32) -> Vec<u8> {
+    pub(crate) fn load_ttl(self, to: u32) -> Vec<u8> {
         match self.family {
             Family::V4 => payload(to, NETWORK, 8, 1),
             Family::V6 => payload(to, NETWORK, 7, 1),
@@ -248,7 +249,7 @@ pub(crate) fn joined(parts: &[u32]) -> u32 {
 }
 
 /// An element of a set, or with a value of a map.
-pub(crate) fn element(key: &[u8], value: Option<&[u8]>) -> Vec<u8> {
+pub(crate) fn set_element(key: &[u8], value: Option<&[u8]>) -> Vec<u8> {
     let value = value.map(|value| nested(2, &[attribute(1, value)]));
     let key = nested(1, &[attribute(1, key)]);
     nested(1, &[Some(key), value].into_iter().flatten().collect::<Vec<_>>())
@@ -260,16 +261,16 @@ const fn first_slot(count: u32) -> u32 {
 }
 
 /// The Pods behind a port of a VIP as elements of a map. `key` begins with the port.
-pub(crate) fn pods_of(key: &[u8], pods: &[(IpAddr, u16)]) -> Vec<Vec<u8>> {
+pub(crate) fn pod_elements(key: &[u8], pods: &[(IpAddr, u16)]) -> Vec<Vec<u8>> {
     let first = first_slot(u32::try_from(pods.len()).unwrap_or(0));
     let element = |((pod, number), slot): (&(IpAddr, u16), u32)| {
         let key = [key, &slot.to_ne_bytes()].concat();
-        element(&key, Some(&[&octets(*pod)[..], &port(*number)].concat()))
+        set_element(&key, Some(&[&address_bytes(*pod)[..], &port_key(*number)].concat()))
     };
     pods.iter().zip(first..).map(element).collect()
 }
 
-pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
+pub(crate) fn address_bytes(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
@@ -277,8 +278,8 @@ pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
 }
 
 /// A port as a part of a key.
-pub(crate) fn port(port: u16) -> [u8; 4] {
-    let [high, low] = port.to_be_bytes();
+pub(crate) fn port_key(port_key: u16) -> [u8; 4] {
+    let [high, low] = port_key.to_be_bytes();
     [high, low, 0, 0]
 }
 
@@ -335,7 +336,7 @@ pub(crate) fn is_protocol(number: u8) -> Vec<u8> {
 }
 
 /// Goes on if the packet is a TCP segment without SYN.
-pub(crate) fn continues() -> Vec<u8> {
+pub(crate) fn is_tcp_without_syn() -> Vec<u8> {
     let at = register(15);
     [
         is_protocol(TCP),
@@ -348,7 +349,7 @@ pub(crate) fn continues() -> Vec<u8> {
 }
 
 /// Goes on if the connection has one of these states: `NF_CT_STATE_INVALID_BIT` is 1, established is 2, related 4, new 8.
-pub(crate) fn has_state(bits: u32) -> Vec<u8> {
+pub(crate) fn has_ct_state(bits: u32) -> Vec<u8> {
     let at = register(15);
     let state = [be32(1, at), be32(2, 0)];
     [
@@ -360,13 +361,13 @@ pub(crate) fn has_state(bits: u32) -> Vec<u8> {
 }
 
 /// Goes on if connection tracking has seen an earlier packet of the connection.
-pub(crate) fn is_confirmed() -> Vec<u8> {
+pub(crate) fn is_ct_confirmed() -> Vec<u8> {
     const IPS_CONFIRMED: u32 = 1 << 3;
     has_status(IPS_CONFIRMED)
 }
 
 /// Goes on if a rule has given the connection a helper, such as that for FTP.
-pub(crate) fn has_helper() -> Vec<u8> {
+pub(crate) fn has_ct_helper() -> Vec<u8> {
     const IPS_HELPER: u32 = 1 << 13;
     has_status(IPS_HELPER)
 }
@@ -383,7 +384,7 @@ fn has_status(bits: u32) -> Vec<u8> {
 }
 
 /// Goes on for one of so many packets, at random.
-pub(crate) fn one_in(count: u32) -> Vec<u8> {
+pub(crate) fn sample_one_in(count: u32) -> Vec<u8> {
     const NFT_NG_RANDOM: u32 = 1;
     let at = register(15);
     let number = expression(b"numgen\0", &[be32(1, at), be32(2, count), be32(3, NFT_NG_RANDOM)]);
@@ -391,7 +392,7 @@ pub(crate) fn one_in(count: u32) -> Vec<u8> {
 }
 
 /// Goes on if connection tracking will keep the connection for more (`MORE`), or at most (`AT_MOST`), so many milliseconds.
-pub(crate) fn is_kept_for(how: u32, milliseconds: u32) -> Vec<u8> {
+pub(crate) fn compare_ct_expiration(how: u32, milliseconds: u32) -> Vec<u8> {
     let at = register(15);
     // NFT_CT_EXPIRATION, a number of this machine's, which is compared in the order of the network: NFT_BYTEORDER_HTON is 1.
     let kept = [be32(1, at), be32(2, 5)];
@@ -422,22 +423,22 @@ pub(crate) fn compare(what: u32, how: u32, with: &[u8]) -> Vec<u8> {
 }
 
 /// Goes on if the set contains the register's value.
-pub(crate) fn is_in(set: &[u8], key: u32) -> Vec<u8> {
+pub(crate) fn is_in_set(set: &[u8], key: u32) -> Vec<u8> {
     expression(b"lookup\0", &[attribute(1, set), be32(2, key)])
 }
 
 /// Goes on if the set does not contain the register's value.
-pub(crate) fn is_not_in(set: &[u8], key: u32) -> Vec<u8> {
+pub(crate) fn is_not_in_set(set: &[u8], key: u32) -> Vec<u8> {
     expression(b"lookup\0", &[attribute(1, set), be32(2, key), be32(5, 1)])
 }
 
 /// Looks the register's value up in a map and loads the result. Goes on if there is one.
-pub(crate) fn look_up(map: &[u8], key: u32, to: u32) -> Vec<u8> {
+pub(crate) fn lookup_map(map: &[u8], key: u32, to: u32) -> Vec<u8> {
     expression(b"lookup\0", &[attribute(1, map), be32(2, key), be32(3, to)])
 }
 
 /// Adds the register's value to a set, or restarts its timeout; for a map, `value` is the register to map it to. Goes on if there is room.
-pub(crate) fn keep(set: &[u8], key: u32, value: Option<u32>) -> Vec<u8> {
+pub(crate) fn update_set(set: &[u8], key: u32, value: Option<u32>) -> Vec<u8> {
     // NFT_DYNSET_OP_UPDATE is 1.
     let mut parts = vec![attribute(1, set), be32(3, 1), be32(4, key)];
     parts.extend(value.map(|value| be32(5, value)));
@@ -445,7 +446,7 @@ pub(crate) fn keep(set: &[u8], key: u32, value: Option<u32>) -> Vec<u8> {
 }
 
 /// Removes the register's value from a set; a map needs the register of a value, which is ignored. Goes on also if it was missing.
-pub(crate) fn forget(set: &[u8], key: u32, value: Option<u32>) -> Vec<u8> {
+pub(crate) fn delete_from_set(set: &[u8], key: u32, value: Option<u32>) -> Vec<u8> {
     // NFT_DYNSET_OP_DELETE is 2.
     let mut parts = vec![attribute(1, set), be32(3, 2), be32(4, key)];
     parts.extend(value.map(|value| be32(5, value)));
@@ -453,12 +454,12 @@ pub(crate) fn forget(set: &[u8], key: u32, value: Option<u32>) -> Vec<u8> {
 }
 
 /// Goes on if more than so many packets a second come here.
-pub(crate) fn exceeds(a_second: u64, burst: u32) -> Vec<u8> {
+pub(crate) fn exceeds_packet_rate(a_second: u64, burst: u32) -> Vec<u8> {
     limit(a_second, burst, 0)
 }
 
 /// Goes on if more than so many bytes a second come here, and `burst` at once.
-pub(crate) fn exceeds_bytes(a_second: u64, burst: u32) -> Vec<u8> {
+pub(crate) fn exceeds_byte_rate(a_second: u64, burst: u32) -> Vec<u8> {
     limit(a_second, burst, 1)
 }
 
@@ -505,7 +506,7 @@ fn verdict(parts: &[Vec<u8>]) -> Vec<u8> {
     expression(b"immediate\0", &[be32(1, VERDICT), nested(2, &[nested(2, parts)])])
 }
 
-pub(crate) fn drop_it() -> Vec<u8> {
+pub(crate) fn drop_packet() -> Vec<u8> {
     verdict(&[be32(1, 0)])
 }
 

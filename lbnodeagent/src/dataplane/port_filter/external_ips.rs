@@ -5,9 +5,9 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::net::IpAddr;
 
-use crds::slim::MOST_PORTS;
-use crds::{ServiceKey, Slim};
-use decisions::placement::slice;
+use crds::slim::MAX_PORTS;
+use crds::{ServiceKey, SlimService};
+use decisions::placement::endpoint_slice;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::watcher::Event;
@@ -24,7 +24,7 @@ const MAX_EXTERNAL_IPS: usize = 64;
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = Service)]
 #[serde(from = "WireService")]
-pub struct ExternalService {
+pub struct ExternalIpService {
     metadata: ObjectMeta,
     ports: ExternalPorts,
 }
@@ -42,7 +42,9 @@ impl ExternalPorts {
         if ips.is_empty() {
             return Self::default();
         }
-        let ports = ports.filter_map(|(name, port)| Some((slice::protocol(name)?, port.try_into().ok()?)));
+
+        let ports =
+            ports.filter_map(|(name, port)| Some((endpoint_slice::protocol_number(name)?, port.try_into().ok()?)));
         Self {
             ips,
             ports: ports.collect(),
@@ -68,9 +70,12 @@ struct WireMetadata {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct WireSpec {
-    #[serde(rename = "externalIPs", deserialize_with = "read_first::<_, _, MAX_EXTERNAL_IPS>")]
+    #[serde(
+        rename = "externalIPs",
+        deserialize_with = "deserialize_truncated::<_, _, MAX_EXTERNAL_IPS>"
+    )]
     external_ips: Vec<String>,
-    #[serde(deserialize_with = "read_first::<_, _, MOST_PORTS>")]
+    #[serde(deserialize_with = "deserialize_truncated::<_, _, MAX_PORTS>")]
     ports: Vec<WireServicePort>,
 }
 
@@ -82,10 +87,12 @@ struct WireServicePort {
 }
 
 /// Reads the first `MAX` elements of a list, and skips the rest.
-fn read_first<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(from: D) -> Result<Vec<T>, D::Error> {
-    struct ListVisitor<T>(usize, PhantomData<T>);
+fn deserialize_truncated<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    struct TruncatingVisitor<T>(usize, PhantomData<T>);
 
-    impl<'de, T: Deserialize<'de>> Visitor<'de> for ListVisitor<T> {
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for TruncatingVisitor<T> {
         type Value = Vec<T>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -97,22 +104,23 @@ fn read_first<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<T>, A::Error> {
-            let mut first = Vec::new();
-            while first.len() < self.0 {
+            let mut elements = Vec::new();
+            while elements.len() < self.0 {
                 let Some(element) = list.next_element()? else {
-                    return Ok(first);
+                    return Ok(elements);
                 };
-                first.push(element);
+                elements.push(element);
             }
+
             while list.next_element::<IgnoredAny>()?.is_some() {}
-            Ok(first)
+            Ok(elements)
         }
     }
 
-    from.deserialize_any(ListVisitor(MAX, PhantomData))
+    deserializer.deserialize_any(TruncatingVisitor(MAX, PhantomData))
 }
 
-impl From<WireService> for ExternalService {
+impl From<WireService> for ExternalIpService {
     fn from(wire: WireService) -> Self {
         let spec = wire.spec.unwrap_or_default();
         let ports = spec.ports.iter().map(|port| (port.protocol.as_deref(), port.port));
@@ -130,15 +138,15 @@ impl From<WireService> for ExternalService {
 
 /// The `externalIPs` of the Services of one watch.
 #[derive(Debug, Default)]
-pub struct ExternalIps {
+pub struct ExternalIpIndex {
     services: BTreeMap<ServiceKey, ExternalPorts>,
-    users: BTreeMap<IpAddr, BTreeSet<ServiceKey>>,
-    /// Services that the running listing has not shown yet.
-    unlisted: BTreeSet<ServiceKey>,
+    services_by_ip: BTreeMap<IpAddr, BTreeSet<ServiceKey>>,
+    /// Services that the relist in progress has not returned yet.
+    pending_relist: BTreeSet<ServiceKey>,
     is_ready: bool,
 }
 
-impl ExternalIps {
+impl ExternalIpIndex {
     /// Whether the Services have been listed once.
     pub const fn is_ready(&self) -> bool {
         self.is_ready
@@ -146,19 +154,19 @@ impl ExternalIps {
 
     /// The ports that Services open on an address.
     pub fn ports(&self, ip: IpAddr) -> impl Iterator<Item = OpenPort> {
-        let users = self.users.get(&ip).into_iter().flatten();
-        let services = users.filter_map(|key| self.services.get(key));
+        let keys = self.services_by_ip.get(&ip).into_iter().flatten();
+        let services = keys.filter_map(|key| self.services.get(key));
         services.flat_map(|service| service.ports.iter().copied())
     }
 
     /// Applies an event of the watch of other Services. Returns the addresses whose ports may have changed.
-    pub fn apply_other(&mut self, event: &Event<ExternalService>) -> Vec<IpAddr> {
-        self.apply(event, |service| service.ports.clone())
+    pub fn apply_other_event(&mut self, event: &Event<ExternalIpService>) -> Vec<IpAddr> {
+        self.apply_event(event, |service| service.ports.clone())
     }
 
     /// Applies an event of the watch of load balancers. Returns the addresses whose ports may have changed.
-    pub fn apply_load_balancer(&mut self, event: &Event<Slim>) -> Vec<IpAddr> {
-        self.apply(event, |Slim(service)| {
+    pub fn apply_load_balancer_event(&mut self, event: &Event<SlimService>) -> Vec<IpAddr> {
+        self.apply_event(event, |SlimService(service)| {
             let Some(spec) = &service.spec else {
                 return ExternalPorts::default();
             };
@@ -168,42 +176,45 @@ impl ExternalIps {
         })
     }
 
-    fn apply<K: Resource>(&mut self, event: &Event<K>, read: impl Fn(&K) -> ExternalPorts) -> Vec<IpAddr> {
+    fn apply_event<K: Resource>(&mut self, event: &Event<K>, read_ports: impl Fn(&K) -> ExternalPorts) -> Vec<IpAddr> {
         let key = |service: &K| ServiceKey::new(service.namespace().unwrap_or_default(), service.name_any());
         match event {
             Event::Init => {
-                self.unlisted = self.services.keys().cloned().collect();
+                self.pending_relist = self.services.keys().cloned().collect();
                 Vec::new()
             }
-            Event::Apply(service) | Event::InitApply(service) => self.set(key(service), read(service)),
-            Event::Delete(service) => self.set(key(service), ExternalPorts::default()),
+            Event::Apply(service) | Event::InitApply(service) => self.set_ports(key(service), read_ports(service)),
+            Event::Delete(service) => self.set_ports(key(service), ExternalPorts::default()),
             Event::InitDone => {
                 self.is_ready = true;
-                let gone = std::mem::take(&mut self.unlisted).into_iter();
-                gone.flat_map(|key| self.set(key, ExternalPorts::default())).collect()
+                let deleted = std::mem::take(&mut self.pending_relist).into_iter();
+                deleted
+                    .flat_map(|key| self.set_ports(key, ExternalPorts::default()))
+                    .collect()
             }
         }
     }
 
-    fn set(&mut self, key: ServiceKey, after: ExternalPorts) -> Vec<IpAddr> {
-        self.unlisted.remove(&key);
-        let before = self.services.remove(&key).unwrap_or_default();
-        for ip in &before.ips {
-            if let Some(users) = self.users.get_mut(ip)
-                && users.remove(&key)
-                && users.is_empty()
+    fn set_ports(&mut self, key: ServiceKey, current: ExternalPorts) -> Vec<IpAddr> {
+        self.pending_relist.remove(&key);
+        let previous = self.services.remove(&key).unwrap_or_default();
+        for ip in &previous.ips {
+            if let Some(keys) = self.services_by_ip.get_mut(ip)
+                && keys.remove(&key)
+                && keys.is_empty()
             {
-                self.users.remove(ip);
+                self.services_by_ip.remove(ip);
             }
         }
 
-        for ip in &after.ips {
-            self.users.entry(*ip).or_default().insert(key.clone());
+        for ip in &current.ips {
+            self.services_by_ip.entry(*ip).or_default().insert(key.clone());
         }
-        let touched = [&*before.ips, &*after.ips].concat();
-        if !after.ips.is_empty() {
-            self.services.insert(key, after);
+
+        let affected_ips = [&*previous.ips, &*current.ips].concat();
+        if !current.ips.is_empty() {
+            self.services.insert(key, current);
         }
-        touched
+        affected_ips
     }
 }

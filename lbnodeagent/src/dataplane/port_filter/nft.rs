@@ -32,25 +32,28 @@ use std::time::Duration;
 
 use crds::Family;
 
-use super::{FilterChange, FilterElements, Fingerprint};
+use super::{FilterChange, FilterElements, TableFingerprint};
 use crate::dataplane::netfilter::table::{
-    EQUAL, Hook, OF_INTERFACE, OF_PROTOCOL, PORT, PROTOCOL, Set, TRANSPORT, Table, accept, compare, count_here,
-    drop_it, element, has_state, is_in, is_not_in, is_protocol, joined, meta, octets, payload, port,
+    ChainHook, EQUAL, NftTable, OF_INTERFACE, OF_PROTOCOL, PORT, PROTOCOL, SetSpec, TRANSPORT, accept, address_bytes,
+    compare, count_here, drop_packet, has_ct_state, is_in_set, is_not_in_set, is_protocol, joined, meta, payload,
+    port_key, set_element,
 };
-use crate::dataplane::netfilter::{Batch, GET_RULE, attribute, be32, expression, find, list, protocol, register};
-use crate::liveness::{members, standby};
+use crate::dataplane::netfilter::{
+    Batch, NFT_MSG_GETRULE, attribute, be32, dump, expression, find_attribute, protocol, register,
+};
+use crate::liveness::{detector, members};
 
-const TABLE: &[u8] = b"purelb-ports\0";
-const ADDRESSES: &[u8] = b"addresses\0";
-const PORTS: &[u8] = b"ports\0";
-const NODES: &[u8] = b"nodes\0";
-const PREROUTING: &[u8] = b"prerouting\0";
+const TABLE_NAME: &[u8] = b"purelb-ports\0";
+const ADDRESSES_SET: &[u8] = b"addresses\0";
+const PORTS_SET: &[u8] = b"ports\0";
+const NODES_SET: &[u8] = b"nodes\0";
+const PREROUTING_CHAIN: &[u8] = b"prerouting\0";
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 /// Ports on which agents probe each other.
-const AGENT_PORTS: [u16; 2] = [members::PORT, standby::PORT];
+const AGENT_PORTS: [u16; 2] = [members::GOSSIP_PORT, detector::DETECTOR_PORT];
 /// After connection tracking (-200), before `mangle` (-150).
-const PRIORITY: i32 = -160;
+const HOOK_PRIORITY: i32 = -160;
 
 // Numbers of the kernel's headers.
 const NFT_MSG_GETTABLE: u16 = 0xa01;
@@ -79,13 +82,15 @@ pub(super) struct TableIdentity {
 ///
 /// # Errors
 /// If the right to do so, or a part of `nf_tables`, is missing; or if an update finds that somebody has changed the table.
-pub fn apply(change: &FilterChange, timeout: Duration) -> io::Result<Fingerprint> {
+pub fn apply(change: &FilterChange, timeout: Duration) -> io::Result<TableFingerprint> {
     match change {
-        FilterChange::Replace(elements) => replace(elements, timeout).inspect_err(|_| {
+        FilterChange::Replace(elements) => replace_tables(elements, timeout).inspect_err(|_| {
             // An outdated table would close new ports of Services. If this fails too, its VIPs expire.
-            let _ = replace(&FilterElements::default(), timeout);
+            let _ = replace_tables(&FilterElements::default(), timeout);
         }),
-        FilterChange::Update { removed, added } => update(removed, added).map(|()| Fingerprint::default()),
+        FilterChange::Update { removed, added } => {
+            update_elements(removed, added).map(|()| TableFingerprint::default())
+        }
     }
 }
 
@@ -93,16 +98,19 @@ pub fn apply(change: &FilterChange, timeout: Duration) -> io::Result<Fingerprint
 ///
 /// # Errors
 /// If `nf_tables` cannot be read.
-pub fn read_fingerprint() -> io::Result<Fingerprint> {
-    Ok(Fingerprint([read_identity(Family::V4)?, read_identity(Family::V6)?]))
+pub fn read_fingerprint() -> io::Result<TableFingerprint> {
+    Ok(TableFingerprint([
+        read_table_identity(Family::V4)?,
+        read_table_identity(Family::V6)?,
+    ]))
 }
 
-fn read_identity(family: Family) -> io::Result<Option<TableIdentity>> {
+fn read_table_identity(family: Family) -> io::Result<Option<TableIdentity>> {
     let mut found = None;
-    list(NFT_MSG_GETTABLE, protocol(family), &[], |table| {
-        if find(table, &[NFTA_TABLE_NAME]) == Some(TABLE) {
-            let handle = find(table, &[NFTA_TABLE_HANDLE]).and_then(|bytes| bytes.try_into().ok());
-            let flags = find(table, &[NFTA_TABLE_FLAGS]).and_then(|bytes| bytes.try_into().ok());
+    dump(NFT_MSG_GETTABLE, protocol(family), &[], |table| {
+        if find_attribute(table, &[NFTA_TABLE_NAME]) == Some(TABLE_NAME) {
+            let handle = find_attribute(table, &[NFTA_TABLE_HANDLE]).and_then(|bytes| bytes.try_into().ok());
+            let flags = find_attribute(table, &[NFTA_TABLE_FLAGS]).and_then(|bytes| bytes.try_into().ok());
             found = Some(TableIdentity {
                 handle: handle.map_or(0, u64::from_be_bytes),
                 flags: flags.map_or(0, u32::from_be_bytes),
@@ -112,60 +120,66 @@ fn read_identity(family: Family) -> io::Result<Option<TableIdentity>> {
     })?;
 
     if let Some(identity) = &mut found {
-        let chain = [attribute(1, TABLE), attribute(2, PREROUTING)];
-        list(GET_RULE, protocol(family), &chain, |_| identity.rules += 1)?;
+        let chain = [attribute(1, TABLE_NAME), attribute(2, PREROUTING_CHAIN)];
+        dump(NFT_MSG_GETRULE, protocol(family), &chain, |_| identity.rules += 1)?;
     }
     Ok(found)
 }
 
-fn replace(elements: &FilterElements, timeout: Duration) -> io::Result<Fingerprint> {
-    let is_wanted = FAMILIES.map(|family| elements.addresses.iter().any(|ip| Family::of(*ip) == family));
+fn replace_tables(elements: &FilterElements, timeout: Duration) -> io::Result<TableFingerprint> {
+    let has_vips = FAMILIES.map(|family| elements.addresses.iter().any(|ip| Family::of(*ip) == family));
     let mut batch = Batch::new();
-    for (family, is_wanted) in FAMILIES.into_iter().zip(is_wanted) {
-        let table = Table { name: TABLE, family };
-        table.delete(&mut batch);
-        if is_wanted {
-            create(table, timeout, &mut batch);
-            for (set, elements) in encode(elements, family) {
-                table.add(&mut batch, set, elements);
+    for (family, has_vips) in FAMILIES.into_iter().zip(has_vips) {
+        let table = NftTable {
+            name: TABLE_NAME,
+            family,
+        };
+        table.delete_table(&mut batch);
+        if has_vips {
+            create_table(table, timeout, &mut batch);
+            for (set, elements) in encode_elements(elements, family) {
+                table.add_elements(&mut batch, set, elements);
             }
         }
     }
     batch.commit()?;
 
     let fingerprint = read_fingerprint()?;
-    if fingerprint.0.map(|table| table.is_some_and(|table| table.rules > 0)) != is_wanted {
+    if fingerprint.0.map(|table| table.is_some_and(|table| table.rules > 0)) != has_vips {
         return Err(io::Error::other("another program has removed its table"));
     }
     Ok(fingerprint)
 }
 
-fn update(removed: &FilterElements, added: &FilterElements) -> io::Result<()> {
+fn update_elements(removed: &FilterElements, added: &FilterElements) -> io::Result<()> {
     let mut batch = Batch::new();
     for family in FAMILIES {
-        let table = Table { name: TABLE, family };
-        for (set, elements) in encode(removed, family) {
-            table.remove(&mut batch, set, elements);
+        let table = NftTable {
+            name: TABLE_NAME,
+            family,
+        };
+        for (set, elements) in encode_elements(removed, family) {
+            table.delete_elements(&mut batch, set, elements);
         }
-        for (set, elements) in encode(added, family) {
-            table.add(&mut batch, set, elements);
+        for (set, elements) in encode_elements(added, family) {
+            table.add_elements(&mut batch, set, elements);
         }
     }
     batch.commit()
 }
 
-fn create(table: Table, timeout: Duration, batch: &mut Batch) {
-    table.create(batch);
+fn create_table(table: NftTable, timeout: Duration, batch: &mut Batch) {
+    table.add_table(batch);
 
     // Only VIPs expire: a port that expired before its VIP would be closed.
-    let address = table.address();
+    let address = table.address_type();
     let port_of_address = (joined(&[address.0, PROTOCOL, PORT]), address.1 + 8);
     for (number, name, key, timeout) in [
-        (1, ADDRESSES, address, timeout),
-        (2, PORTS, port_of_address, Duration::ZERO),
-        (3, NODES, address, Duration::ZERO),
+        (1, ADDRESSES_SET, address, timeout),
+        (2, PORTS_SET, port_of_address, Duration::ZERO),
+        (3, NODES_SET, address, Duration::ZERO),
     ] {
-        let set = Set {
+        let set = SetSpec {
             name,
             number,
             key,
@@ -173,24 +187,28 @@ fn create(table: Table, timeout: Duration, batch: &mut Batch) {
             timeout,
             room: None,
         };
-        table.set(batch, &set);
+        table.add_set(batch, &set);
     }
 
-    let hook = Hook {
+    let hook = ChainHook {
         kind: b"filter\0",
         number: 0,
-        priority: PRIORITY,
+        priority: HOOK_PRIORITY,
     };
-    table.chain(batch, PREROUTING, Some(hook));
-    for exception in exceptions(table) {
-        table.rule(batch, PREROUTING, &[exception, accept()]);
+    table.add_chain(batch, PREROUTING_CHAIN, Some(hook));
+    for condition in accept_conditions(table) {
+        table.add_rule(batch, PREROUTING_CHAIN, &[condition, accept()]);
     }
-    table.rule(batch, PREROUTING, &[is_to_this_node(), count_here(), drop_it()]);
+    table.add_rule(
+        batch,
+        PREROUTING_CHAIN,
+        &[is_local_destination(), count_here(), drop_packet()],
+    );
 }
 
 /// Conditions of the packets that pass, the most frequent first.
-fn exceptions(table: Table) -> Vec<Vec<u8>> {
-    let [first, second, third] = [0, table.width(), table.width() + 1].map(register);
+fn accept_conditions(table: NftTable) -> Vec<Vec<u8>> {
+    let [first, second, third] = [0, table.address_registers(), table.address_registers() + 1].map(register);
     let destination_port = |to| payload(to, TRANSPORT, 2, 2);
     let icmp = match table.family {
         Family::V4 => IPPROTO_ICMP,
@@ -198,13 +216,13 @@ fn exceptions(table: Table) -> Vec<Vec<u8>> {
     };
 
     let mut rules = vec![
-        vec![has_state(CT_ESTABLISHED_OR_RELATED)],
-        vec![table.destination(first), is_not_in(ADDRESSES, first)],
+        vec![has_ct_state(CT_ESTABLISHED_OR_RELATED)],
+        vec![table.load_destination(first), is_not_in_set(ADDRESSES_SET, first)],
         vec![
-            table.destination(first),
+            table.load_destination(first),
             meta(second, OF_PROTOCOL),
             destination_port(third),
-            is_in(PORTS, first),
+            is_in_set(PORTS_SET, first),
         ],
         vec![is_protocol(icmp)],
         vec![
@@ -214,8 +232,8 @@ fn exceptions(table: Table) -> Vec<Vec<u8>> {
     ];
     rules.extend(AGENT_PORTS.map(|number| {
         vec![
-            table.source(first),
-            is_in(NODES, first),
+            table.load_source(first),
+            is_in_set(NODES_SET, first),
             destination_port(first),
             compare(first, EQUAL, &number.to_be_bytes()),
         ]
@@ -224,24 +242,25 @@ fn exceptions(table: Table) -> Vec<Vec<u8>> {
 }
 
 /// Goes on if the destination is an address of this node.
-fn is_to_this_node() -> Vec<u8> {
+fn is_local_destination() -> Vec<u8> {
     let at = register(0);
     let fib = [be32(1, at), be32(2, NFT_FIB_RESULT_ADDRTYPE), be32(3, NFTA_FIB_F_DADDR)];
     [expression(b"fib\0", &fib), compare(at, EQUAL, &RTN_LOCAL.to_ne_bytes())].concat()
 }
 
 /// The elements of one family, by set.
-fn encode(elements: &FilterElements, family: Family) -> [(&'static [u8], Vec<Vec<u8>>); 3] {
-    let addresses = |all: &[IpAddr]| {
-        let of_family = all.iter().filter(|ip| Family::of(**ip) == family);
-        of_family.map(|ip| element(&octets(*ip), None)).collect()
+fn encode_elements(elements: &FilterElements, family: Family) -> [(&'static [u8], Vec<Vec<u8>>); 3] {
+    let addresses = |ips: &[IpAddr]| {
+        let of_family = ips.iter().filter(|ip| Family::of(**ip) == family);
+        of_family.map(|ip| set_element(&address_bytes(*ip), None)).collect()
     };
     let ports = elements.ports.iter().filter(|(ip, _)| Family::of(*ip) == family);
-    let keys = ports.map(|(ip, (protocol, number))| [&octets(*ip)[..], &[*protocol, 0, 0, 0], &port(*number)].concat());
+    let keys = ports
+        .map(|(ip, (protocol, number))| [&address_bytes(*ip)[..], &[*protocol, 0, 0, 0], &port_key(*number)].concat());
 
     [
-        (ADDRESSES, addresses(&elements.addresses)),
-        (PORTS, keys.map(|key| element(&key, None)).collect()),
-        (NODES, addresses(&elements.nodes)),
+        (ADDRESSES_SET, addresses(&elements.addresses)),
+        (PORTS_SET, keys.map(|key| set_element(&key, None)).collect()),
+        (NODES_SET, addresses(&elements.nodes)),
     ]
 }

@@ -3,45 +3,47 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{Living, Peers};
+use super::{LiveMembers, PeerAddresses};
 
 /// Addresses of the Nodes: those in the API server, and those of interfaces that an agent has reported. The latter count for as long as
 /// the Node exists, since a node that gossip considers dead may still run.
 #[derive(Debug, Default)]
-pub struct Addresses(BTreeMap<String, BTreeSet<IpAddr>>);
+pub struct NodeAddresses(BTreeMap<String, BTreeSet<IpAddr>>);
 
-impl Addresses {
-    /// All addresses, after taking in those that the members report now.
-    pub fn of(&mut self, nodes: &Peers, living: &Living) -> BTreeSet<IpAddr> {
+impl NodeAddresses {
+    /// Records the addresses that the members report now, and returns all addresses.
+    pub fn update(&mut self, nodes: &PeerAddresses, live_members: &LiveMembers) -> BTreeSet<IpAddr> {
         self.0
-            .retain(|name, _| nodes.contains_key(name) || living.contains_key(name));
-        for (name, member) in living {
-            let said = member.meta.subnets.iter().map(ipnet::IpNet::addr);
+            .retain(|name, _| nodes.contains_key(name) || live_members.contains_key(name));
+
+        for (name, member) in live_members {
+            let reported = member.meta.subnets.iter().map(ipnet::IpNet::addr);
             let addresses = self.0.entry(name.clone()).or_default();
             // New reports replace old ones. An agent that has just started reports nothing yet.
             if !member.meta.subnets.is_empty() {
                 addresses.clear();
             }
-            addresses.extend(said.chain([member.addr.ip()]));
+            addresses.extend(reported.chain([member.addr.ip()]));
         }
-        let said = self.0.values().flatten().copied();
-        said.chain(nodes.values().flatten().copied()).collect()
+
+        let reported = self.0.values().flatten().copied();
+        reported.chain(nodes.values().flatten().copied()).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::liveness::members::{Member, Meta};
+    use crate::liveness::members::{Member, NodeMeta};
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 
     fn member(name: &str, addr: &str, subnets: &[&str]) -> (String, Member) {
-        let meta = Meta {
+        let meta = NodeMeta {
             subnets: subnets.iter().map(|text| text.parse().unwrap()).collect(),
-            ..Meta::default()
+            ..NodeMeta::default()
         };
         let member = Member {
             name: name.into(),
@@ -52,29 +54,33 @@ mod tests {
     }
 
     #[test]
-    fn what_a_member_said_of_itself_counts_for_as_long_as_its_node_exists() {
-        let mut addresses = Addresses::default();
-        let nodes: Peers = [("a".into(), vec![ip("192.0.2.1")]), ("b".into(), vec![ip("192.0.2.2")])].into();
-        let living: Living = [
+    fn reported_addresses_last_while_node_exists() {
+        let mut addresses = NodeAddresses::default();
+        let nodes: PeerAddresses = [("a".into(), vec![ip("192.0.2.1")]), ("b".into(), vec![ip("192.0.2.2")])].into();
+        let live_members: LiveMembers = [
             member("a", "192.0.2.1", &["198.51.100.1/24", "2001:db8::1/64"]),
             member("c", "192.0.2.3", &[]),
         ]
         .into();
-        let all: BTreeSet<IpAddr> = ["192.0.2.1", "192.0.2.2", "192.0.2.3", "198.51.100.1", "2001:db8::1"]
+
+        let expected: BTreeSet<IpAddr> = ["192.0.2.1", "192.0.2.2", "192.0.2.3", "198.51.100.1", "2001:db8::1"]
             .map(ip)
             .into();
         assert_eq!(
-            addresses.of(&nodes, &living),
-            all,
+            addresses.update(&nodes, &live_members),
+            expected,
             "a member that is no Node counts while it is one"
         );
-        let gone = addresses.of(&nodes, &Living::new());
+
+        let gone = addresses.update(&nodes, &LiveMembers::new());
         assert!(gone.contains(&ip("198.51.100.1")), "gossip gave it up, its Node exists");
         assert!(!gone.contains(&ip("192.0.2.3")), "no Node and no member");
-        let moved: Living = [member("a", "192.0.2.1", &["198.51.100.7/24"])].into();
-        let moved = addresses.of(&nodes, &moved);
+
+        let moved: LiveMembers = [member("a", "192.0.2.1", &["198.51.100.7/24"])].into();
+        let moved = addresses.update(&nodes, &moved);
         assert!(moved.contains(&ip("198.51.100.7")) && !moved.contains(&ip("198.51.100.1")));
-        let deleted = addresses.of(&Peers::new(), &Living::new());
+
+        let deleted = addresses.update(&PeerAddresses::new(), &LiveMembers::new());
         assert_eq!(deleted, BTreeSet::new());
     }
 }

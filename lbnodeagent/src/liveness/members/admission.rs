@@ -1,10 +1,11 @@
-//! Limits for gossip's streams, applied before memberlist sees them: who may open one, how many are open, and how long a frame is.
+//! Limits for gossip's TCP streams, applied before memberlist reads them: allowed senders, open streams, and the length
+//! of a frame.
 //!
 //! memberlist allocates a buffer of the length that a stream's first bytes state, before it knows whether the sender has the key. So the
-//! first bytes are read here. A stream is closed if it is not encrypted as agents do it, or longer than [`MAX_FRAME`], and nothing passes
+//! first bytes are read here. A stream is closed if it is not encrypted as agents do it, or longer than [`MAX_FRAME_LEN`], and nothing passes
 //! behind the one frame that a stream has each way. The same goes for answers to this node's own calls.
 //!
-//! All streams together hold at most 2 × [`MAX_OPEN`] × [`MAX_FRAME`], 64 MiB, and for no longer than memberlist's time-out. Half of that is
+//! All streams together hold at most 2 × [`MAX_OPEN_STREAMS`] × [`MAX_FRAME_LEN`], 64 MiB, and for no longer than memberlist's time-out. Half of that is
 //! for streams that were announced: only agents can do that, since it takes the key.
 
 use std::collections::HashMap;
@@ -21,130 +22,132 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::liveness::allowlist::PeerAllowlist;
 
-/// Most bytes of a frame's contents: the state of 800 members with all the metadata there can be, of thousands with what they
-/// usually have.
-pub const MAX_FRAME: usize = 512 * 1024;
+/// Enough for the state of 800 members with the largest metadata, or of thousands with usual metadata.
+pub const MAX_FRAME_LEN: usize = 512 * 1024;
 /// Streams that are open at once without an announcement.
-pub(crate) const MAX_OPEN: usize = 64;
+pub(crate) const MAX_OPEN_STREAMS: usize = 64;
 /// Limit for those from one address. If Pods' traffic is masqueraded, it has their node's address.
-pub const MAX_OPEN_OF_ONE: usize = 4;
-/// How long an announced stream may take to come.
-const EXPECTED: Duration = Duration::from_secs(2);
+pub const MAX_STREAMS_PER_ADDRESS: usize = 4;
+/// Time that an announced stream has to connect.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A frame's head as memberlist writes it: a tag, the algorithm, and the length of what is encrypted, big endian.
-pub const HEAD_LEN: usize = 6;
-const ENCRYPTED: u8 = 15;
-/// AES-GCM without padding, see `options`.
-const NO_PADDING: u8 = 1;
-/// A nonce before what is encrypted and a tag after it come on top of its length.
-const NONCE_AND_TAG: usize = 12 + 16;
+/// A frame's header as memberlist writes it: a tag, the algorithm, and the length of the encrypted data, big endian.
+pub const FRAME_HEADER_LEN: usize = 6;
+const TAG_ENCRYPTED: u8 = 15;
+/// AES-GCM without padding, see `memberlist_options`.
+const ALGORITHM_NO_PADDING: u8 = 1;
+/// A nonce precedes the encrypted data and a tag follows it. Its length includes neither.
+const NONCE_AND_TAG_LEN: usize = 12 + 16;
 
 /// Why a stream's first bytes are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadHead {
+pub enum FrameHeaderError {
     /// Not encrypted, or not as agents do it.
     #[error("the stream is not from an agent")]
     Foreign,
-    /// Longer than [`MAX_FRAME`].
-    #[error("the stream announces {0} bytes, but the limit is {MAX_FRAME}")]
+    /// Longer than [`MAX_FRAME_LEN`].
+    #[error("the stream announces {0} bytes, but the limit is {MAX_FRAME_LEN}")]
     Long(usize),
 }
 
-/// How many bytes follow a frame's head.
+/// The number of bytes that follow a frame's header.
 ///
 /// # Errors
-/// When it is no frame of an agent's, or too long.
-pub fn frame_len(head: [u8; HEAD_LEN]) -> std::result::Result<usize, BadHead> {
-    let [ENCRYPTED, NO_PADDING, length @ ..] = head else {
-        return Err(BadHead::Foreign);
+/// If the frame is not from an agent, or too long.
+pub fn frame_len(header: [u8; FRAME_HEADER_LEN]) -> std::result::Result<usize, FrameHeaderError> {
+    let [TAG_ENCRYPTED, ALGORITHM_NO_PADDING, length @ ..] = header else {
+        return Err(FrameHeaderError::Foreign);
     };
     match usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX) {
-        length @ ..=MAX_FRAME => Ok(length + NONCE_AND_TAG),
-        length => Err(BadHead::Long(length)),
+        length @ ..=MAX_FRAME_LEN => Ok(length + NONCE_AND_TAG_LEN),
+        length => Err(FrameHeaderError::Long(length)),
     }
 }
 
-/// Why a stream is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum AdmissionError {
     /// Its address belongs to no Node.
-    Unknown,
-    /// Too many are open.
-    Full,
+    UnknownAddress,
+    TooManyStreams,
 }
 
-/// Decides which streams come in, and counts those that are. Cheap to clone.
+/// Decides which streams to accept, and counts the open ones. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Admission {
-    known: PeerAllowlist,
-    open: Arc<Mutex<Open>>,
+pub(super) struct StreamLimiter {
+    allowlist: PeerAllowlist,
+    open: Arc<Mutex<OpenStreams>>,
 }
 
 #[derive(Debug, Default)]
-struct Open {
+struct OpenStreams {
     by_address: HashMap<IpAddr, usize>,
     /// Announced streams that are open.
     announced: usize,
-    /// Announced streams that have not come yet, and until when they are expected.
-    expected: HashMap<SocketAddr, Instant>,
+    /// Announced streams that have not connected yet, and their deadlines.
+    reservations: HashMap<SocketAddr, Instant>,
 }
 
-impl Admission {
-    pub(super) fn new(known: PeerAllowlist) -> Self {
+impl StreamLimiter {
+    pub(super) fn new(allowlist: PeerAllowlist) -> Self {
         Self {
-            known,
+            allowlist,
             open: Arc::default(),
         }
     }
 
-    /// Keeps a place for a stream from this address and port. An agent has announced it.
-    pub(super) fn expect(&self, stream: SocketAddr) {
+    /// Reserves a permit for a stream from this address and port, which an agent has announced.
+    pub(super) fn reserve(&self, stream: SocketAddr) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        open.expected.retain(|_, until| *until > now);
-        if open.expected.len() < MAX_OPEN {
-            open.expected.insert(stream, now + EXPECTED);
+        open.reservations.retain(|_, until| *until > now);
+        if open.reservations.len() < MAX_OPEN_STREAMS {
+            open.reservations.insert(stream, now + RESERVATION_TIMEOUT);
         }
     }
 
-    pub(super) fn admit(&self, from: SocketAddr) -> std::result::Result<Pass, Refused> {
+    pub(super) fn admit(&self, from: SocketAddr) -> std::result::Result<StreamPermit, AdmissionError> {
         let address = from.ip();
-        if !self.known.has(address) {
-            return Err(Refused::Unknown);
+        if !self.allowlist.allows(address) {
+            return Err(AdmissionError::UnknownAddress);
         }
+
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_expected = open.expected.remove(&from).is_some_and(|until| until > Instant::now());
-        let all: usize = open.by_address.values().sum();
-        let address = if is_expected && open.announced < MAX_OPEN {
+        let is_reserved = open
+            .reservations
+            .remove(&from)
+            .is_some_and(|until| until > Instant::now());
+        let total: usize = open.by_address.values().sum();
+        let address = if is_reserved && open.announced < MAX_OPEN_STREAMS {
             open.announced += 1;
             None
-        } else if all < MAX_OPEN
+        } else if total < MAX_OPEN_STREAMS
             && open
                 .by_address
                 .get(&address)
-                .is_none_or(|count| *count < MAX_OPEN_OF_ONE)
+                .is_none_or(|count| *count < MAX_STREAMS_PER_ADDRESS)
         {
             *open.by_address.entry(address).or_default() += 1;
             Some(address)
         } else {
-            return Err(Refused::Full);
+            return Err(AdmissionError::TooManyStreams);
         };
-        Ok(Pass {
+
+        Ok(StreamPermit {
             address,
             open: Arc::clone(&self.open),
         })
     }
 }
 
-/// The place of a stream that is open.
+/// Counts a stream as open until it is dropped.
 #[derive(Debug)]
-pub(super) struct Pass {
+pub(super) struct StreamPermit {
     /// `None` for one that was announced.
     address: Option<IpAddr>,
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<OpenStreams>>,
 }
 
-impl Drop for Pass {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(address) = self.address else {
@@ -159,29 +162,29 @@ impl Drop for Pass {
 }
 
 /// A stream of one frame each way.
-pub(super) struct Stream {
-    reader: Reader<OwnedReadHalf>,
-    writer: Writer,
+pub(super) struct GossipStream {
+    reader: FrameReader<OwnedReadHalf>,
+    writer: FrameWriter,
 }
 
-impl Stream {
-    /// A stream that holds its place, if it came from outside, until both of its halves are gone.
-    pub(super) fn new(stream: TcpStream, pass: Option<Pass>) -> Self {
-        let pass = pass.map(Arc::new);
+impl GossipStream {
+    /// An incoming stream holds its permit until both halves are dropped.
+    pub(super) fn new(stream: TcpStream, permit: Option<StreamPermit>) -> Self {
+        let permit = permit.map(Arc::new);
         let (reader, writer) = stream.into_split();
         Self {
-            reader: Reader::with(reader, pass.clone()),
-            writer: Writer {
+            reader: FrameReader::with_permit(reader, permit.clone()),
+            writer: FrameWriter {
                 half: writer,
-                _pass: pass,
+                _permit: permit,
             },
         }
     }
 }
 
-impl Connection for Stream {
-    type Reader = Reader<OwnedReadHalf>;
-    type Writer = Writer;
+impl Connection for GossipStream {
+    type Reader = FrameReader<OwnedReadHalf>;
+    type Writer = FrameWriter;
 
     fn split(self) -> (Self::Reader, Self::Writer) {
         (self.reader, self.writer)
@@ -216,57 +219,54 @@ impl Connection for Stream {
     }
 }
 
-/// Reads one frame of limited length, and ends behind it.
+/// Reads one frame of limited length, and then ends.
 #[derive(Debug)]
-pub struct Reader<R> {
+pub struct FrameReader<R> {
     inner: R,
-    head: [u8; HEAD_LEN],
-    /// Bytes of the head that came.
-    came: usize,
-    /// Bytes of the head that were given on.
-    given: usize,
-    /// Bytes behind the head that may still come; known when the head is.
-    left: Option<usize>,
-    _pass: Option<Arc<Pass>>,
+    header: [u8; FRAME_HEADER_LEN],
+    header_received: usize,
+    header_consumed: usize,
+    /// Bytes that may still follow the header. Known once the header is complete.
+    remaining: Option<usize>,
+    _permit: Option<Arc<StreamPermit>>,
 }
 
-impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> Reader<R> {
-    /// Reads from `inner`.
+impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> FrameReader<R> {
     pub fn new(inner: R) -> Self {
-        Self::with(inner, None)
+        Self::with_permit(inner, None)
     }
 
-    fn with(inner: R, pass: Option<Arc<Pass>>) -> Self {
+    fn with_permit(inner: R, permit: Option<Arc<StreamPermit>>) -> Self {
         Self {
             inner,
-            head: [0; HEAD_LEN],
-            came: 0,
-            given: 0,
-            left: None,
-            _pass: pass,
+            header: [0; FRAME_HEADER_LEN],
+            header_received: 0,
+            header_consumed: 0,
+            remaining: None,
+            _permit: permit,
         }
     }
 
-    /// The part of the head that was not given on yet, once it is there and good, and how many bytes may follow it.
-    async fn admitted(&mut self) -> Result<(&[u8], usize)> {
-        let left = if let Some(left) = self.left {
-            left
+    /// Reads and checks the header. Returns its unconsumed part, and how many bytes may follow it.
+    async fn read_header(&mut self) -> Result<(&[u8], usize)> {
+        let remaining = if let Some(remaining) = self.remaining {
+            remaining
         } else {
-            while let Some(missing @ [_, ..]) = self.head.get_mut(self.came..) {
+            while let Some(missing @ [_, ..]) = self.header.get_mut(self.header_received..) {
                 match self.inner.read(missing).await? {
                     0 => return Err(ErrorKind::UnexpectedEof.into()),
-                    length => self.came += length,
+                    length => self.header_received += length,
                 }
             }
-            let left = frame_len(self.head).map_err(|bad| Error::new(ErrorKind::InvalidData, bad))?;
-            *self.left.insert(left)
+            let remaining = frame_len(self.header).map_err(|error| Error::new(ErrorKind::InvalidData, error))?;
+            *self.remaining.insert(remaining)
         };
-        Ok((self.head.get(self.given..).unwrap_or_default(), left))
+        Ok((self.header.get(self.header_consumed..).unwrap_or_default(), remaining))
     }
 }
 
-/// As many bytes of `from` as fit.
-fn copy(from: &[u8], to: &mut [u8]) -> usize {
+/// Copies as many bytes of `from` as fit.
+fn copy_prefix(from: &[u8], to: &mut [u8]) -> usize {
     let length = from.len().min(to.len());
     for (byte, value) in to.iter_mut().zip(from) {
         *byte = *value;
@@ -274,20 +274,21 @@ fn copy(from: &[u8], to: &mut [u8]) -> usize {
     length
 }
 
-impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> ProtoReader for Reader<R> {
+impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> ProtoReader for FrameReader<R> {
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
-        let (head, left) = self.admitted().await?;
-        if !head.is_empty() {
-            let length = copy(head, buffer);
-            self.given += length;
+        let (header, remaining) = self.read_header().await?;
+        if !header.is_empty() {
+            let length = copy_prefix(header, buffer);
+            self.header_consumed += length;
             return Ok(length);
         }
-        let wanted = buffer.len().min(left);
+
+        let wanted = buffer.len().min(remaining);
         let length = match buffer.get_mut(..wanted) {
             Some(buffer @ [_, ..]) => self.inner.read(buffer).await?,
             _ => 0,
         };
-        self.left = Some(left.saturating_sub(length));
+        self.remaining = Some(remaining.saturating_sub(length));
         Ok(length)
     }
 
@@ -302,10 +303,10 @@ impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> ProtoReader for Reader<R> {
         Ok(())
     }
 
-    /// Of the head only, which is all that is ever looked at before it is read.
+    /// Memberlist peeks only at the header.
     async fn peek(&mut self, buffer: &mut [u8]) -> Result<usize> {
-        let (head, _) = self.admitted().await?;
-        Ok(copy(head, buffer))
+        let (header, _) = self.read_header().await?;
+        Ok(copy_prefix(header, buffer))
     }
 
     async fn peek_exact(&mut self, buffer: &mut [u8]) -> Result<()> {
@@ -317,14 +318,13 @@ impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> ProtoReader for Reader<R> {
     }
 }
 
-/// Writes as memberlist asks.
 #[derive(Debug)]
-pub(super) struct Writer {
+pub(super) struct FrameWriter {
     half: OwnedWriteHalf,
-    _pass: Option<Arc<Pass>>,
+    _permit: Option<Arc<StreamPermit>>,
 }
 
-impl ProtoWriter for Writer {
+impl ProtoWriter for FrameWriter {
     async fn close(&mut self) -> Result<()> {
         self.half.shutdown().await
     }
@@ -347,30 +347,46 @@ mod tests {
 
     use super::*;
 
-    fn head(tag: u8, algorithm: u8, length: u32) -> [u8; HEAD_LEN] {
+    fn header(tag: u8, algorithm: u8, length: u32) -> [u8; FRAME_HEADER_LEN] {
         let [a, b, c, d] = length.to_be_bytes();
         [tag, algorithm, a, b, c, d]
     }
 
     #[test]
-    fn a_head_is_read_as_memberlist_writes_it_and_refused_when_it_is_foreign_or_long() {
-        let most = u32::try_from(MAX_FRAME).unwrap();
-        let ours = EncryptionAlgorithm::NoPadding;
-        assert_eq!(EncryptionAlgorithm::from(NO_PADDING), ours);
-        assert_eq!(ours.nonce_size() + ours.encrypted_suffix_len(9), NONCE_AND_TAG);
-        for (name, head, expected) in [
-            ("empty", head(15, 1, 0), Ok(NONCE_AND_TAG)),
-            ("the longest", head(15, 1, most), Ok(MAX_FRAME + NONCE_AND_TAG)),
-            ("one more", head(15, 1, most + 1), Err(BadHead::Long(MAX_FRAME + 1))),
-            ("4 GiB", head(15, 1, u32::MAX), Err(BadHead::Long(u32::MAX as usize))),
-            ("padded", head(15, 2, 100), Err(BadHead::Foreign)),
-            ("labelled", head(12, 1, 100), Err(BadHead::Foreign)),
-            ("checksummed", head(13, 1, 100), Err(BadHead::Foreign)),
-            ("compressed", head(14, 1, 100), Err(BadHead::Foreign)),
-            ("plain", head(1, 0xff, u32::MAX), Err(BadHead::Foreign)),
-            ("HTTP", *b"GET / ", Err(BadHead::Foreign)),
+    fn header_rejected_if_foreign_or_too_long() {
+        let max_len = u32::try_from(MAX_FRAME_LEN).unwrap();
+        let algorithm = EncryptionAlgorithm::NoPadding;
+        assert_eq!(EncryptionAlgorithm::from(ALGORITHM_NO_PADDING), algorithm);
+        assert_eq!(
+            algorithm.nonce_size() + algorithm.encrypted_suffix_len(9),
+            NONCE_AND_TAG_LEN
+        );
+
+        for (name, header, expected) in [
+            ("empty", header(15, 1, 0), Ok(NONCE_AND_TAG_LEN)),
+            (
+                "the longest",
+                header(15, 1, max_len),
+                Ok(MAX_FRAME_LEN + NONCE_AND_TAG_LEN),
+            ),
+            (
+                "one more",
+                header(15, 1, max_len + 1),
+                Err(FrameHeaderError::Long(MAX_FRAME_LEN + 1)),
+            ),
+            (
+                "4 GiB",
+                header(15, 1, u32::MAX),
+                Err(FrameHeaderError::Long(u32::MAX as usize)),
+            ),
+            ("padded", header(15, 2, 100), Err(FrameHeaderError::Foreign)),
+            ("labelled", header(12, 1, 100), Err(FrameHeaderError::Foreign)),
+            ("checksummed", header(13, 1, 100), Err(FrameHeaderError::Foreign)),
+            ("compressed", header(14, 1, 100), Err(FrameHeaderError::Foreign)),
+            ("plain", header(1, 0xff, u32::MAX), Err(FrameHeaderError::Foreign)),
+            ("HTTP", *b"GET / ", Err(FrameHeaderError::Foreign)),
         ] {
-            assert_eq!(frame_len(head), expected, "{name}");
+            assert_eq!(frame_len(header), expected, "{name}");
         }
     }
 
@@ -379,14 +395,14 @@ mod tests {
         let mut decoder = ProtoDecoder::new();
         let keys: Vec<SecretKey> = vec![SecretKey::try_from(&[7_u8; 16][..]).unwrap()];
         decoder.with_encryption(keys).with_verify_incoming(true);
-        let mut reader = Reader::new(bytes);
+        let mut reader = FrameReader::new(bytes);
         let contents = decoder.decode_from_reader::<_, TokioRuntime>(&mut reader).await?;
         Ok(contents.to_vec())
     }
 
     #[tokio::test]
-    async fn the_decoder_behind_it_sees_a_whole_frame_and_nothing_of_a_long_one() {
-        let frame = |length: u32, follow: usize| [&head(15, 1, length)[..], &vec![0; follow]].concat();
+    async fn decoder_never_sees_oversized_frame() {
+        let frame = |length: u32, body_len: usize| [&header(15, 1, length)[..], &vec![0; body_len]].concat();
         let error = decode(&frame(u32::MAX - 63, 100)).await.unwrap_err();
         assert!(error.to_string().contains("announces 4294967232 bytes"), "{error}");
         let error = decode(&frame(100, 127)).await.unwrap_err();
@@ -399,88 +415,109 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_passes_behind_the_frame() {
-        let stream = [&head(15, 1, 2)[..], &[9; 100]].concat();
-        let mut reader = Reader::new(&stream[..]);
+    async fn reader_ends_after_one_frame() {
+        let stream = [&header(15, 1, 2)[..], &[9; 100]].concat();
+        let mut reader = FrameReader::new(&stream[..]);
+
         let mut first = [0; 1];
         reader.peek_exact(&mut first).await.unwrap();
         assert_eq!(first, [15]);
-        let mut frame = [0; HEAD_LEN + 2 + NONCE_AND_TAG];
+        let mut frame = [0; FRAME_HEADER_LEN + 2 + NONCE_AND_TAG_LEN];
         reader.read_exact(&mut frame).await.unwrap();
-        assert_eq!(frame[..HEAD_LEN], head(15, 1, 2));
+        assert_eq!(frame[..FRAME_HEADER_LEN], header(15, 1, 2));
+
         let mut more = [0; 1];
         assert_eq!(ProtoReader::read(&mut reader, &mut more).await.unwrap(), 0);
         assert!(reader.read_exact(&mut more).await.is_err());
         assert!(reader.peek_exact(&mut more).await.is_err());
     }
 
-    fn from(n: usize, port: u16) -> SocketAddr {
+    fn source_addr(n: usize, port: u16) -> SocketAddr {
         ([127, 0, 1, u8::try_from(n).unwrap()], port).into()
     }
 
     #[test]
-    fn so_many_come_in_of_all_and_of_one_and_strangers_never() {
-        let known = PeerAllowlist::default();
-        let admission = Admission::new(known.clone());
-        let admit = |n| admission.admit(from(n, 1));
-        let mut inside = Vec::new();
-        for n in 0..MAX_OPEN / MAX_OPEN_OF_ONE {
-            for _ in 0..MAX_OPEN_OF_ONE {
-                inside.push(admit(n).unwrap());
+    fn limits_apply_in_total_and_per_address() {
+        let allowlist = PeerAllowlist::default();
+        let limiter = StreamLimiter::new(allowlist.clone());
+        let admit = |n| limiter.admit(source_addr(n, 1));
+
+        let mut permits = Vec::new();
+        for n in 0..MAX_OPEN_STREAMS / MAX_STREAMS_PER_ADDRESS {
+            for _ in 0..MAX_STREAMS_PER_ADDRESS {
+                permits.push(admit(n).unwrap());
             }
-            assert_eq!(admit(n).unwrap_err(), Refused::Full, "one more of {n}");
+            assert_eq!(admit(n).unwrap_err(), AdmissionError::TooManyStreams, "one more of {n}");
         }
-        assert_eq!(inside.len(), MAX_OPEN);
-        assert_eq!(admit(200).unwrap_err(), Refused::Full, "one more of all");
-        drop(inside.pop());
+        assert_eq!(permits.len(), MAX_OPEN_STREAMS);
+
+        assert_eq!(
+            admit(200).unwrap_err(),
+            AdmissionError::TooManyStreams,
+            "one more of all"
+        );
+        drop(permits.pop());
         drop(admit(200).unwrap());
-        known.set([from(0, 0).ip()].into());
-        inside.clear();
-        assert_eq!(admit(1).unwrap_err(), Refused::Unknown);
+
+        allowlist.set([source_addr(0, 0).ip()].into());
+        permits.clear();
+        assert_eq!(admit(1).unwrap_err(), AdmissionError::UnknownAddress);
         drop(admit(0).unwrap());
         assert!(
-            admission.open.lock().unwrap().by_address.is_empty(),
+            limiter.open.lock().unwrap().by_address.is_empty(),
             "nothing is kept of those who left"
         );
     }
 
     #[test]
-    fn an_announced_stream_has_a_place_of_its_own_once_and_strangers_have_none() {
-        let known = PeerAllowlist::default();
-        let admission = Admission::new(known.clone());
-        let held: Vec<Pass> = (0..MAX_OPEN_OF_ONE)
-            .map(|_| admission.admit(from(1, 1)).unwrap())
+    fn reservation_admits_one_stream_of_a_node() {
+        let allowlist = PeerAllowlist::default();
+        let limiter = StreamLimiter::new(allowlist.clone());
+        let permits: Vec<StreamPermit> = (0..MAX_STREAMS_PER_ADDRESS)
+            .map(|_| limiter.admit(source_addr(1, 1)).unwrap())
             .collect();
-        admission.expect(from(1, 2));
+
+        limiter.reserve(source_addr(1, 2));
         assert_eq!(
-            admission.admit(from(1, 3)).unwrap_err(),
-            Refused::Full,
+            limiter.admit(source_addr(1, 3)).unwrap_err(),
+            AdmissionError::TooManyStreams,
             "of another port"
         );
-        let announced = admission.admit(from(1, 2)).unwrap();
-        assert_eq!(admission.admit(from(1, 2)).unwrap_err(), Refused::Full, "a second time");
-        drop(held);
-        assert_eq!(admission.open.lock().unwrap().announced, 1);
+        let announced = limiter.admit(source_addr(1, 2)).unwrap();
+        assert_eq!(
+            limiter.admit(source_addr(1, 2)).unwrap_err(),
+            AdmissionError::TooManyStreams,
+            "a second time"
+        );
+
+        drop(permits);
+        assert_eq!(limiter.open.lock().unwrap().announced, 1);
         drop(announced);
-        assert_eq!(admission.open.lock().unwrap().announced, 0);
-        known.set([].into());
-        admission.expect(from(1, 2));
-        assert_eq!(admission.admit(from(1, 2)).unwrap_err(), Refused::Unknown);
+        assert_eq!(limiter.open.lock().unwrap().announced, 0);
+
+        allowlist.set([].into());
+        limiter.reserve(source_addr(1, 2));
+        assert_eq!(
+            limiter.admit(source_addr(1, 2)).unwrap_err(),
+            AdmissionError::UnknownAddress
+        );
+
         for port in 0..=u16::MAX {
-            admission.expect(from(1, port));
+            limiter.reserve(source_addr(1, port));
         }
-        assert_eq!(admission.open.lock().unwrap().expected.len(), MAX_OPEN);
+        assert_eq!(limiter.open.lock().unwrap().reservations.len(), MAX_OPEN_STREAMS);
     }
 
     #[tokio::test]
-    async fn a_stream_counts_until_both_of_its_halves_are_gone() {
-        let admission = Admission::default();
-        let listener = TcpListener::bind(from(1, 0)).await.unwrap();
+    async fn permit_lasts_until_both_halves_drop() {
+        let limiter = StreamLimiter::default();
+        let listener = TcpListener::bind(source_addr(1, 0)).await.unwrap();
         let _caller = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, from) = listener.accept().await.unwrap();
-        let stream = Stream::new(stream, Some(admission.admit(from).unwrap()));
+        let stream = GossipStream::new(stream, Some(limiter.admit(from).unwrap()));
         let (reader, writer) = stream.split();
-        let open = || admission.open.lock().unwrap().by_address.len();
+        let open = || limiter.open.lock().unwrap().by_address.len();
+
         drop(reader);
         assert_eq!(open(), 1);
         drop(writer);
@@ -489,7 +526,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_comes_the_guard_lets_through_one_frame_of_ours_at_most(
+        fn reader_passes_at_most_one_valid_frame(
             bytes in prop_oneof![
                 proptest::collection::vec(any::<u8>(), 0..200),
                 proptest::collection::vec(any::<u8>(), 0..200).prop_map(|rest| [&[15, 1, 0, 0][..], &rest].concat()),
@@ -498,7 +535,7 @@ mod tests {
         ) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let passed = runtime.block_on(async {
-                let mut reader = Reader::new(&bytes[..]);
+                let mut reader = FrameReader::new(&bytes[..]);
                 let mut passed = Vec::new();
                 for size in sizes.iter().cycle() {
                     let mut buffer = vec![0; *size];
@@ -509,9 +546,10 @@ mod tests {
                 }
                 passed
             });
+
             prop_assert!(bytes.starts_with(&passed));
-            if let Some(head) = passed.first_chunk::<HEAD_LEN>() {
-                prop_assert!(passed.len() <= HEAD_LEN + frame_len(*head).unwrap());
+            if let Some(header) = passed.first_chunk::<FRAME_HEADER_LEN>() {
+                prop_assert!(passed.len() <= FRAME_HEADER_LEN + frame_len(*header).unwrap());
             } else {
                 prop_assert!(passed.is_empty(), "a part of a head");
             }

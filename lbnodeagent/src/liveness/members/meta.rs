@@ -1,7 +1,7 @@
 //! Metadata of a node in gossip: at most 512 bytes.
 //!
 //! This module owns the encoding. Agents of different releases run side by side during an upgrade, so each must be able to read the
-//! others: see [`Meta`] before you add anything.
+//! others: see [`NodeMeta`] before you add anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,37 +17,35 @@ pub const MAX_META_LEN: usize = 512;
 /// addresses on two nodes during an upgrade. Add an extension instead.
 const VERSION: u8 = 1;
 const HEADER_LEN: usize = 10;
-const LEAVING: u8 = 0x01;
-const DRAINED: u8 = 0x02;
-const STARTING: u8 = 0x04;
-const ANSWERING: u8 = 0x08;
+const FLAG_LEAVING: u8 = 0x01;
+const FLAG_DRAINED: u8 = 0x02;
+const FLAG_STARTING: u8 = 0x04;
+const FLAG_FORWARDING_TABLE: u8 = 0x08;
 /// The upper half of the flags is a number.
-const GIVEN_BACK_SHIFT: u32 = 4;
+const HANDBACK_COUNT_SHIFT: u32 = 4;
 /// Added to the prefix length of an IPv6 subnet, so that one byte encodes the family too.
-const V6_OFFSET: u8 = 64;
+const V6_PREFIX_OFFSET: u8 = 64;
 /// First byte of an extension: the prefix length of a single IPv6 address.
-const EXTENSION: u8 = 128 + V6_OFFSET;
+const ENTRY_EXTENSION: u8 = 128 + V6_PREFIX_OFFSET;
 /// First byte of that address. `fe00::/9` is reserved by the IETF, so no node has such an address.
-const RESERVED: u8 = 0xfe;
+const EXTENSION_MARKER: u8 = 0xfe;
 /// Kinds of extensions are below this: `fe80::/10` is link-local.
-const KINDS: u8 = 0x80;
+const EXTENSION_KIND_LIMIT: u8 = 0x80;
 /// Extension: an Ethernet address (6), then which subnets it belongs to (8, a bit for each, the lowest for the first subnet).
-const MAC: u8 = 1;
+const EXT_MAC: u8 = 1;
 /// Extension: the number of the subnet, counted from 0, in which this node receives gossip now (1).
-const MOVED: u8 = 2;
-/// Extension: more flags (1). Bit 0: kube-proxy's rules are in the kernel. Bit 1: the agent reads which nodes ServiceGroups select. Bit 2: packets
-/// reach a node with a Pod. Bit 3: the agent forwards by evidence. Bit 4: it has evidence that forwarding fails.
-const FLAGS: u8 = 3;
-const HAS_RULES: u8 = 0x01;
-const READS_SELECTORS: u8 = 0x02;
-const DIRECTS: u8 = 0x04;
-const ANSWERS_PROBES: u8 = 0x08;
-const LACKS_EVIDENCE: u8 = 0x10;
-const PROXY_HEALTHY: u8 = 0x80;
-/// The agent reads the selectors that Services have recorded.
-const READS_RECORDED_SELECTORS: u8 = 0x40;
-/// First byte of an Ethernet address as agents write it that know no extensions.
-const OLD_MAC: u8 = 255;
+const EXT_GOSSIP_ADDRESS: u8 = 2;
+/// Extension: more flags (1), which follow.
+const EXT_FLAGS: u8 = 3;
+const FLAG_PROXY_RULES: u8 = 0x01;
+const FLAG_READS_SELECTORS: u8 = 0x02;
+const FLAG_REACHES_PODS: u8 = 0x04;
+const FLAG_ANSWERS_PROBES: u8 = 0x08;
+const FLAG_FORWARDING_FAILED: u8 = 0x10;
+const FLAG_PROXY_HEALTHY: u8 = 0x80;
+const FLAG_READS_RECORDED_SELECTORS: u8 = 0x40;
+/// First byte of an Ethernet address as written by agents that know no extensions.
+const ENTRY_LEGACY_MAC: u8 = 255;
 
 /// State of a node that all members know.
 ///
@@ -60,23 +58,23 @@ const OLD_MAC: u8 = 255;
 /// Decoders ignore kinds that they do not know, and everything from the first byte on that starts no entry they know.
 ///
 /// Agents that know no extensions write Ethernet addresses as 255 (1), the address (6), the number of subnets (1) and their indexes
-/// (1 each), and reject whatever else is no subnet. [`Meta::encode`] adds entries of that form while there are such agents.
+/// (1 each), and reject whatever else is no subnet. [`NodeMeta::encode`] adds entries of that form while there are such agents.
 ///
 /// A dual-stack interface takes 39 bytes: 12 of them fit. If there is no room, Ethernet addresses are left out before subnets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // Independent flags.
-pub struct Meta {
+pub struct NodeMeta {
     /// The agent is about to stop and hands over its VIPs.
     pub is_leaving: bool,
     /// The node carries no VIPs: it is excluded from external load balancers, or about to be deleted.
     pub is_drained: bool,
-    /// The agent has just started: it takes part in elections among agents that have just started too, and holds nothing yet for
-    /// which another node should let go.
+    /// The agent has just started. It takes part in elections only among other starting agents, and no running node
+    /// releases a VIP for it yet.
     pub is_starting: bool,
-    /// The node's kernel answers peers that ask for connections.
-    pub is_answering: bool,
+    /// The node's kernel has the forwarding table, and answers the connection lookups of peers.
+    pub has_forwarding_table: bool,
     /// The rules of kube-proxy are in the node's kernel, and no other proxy has replaced it.
-    pub has_rules: bool,
+    pub has_proxy_rules: bool,
     /// kube-proxy or its replacement reports on its health port that it works.
     pub is_proxy_healthy: bool,
     /// The agent reads `nodeSelector` and `preferredNodes` of ServiceGroups, and labels in `purelb.io/node-affinity`. While one does not,
@@ -86,15 +84,16 @@ pub struct Meta {
     pub reads_recorded_selectors: bool,
     /// Packets to all ports of addresses reach a node with a Pod, whichever node receives them: this node forwards them, and serves those that
     /// others forward. While one does not, Services with policy Local need a Pod on the node that has their address.
-    pub directs: bool,
-    /// The node's table answers probes, and its agent elects by `lacks_evidence`. While one does not, no agent does.
+    pub reaches_pods: bool,
+    /// The node's table answers probes, and its agent elects by `has_forwarding_failed`. While one does not, no agent
+    /// does.
     pub answers_probes: bool,
     /// Forwarding fails on this node, or has failed not long ago. Without a setting, addresses with the policy Local follow their Pods.
-    pub lacks_evidence: bool,
-    /// Counts how often the node has given up VIPs that another node may have held all the time, modulo [`Meta::GIVEN_BACK`]: it had wrongly
-    /// considered that node dead, or saw one change of an object later than the next one.
-    /// Neighbours may send to the wrong node until the right one announces itself again.
-    pub given_back: u8,
+    pub has_forwarding_failed: bool,
+    /// Counts how often the node has released VIPs that another node may have held all the time, modulo
+    /// [`NodeMeta::HANDBACK_MODULUS`]. It had wrongly considered that node dead, or received two changes of objects out
+    /// of order. Neighbours may send to the wrong node until the right one announces the VIPs again.
+    pub handback_count: u8,
     /// Grows with every start of the agent on this node; 0 if unknown.
     pub generation: u64,
     /// Subnets that the node's interfaces offer, each as the node's own address there and the length of its prefix.
@@ -105,12 +104,12 @@ pub struct Meta {
     pub moved_to: Option<IpAddr>,
 }
 
-/// The part of [`Meta`] that changes with the state of forwarding.
+/// The part of [`NodeMeta`] that changes with the state of forwarding.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ForwardingFlags {
     pub(crate) has_table: bool,
     pub(crate) reaches_pods: bool,
-    pub(crate) lacks_evidence: bool,
+    pub(crate) has_forwarding_failed: bool,
 }
 
 /// Metadata as it goes over the wire.
@@ -119,196 +118,210 @@ pub struct EncodedMeta {
     /// At most [`MAX_META_LEN`] bytes.
     pub bytes: Vec<u8>,
     /// Subnets for which there was no room: the last in the order of [`IpNet`], IPv4 before IPv6.
-    pub left_out: usize,
+    pub omitted_subnets: usize,
 }
 
 /// Why bytes are not valid metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MetaError {
-    /// The header or an entry is incomplete.
     #[error("metadata is cut short")]
-    Short,
-    /// The layout is one that this agent does not know.
+    Truncated,
     #[error("metadata of version {0}, this agent knows version {VERSION}")]
-    Version(u8),
+    UnknownVersion(u8),
 }
 
 /// A part of the metadata behind its header.
-enum Entry<'a> {
+enum MetaEntry<'a> {
     Subnet(IpNet),
     Extension(u8, [u8; 14]),
-    OldMac(Mac, &'a [u8]),
+    LegacyMac(Mac, &'a [u8]),
 }
 
 /// The first entry, and the bytes behind it. `None` at the end, and at a first byte that a later release may have introduced.
-fn next_entry(bytes: &[u8]) -> Result<Option<(Entry<'_>, &[u8])>, MetaError> {
+fn next_entry(bytes: &[u8]) -> Result<Option<(MetaEntry<'_>, &[u8])>, MetaError> {
     let Some((first, rest)) = bytes.split_first() else {
         return Ok(None);
     };
     let (prefix_len, ip, rest) = match *first {
         prefix_len @ 0..=32 => {
-            let (octets, rest) = rest.split_first_chunk::<4>().ok_or(MetaError::Short)?;
+            let (octets, rest) = rest.split_first_chunk::<4>().ok_or(MetaError::Truncated)?;
             (prefix_len, IpAddr::from(*octets), rest)
         }
-        prefix_len @ V6_OFFSET..=EXTENSION => {
-            let (octets, rest) = rest.split_first_chunk::<16>().ok_or(MetaError::Short)?;
-            if let (EXTENSION, [RESERVED, kind @ ..KINDS, data @ ..]) = (prefix_len, octets) {
-                return Ok(Some((Entry::Extension(*kind, *data), rest)));
+        prefix_len @ V6_PREFIX_OFFSET..=ENTRY_EXTENSION => {
+            let (octets, rest) = rest.split_first_chunk::<16>().ok_or(MetaError::Truncated)?;
+            if let (ENTRY_EXTENSION, [EXTENSION_MARKER, kind @ ..EXTENSION_KIND_LIMIT, data @ ..]) =
+                (prefix_len, octets)
+            {
+                return Ok(Some((MetaEntry::Extension(*kind, *data), rest)));
             }
-            (prefix_len - V6_OFFSET, IpAddr::from(*octets), rest)
+            (prefix_len - V6_PREFIX_OFFSET, IpAddr::from(*octets), rest)
         }
-        OLD_MAC => {
-            let (mac, rest) = rest.split_first_chunk::<6>().ok_or(MetaError::Short)?;
-            let (count, rest) = rest.split_first().ok_or(MetaError::Short)?;
-            let (users, rest) = rest.split_at_checked((*count).into()).ok_or(MetaError::Short)?;
-            return Ok(Some((Entry::OldMac(*mac, users), rest)));
+        ENTRY_LEGACY_MAC => {
+            let (mac, rest) = rest.split_first_chunk::<6>().ok_or(MetaError::Truncated)?;
+            let (count, rest) = rest.split_first().ok_or(MetaError::Truncated)?;
+            let (subnet_indexes, rest) = rest.split_at_checked((*count).into()).ok_or(MetaError::Truncated)?;
+            return Ok(Some((MetaEntry::LegacyMac(*mac, subnet_indexes), rest)));
         }
         _ => return Ok(None),
     };
-    let subnet = IpNet::new(ip, prefix_len).map_err(|_| MetaError::Short)?;
-    Ok(Some((Entry::Subnet(subnet), rest)))
+
+    let subnet = IpNet::new(ip, prefix_len).map_err(|_| MetaError::Truncated)?;
+    Ok(Some((MetaEntry::Subnet(subnet), rest)))
 }
 
-/// Whether an agent wrote this that reads Ethernet addresses only in their old form.
-pub(super) fn needs_old_macs(bytes: &[u8]) -> bool {
+/// Whether the agent that wrote this reads Ethernet addresses only in their legacy form.
+pub(super) fn needs_legacy_macs(bytes: &[u8]) -> bool {
     let mut rest = bytes.get(HEADER_LEN..).unwrap_or_default();
-    let mut has_old_macs = false;
+    let mut has_legacy_macs = false;
     while let Ok(Some((entry, after))) = next_entry(rest) {
         match entry {
-            Entry::Extension(..) => return false,
-            Entry::OldMac(..) => has_old_macs = true,
-            Entry::Subnet(_) => {}
+            MetaEntry::Extension(..) => return false,
+            MetaEntry::LegacyMac(..) => has_legacy_macs = true,
+            MetaEntry::Subnet(_) => {}
         }
         rest = after;
     }
-    has_old_macs
+    has_legacy_macs
 }
 
-impl Meta {
-    /// [`Meta::given_back`] is less than this.
-    pub(crate) const GIVEN_BACK: u8 = 16;
+impl NodeMeta {
+    pub(crate) const HANDBACK_MODULUS: u8 = 16;
 
-    /// The same with this state of forwarding.
     pub(crate) fn with_forwarding(self, flags: ForwardingFlags) -> Self {
         Self {
-            is_answering: flags.has_table,
-            directs: flags.reaches_pods,
-            lacks_evidence: flags.lacks_evidence,
+            has_forwarding_table: flags.has_table,
+            reaches_pods: flags.reaches_pods,
+            has_forwarding_failed: flags.has_forwarding_failed,
             ..self
         }
     }
 
-    /// Encodes this for gossip. Subnets that do not fit are left out, the same ones every time. `with_old_macs` repeats Ethernet
-    /// addresses in their old form.
-    pub fn encode(&self, with_old_macs: bool) -> EncodedMeta {
+    /// Subnets that do not fit are left out, the same ones every time. `with_legacy_macs` repeats Ethernet addresses in
+    /// their legacy form.
+    pub fn encode(&self, with_legacy_macs: bool) -> EncodedMeta {
         let flags = [
-            (self.is_leaving, LEAVING),
-            (self.is_drained, DRAINED),
-            (self.is_starting, STARTING),
-            (self.is_answering, ANSWERING),
+            (self.is_leaving, FLAG_LEAVING),
+            (self.is_drained, FLAG_DRAINED),
+            (self.is_starting, FLAG_STARTING),
+            (self.has_forwarding_table, FLAG_FORWARDING_TABLE),
         ];
         let flags = flags
             .into_iter()
             .filter(|(is_set, _)| *is_set)
-            .fold(self.given_back << GIVEN_BACK_SHIFT, |all, (_, flag)| all | flag);
+            .fold(self.handback_count << HANDBACK_COUNT_SHIFT, |bits, (_, flag)| {
+                bits | flag
+            });
         let mut bytes = vec![VERSION, flags];
         bytes.extend(self.generation.to_be_bytes());
-        let mut add = |entry: &[u8]| {
+
+        let mut try_append = |entry: &[u8]| {
             let fits = bytes.len() + entry.len() <= MAX_META_LEN;
             if fits {
                 bytes.extend(entry);
             }
             fits
         };
-        let written = self.subnets.iter().take_while(|subnet| add(&encode_subnet(subnet)));
+
+        let written = self
+            .subnets
+            .iter()
+            .take_while(|subnet| try_append(&encode_subnet(subnet)));
         let written = written.count();
         let subnets = || self.subnets.iter().take(written).zip(0_u8..);
         let moved_to = subnets().find(|(subnet, _)| Some(subnet.addr()) == self.moved_to);
         if let Some((_, index)) = moved_to {
-            add(&extension(MOVED, &[index]));
+            try_append(&encode_extension(EXT_GOSSIP_ADDRESS, &[index]));
         }
-        let more = [
-            (self.has_rules, HAS_RULES),
-            (self.is_proxy_healthy, PROXY_HEALTHY),
-            (self.reads_selectors, READS_SELECTORS),
-            (self.reads_recorded_selectors, READS_RECORDED_SELECTORS),
-            (self.directs, DIRECTS),
-            (self.answers_probes, ANSWERS_PROBES),
-            (self.lacks_evidence, LACKS_EVIDENCE),
+
+        let extra_flags = [
+            (self.has_proxy_rules, FLAG_PROXY_RULES),
+            (self.is_proxy_healthy, FLAG_PROXY_HEALTHY),
+            (self.reads_selectors, FLAG_READS_SELECTORS),
+            (self.reads_recorded_selectors, FLAG_READS_RECORDED_SELECTORS),
+            (self.reaches_pods, FLAG_REACHES_PODS),
+            (self.answers_probes, FLAG_ANSWERS_PROBES),
+            (self.has_forwarding_failed, FLAG_FORWARDING_FAILED),
         ];
-        let more = more.into_iter().filter(|(is_set, _)| *is_set);
-        let more = more.fold(0, |all, (_, flag)| all | flag);
-        if more != 0 {
-            add(&extension(FLAGS, &[more]));
+        let extra_flags = extra_flags.into_iter().filter(|(is_set, _)| *is_set);
+        let extra_flags = extra_flags.fold(0, |bits, (_, flag)| bits | flag);
+        if extra_flags != 0 {
+            try_append(&encode_extension(EXT_FLAGS, &[extra_flags]));
         }
-        let mut users: BTreeMap<Mac, Vec<u8>> = BTreeMap::new();
+
+        let mut subnet_indexes: BTreeMap<Mac, Vec<u8>> = BTreeMap::new();
         for (subnet, index) in subnets() {
             if let Some(mac) = self.macs.get(&subnet.addr()) {
-                users.entry(*mac).or_default().push(index);
+                subnet_indexes.entry(*mac).or_default().push(index);
             }
         }
-        for (mac, subnets) in &users {
+        for (mac, subnets) in &subnet_indexes {
             let bits = subnets.iter().filter_map(|index| 1_u64.checked_shl((*index).into()));
-            let bits = bits.fold(0, |all, bit| all | bit);
-            add(&extension(MAC, &[mac.as_slice(), &bits.to_be_bytes()].concat()));
+            let bits = bits.fold(0, |bits, bit| bits | bit);
+            try_append(&encode_extension(
+                EXT_MAC,
+                &[mac.as_slice(), &bits.to_be_bytes()].concat(),
+            ));
         }
-        for (mac, subnets) in users.iter().filter(|_| with_old_macs) {
+        for (mac, subnets) in subnet_indexes.iter().filter(|_| with_legacy_macs) {
             let count = u8::try_from(subnets.len()).unwrap_or(u8::MAX);
-            add(&[&[OLD_MAC], mac.as_slice(), &[count], subnets].concat());
+            try_append(&[&[ENTRY_LEGACY_MAC], mac.as_slice(), &[count], subnets].concat());
         }
+
         EncodedMeta {
             bytes,
-            left_out: self.subnets.len() - written,
+            omitted_subnets: self.subnets.len() - written,
         }
     }
 
-    /// Decodes what another node, or anybody, sent.
+    /// Decodes untrusted input.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
-        let (header, mut rest) = bytes.split_first_chunk::<HEADER_LEN>().ok_or(MetaError::Short)?;
+        let (header, mut rest) = bytes.split_first_chunk::<HEADER_LEN>().ok_or(MetaError::Truncated)?;
         let [version, flags, generation @ ..] = *header;
         if version != VERSION {
-            return Err(MetaError::Version(version));
+            return Err(MetaError::UnknownVersion(version));
         }
+
         let mut subnets: Vec<IpNet> = Vec::new();
         let mut macs = BTreeMap::new();
         let mut moved_to = None;
-        let mut more = 0;
+        let mut extra_flags = 0;
         while let Some((entry, after)) = next_entry(rest)? {
             let address = |index: usize| subnets.get(index).map(IpNet::addr);
             match entry {
-                Entry::Subnet(subnet) => subnets.push(subnet),
-                Entry::Extension(MAC, data) => {
+                MetaEntry::Subnet(subnet) => subnets.push(subnet),
+                MetaEntry::Extension(EXT_MAC, data) => {
                     if let Some((mac, bits)) = data.split_first_chunk::<6>()
                         && let Some(bits) = bits.first_chunk::<8>()
                     {
                         let bits = u64::from_be_bytes(*bits);
-                        let users = (0..64).filter(|index| bits >> index & 1 == 1);
-                        macs.extend(users.filter_map(address).map(|ip| (ip, *mac)));
+                        let subnet_indexes = (0..64).filter(|index| bits >> index & 1 == 1);
+                        macs.extend(subnet_indexes.filter_map(address).map(|ip| (ip, *mac)));
                     }
                 }
-                Entry::Extension(MOVED, [index, ..]) => moved_to = address(index.into()),
-                Entry::Extension(FLAGS, [flags, ..]) => more = flags,
-                Entry::Extension(..) => {}
-                Entry::OldMac(mac, users) => {
-                    let users = users.iter().filter_map(|index| address((*index).into()));
-                    macs.extend(users.map(|ip| (ip, mac)));
+                MetaEntry::Extension(EXT_GOSSIP_ADDRESS, [index, ..]) => moved_to = address(index.into()),
+                MetaEntry::Extension(EXT_FLAGS, [flags, ..]) => extra_flags = flags,
+                MetaEntry::Extension(..) => {}
+                MetaEntry::LegacyMac(mac, subnet_indexes) => {
+                    let subnet_indexes = subnet_indexes.iter().filter_map(|index| address((*index).into()));
+                    macs.extend(subnet_indexes.map(|ip| (ip, mac)));
                 }
             }
             rest = after;
         }
+
         Ok(Self {
-            is_leaving: flags & LEAVING != 0,
-            is_drained: flags & DRAINED != 0,
-            is_starting: flags & STARTING != 0,
-            is_answering: flags & ANSWERING != 0,
-            has_rules: more & HAS_RULES != 0,
-            is_proxy_healthy: more & PROXY_HEALTHY != 0,
-            reads_selectors: more & READS_SELECTORS != 0,
-            reads_recorded_selectors: more & READS_RECORDED_SELECTORS != 0,
-            directs: more & DIRECTS != 0,
-            answers_probes: more & ANSWERS_PROBES != 0,
-            lacks_evidence: more & LACKS_EVIDENCE != 0,
-            given_back: flags >> GIVEN_BACK_SHIFT,
+            is_leaving: flags & FLAG_LEAVING != 0,
+            is_drained: flags & FLAG_DRAINED != 0,
+            is_starting: flags & FLAG_STARTING != 0,
+            has_forwarding_table: flags & FLAG_FORWARDING_TABLE != 0,
+            has_proxy_rules: extra_flags & FLAG_PROXY_RULES != 0,
+            is_proxy_healthy: extra_flags & FLAG_PROXY_HEALTHY != 0,
+            reads_selectors: extra_flags & FLAG_READS_SELECTORS != 0,
+            reads_recorded_selectors: extra_flags & FLAG_READS_RECORDED_SELECTORS != 0,
+            reaches_pods: extra_flags & FLAG_REACHES_PODS != 0,
+            answers_probes: extra_flags & FLAG_ANSWERS_PROBES != 0,
+            has_forwarding_failed: extra_flags & FLAG_FORWARDING_FAILED != 0,
+            handback_count: flags >> HANDBACK_COUNT_SHIFT,
             generation: u64::from_be_bytes(generation),
             subnets: subnets.into_iter().collect(),
             macs,
@@ -320,14 +333,14 @@ impl Meta {
 fn encode_subnet(subnet: &IpNet) -> Vec<u8> {
     match subnet {
         IpNet::V4(net) => std::iter::once(net.prefix_len()).chain(net.addr().octets()).collect(),
-        IpNet::V6(net) => std::iter::once(net.prefix_len() + V6_OFFSET)
+        IpNet::V6(net) => std::iter::once(net.prefix_len() + V6_PREFIX_OFFSET)
             .chain(net.addr().octets())
             .collect(),
     }
 }
 
-fn extension(kind: u8, data: &[u8]) -> Vec<u8> {
-    let mut entry = [&[EXTENSION, RESERVED, kind], data].concat();
+fn encode_extension(kind: u8, data: &[u8]) -> Vec<u8> {
+    let mut entry = [&[ENTRY_EXTENSION, EXTENSION_MARKER, kind], data].concat();
     entry.resize(17, 0);
     entry
 }
@@ -338,15 +351,15 @@ mod tests {
 
     use super::*;
 
-    fn meta(subnets: &[&str]) -> Meta {
-        Meta {
+    fn meta(subnets: &[&str]) -> NodeMeta {
+        NodeMeta {
             subnets: subnets.iter().map(|text| text.parse().unwrap()).collect(),
-            ..Meta::default()
+            ..NodeMeta::default()
         }
     }
 
-    fn with_macs() -> Meta {
-        Meta {
+    fn with_macs() -> NodeMeta {
+        NodeMeta {
             macs: BTreeMap::from([
                 ("192.0.2.9".parse().unwrap(), [2, 0, 0, 0, 0, 1]),
                 ("198.51.100.9".parse().unwrap(), [2, 0, 0, 0, 0, 2]),
@@ -357,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_encoded_byte_for_byte_as_documented() {
+    fn encoding_matches_documented_bytes() {
         let four_subnets = [
             1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 24, 192, 0, 2, 9, 24, 198, 51, 100, 9, 24, 203, 0, 113, 9, 96, 0x20, 0x01,
             0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1,
@@ -366,19 +379,20 @@ mod tests {
             192, 0xfe, 1, 2, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0b1001, 192, 0xfe, 1, 2, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0,
             0, 0, 0b10,
         ];
-        let old_macs = [255, 2, 0, 0, 0, 0, 1, 2, 0, 3, 255, 2, 0, 0, 0, 0, 2, 1, 1];
-        let rows: [(&str, Meta, bool, &[u8]); 9] = [
+        let legacy_macs = [255, 2, 0, 0, 0, 0, 1, 2, 0, 3, 255, 2, 0, 0, 0, 0, 2, 1, 1];
+
+        let rows: [(&str, NodeMeta, bool, &[u8]); 9] = [
             ("nothing to say", meta(&[]), false, &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0]),
             (
                 "flags and generation",
-                Meta {
+                NodeMeta {
                     is_leaving: true,
                     is_drained: true,
                     is_starting: true,
-                    is_answering: true,
-                    given_back: 2,
+                    has_forwarding_table: true,
+                    handback_count: 2,
                     generation: 0x0102,
-                    ..Meta::default()
+                    ..NodeMeta::default()
                 },
                 false,
                 &[1, 47, 0, 0, 0, 0, 0, 0, 1, 2],
@@ -399,7 +413,7 @@ mod tests {
                 "Ethernet addresses in both forms",
                 with_macs(),
                 true,
-                &[&four_subnets[..], &macs, &old_macs].concat(),
+                &[&four_subnets[..], &macs, &legacy_macs].concat(),
             ),
             (
                 "IPv6",
@@ -411,9 +425,9 @@ mod tests {
             ),
             (
                 "more flags",
-                Meta {
-                    has_rules: true,
-                    ..Meta::default()
+                NodeMeta {
+                    has_proxy_rules: true,
+                    ..NodeMeta::default()
                 },
                 false,
                 &[
@@ -422,9 +436,9 @@ mod tests {
             ),
             (
                 "an agent that reads selectors",
-                Meta {
+                NodeMeta {
                     reads_selectors: true,
-                    ..Meta::default()
+                    ..NodeMeta::default()
                 },
                 false,
                 &[
@@ -433,7 +447,7 @@ mod tests {
             ),
             (
                 "a changed address",
-                Meta {
+                NodeMeta {
                     moved_to: Some("198.51.100.9".parse().unwrap()),
                     ..meta(&["192.0.2.9/24", "198.51.100.9/24"])
                 },
@@ -444,22 +458,28 @@ mod tests {
                 ],
             ),
         ];
-        for (name, meta, with_old_macs, expected) in rows {
-            let encoded = meta.encode(with_old_macs);
-            assert_eq!((encoded.bytes.as_slice(), encoded.left_out), (expected, 0), "{name}");
-            assert_eq!(Meta::decode(expected), Ok(meta), "{name}");
+
+        for (name, meta, with_legacy_macs, expected) in rows {
+            let encoded = meta.encode(with_legacy_macs);
+            assert_eq!(
+                (encoded.bytes.as_slice(), encoded.omitted_subnets),
+                (expected, 0),
+                "{name}"
+            );
+            assert_eq!(NodeMeta::decode(expected), Ok(meta), "{name}");
         }
-        let old = [&four_subnets[..], &old_macs].concat();
+
+        let old = [&four_subnets[..], &legacy_macs].concat();
         assert_eq!(
-            Meta::decode(&old),
+            NodeMeta::decode(&old),
             Ok(with_macs()),
             "Ethernet addresses in the old form alone"
         );
     }
 
-    /// Subnets and Ethernet addresses as agents read them that know no extensions: the first ones no Ethernet addresses either. `None`
-    /// if they reject all of it.
-    fn decode_as_before(bytes: &[u8], reads_macs: bool) -> Option<(BTreeSet<IpNet>, BTreeMap<IpAddr, Mac>)> {
+    /// Decodes subnets and Ethernet addresses like an agent that knows no extensions. The oldest ones read no Ethernet
+    /// addresses either. `None` if such an agent rejects the metadata.
+    fn decode_as_old_agent(bytes: &[u8], reads_macs: bool) -> Option<(BTreeSet<IpNet>, BTreeMap<IpAddr, Mac>)> {
         let (mut subnets, mut macs) = (Vec::new(), BTreeMap::new());
         let mut rest = bytes.get(10..).filter(|_| bytes[0] == 1)?;
         while let [first, after @ ..] = rest {
@@ -477,9 +497,11 @@ mod tests {
                 255 if reads_macs => {
                     let (mac, after) = after.split_first_chunk::<6>()?;
                     let (count, after) = after.split_first()?;
-                    let (users, after) = after.split_at_checked((*count).into())?;
-                    let users = users.iter().filter_map(|index| subnets.get(usize::from(*index)));
-                    macs.extend(users.map(|subnet: &IpNet| (subnet.addr(), *mac)));
+                    let (subnet_indexes, after) = after.split_at_checked((*count).into())?;
+                    let subnet_indexes = subnet_indexes
+                        .iter()
+                        .filter_map(|index| subnets.get(usize::from(*index)));
+                    macs.extend(subnet_indexes.map(|subnet: &IpNet| (subnet.addr(), *mac)));
                     after
                 }
                 _ => return None,
@@ -489,111 +511,136 @@ mod tests {
     }
 
     #[test]
-    fn agents_of_earlier_releases_read_what_they_need_and_skip_the_rest() {
-        let meta = Meta {
+    fn old_agents_decode_current_meta() {
+        let meta = NodeMeta {
             moved_to: Some("192.0.2.9".parse().unwrap()),
-            has_rules: true,
+            has_proxy_rules: true,
             ..with_macs()
         };
-        let everywhere: IpNet = "fe00::/9".parse().unwrap();
-        for (with_old_macs, reads_macs) in [(false, false), (false, true), (true, true)] {
-            let (mut subnets, macs) = decode_as_before(&meta.encode(with_old_macs).bytes, reads_macs).unwrap();
+        let reserved_net: IpNet = "fe00::/9".parse().unwrap();
+
+        for (with_legacy_macs, reads_macs) in [(false, false), (false, true), (true, true)] {
+            let (mut subnets, macs) = decode_as_old_agent(&meta.encode(with_legacy_macs).bytes, reads_macs).unwrap();
             // They take extensions for subnets of one address that nobody has.
-            subnets.retain(|net| !(everywhere.contains(net) && net.prefix_len() == 128));
+            subnets.retain(|net| !(reserved_net.contains(net) && net.prefix_len() == 128));
             assert_eq!(subnets, meta.subnets);
             assert_eq!(
                 macs,
-                if with_old_macs {
+                if with_legacy_macs {
                     meta.macs.clone()
                 } else {
                     BTreeMap::new()
                 }
             );
         }
+
         assert_eq!(
-            decode_as_before(&meta.encode(true).bytes, false),
+            decode_as_old_agent(&meta.encode(true).bytes, false),
             None,
             "why they get it only when asked for"
         );
     }
 
     #[test]
-    fn ethernet_addresses_are_repeated_for_agents_that_write_them_so_themselves() {
+    fn legacy_macs_needed_only_by_old_agents() {
         let old = [
             1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 24, 192, 0, 2, 9, 255, 2, 0, 0, 0, 0, 1, 1, 0,
         ];
-        assert!(needs_old_macs(&old));
-        assert!(!needs_old_macs(&old[..15]), "it writes none");
-        assert!(!needs_old_macs(&with_macs().encode(true).bytes));
-        assert!(!needs_old_macs(&Meta::default().encode(true).bytes));
-        assert!(!needs_old_macs(&[]));
+        assert!(needs_legacy_macs(&old));
+        assert!(!needs_legacy_macs(&old[..15]), "it writes none");
+        assert!(!needs_legacy_macs(&with_macs().encode(true).bytes));
+        assert!(!needs_legacy_macs(&NodeMeta::default().encode(true).bytes));
+        assert!(!needs_legacy_macs(&[]));
     }
 
     #[test]
-    fn what_a_later_release_adds_is_ignored() {
-        let with = |rest: &[u8]| [&[1, 0xf0, 0, 0, 0, 0, 0, 0, 0, 0, 24, 192, 0, 2, 9], rest].concat();
-        let known = Meta {
-            given_back: 15,
+    fn unknown_entries_are_ignored() {
+        let with_suffix = |rest: &[u8]| [&[1, 0xf0, 0, 0, 0, 0, 0, 0, 0, 0, 24, 192, 0, 2, 9], rest].concat();
+        let expected_meta = NodeMeta {
+            handback_count: 15,
             ..meta(&["192.0.2.9/24"])
         };
         let unknown_kind = [&[192, 0xfe, 127][..], &[7; 14], &[24, 198, 51, 100, 9]].concat();
-        let more = Meta {
-            given_back: 15,
+        let with_second_subnet = NodeMeta {
+            handback_count: 15,
             ..meta(&["192.0.2.9/24", "198.51.100.9/24"])
         };
+
         let rows = [
-            ("an unknown kind of extension", with(&unknown_kind), more),
+            (
+                "an unknown kind of extension",
+                with_suffix(&unknown_kind),
+                with_second_subnet,
+            ),
             (
                 "a first byte between the families",
-                with(&[33, 1, 2, 3, 4]),
-                known.clone(),
+                with_suffix(&[33, 1, 2, 3, 4]),
+                expected_meta.clone(),
             ),
-            ("a first byte beyond both", with(&[193]), known.clone()),
-            ("an index that there is not", with(&extension(MOVED, &[9])), known),
+            ("a first byte beyond both", with_suffix(&[193]), expected_meta.clone()),
+            (
+                "an index that there is not",
+                with_suffix(&encode_extension(EXT_GOSSIP_ADDRESS, &[9])),
+                expected_meta,
+            ),
         ];
+
         for (name, bytes, expected) in rows {
-            assert_eq!(Meta::decode(&bytes), Ok(expected), "{name}");
+            assert_eq!(NodeMeta::decode(&bytes), Ok(expected), "{name}");
         }
     }
 
     #[test]
-    fn what_is_no_metadata_is_refused() {
-        let with = |rest: &[u8]| [&[1, 0, 0, 0, 0, 0, 0, 0, 0, 0], rest].concat();
+    fn malformed_meta_is_rejected() {
+        let with_suffix = |rest: &[u8]| [&[1, 0, 0, 0, 0, 0, 0, 0, 0, 0], rest].concat();
         let rows = [
-            ("nothing", vec![], MetaError::Short),
-            ("cut in the header", vec![1; 9], MetaError::Short),
-            ("another version", vec![2; 10], MetaError::Version(2)),
-            ("cut in a subnet", with(&[24, 10, 0]), MetaError::Short),
-            ("cut in an extension", with(&[192, 0xfe, 1, 2]), MetaError::Short),
-            ("cut in an Ethernet address", with(&[255, 2, 0, 0]), MetaError::Short),
+            ("nothing", vec![], MetaError::Truncated),
+            ("cut in the header", vec![1; 9], MetaError::Truncated),
+            ("another version", vec![2; 10], MetaError::UnknownVersion(2)),
+            ("cut in a subnet", with_suffix(&[24, 10, 0]), MetaError::Truncated),
+            (
+                "cut in an extension",
+                with_suffix(&[192, 0xfe, 1, 2]),
+                MetaError::Truncated,
+            ),
+            (
+                "cut in an Ethernet address",
+                with_suffix(&[255, 2, 0, 0]),
+                MetaError::Truncated,
+            ),
             (
                 "cut before whose it is",
-                with(&[255, 2, 0, 0, 0, 0, 1]),
-                MetaError::Short,
+                with_suffix(&[255, 2, 0, 0, 0, 0, 1]),
+                MetaError::Truncated,
             ),
             (
                 "cut in whose it is",
-                with(&[255, 2, 0, 0, 0, 0, 1, 2, 0]),
-                MetaError::Short,
+                with_suffix(&[255, 2, 0, 0, 0, 0, 1, 2, 0]),
+                MetaError::Truncated,
             ),
         ];
+
         for (name, bytes, expected) in rows {
-            assert_eq!(Meta::decode(&bytes), Err(expected), "{name}");
+            assert_eq!(NodeMeta::decode(&bytes), Err(expected), "{name}");
         }
     }
 
     #[test]
-    fn of_too_many_subnets_the_first_are_kept_and_the_rest_counted() {
-        let all = Meta {
+    fn excess_subnets_are_omitted_and_counted() {
+        let meta = NodeMeta {
             subnets: (0..=255)
                 .map(|net| IpNet::new(IpAddr::from([10, 0, net, 0]), 24).unwrap())
                 .collect(),
-            ..Meta::default()
+            ..NodeMeta::default()
         };
-        let encoded = all.encode(true);
-        let kept = Meta::decode(&encoded.bytes).unwrap().subnets;
-        assert_eq!((encoded.bytes.len(), kept.len(), encoded.left_out), (510, 100, 156));
-        assert!(kept.iter().eq(all.subnets.iter().take(100)));
+
+        let encoded = meta.encode(true);
+        let decoded = NodeMeta::decode(&encoded.bytes).unwrap().subnets;
+        assert_eq!(
+            (encoded.bytes.len(), decoded.len(), encoded.omitted_subnets),
+            (510, 100, 156)
+        );
+        assert!(decoded.iter().eq(meta.subnets.iter().take(100)));
     }
 
     fn any_subnet() -> impl Strategy<Value = IpNet> {
@@ -609,20 +656,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_read_back_and_never_too_long(
+        fn encoding_round_trips_within_limit(
             is_leaving: bool,
             is_drained: bool,
             is_starting: bool,
-            is_answering: bool,
-            has_rules: bool,
+            has_forwarding_table: bool,
+            has_proxy_rules: bool,
             is_proxy_healthy: bool,
             reads_selectors: bool,
             reads_recorded_selectors: bool,
-            directs: bool,
+            reaches_pods: bool,
             answers_probes: bool,
-            lacks_evidence: bool,
-            with_old_macs: bool,
-            given_back in 0..Meta::GIVEN_BACK,
+            has_forwarding_failed: bool,
+            with_legacy_macs: bool,
+            handback_count in 0..NodeMeta::HANDBACK_MODULUS,
             generation: u64,
             subnets in proptest::collection::btree_set(any_subnet(), 0..80),
             links in 1..5_u8,
@@ -630,26 +677,28 @@ mod tests {
             let mac = |(subnet, index): (&IpNet, u8)| (subnet.addr(), [2, 0, 0, 0, 0, index % links]);
             let macs = subnets.iter().zip(0..).map(mac).collect();
             let moved_to = subnets.first().map(IpNet::addr);
-            let meta = Meta { is_leaving, is_drained, is_starting, is_answering, has_rules, is_proxy_healthy, reads_selectors, reads_recorded_selectors, directs, answers_probes, lacks_evidence, given_back, generation, subnets, macs, moved_to };
-            let encoded = meta.encode(with_old_macs);
+            let meta = NodeMeta { is_leaving, is_drained, is_starting, has_forwarding_table, has_proxy_rules, is_proxy_healthy, reads_selectors, reads_recorded_selectors, reaches_pods, answers_probes, has_forwarding_failed, handback_count, generation, subnets, macs, moved_to };
+
+            let encoded = meta.encode(with_legacy_macs);
             prop_assert!(encoded.bytes.len() <= MAX_META_LEN);
-            let read = Meta::decode(&encoded.bytes).unwrap();
-            prop_assert_eq!(read.subnets.len() + encoded.left_out, meta.subnets.len());
-            prop_assert!(read.subnets.is_subset(&meta.subnets));
-            prop_assert!(read.macs.iter().all(|(ip, mac)| meta.macs.get(ip) == Some(mac)));
-            let written_again = Meta { subnets: meta.subnets, macs: meta.macs, moved_to, ..read.clone() };
-            prop_assert_eq!(written_again.encode(with_old_macs), encoded);
+            let decoded = NodeMeta::decode(&encoded.bytes).unwrap();
+            prop_assert_eq!(decoded.subnets.len() + encoded.omitted_subnets, meta.subnets.len());
+            prop_assert!(decoded.subnets.is_subset(&meta.subnets));
+            prop_assert!(decoded.macs.iter().all(|(ip, mac)| meta.macs.get(ip) == Some(mac)));
+
+            let written_again = NodeMeta { subnets: meta.subnets, macs: meta.macs, moved_to, ..decoded.clone() };
+            prop_assert_eq!(written_again.encode(with_legacy_macs), encoded);
         }
 
         #[test]
-        fn foreign_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {
-            let _ = (Meta::decode(&bytes), needs_old_macs(&bytes));
+        fn random_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {
+            let _ = (NodeMeta::decode(&bytes), needs_legacy_macs(&bytes));
         }
 
         #[test]
-        fn foreign_bytes_behind_a_valid_header_never_panic(rest in proptest::collection::vec(any::<u8>(), 0..600)) {
+        fn random_entries_never_panic(rest in proptest::collection::vec(any::<u8>(), 0..600)) {
             let bytes = [vec![1; 10], rest].concat();
-            let _ = (Meta::decode(&bytes), needs_old_macs(&bytes));
+            let _ = (NodeMeta::decode(&bytes), needs_legacy_macs(&bytes));
         }
     }
 }

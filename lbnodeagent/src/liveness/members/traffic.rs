@@ -20,34 +20,33 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
 /// Target of memberlist's log events about packets that it cannot read.
-const READING: &str = "memberlist_core::network";
+const DECODE_LOG_TARGET: &str = "memberlist_core::network";
 
-/// By direction and protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Way {
+struct TrafficLabels {
     direction: &'static str,
     over: &'static str,
 }
 
-/// memberlist's names, and ours.
-const WAYS: [(&str, Way); 3] = [
+/// The names of memberlist's counters, and their labels here.
+const MEMBERLIST_COUNTERS: [(&str, TrafficLabels); 3] = [
     (
         "memberlist.packet.sent",
-        Way {
+        TrafficLabels {
             direction: "sent",
             over: "udp",
         },
     ),
     (
         "memberlist.packet.received",
-        Way {
+        TrafficLabels {
             direction: "received",
             over: "udp",
         },
     ),
     (
         "memberlist.stream.sent",
-        Way {
+        TrafficLabels {
             direction: "sent",
             over: "tcp",
         },
@@ -56,47 +55,47 @@ const WAYS: [(&str, Way); 3] = [
 
 /// Counts of one process. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Traffic {
-    bytes: Family<Way, Counter>,
-    refused: Counter,
-    /// Refused streams.
+pub struct GossipMetrics {
+    bytes: Family<TrafficLabels, Counter>,
+    undecryptable: Counter,
     pub streams_refused: Counter,
-    first_refused: Arc<Notify>,
+    first_undecryptable: Arc<Notify>,
 }
 
-impl Traffic {
+impl GossipMetrics {
     /// Has memberlist count here, once per process.
-    pub fn record(&self) {
+    pub fn install_recorder(&self) {
         // Fails if a test has set another recorder in this process.
         let _ = metrics::set_global_recorder(self.clone());
     }
 
     /// A layer of the log that counts packets that memberlist cannot read.
-    pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(&self) -> impl Layer<S> + use<S> {
-        Refused(self.clone()).with_filter(Targets::new().with_target(READING, LevelFilter::WARN))
+    pub fn log_layer<S: Subscriber + for<'a> LookupSpan<'a>>(&self) -> impl Layer<S> + use<S> {
+        DecryptFailureLayer(self.clone()).with_filter(Targets::new().with_target(DECODE_LOG_TARGET, LevelFilter::WARN))
     }
 
     /// Bytes of packets received. Each member receives some every second.
-    pub fn received(&self) -> u64 {
-        let received = WAYS.iter().filter(|(_, way)| way.direction == "received");
-        received.map(|(_, way)| self.bytes.get_or_create(way).get()).sum()
+    pub fn received_bytes(&self) -> u64 {
+        let received = MEMBERLIST_COUNTERS
+            .iter()
+            .filter(|(_, labels)| labels.direction == "received");
+        received.map(|(_, labels)| self.bytes.get_or_create(labels).get()).sum()
     }
 
     /// Resolves at the first packet or stream that memberlist cannot read.
-    pub async fn refused(&self) {
-        self.first_refused.notified().await;
+    pub async fn first_decrypt_failure(&self) {
+        self.first_undecryptable.notified().await;
     }
 
-    /// Registers the counters.
     pub fn register(&self, registry: &mut Registry) {
-        for (_, way) in &WAYS {
-            drop(self.bytes.get_or_create(way));
+        for (_, labels) in &MEMBERLIST_COUNTERS {
+            drop(self.bytes.get_or_create(labels));
         }
         registry.register("bytes", "Gossip sent and received, in bytes", self.bytes.clone());
         registry.register(
             "refused",
             "Gossip packets and streams that do not decrypt",
-            self.refused.clone(),
+            self.undecryptable.clone(),
         );
         registry.register(
             "streams_refused",
@@ -106,20 +105,20 @@ impl Traffic {
     }
 }
 
-struct Refused(Traffic);
+struct DecryptFailureLayer(GossipMetrics);
 
-impl<S: Subscriber> Layer<S> for Refused {
+impl<S: Subscriber> Layer<S> for DecryptFailureLayer {
     fn on_event(&self, _: &tracing::Event<'_>, _: Context<'_, S>) {
-        if self.0.refused.inc() == 0 {
-            self.0.first_refused.notify_one();
+        if self.0.undecryptable.inc() == 0 {
+            self.0.first_undecryptable.notify_one();
         }
     }
 }
 
-/// A counter of ours, fed by memberlist.
-struct Fed(Counter<u64, AtomicU64>);
+/// Passes memberlist's counts on to a Prometheus counter.
+struct CounterBridge(Counter<u64, AtomicU64>);
 
-impl CounterFn for Fed {
+impl CounterFn for CounterBridge {
     fn increment(&self, value: u64) {
         self.0.inc_by(value);
     }
@@ -127,10 +126,12 @@ impl CounterFn for Fed {
     fn absolute(&self, _: u64) {}
 }
 
-impl Recorder for Traffic {
+impl Recorder for GossipMetrics {
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> metrics::Counter {
-        match WAYS.iter().find(|(name, _)| *name == key.name()) {
-            Some((_, way)) => metrics::Counter::from_arc(Arc::new(Fed(self.bytes.get_or_create(way).clone()))),
+        match MEMBERLIST_COUNTERS.iter().find(|(name, _)| *name == key.name()) {
+            Some((_, labels)) => {
+                metrics::Counter::from_arc(Arc::new(CounterBridge(self.bytes.get_or_create(labels).clone())))
+            }
             None => metrics::Counter::noop(),
         }
     }

@@ -1,8 +1,7 @@
 //! Gossip's sockets: UDP and TCP on every address of the node, IPv4 and IPv6.
 //!
-//! memberlist knows each member by the one address that its agent had at start, and that address never changes for it. Where a member
-//! is reached now, [`Routes`] says: at the address that it has changed to, or at one of the other family if there is no route to the
-//! first.
+//! memberlist identifies each member by the address that its agent had at start. [`AddressBook`] has the addresses at
+//! which a member is reached now: its current one, and those of the other family if there is no route to it.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -26,20 +25,20 @@ use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout_at};
 
-use super::admission::{Admission, Refused, Stream};
-use super::{Living, Member};
-use crate::liveness::sockets::{bind, is_without_ipv6};
+use super::admission::{AdmissionError, GossipStream, StreamLimiter};
+use super::{LiveMembers, Member};
+use crate::liveness::sockets::{bind, is_ipv6_unavailable};
 
-/// Packets that wait to be read. Each may have 64 KiB, whoever sent it, so all of them have 8 MiB; the kernel keeps more.
-const PACKETS_WAITING: usize = 128;
+/// Each packet may have 64 KiB, whoever sent it, so the queue takes up to 8 MiB. The kernel buffers further ones.
+const MAX_QUEUED_PACKETS: usize = 128;
 /// Size of a socket's receive buffer, if the kernel allows that much.
-const RECEIVE_BUFFER: usize = 2 << 20;
+const RECEIVE_BUFFER_SIZE: usize = 2 << 20;
 /// Payload of the largest packet that memberlist sends: an Ethernet frame without the headers of IPv6 and UDP.
-const MAX_PACKET: usize = 1500 - 40 - 8;
+const MAX_PACKET_SIZE: usize = 1500 - 40 - 8;
 /// Time for a peer to read the announcement of a stream before the stream comes.
-const ANNOUNCED: Duration = Duration::from_millis(10);
+const RESERVATION_DELAY: Duration = Duration::from_millis(10);
 /// Pause after a connection could not be accepted, as when there are too many open files.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 type Instant = <TokioRuntime as RuntimeLite>::Instant;
 
@@ -66,67 +65,73 @@ impl TransportError for SocketError {
     }
 }
 
-/// Where members are reached, and from which addresses this node calls them. Cheap to clone; all clones are one.
+/// The addresses of members, and the source addresses of this node. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Routes(Arc<RwLock<Table>>);
+pub(super) struct AddressBook(Arc<RwLock<AddressTable>>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct AddressTable {
     /// This node's addresses. Streams come from the first one of their family, by which peers know this node.
-    own: Vec<IpAddr>,
+    local: Vec<IpAddr>,
     /// By the address that memberlist knows: for each member that started with it, the addresses to try, in this order. There are
     /// two such members if one has changed its address and another node has it now.
     members: HashMap<SocketAddr, Vec<Vec<SocketAddr>>>,
 }
 
-impl Routes {
-    /// Sets this node's addresses.
-    pub(super) fn set_own(&self, own: Vec<IpAddr>) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).own = own;
+impl AddressBook {
+    pub(super) fn set_local(&self, local: Vec<IpAddr>) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).local = local;
     }
 
-    /// Takes note of the members. `known_by` are the addresses that memberlist knows.
-    pub(super) fn set_members<'a>(&self, living: &Living, known_by: impl Iterator<Item = (&'a str, SocketAddr)>) {
+    pub(super) fn set_members<'a>(
+        &self,
+        live_members: &LiveMembers,
+        initial_addresses: impl Iterator<Item = (&'a str, SocketAddr)>,
+    ) {
         let mut members: HashMap<SocketAddr, Vec<Vec<SocketAddr>>> = HashMap::new();
-        for (name, address) in known_by {
-            if let Some(member) = living.get(name) {
-                members.entry(address).or_default().push(addresses(member));
+        for (name, address) in initial_addresses {
+            if let Some(member) = live_members.get(name) {
+                members.entry(address).or_default().push(member_addresses(member));
             }
         }
         self.0.write().unwrap_or_else(PoisonError::into_inner).members = members;
     }
 
     /// The addresses to try for each member that memberlist knows by this one.
-    fn to(&self, address: SocketAddr) -> Vec<Vec<SocketAddr>> {
+    fn destinations(&self, address: SocketAddr) -> Vec<Vec<SocketAddr>> {
         let table = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        let known = table.members.get(&address);
-        known.cloned().unwrap_or_else(|| vec![vec![address]])
+        let entry = table.members.get(&address);
+        entry.cloned().unwrap_or_else(|| vec![vec![address]])
     }
 
-    fn source(&self, to: SocketAddr) -> Option<IpAddr> {
+    fn source_address(&self, to: SocketAddr) -> Option<IpAddr> {
         let table = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        table.own.iter().copied().find(|own| own.is_ipv4() == to.is_ipv4())
+        table
+            .local
+            .iter()
+            .copied()
+            .find(|local| local.is_ipv4() == to.is_ipv4())
     }
 }
 
-/// Where a member gossips, then its addresses of the other family.
-fn addresses(member: &Member) -> Vec<SocketAddr> {
-    let others = member.meta.subnets.iter().map(ipnet::IpNet::addr);
-    let others = others.filter(|ip| ip.is_ipv4() != member.addr.is_ipv4());
-    let others = others.map(|ip| SocketAddr::new(ip, member.addr.port()));
-    std::iter::once(member.addr).chain(others).collect()
+/// The gossip address of a member, then its addresses of the other family.
+fn member_addresses(member: &Member) -> Vec<SocketAddr> {
+    let other_family = member.meta.subnets.iter().map(ipnet::IpNet::addr);
+    let other_family = other_family.filter(|ip| ip.is_ipv4() != member.addr.is_ipv4());
+    let other_family = other_family.map(|ip| SocketAddr::new(ip, member.addr.port()));
+    std::iter::once(member.addr).chain(other_family).collect()
 }
 
 /// Whether this node has an address, as far as the kernel's routes say.
-pub(super) fn is_own(address: IpAddr) -> bool {
+pub(super) fn is_local_address(address: IpAddr) -> bool {
     let source = || {
         let any = SocketAddr::new(unspecified(address.is_ipv4()), 0);
         let socket = StdUdpSocket::bind(any)?;
         // Sends nothing.
-        socket.connect((address, super::PORT))?;
+        socket.connect((address, super::GOSSIP_PORT))?;
         socket.local_addr()
     };
-    // Sources of loopback are all one.
+    // The kernel uses one source for all loopback addresses.
     address.is_loopback() || source().is_ok_and(|source| source.ip() == address)
 }
 
@@ -138,39 +143,36 @@ fn unspecified(is_ipv4: bool) -> IpAddr {
     }
 }
 
-/// Settings of [`Sockets`].
 #[derive(Debug)]
-pub(super) struct Options {
-    /// Name of this node.
+pub(super) struct TransportOptions {
     pub(super) name: SmolStr,
     /// The address by which memberlist knows this node.
     pub(super) address: SocketAddr,
     /// Addresses to listen on. IPv6 ones are left out if the kernel has no IPv6.
     pub(super) bind: Vec<SocketAddr>,
-    pub(super) routes: Routes,
-    pub(super) admission: Admission,
-    /// Counts streams that were refused.
-    pub(super) refused: Counter,
+    pub(super) address_book: AddressBook,
+    pub(super) limiter: StreamLimiter,
+    pub(super) refused_streams: Counter,
     /// Encrypts announcements of streams.
     pub(super) key: SecretKey,
 }
 
-/// The open sockets.
-pub(super) struct Sockets {
-    options: Options,
+pub(super) struct GossipTransport {
+    options: TransportOptions,
     packets: PacketSubscriber<SocketAddr, Instant>,
-    streams: StreamSubscriber<SocketAddr, Stream>,
-    /// Empty after the end.
+    streams: StreamSubscriber<SocketAddr, GossipStream>,
+    /// Empty after shutdown.
     udp: RwLock<Vec<Arc<UdpSocket>>>,
     tasks: tokio::sync::Mutex<JoinSet<()>>,
 }
 
-impl Sockets {
+impl GossipTransport {
     async fn send(&self, to: SocketAddr, packet: &[u8]) -> io::Result<usize> {
         let socket = {
             let sockets = self.udp.read().unwrap_or_else(PoisonError::into_inner);
-            let is_fit = |socket: &&Arc<UdpSocket>| socket.local_addr().is_ok_and(|own| own.is_ipv4() == to.is_ipv4());
-            sockets.iter().find(is_fit).cloned()
+            let is_same_family =
+                |socket: &&Arc<UdpSocket>| socket.local_addr().is_ok_and(|local| local.is_ipv4() == to.is_ipv4());
+            sockets.iter().find(is_same_family).cloned()
         };
         match socket {
             Some(socket) => socket.send_to(packet, to).await,
@@ -178,67 +180,70 @@ impl Sockets {
         }
     }
 
-    /// Connects from the address by which peers know this node, and announces the stream before, so that it gets in however many
-    /// others come from there.
-    async fn connect(&self, to: SocketAddr) -> io::Result<Stream> {
-        let new = || {
+    /// Connects from the address by which peers know this node. Announces the stream first, so that it is accepted
+    /// however many others come from that address.
+    async fn connect(&self, to: SocketAddr) -> io::Result<GossipStream> {
+        let new_socket = || {
             if to.is_ipv4() {
                 TcpSocket::new_v4()
             } else {
                 TcpSocket::new_v6()
             }
         };
-        let mut socket = new()?;
-        if let Some(source) = self.options.routes.source(to) {
+
+        let mut socket = new_socket()?;
+        if let Some(source) = self.options.address_book.source_address(to) {
             match socket.bind(SocketAddr::new(source, 0)) {
-                Ok(()) => self.announce(socket.local_addr()?, to).await,
+                Ok(()) => self.announce_stream(socket.local_addr()?, to).await,
                 // The address has just gone: the kernel chooses another one.
-                Err(_) => socket = new()?,
+                Err(_) => socket = new_socket()?,
             }
         }
-        Ok(Stream::new(socket.connect(to).await?, None))
+        Ok(GossipStream::new(socket.connect(to).await?, None))
     }
 
-    async fn announce(&self, stream: SocketAddr, to: SocketAddr) {
+    async fn announce_stream(&self, stream: SocketAddr, to: SocketAddr) {
         let message: Message<SmolStr, SocketAddr> = Message::UserData(stream.to_string().into_bytes().into());
-        let encoder = ProtoEncoder::new(MAX_PACKET)
+        let encoder = ProtoEncoder::new(MAX_PACKET_SIZE)
             .with_messages([message])
             .with_encryption(EncryptionAlgorithm::NoPadding, self.options.key);
         for packet in encoder.encode().flatten() {
             if self.send(to, packet.as_slice()).await.is_ok() {
-                sleep(ANNOUNCED).await;
+                sleep(RESERVATION_DELAY).await;
             }
         }
     }
 }
 
-impl Transport for Sockets {
+impl Transport for GossipTransport {
     type Error = SocketError;
     type Id = SmolStr;
     type Address = SocketAddr;
     type ResolvedAddress = SocketAddr;
     type Resolver = TokioSocketAddrResolver;
-    type Connection = Stream;
+    type Connection = GossipStream;
     type Runtime = TokioRuntime;
-    type Options = Options;
+    type Options = TransportOptions;
 
-    async fn new(options: Options) -> Result<Self, SocketError> {
-        let (packet_sender, packets) = packet_stream::<Self>(PACKETS_WAITING);
+    async fn new(options: TransportOptions) -> Result<Self, SocketError> {
+        let (packet_sender, packets) = packet_stream::<Self>(MAX_QUEUED_PACKETS);
         let (stream_sender, streams) = promised_stream::<Self>();
         let (mut udp, mut tasks) = (Vec::new(), JoinSet::new());
         for address in &options.bind {
             let tcp = match bind(*address, Type::STREAM) {
-                Err(error) if is_without_ipv6(*address, &error) => continue,
+                Err(error) if is_ipv6_unavailable(*address, &error) => continue,
                 bound => TcpListener::from_std(bound?.into())?,
             };
+
             let socket = bind(*address, Type::DGRAM)?;
-            let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER);
+            let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_SIZE);
             let socket = Arc::new(UdpSocket::from_std(socket.into())?);
             udp.push(socket.clone());
-            tasks.spawn(receive(socket, packet_sender.clone()));
-            let (admission, refused) = (options.admission.clone(), options.refused.clone());
-            tasks.spawn(accept(tcp, admission, refused, stream_sender.clone()));
+            tasks.spawn(receive_packets(socket, packet_sender.clone()));
+            let (limiter, refused_streams) = (options.limiter.clone(), options.refused_streams.clone());
+            tasks.spawn(accept_streams(tcp, limiter, refused_streams, stream_sender.clone()));
         }
+
         Ok(Self {
             options,
             packets,
@@ -265,7 +270,7 @@ impl Transport for Sockets {
     }
 
     fn max_packet_size(&self) -> usize {
-        MAX_PACKET
+        MAX_PACKET_SIZE
     }
 
     fn header_overhead(&self) -> usize {
@@ -279,10 +284,11 @@ impl Transport for Sockets {
     async fn send_to(&self, to: &SocketAddr, packet: Payload) -> Result<(usize, Instant), SocketError> {
         let now = TokioRuntime::now();
         let mut sent = Err(ErrorKind::NetworkUnreachable.into());
-        for member in self.options.routes.to(*to) {
+        for member in self.options.address_book.destinations(*to) {
             for address in member {
                 let result = self.send(address, packet.as_slice()).await;
-                // A packet that a filter rejects must not go by the other family: this node is cut off in this one, and has to notice.
+                // A packet that a filter rejects must not go by the other family: this node has to detect that it is
+                // isolated in this one.
                 let has_route = result.as_ref().map_err(io::Error::kind) != Err(ErrorKind::NetworkUnreachable);
                 sent = sent.or(result);
                 if has_route {
@@ -290,26 +296,27 @@ impl Transport for Sockets {
                 }
             }
         }
+
         Ok((sent?, now))
     }
 
-    async fn open(&self, to: &SocketAddr, deadline: Instant) -> Result<Stream, SocketError> {
-        let mut last = ErrorKind::NetworkUnreachable.into();
-        for address in self.options.routes.to(*to).into_iter().flatten() {
+    async fn open(&self, to: &SocketAddr, deadline: Instant) -> Result<GossipStream, SocketError> {
+        let mut last_error = ErrorKind::NetworkUnreachable.into();
+        for address in self.options.address_book.destinations(*to).into_iter().flatten() {
             match timeout_at(deadline, self.connect(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) => last = error,
+                Ok(Err(error)) => last_error = error,
                 Err(_) => return Err(SocketError(ErrorKind::TimedOut.into())),
             }
         }
-        Err(SocketError(last))
+        Err(SocketError(last_error))
     }
 
     fn packet(&self) -> PacketSubscriber<SocketAddr, Instant> {
         self.packets.clone()
     }
 
-    fn stream(&self) -> StreamSubscriber<SocketAddr, Stream> {
+    fn stream(&self) -> StreamSubscriber<SocketAddr, GossipStream> {
         self.streams.clone()
     }
 
@@ -334,15 +341,16 @@ impl Transport for Sockets {
 }
 
 /// Hands packets to memberlist, until that has ended.
-async fn receive(socket: Arc<UdpSocket>, packets: PacketProducer<SocketAddr, Instant>) {
+async fn receive_packets(socket: Arc<UdpSocket>, packets: PacketProducer<SocketAddr, Instant>) {
     let received = metrics::counter!("memberlist.packet.received");
     let mut buffer = vec![0; usize::from(u16::MAX)];
     loop {
-        // An error is one of an earlier packet that nobody took.
+        // An error refers to an earlier packet that was not delivered.
         let Ok((length, from)) = socket.recv_from(&mut buffer).await else {
             continue;
         };
         received.increment(length.try_into().unwrap_or_default());
+
         let Some(packet @ [_, ..]) = buffer.get(..length) else {
             continue;
         };
@@ -353,43 +361,49 @@ async fn receive(socket: Arc<UdpSocket>, packets: PacketProducer<SocketAddr, Ins
     }
 }
 
-/// Hands streams to memberlist that may come in, and closes all others at once.
-async fn accept(
+/// Passes admitted streams to memberlist, and closes all others at once.
+async fn accept_streams(
     listener: TcpListener,
-    admission: Admission,
-    refused: Counter,
-    streams: StreamProducer<SocketAddr, Stream>,
+    limiter: StreamLimiter,
+    refused_streams: Counter,
+    streams: StreamProducer<SocketAddr, GossipStream>,
 ) {
     loop {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a gossip stream");
-                sleep(ACCEPT_AGAIN).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        let pass = match admission.admit(from) {
-            Ok(pass) => pass,
+
+        let permit = match limiter.admit(from) {
+            Ok(permit) => permit,
             Err(reason) => {
-                if refused.inc() == 0 {
-                    log_refused(from.ip(), reason);
+                if refused_streams.inc() == 0 {
+                    log_refused_stream(from.ip(), reason);
                 }
                 continue;
             }
         };
-        if streams.send(from, Stream::new(stream, Some(pass))).await.is_err() {
+
+        if streams
+            .send(from, GossipStream::new(stream, Some(permit)))
+            .await
+            .is_err()
+        {
             return;
         }
     }
 }
 
-fn log_refused(from: IpAddr, reason: Refused) {
+fn log_refused_stream(from: IpAddr, reason: AdmissionError) {
     match reason {
-        Refused::Unknown => {
+        AdmissionError::UnknownAddress => {
             tracing::warn!(%from, "refused a gossip stream: its address belongs to no Node; further ones are not logged");
         }
-        Refused::Full => {
+        AdmissionError::TooManyStreams => {
             tracing::warn!(%from, "refused a gossip stream: too many are open; further ones are not logged");
         }
     }
@@ -401,26 +415,27 @@ mod tests {
 
     use super::*;
     use crate::liveness::allowlist::PeerAllowlist;
-    use crate::liveness::members::Meta;
+    use crate::liveness::members::NodeMeta;
 
     fn member(address: &str, subnets: &[&str]) -> Member {
         Member {
             name: address.into(),
             addr: address.parse().unwrap(),
-            meta: Meta {
+            meta: NodeMeta {
                 subnets: subnets.iter().map(|text| text.parse().unwrap()).collect(),
-                ..Meta::default()
+                ..NodeMeta::default()
             },
         }
     }
 
     #[test]
-    fn a_member_is_reached_where_it_is_now_and_by_the_other_family_if_there_is_no_route() {
-        let routes = Routes::default();
-        let port = |text: &str| SocketAddr::new(text.parse().unwrap(), 7934);
-        let first = port("192.0.2.1");
-        assert_eq!(routes.to(first), [[first]], "one that is no member yet");
-        let living: Living = [
+    fn destinations_follow_moved_member() {
+        let address_book = AddressBook::default();
+        let gossip_addr = |text: &str| SocketAddr::new(text.parse().unwrap(), 7934);
+        let first = gossip_addr("192.0.2.1");
+        assert_eq!(address_book.destinations(first), [[first]], "one that is no member yet");
+
+        let live_members: LiveMembers = [
             // The node had the address 192.0.2.1, which the second one has now.
             (
                 "a".into(),
@@ -429,34 +444,48 @@ mod tests {
             ("b".into(), member("192.0.2.1:7934", &["192.0.2.1/24"])),
         ]
         .into();
-        let known_by = [("a", first), ("b", first), ("gone", port("192.0.2.9"))];
-        routes.set_members(&living, known_by.into_iter());
-        let expected = [vec![port("192.0.2.7"), port("2001:db8::7")], vec![first]];
-        assert_eq!(routes.to(first), expected);
-        assert_eq!(routes.to(port("192.0.2.9")), [[port("192.0.2.9")]]);
-        assert_eq!(routes.source(first), None);
-        routes.set_own(
+        let initial_addresses = [("a", first), ("b", first), ("gone", gossip_addr("192.0.2.9"))];
+        address_book.set_members(&live_members, initial_addresses.into_iter());
+        let expected = [vec![gossip_addr("192.0.2.7"), gossip_addr("2001:db8::7")], vec![first]];
+        assert_eq!(address_book.destinations(first), expected);
+        assert_eq!(
+            address_book.destinations(gossip_addr("192.0.2.9")),
+            [[gossip_addr("192.0.2.9")]]
+        );
+
+        assert_eq!(address_book.source_address(first), None);
+        address_book.set_local(
             ["2001:db8::3", "192.0.2.3", "2001:db8::4"]
                 .map(|ip| ip.parse().unwrap())
                 .into(),
         );
-        assert_eq!(routes.source(first), Some(port("192.0.2.3").ip()));
-        assert_eq!(routes.source(port("2001:db8::7")), Some(port("2001:db8::3").ip()));
+        assert_eq!(address_book.source_address(first), Some(gossip_addr("192.0.2.3").ip()));
+        assert_eq!(
+            address_book.source_address(gossip_addr("2001:db8::7")),
+            Some(gossip_addr("2001:db8::3").ip())
+        );
     }
 
     #[tokio::test]
-    async fn a_stream_from_an_address_of_no_node_is_closed_at_once() {
+    async fn stream_from_unknown_address_is_closed() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (known, refused) = (PeerAllowlist::default(), Counter::default());
-        let (sender, streams) = promised_stream::<Sockets>();
-        tokio::spawn(accept(listener, Admission::new(known.clone()), refused.clone(), sender));
+        let (allowlist, refused_streams) = (PeerAllowlist::default(), Counter::default());
+        let (sender, streams) = promised_stream::<GossipTransport>();
+        tokio::spawn(accept_streams(
+            listener,
+            StreamLimiter::new(allowlist.clone()),
+            refused_streams.clone(),
+            sender,
+        ));
+
         let _caller = TcpSocket::new_v4().unwrap().connect(address).await.unwrap();
         streams.recv().await.unwrap();
-        known.set([].into());
+
+        allowlist.set([].into());
         let caller = TcpSocket::new_v4().unwrap().connect(address).await.unwrap();
-        let read = Stream::new(caller, None).read(&mut [0]).await;
+        let read = GossipStream::new(caller, None).read(&mut [0]).await;
         assert!(read.is_err(), "{read:?}");
-        assert_eq!((refused.get(), streams.len()), (1, 0));
+        assert_eq!((refused_streams.get(), streams.len()), (1, 0));
     }
 }

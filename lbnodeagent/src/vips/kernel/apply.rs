@@ -1,4 +1,4 @@
-//! Carrying out changes of addresses: idempotent, and many at a time.
+//! Applies changes of addresses, idempotently and in batches.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,118 +13,119 @@ use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, CacheInfo,
 };
 
-use super::parse::FOREVER;
-use super::{ADDRESS_METRIC, ADDRESS_PROTOCOL, Address, IPVS_INTERFACE};
-use super::{Change, Lifetime, VipAddress};
-use super::{Kernel, KernelError, Mark, tolerate_existing};
+use super::parse::INFINITY_LIFE_TIME;
+use super::{ADDRESS_METRIC, ADDRESS_PROTOCOL, IPVS_INTERFACE, KernelAddress};
+use super::{AddressChange, AddressLifetime, VipAddress};
+use super::{AddressMark, KernelClient, KernelError, tolerate_existing};
 
 /// Flags of a request for an address that is not there yet.
-const ADD: u16 = NLM_F_CREATE | NLM_F_EXCL;
+const CREATE_FLAGS: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
-/// The answers that mean that an address is not there to be removed.
-const GONE: [Errno; 4] = [Errno::EADDRNOTAVAIL, Errno::ENODEV, Errno::ENOENT, Errno::ENXIO];
+/// Errors that mean that the address to remove does not exist.
+const NOT_FOUND_ERRNOS: [Errno; 4] = [Errno::EADDRNOTAVAIL, Errno::ENODEV, Errno::ENOENT, Errno::ENXIO];
 
-/// Result of adding an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Added {
-    /// The address was added.
+pub enum AddOutcome {
     New,
     /// The address was there already and stays; a finite lifetime begins anew.
     Present,
-    /// Our address was there with another prefix or other flags, and was replaced.
+    /// A managed address existed with another prefix or other flags, and was replaced.
     Replaced,
-    /// Somebody else put it there: it answers, stays as it is, and will not be removed by this agent.
+    /// Another program added it. It stays as it is, and this agent will not remove it.
     Foreign,
 }
 
-/// A change and what became of it.
+/// A change and its result.
 #[derive(Debug)]
-pub struct Applied {
-    /// The change.
-    pub change: Change,
-    /// For additions what was found; `None` for replacements and removals.
-    pub result: Result<Option<Added>, KernelError>,
+pub struct AppliedChange {
+    pub change: AddressChange,
+    /// `None` for replacements and removals.
+    pub result: Result<Option<AddOutcome>, KernelError>,
 }
 
-impl Kernel {
-    /// Carries out changes, in the order of [`super::difference`]: all additions, then replacements, then removals,
-    /// each many at a time. A change that fails does not hold up the others. Answers in the order given within each
-    /// kind.
-    pub async fn apply(&self, changes: &[Change]) -> Vec<Applied> {
+impl KernelClient {
+    /// Applies changes in batches: all additions, then replacements, then removals. A failed change does not hold up
+    /// the others. Within each kind, results are in the given order.
+    pub async fn apply(&self, changes: &[AddressChange]) -> Vec<AppliedChange> {
         let mut applied = Vec::with_capacity(changes.len());
         applied.extend(self.apply_additions(changes).await);
-        if let Err(error) = self.spare_secondaries(changes).await {
+
+        if let Err(error) = self.protect_secondaries(changes).await {
             tracing::warn!(%error, "cannot list the addresses that the kernel would remove together with a VIP");
         }
-        if let Err(error) = self.leave_to_ipvs(changes).await {
+        if let Err(error) = self.move_to_ipvs_interface(changes).await {
             tracing::warn!(%error, "open connections may pause until kube-proxy looks at all addresses");
         }
+
         for change in changes {
             let result = match change {
-                Change::Refresh(vip) => self.request_add(vip, true),
-                Change::Replace { old_prefix_len, new } => self.replace(*old_prefix_len, new),
-                Change::Add(_) | Change::Remove { .. } => continue,
+                AddressChange::Refresh(vip) => self.request_add(vip, true),
+                AddressChange::Replace { old_prefix_len, new } => self.replace_address(*old_prefix_len, new),
+                AddressChange::Add(_) | AddressChange::Remove { .. } => continue,
             };
             let result = result.map(|()| None);
-            applied.push(Applied {
+            applied.push(AppliedChange {
                 change: *change,
                 result,
             });
         }
+
         let removals = changes.iter().filter_map(|change| match *change {
-            Change::Remove { link, ip, prefix_len } => Some((link, ip, prefix_len)),
+            AddressChange::Remove { link, ip, prefix_len } => Some((link, ip, prefix_len)),
             _ => None,
         });
         let removals: Vec<_> = removals.collect();
         let results = self.request_removals(&removals);
         let removed = removals.into_iter().zip(results);
-        applied.extend(removed.map(|((link, ip, prefix_len), result)| Applied {
-            change: Change::Remove { link, ip, prefix_len },
+        applied.extend(removed.map(|((link, ip, prefix_len), result)| AppliedChange {
+            change: AddressChange::Remove { link, ip, prefix_len },
             result: result.map(|()| None),
         }));
+
         applied
     }
 
-    /// Puts VIPs on their links and marks them. An address that is already there is no error, see [`Added`].
+    /// Puts VIPs on their links and marks them. An address that is already there is no error, see [`AddOutcome`].
     ///
     /// IPv4 gets a broadcast address as `ip address add … brd +` gives it (none from /31 on). IPv6 skips duplicate
     /// address detection: on a take-over the previous owner may still answer, and the VIP must not wait for it.
-    async fn apply_additions(&self, changes: &[Change]) -> Vec<Applied> {
+    async fn apply_additions(&self, changes: &[AddressChange]) -> Vec<AppliedChange> {
         let vips = changes.iter().filter_map(|change| match change {
-            Change::Add(vip) => Some(*vip),
+            AddressChange::Add(vip) => Some(*vip),
             _ => None,
         });
         let vips: Vec<VipAddress> = vips.collect();
         let results = self.request_additions(&vips, false).into_iter();
-        let results = results.map(|result| result.map(|()| Added::New));
-        let mut results: Vec<(VipAddress, Result<Added, KernelError>)> = vips.into_iter().zip(results).collect();
-        // One dump tells about all that exist already.
-        let exists =
-            |result: &Result<Added, KernelError>| matches!(result, Err(error) if error.is_any_of(&[Errno::EEXIST]));
+        let results = results.map(|result| result.map(|()| AddOutcome::New));
+        let mut results: Vec<(VipAddress, Result<AddOutcome, KernelError>)> = vips.into_iter().zip(results).collect();
+
+        // One dump covers all addresses that exist already.
+        let exists = |result: &Result<AddOutcome, KernelError>| matches!(result, Err(error) if error.has_errno(&[Errno::EEXIST]));
         if results.iter().any(|(_, result)| exists(result)) {
-            match self.addresses().await {
+            match self.list_addresses().await {
                 Ok(actual) => {
                     for (vip, result) in &mut results {
                         if exists(result) {
-                            *result = self.settle_existing(vip, &actual);
+                            *result = self.reconcile_existing(vip, &actual);
                         }
                     }
                 }
                 Err(error) => tracing::warn!(%error, "cannot check whether this agent added the existing addresses"),
             }
         }
+
         results
             .into_iter()
-            .map(|(vip, result)| Applied {
-                change: Change::Add(vip),
+            .map(|(vip, result)| AppliedChange {
+                change: AddressChange::Add(vip),
                 result: result.map(Some),
             })
             .collect()
     }
 
-    /// Makes an address of ours what it should be. IPv4 holds the same address with two masks, so the new one comes
-    /// first; IPv6 does not, but changes everything except the prefix in place.
-    fn replace(&self, old_prefix_len: u8, new: &VipAddress) -> Result<(), KernelError> {
+    /// Replaces a managed address. IPv4 allows the same address with two masks, so the new one is added first. IPv6
+    /// does not, but changes everything except the prefix in place.
+    fn replace_address(&self, old_prefix_len: u8, new: &VipAddress) -> Result<(), KernelError> {
         let same_prefix = old_prefix_len == new.prefix_len;
         if new.ip.is_ipv6() && same_prefix {
             self.request_add(new, true)
@@ -137,86 +138,95 @@ impl Kernel {
         }
     }
 
-    /// The kernel says the address exists already: makes it as wanted if it is ours.
-    fn settle_existing(&self, vip: &VipAddress, actual: &[Address]) -> Result<Added, KernelError> {
-        let same = |address: &&Address| (address.link, address.ip) == (vip.link, vip.ip);
+    /// Handles `EEXIST`: updates the address if it is a managed one.
+    fn reconcile_existing(&self, vip: &VipAddress, actual: &[KernelAddress]) -> Result<AddOutcome, KernelError> {
+        let is_same = |address: &&KernelAddress| (address.link, address.ip) == (vip.link, vip.ip);
         let found = actual
             .iter()
-            .filter(same)
+            .filter(is_same)
             .find(|address| vip.ip.is_ipv6() || address.prefix_len == vip.prefix_len);
         match found {
             // Gone again in the meantime.
-            None => self.request_add(vip, false).map(|()| Added::New),
-            Some(address) if !address.is_ours => Ok(Added::Foreign),
-            Some(address) if vip.valid == Lifetime::Forever && !vip.is_met_by(address) => {
-                self.replace(address.prefix_len, vip)?;
-                Ok(Added::Replaced)
+            None => self.request_add(vip, false).map(|()| AddOutcome::New),
+            Some(address) if !address.is_managed => Ok(AddOutcome::Foreign),
+            Some(address) if vip.valid == AddressLifetime::Forever && !vip.is_satisfied_by(address) => {
+                self.replace_address(address.prefix_len, vip)?;
+                Ok(AddOutcome::Replaced)
             }
-            Some(_) if vip.valid == Lifetime::Forever => {
-                self.held.add(vip);
-                Ok(Added::Present)
+            Some(_) if vip.valid == AddressLifetime::Forever => {
+                self.cache.add(vip);
+                Ok(AddOutcome::Present)
             }
             // Refreshes the lifetime.
-            Some(_) => self.request_add(vip, true).map(|()| Added::Present),
+            Some(_) => self.request_add(vip, true).map(|()| AddOutcome::Present),
         }
     }
 
-    /// Makes sure that no other address goes with one of ours. When the primary IPv4 address of a subnet is removed the
-    /// kernel removes the others as well, the node's own among them, unless the link has `promote_secondaries`.
-    async fn spare_secondaries(&self, changes: &[Change]) -> Result<(), KernelError> {
-        let is_v4 = |change: &&Change| matches!(change.key().1, IpAddr::V4(_));
-        // One with a whole subnet to itself has nobody beside it.
-        let goes = |change: &&Change| match change {
-            Change::Add(_) | Change::Refresh(_) => false,
-            Change::Replace { old_prefix_len, .. } => *old_prefix_len < 32,
-            Change::Remove { prefix_len, .. } => *prefix_len < 32,
+    /// Prevents that other addresses are removed with a managed one. When the primary IPv4 address of a subnet is
+    /// removed, the kernel removes all others too, including the node's own, unless the link has `promote_secondaries`.
+    async fn protect_secondaries(&self, changes: &[AddressChange]) -> Result<(), KernelError> {
+        let is_v4 = |change: &&AddressChange| matches!(change.key().1, IpAddr::V4(_));
+        // A /32 has no secondaries.
+        let removes_subnet_address = |change: &&AddressChange| match change {
+            AddressChange::Add(_) | AddressChange::Refresh(_) => false,
+            AddressChange::Replace { old_prefix_len, .. } => *old_prefix_len < 32,
+            AddressChange::Remove { prefix_len, .. } => *prefix_len < 32,
         };
-        let going: BTreeSet<(u32, IpAddr)> = changes.iter().filter(is_v4).filter(goes).map(Change::key).collect();
-        if going.is_empty() {
+        let removed: BTreeSet<(u32, IpAddr)> = changes
+            .iter()
+            .filter(is_v4)
+            .filter(removes_subnet_address)
+            .map(AddressChange::key)
+            .collect();
+        if removed.is_empty() {
             return Ok(());
         }
-        let actual = self.addresses().await?;
+
+        let actual = self.list_addresses().await?;
         let primaries = actual
             .iter()
-            .filter(|address| !address.is_secondary && going.contains(&(address.link, address.ip)));
-        let has_others = |primary: &&Address| {
+            .filter(|address| !address.is_secondary && removed.contains(&(address.link, address.ip)));
+        let has_secondaries = |primary: &&KernelAddress| {
             actual
                 .iter()
-                .any(|other| other.is_secondary && other.is_beside(primary))
+                .any(|other| other.is_secondary && other.is_in_same_subnet(primary))
         };
-        let links: BTreeSet<u32> = primaries.filter(has_others).map(|address| address.link).collect();
+        let links: BTreeSet<u32> = primaries.filter(has_secondaries).map(|address| address.link).collect();
+
         for link in links {
             self.promote_secondaries(link).await?;
         }
         Ok(())
     }
 
-    /// Where kube-proxy is in IPVS mode, puts addresses that go where it puts those that no other interface has. It does so itself when it
-    /// next looks at all of them, within half a minute; until then the kernel would send on what comes by connections that are open here.
-    /// Of what no Service has any more it takes them off there.
-    async fn leave_to_ipvs(&self, changes: &[Change]) -> Result<(), KernelError> {
-        let going: Vec<IpAddr> = changes
+    /// If kube-proxy is in IPVS mode, adds removed addresses to its interface. kube-proxy does so itself at its next
+    /// full sync, within half a minute. Until then the kernel would forward the packets of connections that are open
+    /// here. kube-proxy removes addresses that no Service has.
+    async fn move_to_ipvs_interface(&self, changes: &[AddressChange]) -> Result<(), KernelError> {
+        let removed: Vec<IpAddr> = changes
             .iter()
             .filter(|change| is_removal(change))
             .map(|change| change.key().1)
             .collect();
-        if going.is_empty() {
+        if removed.is_empty() {
             return Ok(());
         }
+
         let Some(link) = self.find_link(IPVS_INTERFACE).await? else {
             return Ok(());
         };
-        let requests = going.iter().map(|ip| {
-            let message = plain_message(link.index, *ip, Family::of(*ip).bits());
+
+        let requests = removed.iter().map(|ip| {
+            let message = base_message(link.index, *ip, Family::of(*ip).bits());
             RouteNetlinkMessage::NewAddress(message)
         });
-        let results = self.requests.carry_out(ADD, requests).into_iter();
-        let refused = |(ip, result): (&IpAddr, io::Result<()>)| {
+        let results = self.requests.send_batched(CREATE_FLAGS, requests).into_iter();
+        let to_result = |(ip, result): (&IpAddr, io::Result<()>)| {
             let result =
                 result.map_err(|reason| KernelError::refused(format_args!("add {ip} to {IPVS_INTERFACE}"), reason));
             tolerate_existing(result)
         };
-        going.iter().zip(results).try_for_each(refused)
+        removed.iter().zip(results).try_for_each(to_result)
     }
 
     fn request_add(&self, vip: &VipAddress, in_place: bool) -> Result<(), KernelError> {
@@ -225,64 +235,72 @@ impl Kernel {
             .unwrap_or(Ok(()))
     }
 
-    /// Asks for addresses, or for those that exist to become as wanted. Answers in their order.
+    /// Adds addresses, or updates them `in_place`. Returns the results in their order.
     fn request_additions(&self, vips: &[VipAddress], in_place: bool) -> Vec<Result<(), KernelError>> {
-        // First: the kernel tells of them before it answers.
-        let before: Vec<_> = vips.iter().map(|vip| self.held.add(vip)).collect();
-        let flags = if in_place { NLM_F_CREATE | NLM_F_REPLACE } else { ADD };
+        // The cache comes first, since the kernel sends its notifications before it answers.
+        let cached: Vec<_> = vips.iter().map(|vip| self.cache.add(vip)).collect();
+
+        let flags = if in_place {
+            NLM_F_CREATE | NLM_F_REPLACE
+        } else {
+            CREATE_FLAGS
+        };
         let requests = vips
             .iter()
-            .map(|vip| RouteNetlinkMessage::NewAddress(message(vip, self.mark)));
-        let results = self.requests.carry_out(flags, requests).into_iter();
-        let answered = vips.iter().zip(before).zip(results).map(|((vip, before), result)| {
+            .map(|vip| RouteNetlinkMessage::NewAddress(vip_message(vip, self.mark)));
+        let results = self.requests.send_batched(flags, requests).into_iter();
+
+        let results = vips.iter().zip(cached).zip(results).map(|((vip, cached), result)| {
             result.map_err(|reason| {
-                self.held.set(vip.link, vip.ip, before);
-                let what = format_args!("add {}/{} on link {}", vip.ip, vip.prefix_len, vip.link);
-                KernelError::refused(what, reason)
+                self.cache.restore(vip.link, vip.ip, cached);
+                let operation = format_args!("add {}/{} on link {}", vip.ip, vip.prefix_len, vip.link);
+                KernelError::refused(operation, reason)
             })
         });
-        answered.collect()
+        results.collect()
     }
 
     fn request_remove(&self, link: u32, ip: IpAddr, prefix_len: u8) -> Result<(), KernelError> {
         self.request_removals(&[(link, ip, prefix_len)]).pop().unwrap_or(Ok(()))
     }
 
-    /// Asks for addresses of links, with the lengths of their prefixes, to be taken off. One that is not there is no error. Answers in
+    /// Removes addresses, given by link, address and prefix length. A missing one is no error. Returns the results in
     /// their order.
     fn request_removals(&self, removals: &[(u32, IpAddr, u8)]) -> Vec<Result<(), KernelError>> {
-        let before: Vec<_> = removals
+        let cached: Vec<_> = removals
             .iter()
-            .map(|(link, ip, prefix_len)| self.held.remove(*link, *ip, *prefix_len))
+            .map(|(link, ip, prefix_len)| self.cache.remove(*link, *ip, *prefix_len))
             .collect();
+
         let requests = removals
             .iter()
-            .map(|(link, ip, prefix_len)| RouteNetlinkMessage::DelAddress(plain_message(*link, *ip, *prefix_len)));
-        let results = self.requests.carry_out(0, requests).into_iter();
-        let answered = removals.iter().zip(before).zip(results);
-        let answered = answered.map(|(((link, ip, prefix_len), before), result)| {
-            let what = format_args!("remove {ip}/{prefix_len} from link {link}");
-            match result.map_err(|reason| KernelError::refused(what, reason)) {
-                Err(error) if error.is_any_of(&GONE) => Ok(()),
+            .map(|(link, ip, prefix_len)| RouteNetlinkMessage::DelAddress(base_message(*link, *ip, *prefix_len)));
+        let results = self.requests.send_batched(0, requests).into_iter();
+
+        let results = removals.iter().zip(cached).zip(results);
+        let results = results.map(|(((link, ip, prefix_len), cached), result)| {
+            let operation = format_args!("remove {ip}/{prefix_len} from link {link}");
+            match result.map_err(|reason| KernelError::refused(operation, reason)) {
+                Err(error) if error.has_errno(&NOT_FOUND_ERRNOS) => Ok(()),
                 Err(error) => {
-                    if before.is_some() {
-                        self.held.set(*link, *ip, before);
+                    if cached.is_some() {
+                        self.cache.restore(*link, *ip, cached);
                     }
                     Err(error)
                 }
                 Ok(()) => Ok(()),
             }
         });
-        answered.collect()
+        results.collect()
     }
 }
 
-const fn is_removal(change: &Change) -> bool {
-    matches!(change, Change::Remove { .. })
+const fn is_removal(change: &AddressChange) -> bool {
+    matches!(change, AddressChange::Remove { .. })
 }
 
 /// Index, address, prefix and, for IPv4 wider than /31, the broadcast address.
-fn plain_message(link: u32, ip: IpAddr, prefix_len: u8) -> AddressMessage {
+fn base_message(link: u32, ip: IpAddr, prefix_len: u8) -> AddressMessage {
     match ip {
         IpAddr::V4(ip) => AddressMessageBuilder::<Ipv4Addr>::new()
             .index(link)
@@ -295,8 +313,8 @@ fn plain_message(link: u32, ip: IpAddr, prefix_len: u8) -> AddressMessage {
     }
 }
 
-fn message(vip: &VipAddress, mark: Mark) -> AddressMessage {
-    let mut message = plain_message(vip.link, vip.ip, vip.prefix_len);
+fn vip_message(vip: &VipAddress, mark: AddressMark) -> AddressMessage {
+    let mut message = base_message(vip.link, vip.ip, vip.prefix_len);
     let mut flags = AddressFlags::empty();
     if vip.ip.is_ipv6() {
         flags |= AddressFlags::Nodad;
@@ -310,9 +328,10 @@ fn message(vip: &VipAddress, mark: Mark) -> AddressMessage {
         message.header.flags = AddressHeaderFlags::from_bits_retain(low);
         message.attributes.push(AddressAttribute::Flags(flags));
     }
+
     let seconds = |lifetime| match lifetime {
-        Lifetime::Forever => FOREVER,
-        Lifetime::Seconds(seconds) => seconds,
+        AddressLifetime::Forever => INFINITY_LIFE_TIME,
+        AddressLifetime::Seconds(seconds) => seconds,
     };
     let valid = seconds(vip.valid);
     let preferred = if vip.ip.is_ipv6() && vip.is_deprecated {
@@ -324,9 +343,10 @@ fn message(vip: &VipAddress, mark: Mark) -> AddressMessage {
     cache.ifa_valid = valid;
     cache.ifa_preferred = preferred;
     message.attributes.push(AddressAttribute::CacheInfo(cache));
+
     message.attributes.push(match mark {
-        Mark::Protocol => AddressAttribute::Protocol(AddressProtocol::Other(ADDRESS_PROTOCOL)),
-        Mark::Metric => AddressAttribute::RoutePriority(ADDRESS_METRIC),
+        AddressMark::Protocol => AddressAttribute::Protocol(AddressProtocol::Other(ADDRESS_PROTOCOL)),
+        AddressMark::Metric => AddressAttribute::RoutePriority(ADDRESS_METRIC),
     });
     message
 }

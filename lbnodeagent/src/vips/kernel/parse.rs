@@ -1,4 +1,4 @@
-//! From netlink messages to plain values. Whatever it does not know it leaves out.
+//! Converts netlink messages to plain values. Unknown attributes are ignored.
 
 use std::net::IpAddr;
 
@@ -8,10 +8,10 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMe
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 
-use super::{ADDRESS_METRIC, ADDRESS_PROTOCOL, Address, DefaultRoute, Link};
+use super::{ADDRESS_METRIC, ADDRESS_PROTOCOL, DefaultRoute, KernelAddress, Link};
 
-/// `INFINITY_LIFE_TIME` (`net/addrconf.h`): the lifetime, in seconds, of an address that stays.
-pub(super) const FOREVER: u32 = u32::MAX;
+/// The lifetime, in seconds, of a permanent address (`net/addrconf.h`).
+pub(super) const INFINITY_LIFE_TIME: u32 = u32::MAX;
 
 /// The link a `RTM_NEWLINK` message describes.
 pub(super) fn link(message: &LinkMessage) -> Link {
@@ -24,6 +24,7 @@ pub(super) fn link(message: &LinkMessage) -> Link {
         is_noarp: flags.contains(LinkFlags::Noarp),
         ..Link::default()
     };
+
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
@@ -43,36 +44,40 @@ pub(super) fn link(message: &LinkMessage) -> Link {
 }
 
 /// The address a `RTM_NEWADDR` message describes; `None` for multicast and anycast ones.
-pub(super) fn address(message: &AddressMessage) -> Option<Address> {
+pub(super) fn address(message: &AddressMessage) -> Option<KernelAddress> {
     let mut local = None;
     let mut address = None;
     let mut flags = AddressFlags::from_bits_retain(message.header.flags.bits().into());
     let mut protocol = None;
     let mut metric = None;
     let mut expires_in = None;
+
     for attribute in &message.attributes {
         match attribute {
-            // On a point-to-point link the address attribute is the peer's, the local one ours.
+            // On a point-to-point link, the address attribute is the peer's address.
             AddressAttribute::Local(ip) => local = Some(*ip),
             AddressAttribute::Address(ip) => address = Some(*ip),
-            AddressAttribute::Flags(all) => flags = *all,
-            AddressAttribute::Protocol(who) => protocol = Some(u8::from(*who)).filter(|p| *p != 0),
+            AddressAttribute::Flags(extended) => flags = *extended,
+            AddressAttribute::Protocol(origin) => protocol = Some(u8::from(*origin)).filter(|p| *p != 0),
             AddressAttribute::RoutePriority(priority) => metric = Some(*priority),
-            AddressAttribute::CacheInfo(cache) => expires_in = Some(cache.ifa_valid).filter(|left| *left != FOREVER),
+            AddressAttribute::CacheInfo(cache) => {
+                expires_in = Some(cache.ifa_valid).filter(|seconds| *seconds != INFINITY_LIFE_TIME)
+            }
             _ => {}
         }
     }
+
     let ip: IpAddr = local.or(address)?;
-    Some(Address {
+    Some(KernelAddress {
         protocol,
-        is_ours: protocol == Some(ADDRESS_PROTOCOL) || metric == Some(ADDRESS_METRIC),
+        is_managed: protocol == Some(ADDRESS_PROTOCOL) || metric == Some(ADDRESS_METRIC),
         expires_in,
         is_secondary: flags.contains(AddressFlags::Secondary),
         is_tentative: flags.contains(AddressFlags::Tentative),
         is_dad_failed: flags.contains(AddressFlags::Dadfailed),
         is_deprecated: flags.contains(AddressFlags::Deprecated),
         has_no_prefix_route: flags.contains(AddressFlags::Noprefixroute),
-        ..Address::new(message.header.index, ip, message.header.prefix_len)
+        ..KernelAddress::new(message.header.index, ip, message.header.prefix_len)
     })
 }
 
@@ -84,6 +89,7 @@ pub(super) fn default_routes(message: &RouteMessage) -> Vec<DefaultRoute> {
         AddressFamily::Inet6 => Family::V6,
         _ => return Vec::new(),
     };
+
     let mut table = u32::from(header.table);
     let mut metric = 0;
     let mut links = Vec::new();
@@ -98,12 +104,14 @@ pub(super) fn default_routes(message: &RouteMessage) -> Vec<DefaultRoute> {
             _ => {}
         }
     }
+
     let is_default = header.destination_prefix_length == 0
         && header.kind == RouteType::Unicast
         && table == u32::from(RouteHeader::RT_TABLE_MAIN);
     if !is_default {
         return Vec::new();
     }
+
     links
         .into_iter()
         .map(|link| DefaultRoute { family, link, metric })

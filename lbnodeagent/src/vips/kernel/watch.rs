@@ -1,4 +1,4 @@
-//! The subscription to what changes in the kernel. Owns its socket; says that something changed otherwise than wanted, not what.
+//! Subscription to the kernel's notifications. It signals only that something changed unexpectedly.
 
 use std::io;
 use std::sync::Arc;
@@ -12,27 +12,24 @@ use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use tokio::sync::Notify;
 
-use super::Address;
-use super::held::Held;
+use super::KernelAddress;
+use super::address_cache::AddressCache;
 use super::parse;
 
 /// Length of `struct nlmsghdr` (`linux/netlink.h`), in bytes.
-const HEADER_LEN: usize = 16;
-/// `RTM_NEWROUTE` (`linux/rtnetlink.h`).
-const NEW_ROUTE: u16 = 24;
-/// `RTM_DELROUTE`.
-const DEL_ROUTE: u16 = 25;
-/// `RTM_NEWADDR`.
-const NEW_ADDRESS: u16 = 20;
-/// `RTM_DELADDR`.
-const DEL_ADDRESS: u16 = 21;
+const NLMSG_HDRLEN: usize = 16;
+/// Message types of `linux/rtnetlink.h`.
+const RTM_NEWROUTE: u16 = 24;
+const RTM_DELROUTE: u16 = 25;
+const RTM_NEWADDR: u16 = 20;
+const RTM_DELADDR: u16 = 21;
 /// Wait before a broken socket is opened again.
 const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
 /// A socket subscribed to links, addresses and routes.
-pub(super) struct Notifications(TokioSocket);
+pub(super) struct NotificationSocket(TokioSocket);
 
-impl Notifications {
+impl NotificationSocket {
     /// Opens the socket; from here on no change is missed.
     pub(super) fn open() -> io::Result<Self> {
         let groups = [
@@ -42,24 +39,25 @@ impl Notifications {
             MulticastGroup::Ipv4Route,
             MulticastGroup::Ipv6Route,
         ];
+
         let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
         let mask = groups.iter().fold(0, |mask, group| mask | 1 << (*group as u32 - 1));
         let inner = socket.socket_mut();
-        let _ = inner.set_rx_buf_sz(i32::try_from(super::connection::RECEIVE_BUFFER).unwrap_or(i32::MAX));
+        let _ = inner.set_rx_buf_sz(i32::try_from(super::connection::RECEIVE_BUFFER_SIZE).unwrap_or(i32::MAX));
         inner.bind(&SocketAddr::new(0, mask))?;
         Ok(Self(socket))
     }
 
     /// Notifies of every change, forever.
-    pub(super) async fn run(mut self, changed: Arc<Notify>, held: Arc<Held>) {
+    pub(super) async fn run(mut self, changed: Arc<Notify>, cache: Arc<AddressCache>) {
         loop {
             match self.0.recv_from_full().await {
                 Ok((datagram, _)) => {
-                    if matters(&datagram, &held) {
+                    if needs_resync(&datagram, &cache) {
                         changed.notify_one();
                     }
                 }
-                // The kernel had more to say than the buffer holds: what it was, the next snapshot shows.
+                // The buffer has overflowed. The next snapshot shows what changed.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {
                     tracing::debug!("kernel notifications dropped, resync");
                     changed.notify_one();
@@ -77,40 +75,39 @@ impl Notifications {
         loop {
             tokio::time::sleep(REOPEN_DELAY).await;
             match Self::open() {
-                Ok(watcher) => return watcher,
+                Ok(socket) => return socket,
                 Err(error) => tracing::warn!(%error, "cannot subscribe to kernel notifications"),
             }
         }
     }
 }
 
-/// Whether a datagram of notifications holds one that a snapshot could show and that this agent did not bring about. Of routes only
-/// default ones do: a node that runs a routing daemon sees thousands of others come and go. What is not understood matters.
-fn matters(datagram: &[u8], held: &Held) -> bool {
-    let mut is_news = false;
+/// Whether a datagram reports a change that a snapshot would show and that this agent did not make. Of routes only
+/// default ones count: a node with a routing daemon has thousands of others. Messages that cannot be parsed count too.
+fn needs_resync(datagram: &[u8], cache: &AddressCache) -> bool {
+    let mut is_relevant = false;
     let mut rest = datagram;
     while !rest.is_empty() {
-        let Some((length, kind)) = header(rest) else {
+        let Some((length, kind)) = parse_header(rest) else {
             return true;
         };
-        is_news |= match kind {
-            NEW_ROUTE | DEL_ROUTE => rest
-                .get(HEADER_LEN + 1)
+        is_relevant |= match kind {
+            RTM_NEWROUTE | RTM_DELROUTE => rest
+                .get(NLMSG_HDRLEN + 1)
                 .is_none_or(|destination_len| *destination_len == 0),
-            NEW_ADDRESS | DEL_ADDRESS => match address(rest.get(..length).unwrap_or_default()) {
-                Some(address) if kind == NEW_ADDRESS => held.is_news(&address),
-                Some(address) => held.is_loss(&address),
+            RTM_NEWADDR | RTM_DELADDR => match parse_address(rest.get(..length).unwrap_or_default()) {
+                Some(address) if kind == RTM_NEWADDR => cache.record_new_address(&address),
+                Some(address) => cache.record_deleted_address(&address),
                 None => true,
             },
             _ => true,
         };
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
     }
-    is_news
+    is_relevant
 }
 
-/// The address a notification tells of.
-fn address(message: &[u8]) -> Option<Address> {
+fn parse_address(message: &[u8]) -> Option<KernelAddress> {
     let message = NetlinkMessage::<RouteNetlinkMessage>::deserialize(message).ok()?;
     match message.payload {
         NetlinkPayload::InnerMessage(
@@ -121,11 +118,11 @@ fn address(message: &[u8]) -> Option<Address> {
 }
 
 /// Length and type of the first message.
-fn header(bytes: &[u8]) -> Option<(usize, u16)> {
+fn parse_header(bytes: &[u8]) -> Option<(usize, u16)> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (kind, _) = rest.split_first_chunk::<2>()?;
     let length = usize::try_from(u32::from_ne_bytes(*length)).ok()?;
-    (length >= HEADER_LEN).then_some((length, u16::from_ne_bytes(*kind)))
+    (length >= NLMSG_HDRLEN).then_some((length, u16::from_ne_bytes(*kind)))
 }
 
 #[cfg(test)]
@@ -133,7 +130,7 @@ mod tests {
     use super::*;
 
     fn message(kind: u16, payload: &[u8]) -> Vec<u8> {
-        let length = u32::try_from(HEADER_LEN + payload.len()).unwrap();
+        let length = u32::try_from(NLMSG_HDRLEN + payload.len()).unwrap();
         let mut bytes = length.to_ne_bytes().to_vec();
         bytes.extend(kind.to_ne_bytes());
         bytes.extend([0; 10]);
@@ -143,25 +140,26 @@ mod tests {
     }
 
     #[test]
-    fn of_routes_only_default_ones_wake_the_agent() {
+    fn only_default_routes_cause_resync() {
         let default = [2, 0, 0, 0, 254, 3, 0, 1, 0, 0, 0, 0];
         let other = [2, 24, 0, 0, 254, 3, 0, 1, 0, 0, 0, 0, 9];
         let rows: [(&str, Vec<u8>, bool); 8] = [
             ("nothing", vec![], false),
-            ("a default route", message(NEW_ROUTE, &default), true),
-            ("a default route gone", message(DEL_ROUTE, &default), true),
-            ("another route", message(NEW_ROUTE, &other), false),
+            ("a default route", message(RTM_NEWROUTE, &default), true),
+            ("a default route gone", message(RTM_DELROUTE, &default), true),
+            ("another route", message(RTM_NEWROUTE, &other), false),
             ("a link", message(16, &[0; 16]), true),
             (
                 "a default route behind another one",
-                [message(NEW_ROUTE, &other), message(NEW_ROUTE, &default)].concat(),
+                [message(RTM_NEWROUTE, &other), message(RTM_NEWROUTE, &default)].concat(),
                 true,
             ),
             ("too short to tell", vec![1, 2, 3], true),
             ("a length of nought", vec![0; 32], true),
         ];
+
         for (name, datagram, expected) in rows {
-            assert_eq!(matters(&datagram, &Held::default()), expected, "{name}");
+            assert_eq!(needs_resync(&datagram, &AddressCache::default()), expected, "{name}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The packet socket that frames leave through.
+//! The packet socket that sends ARP and neighbour discovery frames.
 
 use std::collections::HashMap;
 use std::io;
@@ -10,11 +10,11 @@ use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, sendto, socket};
 
-use super::{Repetition, Sent, Target};
+use super::{AnnounceSchedule, AnnounceTarget, AnnouncementCounters};
 
-/// Tries to get a frame past a full buffer or transmit queue, and the wait between them: 50 ms in all.
-const QUEUE_TRIES: u32 = 25;
-const QUEUE_WAIT: Duration = Duration::from_millis(2);
+/// Retries for a full buffer or transmit queue: 50 ms in all.
+const MAX_SEND_ATTEMPTS: u32 = 25;
+const SEND_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Why an announcement was not sent.
 #[derive(Debug, thiserror::Error)]
@@ -28,9 +28,7 @@ pub enum AnnounceError {
     /// The kernel refused a frame: the link is down, or its queue stays full.
     #[error("cannot send on link {link}")]
     Send {
-        /// Index of the link.
         link: u32,
-        /// The kernel's reason.
         #[source]
         source: io::Error,
     },
@@ -40,15 +38,15 @@ pub enum AnnounceError {
 ///
 /// The socket never blocks: where a buffer or queue of the kernel is full, only the sending task waits.
 #[derive(Debug)]
-pub struct Announcer {
+pub struct NeighborAnnouncer {
     socket: OwnedFd,
-    /// Where frames for a link go, as the kernel told: the address of a packet socket cannot be made from an index
+    /// The addresses of links, as the kernel listed them. The address of a packet socket cannot be built from an index
     /// without unsafe code.
     addresses: Mutex<HashMap<u32, LinkAddr>>,
-    sent: Sent,
+    counters: AnnouncementCounters,
 }
 
-impl Announcer {
+impl NeighborAnnouncer {
     /// Opens the packet socket (`packet(7)`), which needs `NET_RAW`, in the network namespace of the calling thread.
     /// Protocol 0 makes it a socket that only sends.
     pub fn open() -> Result<Self, AnnounceError> {
@@ -58,34 +56,38 @@ impl Announcer {
         Ok(Self {
             socket,
             addresses: Mutex::default(),
-            sent: Sent::default(),
+            counters: AnnouncementCounters::default(),
         })
     }
 
-    /// Has it count here what it sends.
     #[must_use]
-    pub fn counting(mut self, sent: Sent) -> Self {
-        self.sent = sent;
+    pub fn with_counters(mut self, counters: AnnouncementCounters) -> Self {
+        self.counters = counters;
         self
     }
 
     /// Sends one round of announcements.
-    pub async fn announce(&self, target: &Target) -> Result<(), AnnounceError> {
+    pub async fn announce(&self, target: &AnnounceTarget) -> Result<(), AnnounceError> {
         for frame in target.frames() {
             let result = self.send(target.link, &frame).await;
-            self.sent.count(target.ip, result.is_ok());
+            self.counters.record(target.ip, result.is_ok());
             result?;
         }
         Ok(())
     }
 
-    /// Sends all rounds of an announcement, each only while `is_owner` says so; the first `false` ends it. Returns the
-    /// rounds that were sent. A round that fails is logged and does not end it: the link may be back at the next.
+    /// Sends the rounds of an announcement until `is_owner` returns false. Returns how many were sent. A failed round
+    /// is logged and skipped, since the link may be back for the next.
     ///
     /// Meant to run as a task of its own; dropping it ends it.
-    pub async fn repeat(&self, target: Target, repetition: Repetition, is_owner: impl Fn() -> bool) -> u32 {
+    pub async fn announce_repeatedly(
+        &self,
+        target: AnnounceTarget,
+        repetition: AnnounceSchedule,
+        is_owner: impl Fn() -> bool,
+    ) -> u32 {
         let mut sent = 0;
-        for wait in repetition.waits() {
+        for wait in repetition.delays() {
             if !wait.is_zero() {
                 tokio::time::sleep(wait).await;
             }
@@ -93,6 +95,7 @@ impl Announcer {
                 tracing::debug!(vip = %target.ip, link = target.link, sent, "VIP has left this node: announcements end");
                 break;
             }
+
             match self.announce(&target).await {
                 Ok(()) => sent += 1,
                 Err(error) => {
@@ -106,13 +109,13 @@ impl Announcer {
 
     /// Sends one frame, given with its Ethernet header.
     pub async fn send(&self, link: u32, frame: &[u8]) -> Result<(), AnnounceError> {
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
-            tries += 1;
+            attempts += 1;
             match self.try_send(link, frame) {
                 // The socket's buffer or the link's queue is full.
-                Err(AnnounceError::Send { source, .. }) if tries < QUEUE_TRIES && is_full(&source) => {
-                    tokio::time::sleep(QUEUE_WAIT).await;
+                Err(AnnounceError::Send { source, .. }) if attempts < MAX_SEND_ATTEMPTS && is_queue_full(&source) => {
+                    tokio::time::sleep(SEND_RETRY_DELAY).await;
                 }
                 result => return result,
             }
@@ -121,13 +124,13 @@ impl Announcer {
 
     /// Sends one frame now, or not at all.
     pub fn try_send(&self, link: u32, frame: &[u8]) -> Result<(), AnnounceError> {
-        let address = self.address_of(link)?;
+        let address = self.link_address(link)?;
         loop {
             match sendto(self.socket.as_raw_fd(), frame, &address, MsgFlags::empty()) {
                 Ok(_) => return Ok(()),
                 Err(Errno::EINTR) => {}
                 Err(Errno::ENXIO | Errno::ENODEV) => {
-                    self.addresses().remove(&link);
+                    self.lock_addresses().remove(&link);
                     return Err(AnnounceError::NoLink(link));
                 }
                 Err(errno) => {
@@ -140,28 +143,29 @@ impl Announcer {
         }
     }
 
-    fn address_of(&self, link: u32) -> Result<LinkAddr, AnnounceError> {
-        if let Some(address) = self.addresses().get(&link) {
+    fn link_address(&self, link: u32) -> Result<LinkAddr, AnnounceError> {
+        if let Some(address) = self.lock_addresses().get(&link) {
             return Ok(*address);
         }
-        let all = getifaddrs().map_err(|errno| AnnounceError::Send {
+
+        let interfaces = getifaddrs().map_err(|errno| AnnounceError::Send {
             link,
             source: errno.into(),
         })?;
-        let found = all
+        let found = interfaces
             .filter_map(|interface| interface.address.and_then(|address| address.as_link_addr().copied()))
             .find(|address| u32::try_from(address.ifindex()) == Ok(link))
             .ok_or(AnnounceError::NoLink(link))?;
-        self.addresses().insert(link, found);
+        self.lock_addresses().insert(link, found);
         Ok(found)
     }
 
-    fn addresses(&self) -> std::sync::MutexGuard<'_, HashMap<u32, LinkAddr>> {
+    fn lock_addresses(&self) -> std::sync::MutexGuard<'_, HashMap<u32, LinkAddr>> {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn is_full(error: &io::Error) -> bool {
+fn is_queue_full(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw);
     matches!(errno, Some(Errno::EAGAIN | Errno::ENOBUFS))
 }

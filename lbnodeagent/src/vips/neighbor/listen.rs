@@ -1,4 +1,4 @@
-//! Hearing which hosts claim which addresses: ARP and neighbour discovery, through packet sockets (`packet(7)`).
+//! Detects which hosts claim which addresses by ARP and neighbour discovery, through packet sockets (`packet(7)`).
 
 use std::io;
 use std::net::IpAddr;
@@ -8,103 +8,102 @@ use nix::errno::Errno;
 use nix::sys::socket::{LinkAddr, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::frame::{Mac, claim};
+use super::frame::{Mac, parse_claim};
 
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 
-// Filter by which the kernel drops frames before it wakes us, in classic BPF (`linux/filter.h`): load a byte, jump if equal, return.
-const LOAD_BYTE: u16 = 0x30;
-const JUMP_IF_EQUAL: u16 = 0x15;
-const RETURN: u16 = 0x06;
-/// Where the kernel says for whom a frame is: `SKF_AD_OFF + SKF_AD_PKTTYPE`.
-const PACKET_TYPE: u32 = 0u32.wrapping_sub(0x1000) + 4;
-/// For another host: `PACKET_OTHERHOST` (`linux/if_packet.h`). A switch that does not know a host sends what is for it to everybody, and a
-/// dead node is asked by all others at once.
-const OTHER_HOST: u32 = 3;
-const ALL_OF_IT: u32 = 0x4_0000;
+// Classic BPF (`linux/filter.h`), so that the kernel drops other frames without waking the process.
+const BPF_LOAD_BYTE: u16 = 0x30;
+const BPF_JEQ_K: u16 = 0x15;
+const BPF_RET: u16 = 0x06;
+/// `SKF_AD_OFF + SKF_AD_PKTTYPE`: the kind of the frame's destination.
+const PKTTYPE_OFFSET: u32 = 0u32.wrapping_sub(0x1000) + 4;
+/// From `linux/if_packet.h`. A switch floods frames for a host that it does not know, and all nodes probe a dead node
+/// at once.
+const PACKET_OTHERHOST: u32 = 3;
+const ACCEPT_FRAME: u32 = 0x4_0000;
 
 /// ARP that is not for another host.
-const ARP: [SockFilter; 4] = [
-    SockFilter::new(LOAD_BYTE, 0, 0, PACKET_TYPE),
-    SockFilter::new(JUMP_IF_EQUAL, 1, 0, OTHER_HOST),
-    SockFilter::new(RETURN, 0, 0, ALL_OF_IT),
-    SockFilter::new(RETURN, 0, 0, 0),
+const ARP_FILTER: [SockFilter; 4] = [
+    SockFilter::new(BPF_LOAD_BYTE, 0, 0, PKTTYPE_OFFSET),
+    SockFilter::new(BPF_JEQ_K, 1, 0, PACKET_OTHERHOST),
+    SockFilter::new(BPF_RET, 0, 0, ACCEPT_FRAME),
+    SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
 /// `IPv6` frames that are not for another host, with an `ICMPv6` message of type 135 or 136 right behind the header.
-const NEIGHBOUR_DISCOVERY: [SockFilter; 9] = [
-    SockFilter::new(LOAD_BYTE, 0, 0, PACKET_TYPE),
-    SockFilter::new(JUMP_IF_EQUAL, 6, 0, OTHER_HOST),
-    SockFilter::new(LOAD_BYTE, 0, 0, 14 + 6),
-    SockFilter::new(JUMP_IF_EQUAL, 0, 4, 58),
-    SockFilter::new(LOAD_BYTE, 0, 0, 14 + 40),
-    SockFilter::new(JUMP_IF_EQUAL, 1, 0, 135),
-    SockFilter::new(JUMP_IF_EQUAL, 0, 1, 136),
-    SockFilter::new(RETURN, 0, 0, ALL_OF_IT),
-    SockFilter::new(RETURN, 0, 0, 0),
+const NEIGHBOR_DISCOVERY_FILTER: [SockFilter; 9] = [
+    SockFilter::new(BPF_LOAD_BYTE, 0, 0, PKTTYPE_OFFSET),
+    SockFilter::new(BPF_JEQ_K, 6, 0, PACKET_OTHERHOST),
+    SockFilter::new(BPF_LOAD_BYTE, 0, 0, 14 + 6),
+    SockFilter::new(BPF_JEQ_K, 0, 4, 58),
+    SockFilter::new(BPF_LOAD_BYTE, 0, 0, 14 + 40),
+    SockFilter::new(BPF_JEQ_K, 1, 0, 135),
+    SockFilter::new(BPF_JEQ_K, 0, 1, 136),
+    SockFilter::new(BPF_RET, 0, 0, ACCEPT_FRAME),
+    SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
-/// Load a word, copy it, jump if it is equal to the copy or if any of some bits are set.
-const LOAD_WORD: u16 = 0x20;
-const COPY: u16 = 0x07;
-const JUMP_IF_SAME: u16 = 0x1d;
-const JUMP_IF_ANY: u16 = 0x45;
+const BPF_LOAD_WORD: u16 = 0x20;
+const BPF_TAX: u16 = 0x07;
+const BPF_JEQ_X: u16 = 0x1d;
+const BPF_JSET_K: u16 = 0x45;
 
 /// Gratuitous ARP: the sender's address is the one it is about.
-const GRATUITOUS_ARP: [SockFilter; 8] = [
-    SockFilter::new(LOAD_BYTE, 0, 0, PACKET_TYPE),
-    SockFilter::new(JUMP_IF_EQUAL, 5, 0, OTHER_HOST),
-    SockFilter::new(LOAD_WORD, 0, 0, 14 + 14),
-    SockFilter::new(COPY, 0, 0, 0),
-    SockFilter::new(LOAD_WORD, 0, 0, 14 + 24),
-    SockFilter::new(JUMP_IF_SAME, 0, 1, 0),
-    SockFilter::new(RETURN, 0, 0, ALL_OF_IT),
-    SockFilter::new(RETURN, 0, 0, 0),
+const GRATUITOUS_ARP_FILTER: [SockFilter; 8] = [
+    SockFilter::new(BPF_LOAD_BYTE, 0, 0, PKTTYPE_OFFSET),
+    SockFilter::new(BPF_JEQ_K, 5, 0, PACKET_OTHERHOST),
+    SockFilter::new(BPF_LOAD_WORD, 0, 0, 14 + 14),
+    SockFilter::new(BPF_TAX, 0, 0, 0),
+    SockFilter::new(BPF_LOAD_WORD, 0, 0, 14 + 24),
+    SockFilter::new(BPF_JEQ_X, 0, 1, 0),
+    SockFilter::new(BPF_RET, 0, 0, ACCEPT_FRAME),
+    SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
-/// Neighbour advertisements that nobody asked for: without the flag S (RFC 4861 section 4.4).
-const UNSOLICITED_ADVERTISEMENTS: [SockFilter; 10] = [
-    SockFilter::new(LOAD_BYTE, 0, 0, PACKET_TYPE),
-    SockFilter::new(JUMP_IF_EQUAL, 7, 0, OTHER_HOST),
-    SockFilter::new(LOAD_BYTE, 0, 0, 14 + 6),
-    SockFilter::new(JUMP_IF_EQUAL, 0, 5, 58),
-    SockFilter::new(LOAD_BYTE, 0, 0, 14 + 40),
-    SockFilter::new(JUMP_IF_EQUAL, 0, 3, 136),
-    SockFilter::new(LOAD_BYTE, 0, 0, 14 + 40 + 4),
-    SockFilter::new(JUMP_IF_ANY, 1, 0, 0x40),
-    SockFilter::new(RETURN, 0, 0, ALL_OF_IT),
-    SockFilter::new(RETURN, 0, 0, 0),
+/// Neighbour advertisements without the flag S (RFC 4861 section 4.4).
+const UNSOLICITED_NA_FILTER: [SockFilter; 10] = [
+    SockFilter::new(BPF_LOAD_BYTE, 0, 0, PKTTYPE_OFFSET),
+    SockFilter::new(BPF_JEQ_K, 7, 0, PACKET_OTHERHOST),
+    SockFilter::new(BPF_LOAD_BYTE, 0, 0, 14 + 6),
+    SockFilter::new(BPF_JEQ_K, 0, 5, 58),
+    SockFilter::new(BPF_LOAD_BYTE, 0, 0, 14 + 40),
+    SockFilter::new(BPF_JEQ_K, 0, 3, 136),
+    SockFilter::new(BPF_LOAD_BYTE, 0, 0, 14 + 40 + 4),
+    SockFilter::new(BPF_JSET_K, 1, 0, 0x40),
+    SockFilter::new(BPF_RET, 0, 0, ACCEPT_FRAME),
+    SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
-/// A claim to an address: the link it was heard on, the address, and whose it is to be.
-pub type Claim = (u32, IpAddr, Mac);
+/// The link on which a claim arrived, the address, and the MAC that claims it.
+pub type AddressClaim = (u32, IpAddr, Mac);
 
-/// A socket that hears claims to addresses of one family, on all links of the namespace it was opened in. One that hears all claims is to
-/// exist only while something is asked, so that at rest few frames wake the process.
+/// Receives claims to addresses of one family, on all links of its network namespace. A listener for all claims should
+/// exist only during a probe, so that few frames wake an idle process.
 #[derive(Debug)]
-pub struct Listener(Socket);
+pub struct ClaimListener(Socket);
 
-impl Listener {
+impl ClaimListener {
     /// Begins to listen for IPv4, or for IPv6.
     ///
     /// # Errors
     /// Without `NET_RAW`.
     pub fn open(is_v4: bool) -> io::Result<Self> {
-        Self::with_filter(is_v4, if is_v4 { &ARP } else { &NEIGHBOUR_DISCOVERY })
+        Self::with_filter(is_v4, if is_v4 { &ARP_FILTER } else { &NEIGHBOR_DISCOVERY_FILTER })
     }
 
-    /// The same of claims that hosts make without having been asked: gratuitous ARP and unsolicited neighbour advertisements.
+    /// Listens only for gratuitous ARP or unsolicited neighbour advertisements.
     ///
     /// # Errors
     /// Without `NET_RAW`.
-    pub(crate) fn open_unasked(is_v4: bool) -> io::Result<Self> {
+    pub(crate) fn open_unsolicited(is_v4: bool) -> io::Result<Self> {
         Self::with_filter(
             is_v4,
             if is_v4 {
-                &GRATUITOUS_ARP
+                &GRATUITOUS_ARP_FILTER
             } else {
-                &UNSOLICITED_ADVERTISEMENTS
+                &UNSOLICITED_NA_FILTER
             },
         )
     }
@@ -119,23 +118,23 @@ impl Listener {
         Ok(Self(socket))
     }
 
-    /// Reads the next frame: what it claims, if it claims anything.
+    /// Reads the next frame, and returns its claim if it has one.
     ///
     /// # Errors
     /// `WouldBlock` where there is none.
-    pub fn next(&self) -> io::Result<Option<Claim>> {
+    pub fn read_claim(&self) -> io::Result<Option<AddressClaim>> {
         let mut buffer = [0; 128];
         let (length, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut buffer).map_err(|errno| match errno {
             Errno::EAGAIN => io::ErrorKind::WouldBlock.into(),
             other => io::Error::from(other),
         })?;
         let link = from.and_then(|from| u32::try_from(from.ifindex()).ok());
-        let claimed = buffer.get(..length).and_then(claim);
+        let claimed = buffer.get(..length).and_then(parse_claim);
         Ok(link.zip(claimed).map(|(link, (ip, mac))| (link, ip, mac)))
     }
 }
 
-impl AsFd for Listener {
+impl AsFd for ClaimListener {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }

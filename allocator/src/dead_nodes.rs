@@ -1,0 +1,271 @@
+//! Finds the nodes that most agents report dead, so that their Pods can be marked not ready.
+//!
+//! Each agent decides alone which nodes are dead, and bypasses their Pods in its own kernel. A write to the API server
+//! affects all nodes. So it needs more than half of all agents, including those of dead nodes. In a partition the
+//! smaller part marks nothing, and of two nodes neither marks the other.
+//!
+//! A node is marked once for each failure. If its kubelet is alive, it restores the Pods within ten seconds, and they
+//! are not marked again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crds::lbnode::RENEW_SECONDS;
+use daemon::{ApiError, WriteLimiter, WriteSlot};
+
+/// Agents renew their reports more often than this.
+const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
+
+#[derive(Debug, Default)]
+struct DeadPeersReport {
+    dead: BTreeSet<String>,
+    received_at: Duration,
+}
+
+/// A node that most agents report dead.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeadNode {
+    pub node: String,
+    /// Number of agents that report it dead.
+    pub votes: usize,
+    /// Number of all agents.
+    pub voters: usize,
+}
+
+/// Reports of agents about dead nodes. Times are uptimes.
+#[derive(Debug, Default)]
+pub struct DeadNodeTracker {
+    reports: BTreeMap<String, DeadPeersReport>,
+    /// Dead nodes whose Pods are marked, or are being marked.
+    marked: BTreeSet<String>,
+    limiter: WriteLimiter<String>,
+}
+
+impl DeadNodeTracker {
+    /// Records which nodes the agent of `node` reports dead. A report about itself is ignored.
+    pub fn record_report(&mut self, now: Duration, node: &str, dead: impl IntoIterator<Item = String>) {
+        let dead = dead.into_iter().filter(|name| name != node).collect();
+        self.reports
+            .insert(node.to_owned(), DeadPeersReport { dead, received_at: now });
+    }
+
+    pub fn remove_agent(&mut self, node: &str) {
+        self.reports.remove(node);
+    }
+
+    /// The nodes whose Pods are to be marked now, and when to call again. Each is returned once, unless
+    /// [`DeadNodeTracker::finish_marking`] gets a failure. `is_node` checks that a Node exists, since an agent can
+    /// report any name.
+    pub fn nodes_to_mark(
+        &mut self,
+        now: Duration,
+        is_node: impl Fn(&str) -> bool,
+    ) -> (Vec<DeadNode>, Option<Duration>) {
+        let voters = self.reports.len();
+        let mut votes: BTreeMap<&String, usize> = BTreeMap::new();
+        for report in self
+            .reports
+            .values()
+            .filter(|report| report.received_at + REPORT_TTL > now)
+        {
+            for node in &report.dead {
+                *votes.entry(node).or_default() += 1;
+            }
+        }
+
+        votes.retain(|node, count| 2 * *count > voters && is_node(node));
+        self.marked.retain(|node| votes.contains_key(node));
+
+        let (mut dead_nodes, mut retry_after) = (Vec::new(), None::<Duration>);
+        for (node, count) in votes {
+            if self.marked.contains(node) {
+                continue;
+            }
+            match self.limiter.slot(node, now) {
+                WriteSlot::Ready => {
+                    self.limiter.begin(node.clone());
+                    self.marked.insert(node.clone());
+                    let node = node.clone();
+                    dead_nodes.push(DeadNode {
+                        node,
+                        votes: count,
+                        voters,
+                    });
+                }
+                WriteSlot::After(wait) => retry_after = Some(retry_after.map_or(wait, |earliest| earliest.min(wait))),
+                WriteSlot::Busy => {}
+            }
+        }
+        (dead_nodes, retry_after)
+    }
+
+    /// Records the result of marking a node's Pods. A failure is retried with backoff. Returns whether it should be
+    /// logged.
+    pub fn finish_marking(&mut self, now: Duration, node: &String, failure: Option<&ApiError>) -> bool {
+        if failure.is_some() {
+            self.marked.remove(node);
+        }
+        self.limiter.finish(node, failure, now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn secs(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    const NANOSECOND: Duration = Duration::from_nanos(1);
+
+    fn forbidden() -> ApiError {
+        ApiError::Rejected {
+            code: 403,
+            message: "pods is forbidden".into(),
+            retry_after: None,
+        }
+    }
+
+    fn finish_z(tracker: &mut DeadNodeTracker, now: Duration, failure: Option<&ApiError>) -> bool {
+        tracker.finish_marking(now, &"z".to_owned(), failure)
+    }
+
+    fn report_dead(tracker: &mut DeadNodeTracker, now: Duration, reporters: &[&str], dead: &[&str]) {
+        for reporter in reporters {
+            tracker.record_report(now, reporter, dead.iter().map(|name| (*name).to_owned()));
+        }
+    }
+
+    fn poll(tracker: &mut DeadNodeTracker, now: Duration) -> (Vec<DeadNode>, Option<Duration>) {
+        tracker.nodes_to_mark(now, |node| node != "nobody")
+    }
+
+    fn node_names(polled: &(Vec<DeadNode>, Option<Duration>)) -> Vec<&str> {
+        polled.0.iter().map(|dead_node| dead_node.node.as_str()).collect()
+    }
+
+    #[test]
+    fn dead_node_needs_majority_of_agents() {
+        for (agents, reporters, is_dead) in [
+            (&["a", "z"][..], &["a"][..], false),
+            (&["a", "b", "z"], &["a"], false),
+            (&["a", "b", "z"], &["a", "b"], true),
+            (&["a", "b", "c", "z"], &["a", "b"], false),
+            (&["a", "b", "c", "z"], &["a", "b", "c"], true),
+            // Ignore reports of a node about itself.
+            (&["a", "b", "z"], &["a", "z"], false),
+            // A node without an agent can be dead as well.
+            (&["a", "b", "c"], &["a", "b"], true),
+        ] {
+            let mut tracker = DeadNodeTracker::default();
+            report_dead(&mut tracker, secs(0), agents, &[]);
+            report_dead(&mut tracker, secs(1), reporters, &["nobody", "z"]);
+
+            assert_eq!(
+                node_names(&poll(&mut tracker, secs(1))) == ["z"],
+                is_dead,
+                "{agents:?} {reporters:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn node_is_marked_once_per_failure() {
+        let mut tracker = DeadNodeTracker::default();
+        report_dead(&mut tracker, secs(0), &["a", "b", "z"], &[]);
+        assert_eq!(poll(&mut tracker, secs(0)), (Vec::new(), None));
+
+        report_dead(&mut tracker, secs(1), &["a", "b"], &["z"]);
+        let dead_node = DeadNode {
+            node: "z".to_owned(),
+            votes: 2,
+            voters: 3,
+        };
+        assert_eq!(poll(&mut tracker, secs(1)), (vec![dead_node], None));
+        assert_eq!(poll(&mut tracker, secs(1)), (Vec::new(), None), "under way");
+
+        finish_z(&mut tracker, secs(2), None);
+        assert_eq!(
+            poll(&mut tracker, secs(60)),
+            (Vec::new(), None),
+            "a kubelet is not contradicted"
+        );
+
+        report_dead(&mut tracker, secs(61), &["a"], &[]);
+        assert_eq!(poll(&mut tracker, secs(61)), (Vec::new(), None), "it lives");
+        report_dead(&mut tracker, secs(62), &["a"], &["z"]);
+        assert_eq!(node_names(&poll(&mut tracker, secs(62))), ["z"]);
+    }
+
+    #[test]
+    fn failed_marking_retries_while_node_is_dead() {
+        let mut tracker = DeadNodeTracker::default();
+        report_dead(&mut tracker, secs(0), &["a", "b"], &["z"]);
+        tracker.record_report(secs(0), "z", []);
+        assert_eq!(node_names(&poll(&mut tracker, secs(0))), ["z"]);
+
+        let (mut now, mut attempts, mut log_lines) = (secs(1), 1, 0);
+        while now < secs(120) {
+            log_lines += usize::from(finish_z(&mut tracker, now, Some(&forbidden())));
+            let (dead_nodes, wait) = poll(&mut tracker, now);
+            assert_eq!(dead_nodes, Vec::new());
+            let wait = wait.expect("it is looked again");
+            assert_eq!(
+                node_names(&poll(&mut tracker, (now + wait).saturating_sub(NANOSECOND))),
+                Vec::<&str>::new()
+            );
+
+            now += wait;
+            // Agents renew their reports every minute.
+            report_dead(&mut tracker, now, &["a", "b"], &["z"]);
+            assert_eq!(node_names(&poll(&mut tracker, now)), ["z"]);
+            attempts += 1;
+        }
+
+        assert!(attempts < 15, "{attempts} in two minutes");
+        assert_eq!(log_lines, 1, "in the log");
+
+        report_dead(&mut tracker, now, &["a", "b"], &[]);
+        assert_eq!(poll(&mut tracker, now), (Vec::new(), None));
+        finish_z(&mut tracker, now, Some(&forbidden()));
+        assert_eq!(
+            poll(&mut tracker, now + secs(60)),
+            (Vec::new(), None),
+            "it came back meanwhile"
+        );
+    }
+
+    #[test]
+    fn failure_during_marking_is_marked_again() {
+        let mut tracker = DeadNodeTracker::default();
+        report_dead(&mut tracker, secs(0), &["a", "b"], &["z"]);
+        assert_eq!(node_names(&poll(&mut tracker, secs(0))), ["z"]);
+
+        report_dead(&mut tracker, secs(1), &["a", "b"], &[]);
+        assert_eq!(poll(&mut tracker, secs(1)), (Vec::new(), None));
+        report_dead(&mut tracker, secs(2), &["a", "b"], &["z"]);
+        assert_eq!(poll(&mut tracker, secs(2)), (Vec::new(), None), "under way");
+
+        finish_z(&mut tracker, secs(3), None);
+        assert_eq!(node_names(&poll(&mut tracker, secs(3))), ["z"]);
+    }
+
+    #[test]
+    fn report_of_silent_agent_expires() {
+        let mut tracker = DeadNodeTracker::default();
+        report_dead(&mut tracker, secs(0), &["a", "b", "z"], &[]);
+        report_dead(&mut tracker, secs(1), &["a", "b"], &["z"]);
+        assert_eq!(
+            node_names(&poll(&mut tracker, secs(1) + REPORT_TTL)),
+            Vec::<&str>::new()
+        );
+
+        // An agent whose Node is gone does not count.
+        report_dead(&mut tracker, secs(200), &["a"], &["z"]);
+        assert_eq!(node_names(&poll(&mut tracker, secs(200))), Vec::<&str>::new());
+        tracker.remove_agent("b");
+        tracker.remove_agent("z");
+        assert_eq!(node_names(&poll(&mut tracker, secs(200))), ["z"]);
+    }
+}

@@ -1,0 +1,69 @@
+//! Metrics of gRPC calls to IPAM providers.
+
+use std::time::Duration;
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::Registry;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CallLabels {
+    socket: String,
+    method: &'static str,
+    code: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct MethodLabels {
+    socket: String,
+    method: &'static str,
+}
+
+#[derive(Clone, Debug)]
+pub struct RpcMetrics {
+    calls: Family<CallLabels, Counter>,
+    durations: Family<MethodLabels, Histogram, fn() -> Histogram>,
+}
+
+impl Default for RpcMetrics {
+    fn default() -> Self {
+        Self {
+            calls: Family::default(),
+            // From a millisecond to the timeout.
+            durations: Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.001, 2.0, 14))),
+        }
+    }
+}
+
+impl RpcMetrics {
+    /// `code` is the name of the gRPC status.
+    pub fn record_call(&self, socket: &str, method: &'static str, code: String, elapsed: Duration) {
+        let labels = CallLabels {
+            socket: socket.to_owned(),
+            method,
+            code,
+        };
+        self.calls.get_or_create(&labels).inc();
+
+        let labels = MethodLabels {
+            socket: socket.to_owned(),
+            method,
+        };
+        self.durations.get_or_create(&labels).observe(elapsed.as_secs_f64());
+    }
+
+    pub fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "sidecar_rpc",
+            "Requests to external IPAM providers, by result",
+            self.calls.clone(),
+        );
+        registry.register(
+            "sidecar_rpc_duration_seconds",
+            "How long these took",
+            self.durations.clone(),
+        );
+    }
+}

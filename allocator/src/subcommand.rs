@@ -1,0 +1,185 @@
+//! One-shot commands of the allocator, run by Helm or `kubectl purelb`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use clap::Subcommand;
+use crds::service::{annotation, ingress};
+use decisions::allocation::condition;
+use futures::{StreamExt, stream};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::api::{Api, Patch, PatchParams};
+use kube::{Client, ResourceExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Field manager of the definitions.
+const FIELD_MANAGER: &str = "purelb";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_CONCURRENT_CONNECTS: usize = 100;
+
+/// One-shot command to run instead of the allocator.
+#[derive(Subcommand, Clone, Debug)]
+pub enum AllocatorCommand {
+    /// Update the CustomResourceDefinitions to this version. Helm creates them, but never updates them.
+    UpgradeCrds,
+    /// Wait until a Service has an address and answers there by HTTP.
+    ReachService {
+        /// Its name, in the install namespace.
+        #[arg(long)]
+        service: String,
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 60)]
+        patience: u64,
+    },
+    /// Connect to addresses and print those that do not answer. `kubectl purelb check --traffic` runs this in Pods. It needs no API server.
+    Connect {
+        /// Each with its port.
+        to: Vec<SocketAddr>,
+    },
+}
+
+impl AllocatorCommand {
+    /// Runs the command if it needs no API server.
+    ///
+    /// # Errors
+    /// When an address does not answer.
+    pub async fn run_without_api_server(&self) -> Option<anyhow::Result<()>> {
+        match self {
+            Self::Connect { to } => Some(probe_addresses(to).await),
+            _ => None,
+        }
+    }
+
+    ///
+    /// # Errors
+    /// When the command fails.
+    pub async fn run(&self, client: Client, namespace: &str) -> anyhow::Result<()> {
+        match self {
+            Self::UpgradeCrds => upgrade_crds(client).await,
+            Self::ReachService { service, patience } => {
+                let api = Api::namespaced(client, namespace);
+                wait_until_reachable(&api, service, Duration::from_secs(*patience)).await
+            }
+            Self::Connect { to } => probe_addresses(to).await,
+        }
+    }
+}
+
+/// Connects to all targets, and prints the failures at the end, since the kubelet keeps only the last lines.
+async fn probe_addresses(targets: &[SocketAddr]) -> anyhow::Result<()> {
+    let attempt = |target: SocketAddr| async move {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await {
+            Ok(Ok(_)) => None,
+            Ok(Err(error)) => Some((target, error.to_string())),
+            Err(_) => Some((target, format!("no answer within {} s", CONNECT_TIMEOUT.as_secs()))),
+        }
+    };
+
+    let attempts = stream::iter(targets.iter().copied())
+        .map(attempt)
+        .buffer_unordered(MAX_CONCURRENT_CONNECTS);
+    let failures: Vec<(SocketAddr, String)> = attempts.filter_map(std::future::ready).collect().await;
+
+    for (to, reason) in &failures {
+        println!("{to} {reason}");
+    }
+    ensure!(
+        failures.is_empty(),
+        "{} of {} do not answer",
+        failures.len(),
+        targets.len()
+    );
+    Ok(())
+}
+
+/// Uses server-side apply. It needs the right to patch the definitions, and to create new ones.
+async fn upgrade_crds(client: Client) -> anyhow::Result<()> {
+    let api: Api<CustomResourceDefinition> = Api::all(client);
+    // Take over the fields that Helm or kubectl own.
+    let params = PatchParams::apply(FIELD_MANAGER).force();
+    for (_, definition) in crds::manifest::definitions() {
+        let name = definition.name_any();
+        api.patch(&name, &params, &Patch::Apply(&definition))
+            .await
+            .with_context(|| format!("applying CustomResourceDefinition {name}"))?;
+        tracing::info!(crd = name, "up to date");
+    }
+    Ok(())
+}
+
+async fn wait_until_reachable(api: &Api<Service>, name: &str, max_wait: Duration) -> anyhow::Result<()> {
+    let deadline = Instant::now() + max_wait;
+    let mut is_logged = false;
+
+    loop {
+        let service = api.get(name).await.with_context(|| format!("reading Service {name}"))?;
+        let problem = match ingress(&service).first() {
+            None => pending_reason(&service),
+            Some(address) => {
+                if !is_logged {
+                    let from = annotation(&service, crds::annotations::ALLOCATED_FROM).unwrap_or_default();
+                    tracing::info!(service = name, %address, from, "has an address");
+                    is_logged = true;
+                }
+                match fetch_status_line(*address, first_port(&service)).await {
+                    Ok(answer) => {
+                        tracing::info!(service = name, %address, answer, "reached");
+                        return Ok(());
+                    }
+                    Err(error) => format!("{address} does not answer: {error:#}"),
+                }
+            }
+        };
+
+        if Instant::now() >= deadline {
+            bail!("Service {name}, after {} s: {problem}", max_wait.as_secs());
+        }
+        sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Why a Service has no address, from its conditions.
+fn pending_reason(service: &Service) -> String {
+    condition::allocated_condition(service).map_or_else(
+        || {
+            "no address, and no allocator has handled the Service: does one run, and is defaultAnnouncer PureLB?"
+                .to_owned()
+        },
+        |condition| format!("no address: {}", condition.message),
+    )
+}
+
+fn first_port(service: &Service) -> u16 {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    ports
+        .into_iter()
+        .find_map(|port| u16::try_from(port.port).ok())
+        .unwrap_or(80)
+}
+
+/// Sends an HTTP request (RFC 9112) and returns the first line of the response.
+async fn fetch_status_line(address: IpAddr, port: u16) -> anyhow::Result<String> {
+    let exchange = async {
+        let mut stream = TcpStream::connect((address, port)).await?;
+        stream
+            .write_all(b"GET /healthz HTTP/1.1\r\nHost: purelb\r\nConnection: close\r\n\r\n")
+            .await?;
+        let mut response = String::new();
+        stream.take(4096).read_to_string(&mut response).await?;
+        Ok::<_, std::io::Error>(response)
+    };
+    let response = timeout(CONNECT_TIMEOUT, exchange)
+        .await
+        .context("no answer in time")??;
+
+    let line = response.lines().next().unwrap_or_default();
+    if line.starts_with("HTTP/") {
+        Ok(line.to_owned())
+    } else {
+        bail!("it answers {line:?}, which is not HTTP")
+    }
+}

@@ -1,0 +1,381 @@
+//! Backoff and concurrency limits for all requests to the API server.
+//!
+//! The delay doubles from [`MIN_BACKOFF`] on. Jitter takes up to half of it, so that a thousand agents that failed
+//! together do not retry together. It grows to [`MAX_BACKOFF`] for an overloaded server, and to
+//! [`MAX_UNREACHABLE_BACKOFF`] for an unreachable one, which attempts do not burden. `Retry-After` (RFC 9110) is
+//! honored. Only a success resets the delay.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, Hasher, RandomState};
+use std::time::Duration;
+
+use crate::request::ApiError;
+
+/// Enough to hide the API server's latency, and few enough not to overload it. Each write needs a connection with 256
+/// KiB of buffers.
+pub const MAX_CONCURRENT_WRITES: usize = 16;
+
+pub const MIN_BACKOFF: Duration = Duration::from_millis(500);
+/// `Retry-After` can exceed it.
+pub const MAX_BACKOFF: Duration = Duration::from_mins(1);
+pub const MAX_UNREACHABLE_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_RETRY_AFTER: Duration = Duration::from_mins(10);
+
+/// Exponential backoff with jitter.
+#[derive(Clone, Debug)]
+pub struct Backoff {
+    failures: u32,
+    /// HTTP status of the last failure, or 0 if the server was unreachable. Each cause is logged once.
+    logged_status: Option<u16>,
+    rng_state: u64,
+}
+
+/// Delay before the next attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RetryDelay {
+    pub delay: Duration,
+    /// The cause differs from the previous one, and should be logged.
+    pub is_new_cause: bool,
+}
+
+impl Default for Backoff {
+    fn default() -> Self {
+        // The standard library's hashers start from random keys.
+        Self::new(RandomState::new().build_hasher().finish())
+    }
+}
+
+impl Backoff {
+    /// `seed` determines the jitter.
+    pub const fn new(seed: u64) -> Self {
+        Self {
+            failures: 0,
+            logged_status: None,
+            rng_state: seed,
+        }
+    }
+
+    pub const fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
+    pub fn record_failure(&mut self, error: &ApiError) -> RetryDelay {
+        let max_delay = error.code().map_or(MAX_UNREACHABLE_BACKOFF, |_| MAX_BACKOFF);
+        let ceiling = MIN_BACKOFF.saturating_mul(1 << self.failures.min(10)).min(max_delay);
+        self.failures = self.failures.saturating_add(1);
+
+        let jittered = ceiling / 2 + (ceiling / 2).mul_f64(self.next_random());
+        let retry_after = error.retry_after().unwrap_or_default().min(MAX_RETRY_AFTER);
+        let cause = error.code().unwrap_or_default();
+        let is_new_cause = self.logged_status.replace(cause) != Some(cause);
+
+        // Add jitter to `Retry-After` too, since many clients get the same value.
+        let delay = if retry_after > jittered {
+            retry_after + jittered / 4
+        } else {
+            jittered
+        };
+        RetryDelay { delay, is_new_cause }
+    }
+
+    /// Resets the backoff. Returns the number of failures before.
+    pub fn record_success(&mut self) -> u32 {
+        self.logged_status = None;
+        std::mem::take(&mut self.failures)
+    }
+
+    /// A number from 0 to 1 (`SplitMix64`).
+    fn next_random(&mut self) -> f64 {
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.rng_state;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        let high_bits = u32::try_from((z ^ (z >> 31)) >> 32).unwrap_or_default();
+        f64::from(high_bits) / f64::from(u32::MAX)
+    }
+}
+
+/// Whether an object may be written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteSlot {
+    Ready,
+    /// After this backoff.
+    After(Duration),
+    /// When a write in flight has finished, of this object or of another.
+    Busy,
+}
+
+/// Limits writes to [`MAX_CONCURRENT_WRITES`] at once, and to one for each object. In an outage all objects share one
+/// backoff, and one write at a time is tried. A rejected object has its own backoff.
+#[derive(Clone, Debug)]
+pub struct WriteLimiter<K> {
+    in_flight: BTreeSet<K>,
+    backoff: Backoff,
+    not_before: Duration,
+    rejected: BTreeMap<K, (Backoff, Duration)>,
+}
+
+impl<K> Default for WriteLimiter<K> {
+    fn default() -> Self {
+        Self {
+            in_flight: BTreeSet::new(),
+            backoff: Backoff::default(),
+            not_before: Duration::ZERO,
+            rejected: BTreeMap::new(),
+        }
+    }
+}
+
+impl<K: Ord + Clone> WriteLimiter<K> {
+    /// When an object may be written. `now` is the uptime.
+    pub fn slot(&self, key: &K, now: Duration) -> WriteSlot {
+        let max_in_flight = if self.backoff.is_failing() {
+            1
+        } else {
+            MAX_CONCURRENT_WRITES
+        };
+        if self.in_flight.len() >= max_in_flight || self.in_flight.contains(key) {
+            return WriteSlot::Busy;
+        }
+
+        let rejected_until = self.rejected.get(key).map_or(Duration::ZERO, |(_, until)| *until);
+        let delay = self.not_before.max(rejected_until).saturating_sub(now);
+        if delay.is_zero() {
+            WriteSlot::Ready
+        } else {
+            WriteSlot::After(delay)
+        }
+    }
+
+    /// Records the start of a write. The caller must call [`Self::finish`] later.
+    pub fn begin(&mut self, key: K) {
+        self.in_flight.insert(key);
+    }
+
+    pub fn is_in_flight(&self, key: &K) -> bool {
+        self.in_flight.contains(key)
+    }
+
+    /// Records the result of a write. Returns whether a failure should be logged.
+    pub fn finish(&mut self, key: &K, failure: Option<&ApiError>, now: Duration) -> bool {
+        self.in_flight.remove(key);
+        let Some(error) = failure else {
+            self.backoff.record_success();
+            self.rejected.remove(key);
+            return false;
+        };
+
+        if !error.is_outage() {
+            // The API server answers.
+            self.backoff.record_success();
+            let (backoff, until) = self.rejected.entry(key.clone()).or_default();
+            let retry = backoff.record_failure(error);
+            *until = now + retry.delay;
+            return retry.is_new_cause;
+        }
+
+        if self.not_before > now {
+            // Requests that failed together count as one failure.
+            return false;
+        }
+
+        let retry = self.backoff.record_failure(error);
+        self.not_before = now + retry.delay;
+        retry.is_new_cause
+    }
+
+    /// Drops the backoff of a deleted object.
+    pub fn forget(&mut self, key: &K) {
+        self.rejected.remove(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn unreachable() -> ApiError {
+        ApiError::Unreachable("connection refused".into())
+    }
+
+    fn too_many_requests(retry_after: Option<u64>) -> ApiError {
+        ApiError::Rejected {
+            code: 429,
+            message: "too many requests".into(),
+            retry_after: retry_after.map(Duration::from_secs),
+        }
+    }
+
+    #[test]
+    fn delay_doubles_to_max_and_resets_on_success() {
+        for (error, max_delay) in [
+            (unreachable(), MAX_UNREACHABLE_BACKOFF),
+            (too_many_requests(None), MAX_BACKOFF),
+        ] {
+            let mut backoff = Backoff::new(1);
+            let mut ceiling = MIN_BACKOFF;
+            for attempt in 0..20 {
+                let delay = backoff.record_failure(&error).delay;
+                assert!(
+                    delay >= ceiling / 2 && delay <= ceiling,
+                    "attempt {attempt}: {delay:?} of {ceiling:?}"
+                );
+                ceiling = (ceiling * 2).min(max_delay);
+            }
+
+            assert!(backoff.is_failing());
+            assert_eq!(backoff.record_success(), 20);
+            assert!(!backoff.is_failing());
+            assert!(backoff.record_failure(&error).delay <= MIN_BACKOFF);
+        }
+    }
+
+    #[test]
+    fn retries_are_sparse_and_jittered() {
+        let mut attempts = 0;
+        let mut time = Duration::ZERO;
+        let mut backoff = Backoff::new(7);
+        while time < Duration::from_mins(10) {
+            time += backoff.record_failure(&too_many_requests(None)).delay;
+            attempts += 1;
+        }
+        assert!((10..=30).contains(&attempts), "{attempts}");
+
+        let first_delay = |seed| Backoff::new(seed).record_failure(&unreachable()).delay;
+        let distinct: std::collections::BTreeSet<Duration> = (0..1000).map(first_delay).collect();
+        assert!(distinct.len() > 990, "{}", distinct.len());
+    }
+
+    #[test]
+    fn retry_after_is_honored_up_to_max() {
+        let seconds = Duration::from_secs;
+        for (retry_after, min, max) in [
+            (None, MIN_BACKOFF / 2, MIN_BACKOFF),
+            (Some(0), MIN_BACKOFF / 2, MIN_BACKOFF),
+            (Some(30), seconds(30), seconds(31)),
+            (Some(1_000_000), MAX_RETRY_AFTER, MAX_RETRY_AFTER + seconds(1)),
+        ] {
+            let delay = Backoff::new(3).record_failure(&too_many_requests(retry_after)).delay;
+            assert!(delay >= min && delay <= max, "{retry_after:?}: {delay:?}");
+        }
+    }
+
+    #[test]
+    fn cause_is_logged_once_until_success() {
+        let mut backoff = Backoff::default();
+        let mut is_new_cause = |error| backoff.record_failure(&error).is_new_cause;
+        assert_eq!(
+            [
+                is_new_cause(unreachable()),
+                is_new_cause(unreachable()),
+                is_new_cause(too_many_requests(None)),
+                is_new_cause(too_many_requests(Some(1)))
+            ],
+            [true, false, true, false]
+        );
+        backoff.record_success();
+        assert!(backoff.record_failure(&too_many_requests(None)).is_new_cause);
+    }
+
+    /// Begins a write if the limiter allows it.
+    fn try_begin<K: Ord + Clone>(limiter: &mut WriteLimiter<K>, key: K, now: Duration) -> WriteSlot {
+        let slot = limiter.slot(&key, now);
+        if slot == WriteSlot::Ready {
+            limiter.begin(key);
+        }
+        slot
+    }
+
+    /// Simulates ten minutes in which a thousand objects try to write every 10 ms. Returns the numbers of attempts and
+    /// of log lines.
+    fn simulate_writes(respond: impl Fn(u32) -> Option<ApiError>) -> (u32, u32) {
+        let mut limiter = WriteLimiter::default();
+        let (mut attempts, mut log_lines) = (0, 0);
+        let mut waiting: BTreeSet<u32> = (0..1000).collect();
+
+        for step in 0..60_000 {
+            let now = Duration::from_millis(10 * step);
+            let batch = waiting.iter().copied().take(40);
+            let started: Vec<u32> = batch
+                .filter(|key| try_begin(&mut limiter, *key, now) == WriteSlot::Ready)
+                .collect();
+            assert!(started.len() <= MAX_CONCURRENT_WRITES);
+
+            for key in started {
+                attempts += 1;
+                let failure = respond(key);
+                if failure.is_none() {
+                    waiting.remove(&key);
+                }
+                log_lines += u32::from(limiter.finish(&key, failure.as_ref(), now));
+            }
+        }
+
+        (attempts, log_lines)
+    }
+
+    #[test]
+    fn outage_allows_one_write_at_a_time() {
+        let (attempts, log_lines) = simulate_writes(|_| Some(unreachable()));
+        assert!(
+            (50..=200).contains(&attempts) && log_lines == 1,
+            "{attempts} {log_lines}"
+        );
+        let (attempts, log_lines) = simulate_writes(|_| Some(too_many_requests(Some(30))));
+        assert!(
+            (10..=60).contains(&attempts) && log_lines == 1,
+            "{attempts} {log_lines}"
+        );
+        assert_eq!(simulate_writes(|_| None), (1000, 0));
+    }
+
+    #[test]
+    fn rejected_object_does_not_delay_others() {
+        for (code, message) in [
+            (403, "no"),
+            (500, "Internal error occurred: failed calling webhook"),
+            (500, "etcdserver: request is too large"),
+            (504, "Timeout: request did not complete within requested timeout"),
+            (429, "admission webhook \"quota\" denied the request"),
+        ] {
+            let rejected = ApiError::Rejected {
+                code,
+                message: message.into(),
+                retry_after: None,
+            };
+
+            let (attempts, log_lines) = simulate_writes(|key| (key == 5).then(|| rejected.clone()));
+            assert!(
+                (1010..=1040).contains(&attempts) && log_lines == 1,
+                "{rejected}: {attempts} {log_lines}"
+            );
+        }
+    }
+
+    #[test]
+    fn other_writes_do_not_shorten_backoff() {
+        let mut limiter = WriteLimiter::default();
+        let now = Duration::from_secs(100);
+        for key in 0..MAX_CONCURRENT_WRITES {
+            assert_eq!(try_begin(&mut limiter, key, now), WriteSlot::Ready);
+        }
+        assert_eq!(try_begin(&mut limiter, 99, now), WriteSlot::Busy);
+
+        assert!(limiter.finish(&0, Some(&unreachable()), now));
+        assert_eq!(try_begin(&mut limiter, 0, now), WriteSlot::Busy, "others are under way");
+        for key in 1..MAX_CONCURRENT_WRITES {
+            assert!(!limiter.finish(&key, Some(&unreachable()), now), "the cause is known");
+        }
+
+        for _ in 0..3 {
+            assert!(matches!(try_begin(&mut limiter, 0, now), WriteSlot::After(delay) if delay >= MIN_BACKOFF / 2));
+        }
+
+        let later = now + MIN_BACKOFF;
+        assert_eq!(try_begin(&mut limiter, 0, later), WriteSlot::Ready);
+        assert_eq!(try_begin(&mut limiter, 1, later), WriteSlot::Busy, "one finds out");
+        limiter.finish(&0, None, later);
+        assert_eq!(try_begin(&mut limiter, 1, later), WriteSlot::Ready);
+        assert_eq!(try_begin(&mut limiter, 0, later), WriteSlot::Ready);
+    }
+}

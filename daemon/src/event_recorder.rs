@@ -1,0 +1,315 @@
+//! Writes Kubernetes events in a background task.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crds::event::Notice;
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::events::v1::Event;
+use kube::api::PostParams;
+use kube::core::Request;
+use kube::{Client, Resource};
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::backoff::{Backoff, MAX_CONCURRENT_WRITES};
+use crate::request::{ApiError, send_request};
+
+/// The queue fills while the API server is unreachable, and then drops the oldest events. One takes about a kilobyte.
+const MAX_QUEUED_EVENTS: usize = 5_000;
+/// Attempts for an event that causes an internal error. They outlast the election of a leader in etcd.
+const MAX_ATTEMPTS: usize = 4;
+
+/// Writes events. Cheap to clone.
+#[derive(Clone)]
+pub struct EventRecorder {
+    controller: &'static str,
+    instance: Arc<str>,
+    queue: Arc<EventQueue>,
+}
+
+#[derive(Debug, Default)]
+struct EventQueue {
+    events: Mutex<VecDeque<Event>>,
+    not_empty: Notify,
+    /// Events that were evicted from the queue, or rejected by the API server.
+    dropped: Counter,
+}
+
+impl EventQueue {
+    fn push(&self, event: Event) {
+        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        if events.len() >= MAX_QUEUED_EVENTS {
+            events.pop_front();
+            self.dropped.inc();
+        }
+        events.push_back(event);
+        drop(events);
+        self.not_empty.notify_one();
+    }
+
+    /// Returns a failed event to the front, since it is the oldest.
+    fn requeue(&self, event: Event) {
+        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        if events.len() >= MAX_QUEUED_EVENTS {
+            self.dropped.inc();
+        } else {
+            events.push_front(event);
+        }
+    }
+
+    fn pop(&self) -> Option<Event> {
+        self.events.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+    }
+
+    async fn wait_for_event(&self) -> Event {
+        loop {
+            if let Some(event) = self.pop() {
+                return event;
+            }
+            self.not_empty.notified().await;
+        }
+    }
+}
+
+impl EventRecorder {
+    /// `controller` is what `kubectl describe` shows under From, and `instance` the name of the Pod or node. `dropped`
+    /// counts events that were never written.
+    pub fn new(client: Client, controller: &'static str, instance: &str, dropped: Counter) -> Self {
+        let queue = Arc::new(EventQueue {
+            dropped,
+            ..EventQueue::default()
+        });
+        tokio::spawn(run_event_writer(client, queue.clone()));
+        Self {
+            controller,
+            instance: instance.into(),
+            queue,
+        }
+    }
+
+    /// Queues an event. It is retried during an outage. A rejected event is only logged, since the objects themselves
+    /// carry everything that matters.
+    pub fn emit_event<K: Resource<DynamicType = ()>>(&self, object: &K, notice: &Notice) {
+        self.emit_event_for_ref(object.object_ref(&()), notice);
+    }
+
+    pub fn emit_event_for_ref(&self, regarding: ObjectReference, notice: &Notice) {
+        self.queue
+            .push(notice.event(regarding, self.controller, &self.instance));
+    }
+}
+
+/// Writes queued events concurrently. After a failure it writes one at a time, with backoff. Never returns.
+async fn run_event_writer(client: Client, queue: Arc<EventQueue>) {
+    let mut backoff = Backoff::default();
+    let mut not_before = Instant::now();
+    let mut in_flight = JoinSet::new();
+
+    loop {
+        let max_in_flight = if backoff.is_failing() { 1 } else { MAX_CONCURRENT_WRITES };
+        let next_event = async {
+            tokio::time::sleep_until(not_before).await;
+            queue.wait_for_event().await
+        };
+
+        tokio::select! {
+            event = next_event, if in_flight.len() < max_in_flight => {
+                _ = in_flight.spawn(write_event(client.clone(), event));
+            }
+            Some(result) = in_flight.join_next() => match result {
+                Ok((_, Ok(()))) => _ = backoff.record_success(),
+                // An earlier attempt succeeded, but its response was lost.
+                Ok((_, Err(error))) if error.code() == Some(409) => _ = backoff.record_success(),
+                Ok((event, Err(error))) if error.is_outage() => {
+                    queue.requeue(event);
+                    // Events that failed together count as one failure.
+                    if not_before <= Instant::now() {
+                        let retry = backoff.record_failure(&error);
+                        not_before = Instant::now() + retry.delay;
+                        if retry.is_new_cause {
+                            tracing::warn!(%error, "events not written, will try again");
+                        }
+                    }
+                }
+                Ok((event, Err(error))) => {
+                    queue.dropped.inc();
+                    tracing::warn!(event = ?event.metadata.name, %error, "event not written");
+                }
+                Err(error) => tracing::error!(%error, "the task that wrote an event panicked"),
+            },
+        }
+    }
+}
+
+/// Writes one event. After an internal error it tries again by itself, so that events of other namespaces do not wait behind it.
+async fn write_event(client: Client, event: Event) -> (Event, Result<(), ApiError>) {
+    let path = Event::url_path(&(), event.metadata.namespace.as_deref());
+    let body = serde_json::to_vec(&event).unwrap_or_default();
+    let mut backoff = Backoff::default();
+    let mut attempts = 1;
+
+    loop {
+        let request = Request::new(&path).create(&PostParams::default(), body.clone());
+        match send_request::<serde::de::IgnoredAny>(&client, request).await {
+            Err(error) if attempts < MAX_ATTEMPTS && !error.is_outage() && matches!(error.code(), Some(500..)) => {
+                attempts += 1;
+                tokio::time::sleep(backoff.record_failure(&error).delay).await;
+            }
+            result => return (event, result.map(drop)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crds::event::Reason;
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+    use std::time::Duration;
+
+    use http::{Request, Response, StatusCode};
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use kube::client::Body;
+
+    /// Answers 429 until `is_healthy` is set.
+    #[derive(Default)]
+    struct FakeApiServer {
+        is_unreachable: AtomicBool,
+        is_healthy: AtomicBool,
+        rejected: AtomicUsize,
+        written: AtomicUsize,
+    }
+
+    impl FakeApiServer {
+        fn respond(&self) -> std::io::Result<Response<Body>> {
+            if self.is_unreachable.load(Ordering::SeqCst) {
+                return Err(std::io::ErrorKind::ConnectionRefused.into());
+            }
+
+            let (code, retry_after) = if self.is_healthy.load(Ordering::SeqCst) {
+                self.written.fetch_add(1, Ordering::SeqCst);
+                (StatusCode::CREATED, "0")
+            } else {
+                self.rejected.fetch_add(1, Ordering::SeqCst);
+                (StatusCode::TOO_MANY_REQUESTS, "1")
+            };
+            let response = Response::builder().status(code).header("retry-after", retry_after);
+            Ok(response.body(Body::from(b"{}".to_vec())).unwrap())
+        }
+    }
+
+    fn recorder_for(server: &Arc<FakeApiServer>, dropped: &Counter) -> EventRecorder {
+        let server = server.clone();
+        let service = tower::service_fn(move |_: Request<Body>| std::future::ready(server.respond()));
+        EventRecorder::new(Client::new(service, "default"), "test", "node", dropped.clone())
+    }
+
+    fn config_map() -> ConfigMap {
+        let mut object = ConfigMap::default();
+        object.metadata.namespace = Some("default".into());
+        object.metadata.name = Some("web".into());
+        object
+    }
+
+    async fn wait_until_written(server: &FakeApiServer, expected: usize) {
+        for _ in 0..600 {
+            if server.written.load(Ordering::SeqCst) == expected {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        panic!("{} of {expected} written", server.written.load(Ordering::SeqCst));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn overload_delays_events_without_loss() {
+        let server = Arc::new(FakeApiServer::default());
+        let dropped = Counter::default();
+        let recorder = recorder_for(&server, &dropped);
+
+        for number in 0..200 {
+            recorder.emit_event(&config_map(), &Notice::normal(Reason::Parsed, format!("{number}")));
+        }
+
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let rejected = server.rejected.load(Ordering::SeqCst);
+        assert!(
+            (1..=MAX_CONCURRENT_WRITES + 4).contains(&rejected),
+            "{rejected} requests in three seconds"
+        );
+
+        server.is_healthy.store(true, Ordering::SeqCst);
+        wait_until_written(&server, 200).await;
+        assert_eq!(dropped.get(), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn queued_events_are_written_after_outage() {
+        let server = Arc::new(FakeApiServer::default());
+        server.is_unreachable.store(true, Ordering::SeqCst);
+        let dropped = Counter::default();
+        let recorder = recorder_for(&server, &dropped);
+
+        for number in 0..50 {
+            recorder.emit_event(&config_map(), &Notice::normal(Reason::Parsed, format!("{number}")));
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        server.is_healthy.store(true, Ordering::SeqCst);
+        server.is_unreachable.store(false, Ordering::SeqCst);
+        wait_until_written(&server, 50).await;
+        assert_eq!(dropped.get(), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn failing_events_do_not_block_others() {
+        let server = Arc::new(FakeApiServer::default());
+        server.is_healthy.store(true, Ordering::SeqCst);
+        let inner = server.clone();
+        let service = tower::service_fn(move |request: Request<Body>| {
+            std::future::ready(if request.uri().path().contains("/broken/") {
+                inner.rejected.fetch_add(1, Ordering::SeqCst);
+                Ok(Response::builder().status(500).body(Body::empty()).unwrap())
+            } else {
+                inner.respond()
+            })
+        });
+        let dropped = Counter::default();
+        let recorder = EventRecorder::new(Client::new(service, "default"), "test", "node", dropped.clone());
+
+        let mut broken = config_map();
+        broken.metadata.namespace = Some("broken".into());
+        for number in 0..MAX_CONCURRENT_WRITES {
+            recorder.emit_event(&broken, &Notice::normal(Reason::Parsed, format!("{number}")));
+        }
+        recorder.emit_event(&config_map(), &Notice::normal(Reason::Parsed, "sound"));
+        wait_until_written(&server, 1).await;
+
+        assert!(dropped.get() > 0);
+        let rejected = server.rejected.load(Ordering::SeqCst);
+        assert!(
+            (MAX_CONCURRENT_WRITES + 1..=MAX_CONCURRENT_WRITES * MAX_ATTEMPTS).contains(&rejected),
+            "{rejected}"
+        );
+    }
+
+    #[test]
+    fn full_queue_drops_and_counts_oldest() {
+        let queue = EventQueue::default();
+        let event = |number: usize| Event {
+            note: Some(number.to_string()),
+            ..Event::default()
+        };
+
+        for number in 0..MAX_QUEUED_EVENTS + 10 {
+            queue.push(event(number));
+        }
+        queue.requeue(event(0));
+
+        assert_eq!(queue.dropped.get(), 11);
+        assert_eq!(queue.pop().and_then(|event| event.note).as_deref(), Some("10"));
+    }
+}

@@ -1,0 +1,224 @@
+//! Adapts the page limit of listings to the size of the objects.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use http::{Request, Response, Uri};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use kube::Client;
+use kube::client::Body;
+use tower::BoxError;
+
+/// An object may have 1.5 MiB, and a page is in memory twice while it is read. With this limit a page stays below 50
+/// MiB, whatever users write.
+pub(super) const MIN_PAGE_LIMIT: usize = 16;
+
+/// The limit that `kubectl` uses.
+const MAX_PAGE_LIMIT: usize = 500;
+
+/// Reading stops at this size, unless the page has the minimum limit.
+const MAX_PAGE_BYTES: usize = 2 << 20;
+
+/// The current page limit, shared by all listings of a client.
+#[derive(Clone)]
+pub(super) struct AdaptivePager(Arc<AtomicUsize>);
+
+impl Default for AdaptivePager {
+    fn default() -> Self {
+        Self(Arc::new(AtomicUsize::new(MAX_PAGE_LIMIT)))
+    }
+}
+
+impl AdaptivePager {
+    /// Whether this is a listing with the limit [`MIN_PAGE_LIMIT`]. Only these are adapted.
+    pub(super) fn is_paged_listing(uri: &Uri) -> bool {
+        with_page_limit(uri, MAX_PAGE_LIMIT).is_some()
+    }
+
+    /// Reads a page, with a limit that follows from the size of earlier pages. A page larger than 2 MiB is discarded,
+    /// and requested again with the minimum limit.
+    pub(super) async fn fetch_page(&self, client: &Client, request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        let shared_limit = &self.0;
+        loop {
+            let limit = shared_limit.load(Ordering::Relaxed);
+            let mut page_request = Request::new(Body::empty());
+            *page_request.uri_mut() = with_page_limit(request.uri(), limit).unwrap_or_else(|| request.uri().clone());
+            *page_request.headers_mut() = request.headers().clone();
+            let (head, body) = client.send(page_request).await?.into_parts();
+
+            let max_bytes = if limit > MIN_PAGE_LIMIT {
+                MAX_PAGE_BYTES
+            } else {
+                usize::MAX
+            };
+            match Limited::new(body, max_bytes).collect().await {
+                Ok(body) => {
+                    let bytes = body.to_bytes();
+                    if head.status.is_success() {
+                        shared_limit.store(next_page_limit(limit, bytes.len()), Ordering::Relaxed);
+                    }
+                    return Ok(Response::from_parts(head, Body::from(bytes)));
+                }
+                Err(error) if error.is::<LengthLimitError>() => shared_limit.store(MIN_PAGE_LIMIT, Ordering::Relaxed),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// The limit after a page of this size. It aims at half of [`MAX_PAGE_BYTES`], to leave room for larger objects. It at
+/// most doubles, so that a few large objects among many small ones do not get every page discarded.
+fn next_page_limit(objects: usize, bytes: usize) -> usize {
+    let limit = MAX_PAGE_BYTES / 2 * objects / bytes.max(1);
+    limit.min(2 * objects).clamp(MIN_PAGE_LIMIT, MAX_PAGE_LIMIT)
+}
+
+/// Replaces the minimum limit in a listing's URI. Returns `None` for all other URIs.
+fn with_page_limit(uri: &Uri, limit: usize) -> Option<Uri> {
+    let min_limit = format!("limit={MIN_PAGE_LIMIT}");
+    let parameters: Vec<&str> = uri.query()?.split('&').collect();
+    let index = parameters.iter().position(|parameter| *parameter == min_limit)?;
+    let (before, after) = (parameters.get(..index)?, parameters.get(index + 1..)?);
+
+    let new_limit = format!("limit={limit}");
+    let query = [before, &[&new_limit], after].concat().join("&");
+    let mut parts = uri.clone().into_parts();
+    parts.path_and_query = Some(format!("{}?{query}", uri.path()).parse().ok()?);
+    Uri::from_parts(parts).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::{ClientTimeouts, wrap_for_watches};
+    use std::sync::Mutex;
+
+    use futures::StreamExt;
+    use http_body_util::StreamBody;
+    use hyper::body::{Bytes, Frame};
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use kube::api::{Api, ListParams};
+    use serde_json::json;
+
+    const KIB: usize = 1 << 10;
+
+    /// The limits of requested pages, and how much of the responses was read.
+    #[derive(Default)]
+    struct PageStats {
+        limits: Vec<usize>,
+        bytes: usize,
+        max_bytes: usize,
+    }
+
+    /// An API server with objects of these sizes.
+    fn fake_api_server(sizes: Vec<usize>, stats: &Arc<Mutex<PageStats>>) -> Client {
+        let stats = Arc::clone(stats);
+        let respond = move |request: Request<Body>| {
+            let query = request.uri().query().unwrap_or_default().to_owned();
+            let parameter = |name| {
+                query
+                    .split('&')
+                    .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+            };
+            let number = |name| parameter(name).map_or(0, |text| text.parse::<usize>().unwrap());
+            let (start, limit) = (number("continue"), number("limit"));
+
+            let end = (start + limit).min(sizes.len());
+            let objects = sizes[start..end].iter().zip(start..);
+            let items: Vec<_> = objects
+                .map(|(size, i)| json!({"metadata": {"name": i.to_string()}, "data": {"a": "x".repeat(*size)}}))
+                .collect();
+            let next = if end < sizes.len() {
+                end.to_string()
+            } else {
+                String::new()
+            };
+            let list = json!({"metadata": {"continue": next, "resourceVersion": "1"}, "items": items}).to_string();
+
+            let mut current = stats.lock().unwrap();
+            current.limits.push(limit);
+            current.bytes = 0;
+
+            let stats = Arc::clone(&stats);
+            let chunks: Vec<Bytes> = list.as_bytes().chunks(64 * KIB).map(Bytes::copy_from_slice).collect();
+            let frames = futures::stream::iter(chunks).map(move |chunk| {
+                let mut current = stats.lock().unwrap();
+                current.bytes += chunk.len();
+                current.max_bytes = current.max_bytes.max(current.bytes);
+                Ok::<_, BoxError>(Frame::data(chunk))
+            });
+            std::future::ready(Ok::<_, BoxError>(Response::new(StreamBody::new(frames))))
+        };
+        Client::new(tower::service_fn(respond), "default")
+    }
+
+    async fn list_objects(sizes: Vec<usize>) -> PageStats {
+        let count = sizes.len();
+        let stats = Arc::new(Mutex::new(PageStats::default()));
+        let api: Api<ConfigMap> = Api::all(wrap_for_watches(
+            fake_api_server(sizes, &stats),
+            ClientTimeouts::DEFAULT,
+        ));
+
+        let mut names = Vec::new();
+        let mut params = ListParams::default().limit(u32::try_from(MIN_PAGE_LIMIT).unwrap());
+        loop {
+            let page = api.list(&params).await.unwrap();
+            names.extend(page.items.into_iter().map(|object| object.metadata.name.unwrap()));
+            match page.metadata.continue_.filter(|next| !next.is_empty()) {
+                Some(next) => params = params.continue_token(&next),
+                None => break,
+            }
+        }
+
+        let expected: Vec<String> = (0..count).map(|i| i.to_string()).collect();
+        assert_eq!(names, expected, "each once, in order");
+        std::mem::take(&mut *stats.lock().unwrap())
+    }
+
+    #[tokio::test]
+    async fn page_limit_adapts_to_object_size() {
+        let small = list_objects(vec![2 * KIB; 5_000]).await;
+        assert!(small.limits.len() <= 11, "{:?}", small.limits);
+
+        let some_large = (0..1_000).map(|i| if i % 700 == 250 { 1_400 * KIB } else { 2 * KIB });
+        let spread_size = |i| if i % 500 > 497 { 1_200 * KIB } else { KIB };
+        let spread = list_objects((0..2_000).map(spread_size).collect()).await;
+        assert!(spread.limits.len() < 60, "{:?}", spread.limits);
+
+        let cases = [
+            ("all large", vec![1_400 * KIB; 20]),
+            ("some large", some_large.collect()),
+            ("larger and larger", (0..200).map(|i| i * KIB).collect()),
+            ("none", Vec::new()),
+        ];
+        for (name, sizes) in cases {
+            let min_page_bytes = sizes.windows(MIN_PAGE_LIMIT).map(|page| page.iter().sum()).max();
+            let max_bytes = MAX_PAGE_BYTES.max(min_page_bytes.unwrap_or(0)) + 100 * KIB;
+            let bytes_read = list_objects(sizes).await.max_bytes;
+            assert!(
+                bytes_read <= max_bytes,
+                "{name}: {bytes_read} bytes of a page are read, {max_bytes} are enough"
+            );
+        }
+    }
+
+    #[test]
+    fn only_minimum_limit_is_rewritten() {
+        let rewrite = |uri: &str| with_page_limit(&uri.parse().unwrap(), 200).map(|uri| uri.to_string());
+        let cases = [
+            ("/api/v1/services?&limit=16", Some("/api/v1/services?&limit=200")),
+            (
+                "https://[::1]:6443/api/v1/services?limit=16&continue=a%26limit%3D16",
+                Some("https://[::1]:6443/api/v1/services?limit=200&continue=a%26limit%3D16"),
+            ),
+            ("/api/v1/services?limit=160", None),
+            ("/api/v1/services?limit=1", None),
+            ("/api/v1/services?watch=true", None),
+            ("/api/v1/services", None),
+        ];
+        for (uri, expected) in cases {
+            assert_eq!(rewrite(uri).as_deref(), expected, "{uri}");
+        }
+    }
+}

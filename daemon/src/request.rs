@@ -1,0 +1,129 @@
+//! One request to the API server, and why it failed.
+
+use std::time::Duration;
+
+use http::Response;
+use http_body_util::BodyExt;
+use kube::Client;
+use kube::client::Body;
+use kube::core::Status;
+use serde::de::DeserializeOwned;
+use tower::BoxError;
+
+/// Longer than the 34 seconds after which the API server ends a write itself. The server drops a write if its client
+/// disconnects, so with a shorter timeout a slow write would never succeed. The kernel closes dead connections sooner.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Why a write, a listing or a watch failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ApiError {
+    /// The API server was not reached, or did not answer.
+    #[error("the API server does not answer: {0}")]
+    Unreachable(String),
+    #[error("the API server refuses with {code}: {message}")]
+    Rejected {
+        /// The HTTP status (RFC 9110).
+        code: u16,
+        /// The server's message.
+        message: String,
+        /// Delay that the server demands before the next request.
+        retry_after: Option<Duration>,
+    },
+}
+
+impl ApiError {
+    /// HTTP status of a rejection.
+    pub const fn code(&self) -> Option<u16> {
+        match self {
+            Self::Unreachable(_) => None,
+            Self::Rejected { code, .. } => Some(*code),
+        }
+    }
+
+    /// Whether writes of other objects would fail too: the server is unreachable or overloaded.
+    ///
+    /// 500 and 504 alone do not show that. A broken or slow webhook causes them for its own objects, and so does an object that is too
+    /// large for etcd. A webhook that denies a request can choose any status.
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Unreachable(_) => true,
+            Self::Rejected { message, .. } if message.starts_with("admission webhook ") => false,
+            Self::Rejected {
+                code: 500 | 504,
+                retry_after,
+                ..
+            } => retry_after.is_some(),
+            Self::Rejected { code, .. } => matches!(code, 408 | 429 | 500..),
+        }
+    }
+
+    /// Delay that the server demands before the next request.
+    pub const fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Unreachable(_) => None,
+            Self::Rejected { retry_after, .. } => *retry_after,
+        }
+    }
+}
+
+pub(crate) async fn read_rejection(response: Response<Body>) -> Result<ApiError, BoxError> {
+    let (head, body) = response.into_parts();
+    let body = body.collect().await?.to_bytes();
+
+    // The body may come from a proxy, and be no `Status`.
+    let status = serde_json::from_slice::<Status>(&body).ok();
+    let details = status.as_ref().and_then(|status| status.details.as_ref());
+    let body_seconds = details.map_or(0, |details| details.retry_after_seconds.into());
+    let header_seconds = head
+        .headers
+        .get("retry-after")
+        .and_then(|value| value.to_str().ok()?.trim().parse().ok());
+
+    Ok(ApiError::Rejected {
+        code: head.status.as_u16(),
+        message: status.map_or_else(
+            || String::from_utf8_lossy(&body).trim().to_owned(),
+            |status| status.message,
+        ),
+        retry_after: header_seconds
+            .or((body_seconds > 0).then_some(body_seconds))
+            .map(Duration::from_secs),
+    })
+}
+
+/// Sends a request once and parses the response. The client must not retry by itself: see
+/// [`crate::CommonFlags::connect_without_retries`].
+///
+/// # Errors
+/// When the API server rejects the request, or does not answer within 40 seconds.
+pub async fn send_request<T: DeserializeOwned>(
+    client: &Client,
+    request: Result<::http::Request<Vec<u8>>, kube::core::request::Error>,
+) -> Result<T, ApiError> {
+    let unreachable = |error: &dyn std::fmt::Display| ApiError::Unreachable(error.to_string());
+    let request = request.map_err(|error| unreachable(&error))?.map(Body::from);
+
+    let result = async {
+        let response = client.send(request).await.map_err(|error| unreachable(&error))?;
+        if !response.status().is_success() {
+            return Err(read_rejection(response)
+                .await
+                .unwrap_or_else(|error| unreachable(&error)));
+        }
+
+        let body = response
+            .into_body()
+            .collect_bytes()
+            .await
+            .map_err(|error| unreachable(&error))?;
+        serde_json::from_slice(&body).map_err(|error| unreachable(&error))
+    };
+
+    let result = tokio::time::timeout(REQUEST_TIMEOUT, result).await;
+    result.unwrap_or_else(|_| {
+        Err(ApiError::Unreachable(format!(
+            "no answer within {} seconds",
+            REQUEST_TIMEOUT.as_secs()
+        )))
+    })
+}

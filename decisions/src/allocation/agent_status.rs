@@ -1,0 +1,327 @@
+//! Status of each LBNodeAgent: its nodes, their interfaces, and its problems.
+//!
+//! Each node selects its LBNodeAgent ([`crate::placement::config`]) and reports it in its LBNode. This module adds the
+//! problems that no node can see: the LBNodeAgent is in another namespace, or selects no node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crds::LBNodeAgent;
+use crds::event::{LONGEST, Notice, Reason, cut};
+use crds::lbnodeagent::LBNodeAgentStatus;
+use kube::ResourceExt;
+use kube::core::{Selector, SelectorExt};
+
+use crate::allocation::text;
+
+pub type NodeLabels = BTreeMap<String, String>;
+
+/// Report of a node about the LBNodeAgent that it uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgentUsage {
+    /// Namespace and name, `purelb/default`.
+    pub configuration: Option<String>,
+    /// The interfaces whose subnets it can announce.
+    pub interfaces: Vec<String>,
+    /// Why the node announces less than it could.
+    pub problem: Option<String>,
+    /// Whether its agent has found a routing daemon.
+    pub has_routing_daemon: bool,
+}
+
+/// The status of an LBNodeAgent, and a warning if it has a problem that no node reports.
+pub fn evaluate_agent(
+    agent: &LBNodeAgent,
+    install_namespace: &str,
+    nodes: &BTreeMap<String, NodeLabels>,
+    usages: &BTreeMap<String, AgentUsage>,
+) -> (LBNodeAgentStatus, Option<Notice>) {
+    let (namespace, name) = (agent.namespace().unwrap_or_default(), agent.name_any());
+    if namespace != install_namespace {
+        let problem = format!("it is in namespace \"{namespace}\", and only those in \"{install_namespace}\" count");
+        let message = format!(
+            "Ignored: LBNodeAgents are read only from the PureLB install namespace, and {namespace} is not it. Move it: kubectl get \
+             lbnodeagent {name} -n {namespace} -o yaml | sed 's/namespace: {namespace}/namespace: {install_namespace}/' | kubectl \
+             apply -f -"
+        );
+        return (
+            status_with_problem(&problem),
+            Some(Notice::warning(Reason::LBNodeAgentOutOfScope, message)),
+        );
+    }
+
+    let full_name = format!("{namespace}/{name}");
+    let users: BTreeMap<&String, &AgentUsage> = usages
+        .iter()
+        .filter(|(_, usage)| usage.configuration.as_ref() == Some(&full_name))
+        .collect();
+
+    let interfaces: BTreeSet<&String> = users.values().flat_map(|usage| &usage.interfaces).collect();
+    let (problem, warning) = match find_problem(agent, nodes, usages, &users) {
+        Some((problem, warning)) => (Some(problem), warning),
+        None => (None, None),
+    };
+
+    let status = LBNodeAgentStatus {
+        nodes: i64::try_from(users.len()).unwrap_or(i64::MAX),
+        interfaces: Some(interfaces.into_iter().take(text::MAX_LISTED).cloned().collect())
+            .filter(|names: &Vec<String>| !names.is_empty()),
+        problem: problem.map(|problem| cut(&problem, LONGEST)),
+    };
+    (status, warning)
+}
+
+fn status_with_problem(problem: &str) -> LBNodeAgentStatus {
+    LBNodeAgentStatus {
+        problem: Some(cut(problem, LONGEST)),
+        ..LBNodeAgentStatus::default()
+    }
+}
+
+/// Problem of an LBNodeAgent in the install namespace.
+fn find_problem(
+    agent: &LBNodeAgent,
+    nodes: &BTreeMap<String, NodeLabels>,
+    usages: &BTreeMap<String, AgentUsage>,
+    users: &BTreeMap<&String, &AgentUsage>,
+) -> Option<(String, Option<Notice>)> {
+    if agent.spec.local.is_none() && agent.spec.bgp.is_some() {
+        // Nodes use it for their BGP sessions, and report its problems in their LBNodes.
+        return None;
+    }
+    if agent.spec.local.is_none() {
+        let problem = "it has neither spec.local nor spec.bgp, so it applies to no node: add local: {}";
+        return Some((problem.to_owned(), None));
+    }
+
+    let selector = match agent.spec.selector() {
+        Ok(selector) => selector,
+        // The nodes emit events about it.
+        Err(error) => return Some((format!("nodeSelector could not be evaluated ({error})"), None)),
+    };
+    let Some(selector) = selector else {
+        return problem_from_nodes(users);
+    };
+
+    let selected: Vec<&String> = nodes
+        .iter()
+        .filter(|(_, labels)| selector.matches(labels))
+        .map(|(node, _)| node)
+        .collect();
+    if let Some(problem) = check_selector_matches(&selector, nodes, "it applies nowhere") {
+        return Some((problem.clone(), Some(Notice::warning(Reason::NoNodeSelected, problem))));
+    }
+
+    if users.is_empty() {
+        let others = selected
+            .iter()
+            .filter_map(|node| usages.get(*node)?.configuration.clone());
+        let others: Vec<String> = others.collect::<BTreeSet<_>>().into_iter().collect();
+        if !others.is_empty() {
+            let others = text::join_limited(&others, ", ");
+            let problem = format!("the nodes that it selects use another: {others}, which takes precedence");
+            return Some((problem, None));
+        }
+    }
+
+    problem_from_nodes(users)
+}
+
+/// Problem of a `nodeSelector` that selects no node, and its effect. `None` if it selects one, or there are no nodes.
+pub fn check_selector_matches(
+    selector: &Selector,
+    nodes: &BTreeMap<String, NodeLabels>,
+    effect: &str,
+) -> Option<String> {
+    let is_unmatched = !nodes.is_empty() && !nodes.values().any(|labels| selector.matches(labels));
+    is_unmatched.then(|| {
+        format!(
+            "its nodeSelector matches none of the {} nodes, so {effect}: no node has {selector}. List their labels with kubectl get \
+             nodes --show-labels",
+            nodes.len()
+        )
+    })
+}
+
+/// Problem that the nodes of an LBNodeAgent report. They have emitted events about it.
+fn problem_from_nodes(users: &BTreeMap<&String, &AgentUsage>) -> Option<(String, Option<Notice>)> {
+    let problems: Vec<&str> = users.values().filter_map(|usage| usage.problem.as_deref()).collect();
+    let problem = (*problems.first()?).to_owned();
+    let node_count = users.len();
+    let problem = match problems.len() - 1 {
+        0 => problem,
+        more => format!("{problem} (and on {more} more of {node_count} nodes)"),
+    };
+    Some((problem, None))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn agent(namespace: &str, spec: &Value) -> LBNodeAgent {
+        let object = json!({
+            "apiVersion": "purelb.io/v2", "kind": "LBNodeAgent",
+            "metadata": {"namespace": namespace, "name": "a"}, "spec": spec,
+        });
+        serde_json::from_value(object).unwrap()
+    }
+
+    fn usage(configuration: &str, problem: Option<&str>) -> AgentUsage {
+        AgentUsage {
+            configuration: Some(configuration.into()),
+            interfaces: vec!["eth0".into()],
+            problem: problem.map(Into::into),
+            has_routing_daemon: false,
+        }
+    }
+
+    fn nodes() -> BTreeMap<String, NodeLabels> {
+        let labels = |node: &str| NodeLabels::from([("name".into(), node.into())]);
+        ["n1", "n2", "n3"].map(|node| (node.to_owned(), labels(node))).into()
+    }
+
+    fn spec_for_node(node: &str) -> Value {
+        json!({"nodeSelector": {"matchLabels": {"name": node}}, "local": {}})
+    }
+
+    fn usages(entries: &[(&str, AgentUsage)]) -> BTreeMap<String, AgentUsage> {
+        entries
+            .iter()
+            .map(|(node, usage)| ((*node).to_owned(), usage.clone()))
+            .collect()
+    }
+
+    #[test]
+    fn status_counts_nodes_and_names_problem() {
+        let nodes = nodes();
+        let healthy = || usage("purelb/a", None);
+        let failing = |problem| usage("purelb/a", Some(problem));
+
+        for (name, namespace, spec, usages, expected, count, reason) in [
+            (
+                "well",
+                "purelb",
+                json!({"local": {}}),
+                usages(&[("n1", healthy()), ("n2", healthy())]),
+                "",
+                2,
+                None,
+            ),
+            (
+                "in another namespace",
+                "default",
+                json!({"local": {}}),
+                usages(&[("n1", healthy())]),
+                "it is in namespace \"default\", and only those in \"purelb\" count",
+                0,
+                Some("LBNodeAgentOutOfScope"),
+            ),
+            (
+                "selects no node",
+                "purelb",
+                spec_for_node("n9"),
+                usages(&[]),
+                "its nodeSelector matches none of the 3 nodes, so it applies nowhere: no node has name=n9. List their labels with \
+                 kubectl get nodes --show-labels",
+                0,
+                Some("NoNodeSelected"),
+            ),
+            (
+                "selects one",
+                "purelb",
+                spec_for_node("n1"),
+                usages(&[("n1", healthy()), ("n2", usage("purelb/b", None))]),
+                "",
+                1,
+                None,
+            ),
+            (
+                "another comes first",
+                "purelb",
+                spec_for_node("n1"),
+                usages(&[("n1", usage("purelb/0", None))]),
+                "the nodes that it selects use another: purelb/0, which takes precedence",
+                0,
+                None,
+            ),
+            (
+                "for what no other selects",
+                "purelb",
+                json!({"local": {}}),
+                usages(&[("n1", usage("purelb/0", None))]),
+                "",
+                0,
+                None,
+            ),
+            (
+                "no agent runs yet",
+                "purelb",
+                spec_for_node("n1"),
+                usages(&[]),
+                "",
+                0,
+                None,
+            ),
+            (
+                "no interface on two nodes",
+                "purelb",
+                json!({"local": {}}),
+                usages(&[
+                    ("n1", failing("matches no interface of n1")),
+                    ("n2", failing("of n2")),
+                    ("n3", healthy()),
+                ]),
+                "matches no interface of n1 (and on 1 more of 3 nodes)",
+                3,
+                None,
+            ),
+        ] {
+            let (status, warning) = evaluate_agent(&agent(namespace, &spec), "purelb", &nodes, &usages);
+
+            let problem = status.problem.unwrap_or_default();
+            assert_eq!(problem, expected, "{name}");
+            assert_eq!(status.nodes, count, "{name}");
+            assert_eq!(status.interfaces.is_some(), count > 0, "{name}");
+            assert_eq!(warning.map(|warning| warning.reason.name()), reason, "{name}");
+        }
+    }
+
+    #[test]
+    fn invalid_or_empty_spec_applies_nowhere() {
+        let invalid_selector =
+            json!({"nodeSelector": {"matchExpressions": [{"key": "a", "operator": "Near"}]}, "local": {}});
+        for (spec, expected) in [
+            (invalid_selector, "nodeSelector could not be evaluated ("),
+            (
+                json!({}),
+                "it has neither spec.local nor spec.bgp, so it applies to no node: add local: {}",
+            ),
+        ] {
+            let (status, warning) = evaluate_agent(&agent("purelb", &spec), "purelb", &nodes(), &usages(&[]));
+
+            let problem = status.problem.unwrap_or_default();
+            assert!(problem.starts_with(expected), "{problem}");
+            assert_eq!(
+                (status.nodes, warning),
+                (0, None),
+                "the nodes tell of it, or nobody has to"
+            );
+        }
+    }
+
+    #[test]
+    fn wrong_namespace_event_has_move_command() {
+        let (_, warning) = evaluate_agent(
+            &agent("web", &json!({"local": {}})),
+            "purelb",
+            &BTreeMap::new(),
+            &BTreeMap::new(),
+        );
+
+        let command =
+            "kubectl get lbnodeagent a -n web -o yaml | sed 's/namespace: web/namespace: purelb/' | kubectl apply -f -";
+        assert!(warning.unwrap().message.ends_with(command));
+    }
+}

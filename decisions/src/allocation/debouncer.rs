@@ -1,0 +1,74 @@
+//! Debounces missing things: agents and routing daemons report their state bit by bit when they start.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long something must be missing before it is reported.
+pub const DEBOUNCE_DELAY: Duration = Duration::from_secs(10);
+
+/// Since when something is missing, for each key. Times are uptimes.
+#[derive(Debug)]
+pub struct Debouncer<K>(BTreeMap<K, Duration>);
+
+impl<K> Default for Debouncer<K> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Clone> Debouncer<K> {
+    /// Records whether something is missing at `now`. Returns whether that is to be reported.
+    ///
+    /// # Errors
+    /// The remaining delay, if it has not been missing for long enough.
+    pub fn update(&mut self, key: &K, is_missing: bool, now: Duration) -> Result<bool, Duration> {
+        if !is_missing {
+            self.0.remove(key);
+            return Ok(false);
+        }
+
+        let since = *self.0.entry(key.clone()).or_insert(now);
+        match (since + DEBOUNCE_DELAY)
+            .checked_sub(now)
+            .filter(|remaining| !remaining.is_zero())
+        {
+            Some(remaining) => Err(remaining),
+            None => Ok(true),
+        }
+    }
+
+    pub fn retain(&mut self, exists: impl Fn(&K) -> bool) {
+        self.0.retain(|key, _| exists(key));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn absence_counts_only_if_uninterrupted() {
+        let mut debouncer = Debouncer::default();
+        let secs = Duration::from_secs;
+        for (now, is_missing, expected) in [
+            (0, true, Err(DEBOUNCE_DELAY)),
+            (4, true, Err(secs(6))),
+            (6, false, Ok(false)),
+            (7, true, Err(DEBOUNCE_DELAY)),
+            (16, true, Err(secs(1))),
+            (17, true, Ok(true)),
+            (100, true, Ok(true)),
+            (101, false, Ok(false)),
+        ] {
+            assert_eq!(debouncer.update(&"a", is_missing, secs(now)), expected, "at {now} s");
+        }
+
+        debouncer.update(&"b", true, secs(0)).unwrap_err();
+        debouncer.retain(|key| *key != "b");
+        assert_eq!(
+            debouncer.update(&"b", true, secs(20)),
+            Err(DEBOUNCE_DELAY),
+            "one of the same name"
+        );
+    }
+}

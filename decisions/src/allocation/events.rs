@@ -1,0 +1,561 @@
+//! Events about Services and ServiceGroups. They have PureLB's text if PureLB has the event.
+
+use std::net::IpAddr;
+
+use crds::conflict::Mac;
+use crds::event::{Notice, Reason};
+use crds::service::{MOST_RESERVED, RESERVED, annotation, ingress};
+use crds::{Family, ServiceKey, annotations, class};
+use k8s_openapi::api::core::v1::Service;
+
+use crate::allocation::condition;
+use crate::allocation::decide::{AddressGrant, GroupSelection};
+use crate::allocation::foreign_hosts::QuarantineLimit;
+use crate::allocation::namespaces::SelectionRule;
+use crate::allocation::refusal::{self, Refusal};
+use crate::allocation::request::AddressRequest;
+use crate::allocation::text::join_limited;
+
+/// Events about new addresses.
+pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &AddressGrant) -> Vec<Notice> {
+    let before = ingress(service);
+    let added = grant.addresses.iter().filter(|ip| !before.contains(ip)).count();
+    let recorded_pool = annotation(service, annotations::ALLOCATED_FROM).unwrap_or_default();
+    let pool = match grant.groups.as_slice() {
+        [] => recorded_pool.to_owned(),
+        groups => groups.join(", "),
+    };
+
+    let mut events = Vec::new();
+    if let Some(ambiguity) = grant
+        .selection
+        .as_ref()
+        .and_then(|selection| selection.ambiguity.as_ref())
+    {
+        let message = format!("{ambiguity}; allocated from \"{pool}\" instead");
+        events.push(Notice::warning(Reason::ConfigurationWarning, message));
+    }
+
+    if added > 0 {
+        let total = grant.addresses.len();
+        let message = if !grant.is_multi_pool {
+            let entries = grant
+                .addresses
+                .iter()
+                .map(|ip| format!("{{IP:{ip} Hostname: Ports:[]}}"));
+            let entries: Vec<String> = entries.collect();
+            let suffix = grant.selection.as_ref().map(selection_suffix).unwrap_or_default();
+            format!("Assigned {{Ingress:[{}]}} from pool {pool}{suffix}", entries.join(" "))
+        } else if before.is_empty() {
+            format!("Multi-pool: assigned {added} IPs from pool {pool}")
+        } else {
+            format!("Incremental multi-pool: added {added} IPs (total {total}) from pool {pool}")
+        };
+        events.push(Notice::normal(Reason::AddressAssigned, message));
+    }
+
+    let is_requested = |ip: &IpAddr| request.families.is_empty() || request.families.contains(&Family::of(*ip));
+    let released = before
+        .iter()
+        .filter(|ip| !grant.addresses.contains(ip) && !is_requested(ip));
+    let released: Vec<String> = released.map(ToString::to_string).collect();
+    if !released.is_empty() {
+        let message = format!(
+            "Released addresses no longer needed after IP family transition: [{}]",
+            released.join(" ")
+        );
+        events.push(Notice::normal(Reason::AddressReleased, message));
+    }
+
+    let replaced = before
+        .iter()
+        .filter(|ip| !grant.addresses.contains(ip) && is_requested(ip));
+    let replaced: Vec<String> = replaced.map(ToString::to_string).collect();
+    if request.re_evaluate && !replaced.is_empty() {
+        let message = format!("Released [{}], decided about again", replaced.join(" "));
+        events.push(Notice::normal(Reason::AddressReleased, message));
+    }
+
+    events
+}
+
+/// Suffix of the message that explains how the group was selected. Empty for the usual group.
+fn selection_suffix(selection_suffix: &GroupSelection) -> String {
+    let rule = match selection_suffix.rule {
+        SelectionRule::Selector => ", whose serviceSelector selects this Service".to_owned(),
+        SelectionRule::Order(order) => format!(", of order {order}"),
+        SelectionRule::Namespace | SelectionRule::Default => String::new(),
+    };
+    if selection_suffix.skipped.is_empty() {
+        return rule;
+    }
+    format!("{rule}, because {}", refusal::summarize(&selection_suffix.skipped))
+}
+
+/// A Service gets no address.
+pub fn allocation_failed(service: &Service, refusal: &Refusal) -> Notice {
+    let prefix = match refusal {
+        Refusal::MultiPoolBalanced(_) | Refusal::MultiPoolShared if !ingress(service).is_empty() => {
+            "Incremental multi-pool allocation refused for"
+        }
+        _ => "Failed to allocate IP for",
+    };
+    let message = format!("{prefix} \"{}\": {refusal}", ServiceKey::of(service));
+    Notice::warning(Reason::AllocationFailed, message)
+}
+
+/// A Service gets a part of what it requests.
+pub fn allocation_incomplete(shortfall: &Refusal) -> Notice {
+    Notice::warning(
+        Reason::AllocationIncomplete,
+        format!("Only some of the requested addresses are assigned: {shortfall}"),
+    )
+}
+
+/// A Service must release an address. `instead` are its addresses from now on.
+pub fn address_conflict(ip: IpAddr, refusal: &Refusal, instead: &[IpAddr]) -> Notice {
+    let instead: Vec<String> = instead.iter().map(ToString::to_string).collect();
+    let advice = if instead.is_empty() {
+        "there is no other address for this Service now".to_owned()
+    } else {
+        format!("this Service has {} instead", instead.join(" and "))
+    };
+
+    let message = match refusal {
+        Refusal::Reserved { reason, .. } => format!("{ip} {reason} and cannot be assigned: {advice}"),
+        Refusal::ForeignHost { host, .. } => format!(
+            "The host {} has {ip} already, as node {} found: {advice}{}",
+            host.mac,
+            host.node,
+            if instead.is_empty() {
+                ". Remove it from that host, or request another address with purelb.io/addresses"
+            } else {
+                ""
+            },
+        ),
+        refusal => format!("Another Service also has {ip} and keeps it: {refusal}; {advice}"),
+    };
+    Notice::warning(Reason::AddressConflict, message)
+}
+
+/// Some addresses of a group are never assigned.
+pub fn addresses_excluded(message: String) -> Notice {
+    Notice::normal(Reason::AddressesLeftOut, message)
+}
+
+/// A remote group has addresses of the nodes' own subnets.
+pub fn remote_in_subnet(message: String) -> Notice {
+    Notice::warning(Reason::RemoteInSubnet, message)
+}
+
+/// A group's addresses are routed, and no agent has found a routing daemon.
+pub fn no_routing_daemon(message: String) -> Notice {
+    Notice::normal(Reason::NoRoutingDaemon, message)
+}
+
+/// The selector of a group selects no node.
+pub fn no_node_selected(message: String) -> Notice {
+    Notice::warning(Reason::NoNodeSelected, message)
+}
+
+/// Services keep addresses outside of a group's ranges.
+pub fn addresses_out_of_range(message: String) -> Notice {
+    Notice::warning(Reason::AddressesOutside, message)
+}
+
+/// Hosts outside the cluster have addresses that Services keep.
+pub fn foreign_hosts_message(host_list: &str) -> String {
+    format!(
+        "hosts outside the cluster use too many addresses of this group: {host_list}. These Services keep their addresses, which are not \
+         announced. Remove the addresses from the hosts, or from the ranges"
+    )
+}
+
+/// A foreign host has an address of a pool, but a limit prevents its quarantine. The Service keeps the address.
+pub fn quarantine_limit_reached(ip: IpAddr, mac: Mac, node: &str, limit: QuarantineLimit) -> Notice {
+    let cause = match limit {
+        QuarantineLimit::ServiceMoves => "the Service has already moved twice in ten minutes",
+        QuarantineLimit::PerHost => "this host has reached its limit of blocked addresses",
+        QuarantineLimit::PerSubnet => "the hosts of this subnet have reached their limit of blocked addresses",
+    };
+
+    let message = format!(
+        "The host {mac} has {ip}, as node {node} found, but {cause}. The Service keeps the address, which is not announced. Remove \
+         it from that host, or from the pool. If a router answers for all addresses (proxy ARP), set detectConflicts: false in the \
+         LBNodeAgent"
+    );
+    Notice::warning(Reason::AddressConflict, message)
+}
+
+/// Another controller writes into the Service's status. `managed` are the addresses that the allocator assigned.
+pub fn status_overwritten(service: &Service, foreign: &[String], managed: &[IpAddr]) -> Notice {
+    Notice::warning(
+        Reason::StatusOverwritten,
+        condition::overwritten_message(service, foreign, managed),
+    )
+}
+
+/// Another controller changed how its addresses are served.
+pub fn ip_mode_changed(addresses: &[IpAddr]) -> Notice {
+    let message = format!(
+        "Another controller changed the ipMode of {} in the status, so kube-proxy did not serve the address. The allocator set it \
+         back to VIP. Only one controller may handle a Service: turn the other one off for this Service",
+        join_limited(addresses, " and ")
+    );
+    Notice::warning(Reason::StatusOverwritten, message)
+}
+
+/// The status has addresses of another controller, though the class is served.
+pub fn foreign_status(service: &Service, entries: &[String]) -> Notice {
+    let advice = class::of(service).map_or_else(
+        || {
+            "Switch that controller off (K3s: --disable=servicelb), create the Service again with spec.loadBalancerClass \
+             purelb.io/purelb, or empty status.loadBalancer"
+                .to_owned()
+        },
+        condition::class_conflict_advice,
+    );
+
+    let message = format!(
+        "The status has {}, which another controller or a person wrote, so this Service gets no address. {advice}. To take over the \
+         address: kubectl purelb move {}",
+        condition::join_first(entries),
+        ServiceKey::of(service)
+    );
+    Notice::warning(Reason::StatusOverwritten, message)
+}
+
+/// Pods were marked as not ready, since most agents cannot reach their node.
+pub fn pods_marked_not_ready(node: &str, reporting: usize, total: usize, pods: usize) -> Notice {
+    let pods = if pods == 1 { "the Pod" } else { "the Pods" };
+    let message = format!(
+        "{reporting} of {total} agents cannot reach node {node}. The allocator marked {pods} on it as not ready (condition Ready, reason \
+         NodeDead), so Services send them no traffic. If the node returns, its kubelet marks them as ready again"
+    );
+    Notice::warning(Reason::PodsMarkedNotReady, message)
+}
+
+/// The type of the Service has changed, and its addresses are released.
+pub fn type_changed(type_: &str) -> Notice {
+    Notice::normal(
+        Reason::AddressReleased,
+        format!("Service is Type {type_}, not LoadBalancer"),
+    )
+}
+
+/// The Service is being deleted, and its addresses go back to their provider first.
+pub fn service_deleted() -> Notice {
+    Notice::normal(Reason::AddressReleased, "Service is being deleted")
+}
+
+/// Addresses cannot be released at their provider, since the group is invalid or deleted. `finalizer` keeps a deleted
+/// Service until then.
+pub fn release_impossible(group: &str, is_rejected: bool, finalizer: &str) -> Notice {
+    let message = if is_rejected {
+        format!(
+            "Addresses of ServiceGroup \"{group}\" cannot be returned, because the group is invalid. Correct it, or remove the \
+             finalizer {finalizer} from this Service and release them at the provider by hand"
+        )
+    } else {
+        format!(
+            "ServiceGroup \"{group}\" is gone, or its addresses come from elsewhere now, so the allocator cannot return \
+             this Service's address to the provider: free it there by hand"
+        )
+    };
+
+    Notice::warning(Reason::ReleaseFailed, message)
+}
+
+/// A Service has forged IPAM finalizers, so it is unknown which providers reserve addresses for it.
+pub fn forged_finalizers() -> Notice {
+    let message = format!(
+        "This Service has more than {MOST_RESERVED} finalizers that begin with {RESERVED}, which only the allocator writes. Remove them, \
+         and the Service gets its address"
+    );
+    Notice::warning(Reason::AllocationFailed, message)
+}
+
+/// A release at a provider failed. `is_deleted`: the Service's deletion waits for it.
+pub fn release_failed(refusal: &Refusal, is_deleted: bool) -> Notice {
+    let suffix = if is_deleted {
+        "; until then this Service stays"
+    } else {
+        ""
+    };
+    let message = format!("Failed to return addresses to the provider, will try again{suffix}: {refusal}");
+    Notice::warning(Reason::ReleaseFailed, message)
+}
+
+/// The API server refuses an update of a Service.
+pub fn update_failed(error: &impl std::fmt::Display) -> Notice {
+    let message = format!(
+        "The allocator cannot update this Service, so its addresses do not change: {error}. It tries again at least once a minute. Look \
+         for the admission policy, webhook or role that refuses the update"
+    );
+    Notice::warning(Reason::NotWritten, message)
+}
+
+/// Whether the allocator emits the event `NotAnnounced` for this reason. For other reasons the nodes emit events.
+pub fn is_reported_by_allocator(reason: &str) -> bool {
+    ["NoAgent", "NoSubnet", "NoEndpoint", "NoInterface", "LinkDown"].contains(&reason)
+}
+
+/// Addresses of a Service are not announced. Each comes with reason and message.
+pub fn not_announced(unannounced: &[(IpAddr, &str, &str)]) -> Notice {
+    let messages = unannounced
+        .iter()
+        .map(|(ip, _, message)| format!("{ip} is not announced: {message}"));
+    Notice::warning(Reason::NotAnnounced, messages.collect::<Vec<_>>().join(". "))
+}
+
+#[cfg(test)]
+mod tests {
+    use crds::event::Kind;
+    use serde_json::json;
+
+    use super::*;
+    use crate::allocation::decide::tests::request;
+    use crate::allocation::ledger::tests::ip;
+    use crate::allocation::refusal::AmbiguousDefault;
+    use crate::allocation::text::OtherServices;
+
+    fn service(addresses: &[&str]) -> Service {
+        let ingress: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
+        serde_json::from_value(json!({
+            "metadata": {"namespace": "default", "name": "web"},
+            "status": {"loadBalancer": {"ingress": ingress}},
+        }))
+        .unwrap()
+    }
+
+    fn grant(addresses: &[&str], is_multi_pool: bool) -> AddressGrant {
+        AddressGrant {
+            addresses: addresses.iter().map(|text| ip(text)).collect(),
+            origins: Vec::new(),
+            groups: vec!["g".into(), "h".into()],
+            announce: None,
+            skip_ipv6_dad: false,
+            is_multi_pool,
+            selection: None,
+            shortfall: None,
+        }
+    }
+
+    /// Events of an IPv4 Service that had the addresses `before` and gets `grant`.
+    fn events_for(before: &[&str], grant: &AddressGrant) -> Vec<(Kind, &'static str, String)> {
+        let events = addresses_assigned(&service(before), &request("web", "g", &[Family::V4]), grant);
+        let parts = events
+            .into_iter()
+            .map(|event| (event.kind, event.reason.name(), event.message));
+        parts.collect()
+    }
+
+    #[test]
+    fn assignment_events_have_purelb_text() {
+        let one_address = ["10.0.0.1"].as_slice();
+        let two_addresses = ["10.0.0.1", "10.0.1.1"].as_slice();
+
+        for (name, before, now, is_multi_pool, reason, message) in [
+            (
+                "one",
+                &[][..],
+                one_address,
+                false,
+                "AddressAssigned",
+                "Assigned {Ingress:[{IP:10.0.0.1 Hostname: Ports:[]}]} from pool g, h",
+            ),
+            (
+                "both families",
+                &[],
+                &["10.0.0.1", "fd00::1"],
+                false,
+                "AddressAssigned",
+                "Assigned {Ingress:[{IP:10.0.0.1 Hostname: Ports:[]} {IP:fd00::1 Hostname: Ports:[]}]} from pool g, h",
+            ),
+            (
+                "multi-pool",
+                &[],
+                two_addresses,
+                true,
+                "AddressAssigned",
+                "Multi-pool: assigned 2 IPs from pool g, h",
+            ),
+            (
+                "a range more",
+                one_address,
+                two_addresses,
+                true,
+                "AddressAssigned",
+                "Incremental multi-pool: added 1 IPs (total 2) from pool g, h",
+            ),
+            (
+                "a family less",
+                &["10.0.0.1", "fd00::1"],
+                one_address,
+                false,
+                "AddressReleased",
+                "Released addresses no longer needed after IP family transition: [fd00::1]",
+            ),
+        ] {
+            let expected = vec![(Kind::Normal, reason, message.to_owned())];
+            assert_eq!(events_for(before, &grant(now, is_multi_pool)), expected, "{name}");
+        }
+
+        assert_eq!(events_for(one_address, &grant(one_address, false)), [], "nothing new");
+
+        let reevaluation = AddressRequest {
+            re_evaluate: true,
+            ..request("web", "g", &[Family::V4])
+        };
+        let moved = addresses_assigned(&service(one_address), &reevaluation, &grant(&["10.0.1.1"], false));
+        let moved: Vec<_> = moved
+            .into_iter()
+            .map(|event| (event.reason.name(), event.message))
+            .collect();
+        assert_eq!(moved.len(), 2);
+        assert_eq!(
+            moved[1],
+            ("AddressReleased", "Released [10.0.0.1], decided about again".to_owned())
+        );
+
+        let ambiguous = AddressGrant {
+            groups: vec!["default".into()],
+            selection: Some(GroupSelection {
+                rule: SelectionRule::Default,
+                skipped: Vec::new(),
+                ambiguity: Some(AmbiguousDefault::NoDefault {
+                    namespace: "default".into(),
+                    groups: vec!["g".into(), "h".into()],
+                }),
+            }),
+            ..grant(one_address, false)
+        };
+
+        let message = "namespace \"default\" is served by [g h] and none sets namespaceDefault; exactly one must; allocated from \"default\" instead";
+        let warning = (Kind::Warning, "ConfigurationWarning", message.to_owned());
+        assert_eq!(events_for(one_address, &ambiguous), [warning]);
+    }
+
+    #[test]
+    fn assignment_event_explains_group_selection() {
+        let disabled = |name: &str| Refusal::Disabled(name.into());
+        for (rule, skipped, expected) in [
+            (SelectionRule::Default, vec![], "from pool g"),
+            (SelectionRule::Namespace, vec![], "from pool g"),
+            (SelectionRule::Order(2), vec![], "from pool g, of order 2"),
+            (
+                SelectionRule::Selector,
+                vec![],
+                "from pool g, whose serviceSelector selects this Service",
+            ),
+            (
+                SelectionRule::Default,
+                vec![disabled("a"), disabled("b")],
+                "from pool g, because \"a\" is disabled, \"b\" is disabled",
+            ),
+        ] {
+            let grant = AddressGrant {
+                groups: vec!["g".into()],
+                selection: Some(GroupSelection {
+                    rule,
+                    skipped,
+                    ambiguity: None,
+                }),
+                ..grant(&["10.0.0.1"], false)
+            };
+
+            let events = events_for(&[], &grant);
+            assert_eq!(events.len(), 1);
+            let expected = format!("Assigned {{Ingress:[{{IP:10.0.0.1 Hostname: Ports:[]}}]}} {expected}");
+            assert_eq!(events[0].2, expected);
+        }
+    }
+
+    #[test]
+    fn failure_and_release_events_have_reasons() {
+        let refusal = Refusal::MultiPoolBalanced("g".into());
+        let full = Refusal::RangesFull {
+            group: "g".into(),
+            ranges: vec!["10.0.0.0/24".into()],
+        };
+        let port_in_use = Refusal::PortInUse {
+            port: crate::allocation::ledger::ServicePort {
+                protocol: "TCP".into(),
+                number: 80,
+            },
+            ip: ip("10.0.0.1"),
+            holder: OtherServices::visible_to(
+                &ServiceKey::new("default", "web"),
+                [&ServiceKey::new("default", "other")],
+            ),
+        };
+
+        for (event, kind, reason, message) in [
+            (
+                allocation_failed(&service(&[]), &refusal),
+                Kind::Warning,
+                "AllocationFailed",
+                "Failed to allocate IP for \"default/web\": multi-pool and balancePools allocation are mutually exclusive for pool g: ",
+            ),
+            (
+                allocation_failed(&service(&["10.0.0.1"]), &refusal),
+                Kind::Warning,
+                "AllocationFailed",
+                "Incremental multi-pool allocation refused for \"default/web\": multi-pool and balancePools ",
+            ),
+            (
+                allocation_incomplete(&full),
+                Kind::Warning,
+                "AllocationIncomplete",
+                "Only some of the requested addresses are assigned: no free address in 10.0.0.0/24 of pool \"g\"; add a range ",
+            ),
+            (
+                address_conflict(ip("10.0.0.1"), &port_in_use, &[ip("10.0.0.2")]),
+                Kind::Warning,
+                "AddressConflict",
+                "Another Service also has 10.0.0.1 and keeps it: port TCP/80 on \"10.0.0.1\" is already in use by default/other",
+            ),
+            (
+                type_changed("ClusterIP"),
+                Kind::Normal,
+                "AddressReleased",
+                "Service is Type ClusterIP, not LoadBalancer",
+            ),
+            (
+                service_deleted(),
+                Kind::Normal,
+                "AddressReleased",
+                "Service is being deleted",
+            ),
+            (
+                release_impossible("g", true, "purelb.io/ipam.g"),
+                Kind::Warning,
+                "ReleaseFailed",
+                "Addresses of ServiceGroup \"g\" cannot be returned, because the group is invalid. Correct it, or remove the \
+                 finalizer purelb.io/ipam.g from this Service and release them at the provider by hand",
+            ),
+            (
+                release_impossible("g", false, "purelb.io/ipam.g"),
+                Kind::Warning,
+                "ReleaseFailed",
+                "ServiceGroup \"g\" is gone, or its addresses come from elsewhere now, so the allocator cannot return this \
+                 Service's address to the provider: free it there by hand",
+            ),
+            (
+                release_failed(&full, true),
+                Kind::Warning,
+                "ReleaseFailed",
+                "Failed to return addresses to the provider, will try again; until then this Service stays: no free address in ",
+            ),
+            (
+                release_failed(&full, false),
+                Kind::Warning,
+                "ReleaseFailed",
+                "Failed to return addresses to the provider, will try again: no free address in ",
+            ),
+        ] {
+            assert_eq!((event.kind, event.reason.name()), (kind, reason), "{message}");
+            assert!(event.message.starts_with(message), "{}", event.message);
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The status of ServiceGroups: usage, problems and conditions.
+
+use crds::event::{LONGEST, cut};
+use crds::record::replacing;
+use crds::servicegroup::{Detected, Source};
+use crds::{Family, ServiceGroupStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::jiff::Timestamp;
+
+use crate::allocation::groups::GroupValidity;
+use crate::allocation::ledger::Ledger;
+use crate::allocation::text;
+
+/// Type of the condition while some addresses of a group are never assigned.
+pub const ADDRESSES_LEFT_OUT: &str = "AddressesLeftOut";
+/// Type of the condition while foreign hosts have more of a group's addresses than can be quarantined.
+pub const FOREIGN_HOSTS: &str = "ForeignHosts";
+
+/// Type of the condition while Services keep addresses outside of a group's ranges.
+pub const ADDRESSES_OUTSIDE: &str = "AddressesOutside";
+
+/// Type of the condition while a remote group has addresses of the nodes' own subnets.
+pub const REMOTE_IN_SUBNET: &str = "RemoteInSubnet";
+
+/// Type of the condition while a group has Services on routed addresses, and no agent has found a routing daemon.
+pub const NO_ROUTING_DAEMON: &str = "NoRoutingDaemon";
+
+/// Type of the condition while the `nodeSelector` of a group selects no node.
+pub const NO_NODE_SELECTED: &str = "NoNodeSelected";
+
+/// Facts about a group that the ledger does not have.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct GroupWarnings<'a> {
+    /// Foreign hosts have addresses that are not quarantined.
+    pub foreign_hosts: Option<&'a str>,
+    /// Services keep addresses outside of its ranges.
+    pub out_of_range: Option<&'a str>,
+    /// Its addresses are routed, and no agent has found a routing daemon.
+    pub no_routing_daemon: Option<&'a str>,
+    /// The group is remote, but nodes have its subnet.
+    pub remote_in_subnet: Option<&'a str>,
+    /// Its selector selects no node.
+    pub no_node_selected: Option<&'a str>,
+    /// Another group announces the same route with other attributes.
+    pub route_conflict: Option<&'a str>,
+    /// Subnets of the nodes, for its pools that name none.
+    pub detected: Option<&'a Detected>,
+    /// Its pools of host parts have no prefix.
+    pub no_prefix: Option<&'a str>,
+}
+
+/// Addresses of a group that are never assigned, with the reason; `None` if there are none.
+pub fn excluded_addresses_message(name: &str, ledger: &Ledger) -> Option<String> {
+    let reasons = ledger.excluded_ranges(name).map(|(range, reason)| {
+        if range.first() == range.last() {
+            format!("{} {reason}", range.first())
+        } else {
+            format!("{range} {reason}")
+        }
+    });
+    let reasons: Vec<String> = reasons.take(text::MAX_LISTED + 1).collect();
+
+    (!reasons.is_empty()).then(|| {
+        let listed = text::join_limited(&reasons, "; ");
+        let held = ledger.held_reserved_addresses(name, text::MAX_LISTED + 1);
+        let held_note = match held.len() {
+            0 => String::new(),
+            1 => format!(
+                ". The Service that has {} already keeps it",
+                text::join_limited(&held, ", ")
+            ),
+            _ => format!(
+                ". Services that have one of these already keep it: {}",
+                text::join_limited(&held, ", ")
+            ),
+        };
+
+        format!("these addresses of its ranges are never assigned: {listed}{held_note}")
+    })
+}
+
+/// The conditions of a group. Unchanged ones keep their time.
+fn build_conditions(
+    name: &str,
+    ledger: &Ledger,
+    warnings: GroupWarnings<'_>,
+    current: &[Condition],
+    now: Timestamp,
+) -> Vec<Condition> {
+    let messages = [
+        (
+            ADDRESSES_LEFT_OUT,
+            "NotForServices",
+            excluded_addresses_message(name, ledger),
+        ),
+        (
+            FOREIGN_HOSTS,
+            "BudgetSpent",
+            warnings.foreign_hosts.map(ToOwned::to_owned),
+        ),
+        (
+            ADDRESSES_OUTSIDE,
+            "GroupEdited",
+            warnings.out_of_range.map(ToOwned::to_owned),
+        ),
+        (
+            NO_ROUTING_DAEMON,
+            "NoneKnown",
+            warnings.no_routing_daemon.map(ToOwned::to_owned),
+        ),
+        (
+            REMOTE_IN_SUBNET,
+            "NodesHaveIt",
+            warnings.remote_in_subnet.map(ToOwned::to_owned),
+        ),
+        (
+            NO_NODE_SELECTED,
+            "NoSuchLabels",
+            warnings.no_node_selected.map(ToOwned::to_owned),
+        ),
+    ];
+    let messages = messages.into_iter();
+    messages
+        .filter_map(|(type_, reason, message)| Some(replacing(current, type_, true, reason, message?, now)))
+        .collect()
+}
+
+/// The status of a group. An invalid group has only its problem. `current` is its status so far.
+pub fn build_status(
+    validity: &GroupValidity,
+    (namespace, name): (&str, &str),
+    ledger: &Ledger,
+    warnings: GroupWarnings<'_>,
+    current: Option<&ServiceGroupStatus>,
+    now: Timestamp,
+) -> ServiceGroupStatus {
+    let GroupValidity::Valid(group) = validity else {
+        return ServiceGroupStatus {
+            problem: validity.problem(namespace).map(|problem| cut(&problem, LONGEST)),
+            // Services follow the prefix again when the group is corrected.
+            detected: current.and_then(|current| current.detected.clone()),
+            ..ServiceGroupStatus::default()
+        };
+    };
+
+    let current_conditions = current
+        .and_then(|current| current.conditions.as_deref())
+        .unwrap_or_default();
+    let [v4, v6] = [Family::V4, Family::V6].map(|family| ledger.usage(name, family));
+    let to_i64 = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
+    let ipam = match &group.source {
+        Source::Pools(_) => "Cluster".to_owned(),
+        Source::External(pool) => pool.provider.clone(),
+        Source::Netbox(_) => "Netbox".to_owned(),
+    };
+
+    let stats = ledger.offers().stats(name).filter(|_| group.is_elsewhere());
+    let [has_v4, has_v6] = match stats.and_then(|stats| stats.size) {
+        Some(size) => size.map(|size| size > 0),
+        None => [Family::V4, Family::V6].map(|family| group.pools().iter().any(|pool| pool.range.family() == family)),
+    };
+    let ranges = match stats {
+        Some(stats) => stats.ranges.clone(),
+        None => group.pools().iter().map(|pool| pool.text.clone()).collect(),
+    };
+
+    ServiceGroupStatus {
+        bound_namespaces: Some(group.serves.namespaces.iter().cloned().collect())
+            .filter(|bound: &Vec<_>| !bound.is_empty()),
+        announce: Some(group.announce.word().to_owned()),
+        ipam: Some(ipam),
+        addresses: Some(ranges),
+        allocated_ipv4: to_i64(v4.used),
+        allocated_ipv6: to_i64(v6.used),
+        available_ipv4: has_v4.then(|| to_i64(v4.free)),
+        available_ipv6: has_v6.then(|| to_i64(v6.free)),
+        detected: warnings.detected.cloned(),
+        problem: warnings
+            .route_conflict
+            .or(warnings.no_prefix)
+            .map(|problem| cut(problem, LONGEST)),
+        conditions: Some(build_conditions(name, ledger, warnings, current_conditions, now))
+            .filter(|conditions| !conditions.is_empty()),
+    }
+}

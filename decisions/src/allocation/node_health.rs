@@ -1,0 +1,707 @@
+//! Problems of whole nodes, which no event of a Service reports: an isolated or silent agent, a routing daemon that
+//! does not answer, a BGP session that is down. Each gets an event once it has lasted, and another when it is resolved.
+//!
+//! Some problems show only in all LBNodes together. An agent without peers may be the only one, unless others still
+//! write their LBNodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crds::event::{Notice, Reason, cut};
+use crds::lbnode::{ESTABLISHED, ForwardingStatus, LBNodeStatus, MOST_PROBLEM, RENEW_SECONDS, RoutingDaemon, Session};
+
+use crate::allocation::text::{self, truncate_node_text};
+
+/// Health of a node, as its LBNode reports it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HealthReport {
+    members: u32,
+    is_withdrawn: bool,
+    problem: Option<String>,
+    daemon: Option<RoutingDaemon>,
+    forwarding: Option<ForwardingStatus>,
+}
+
+impl HealthReport {
+    pub fn from_status(status: &LBNodeStatus) -> Self {
+        Self {
+            members: status.members,
+            is_withdrawn: status.withdrawn,
+            problem: status.problem.as_deref().map(|problem| cut(problem, MOST_PROBLEM)),
+            daemon: status.routing_daemon.as_ref().map(truncate_daemon),
+            forwarding: status.forwarding.as_ref().map(|forwarding| ForwardingStatus {
+                active: forwarding.active,
+                reason: truncate_node_text(&forwarding.reason),
+                message: cut(&forwarding.message, MOST_PROBLEM),
+            }),
+        }
+    }
+}
+
+const MAX_SESSIONS: usize = 256;
+
+fn truncate_daemon(daemon: &RoutingDaemon) -> RoutingDaemon {
+    let sessions = daemon.sessions.iter().take(MAX_SESSIONS).map(|session| Session {
+        neighbor: truncate_node_text(&session.neighbor),
+        state: truncate_node_text(&session.state),
+        ..Session::default()
+    });
+    RoutingDaemon {
+        name: truncate_node_text(&daemon.name),
+        problem: daemon.problem.as_deref().map(truncate_node_text),
+        established: String::new(),
+        sessions: sessions.collect(),
+        ..RoutingDaemon::default()
+    }
+}
+
+/// How long an agent counts as alive after it has written its LBNode.
+const ALIVE_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
+/// How long an agent may write nothing before it counts as silent. It renews its LBNode each minute.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 3 / 2);
+/// A node and the others report the same network cut within this time.
+const PARTITION_WINDOW: Duration = Duration::from_secs(10);
+
+/// A kind of problem, with the reasons of its events and the delays before them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum HealthCheck {
+    Isolated,
+    AgentSilent,
+    NodeProblem,
+    RoutingDaemon,
+    BgpSession,
+    Forwarding,
+}
+
+impl HealthCheck {
+    const ALL: [Self; 6] = [
+        Self::Isolated,
+        Self::AgentSilent,
+        Self::NodeProblem,
+        Self::RoutingDaemon,
+        Self::BgpSession,
+        Self::Forwarding,
+    ];
+
+    const fn event_reasons(self) -> (Reason, Reason) {
+        match self {
+            Self::Isolated => (Reason::HearsNobody, Reason::HearsOthers),
+            Self::AgentSilent => (Reason::AgentSilent, Reason::AgentBack),
+            Self::NodeProblem => (Reason::NodeProblem, Reason::NodeRight),
+            Self::RoutingDaemon => (Reason::RoutingDaemonSilent, Reason::RoutingDaemonAnswers),
+            Self::BgpSession => (Reason::BGPSessionDown, Reason::BGPSessionsUp),
+            Self::Forwarding => (Reason::ForwardingOff, Reason::ForwardingOn),
+        }
+    }
+
+    /// An agent that starts reaches its peers within three seconds, and a routing daemon has its sessions back within
+    /// ten. After an outage of the API server, the agents write within a minute.
+    const fn report_delay(self) -> Duration {
+        match self {
+            Self::Isolated => Duration::from_secs(5),
+            Self::AgentSilent => Duration::from_mins(1),
+            Self::NodeProblem | Self::RoutingDaemon | Self::BgpSession | Self::Forwarding => Duration::from_secs(10),
+        }
+    }
+
+    /// If only one direction is blocked, an agent reaches its peers for a moment every few seconds.
+    const fn resolve_delay(self) -> Duration {
+        match self {
+            Self::Isolated => Duration::from_secs(20),
+            Self::AgentSilent => Duration::ZERO,
+            Self::NodeProblem | Self::RoutingDaemon | Self::BgpSession | Self::Forwarding => Duration::from_secs(10),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum CheckResult {
+    /// A problem, with its message.
+    Failed(String),
+    Healthy,
+    Unknown,
+}
+
+#[derive(Debug)]
+struct MonitoredNode {
+    health: HealthReport,
+    /// When its LBNode was last written, if that was after the watch began.
+    written_at: Option<Duration>,
+    /// When its LBNode was last written or listed.
+    seen_at: Duration,
+    /// When its number of members last changed.
+    members_changed_at: Duration,
+}
+
+/// A problem that is reported, or about to be.
+#[derive(Debug)]
+struct ProblemState {
+    message: String,
+    since: Duration,
+    is_reported: bool,
+    /// Whether it was reported with this message or an earlier one.
+    was_reported: bool,
+    /// When the problem ended.
+    resolved_at: Option<Duration>,
+}
+
+/// The problems of all nodes. Times count from an arbitrary start.
+#[derive(Debug, Default)]
+pub struct NodeHealth {
+    nodes: BTreeMap<String, MonitoredNode>,
+    problems: BTreeMap<String, BTreeMap<HealthCheck, ProblemState>>,
+}
+
+impl NodeHealth {
+    /// Applies an LBNode. `is_listed`: it comes from the initial list, not from a write.
+    pub fn apply_report(&mut self, now: Duration, node: &str, health: HealthReport, is_listed: bool) {
+        let previous = self.nodes.get(node);
+        let unchanged = previous.filter(|previous| previous.health.members == health.members);
+        let monitored = MonitoredNode {
+            written_at: (!is_listed).then_some(now),
+            seen_at: now,
+            members_changed_at: unchanged.map_or(now, |previous| previous.members_changed_at),
+            health,
+        };
+        self.nodes.insert(node.to_owned(), monitored);
+    }
+
+    pub fn remove_node(&mut self, node: &str) {
+        self.nodes.remove(node);
+        self.problems.remove(node);
+    }
+
+    /// Problems that exist at the start have events already.
+    pub fn finish_initial_sync(&mut self, now: Duration) {
+        for (node, check, result) in self.run_checks(now) {
+            if let CheckResult::Failed(message) = result {
+                let state = ProblemState {
+                    message,
+                    since: now,
+                    is_reported: true,
+                    was_reported: true,
+                    resolved_at: None,
+                };
+                self.problems.entry(node).or_default().insert(check, state);
+            }
+        }
+    }
+
+    /// Returns the events that are due, with their nodes.
+    pub fn due_events(&mut self, now: Duration) -> Vec<(String, Notice)> {
+        let mut events = Vec::new();
+        for (node, check, result) in self.run_checks(now) {
+            let (begin_reason, end_reason) = check.event_reasons();
+            let problems = self.problems.entry(node.clone()).or_default();
+
+            match result {
+                CheckResult::Failed(message) => {
+                    let state = problems.entry(check).or_insert_with(|| ProblemState {
+                        message: message.clone(),
+                        since: now,
+                        is_reported: false,
+                        was_reported: false,
+                        resolved_at: None,
+                    });
+
+                    state.resolved_at = None;
+                    if state.message != message {
+                        (state.message, state.since, state.is_reported) = (message, now, false);
+                    }
+
+                    if !state.is_reported && now.saturating_sub(state.since) >= check.report_delay() {
+                        (state.is_reported, state.was_reported) = (true, true);
+                        events.push((node, Notice::warning(begin_reason, state.message.clone())));
+                    }
+                }
+                CheckResult::Healthy => {
+                    let Some(state) = problems.get_mut(&check) else {
+                        continue;
+                    };
+                    let resolved_at = *state.resolved_at.get_or_insert(now);
+                    let (was_reported, is_stable) = (
+                        state.was_reported,
+                        now.saturating_sub(resolved_at) >= check.resolve_delay(),
+                    );
+
+                    if !was_reported || is_stable {
+                        problems.remove(&check);
+                    }
+                    if was_reported
+                        && is_stable
+                        && let Some(monitored) = self.nodes.get(&node)
+                    {
+                        let message = resolved_message(check, &node, &monitored.health);
+                        events.push((node, Notice::normal(end_reason, message)));
+                    }
+                }
+                CheckResult::Unknown => problems.retain(|other, state| *other != check || state.was_reported),
+            }
+        }
+
+        self.problems.retain(|_, problems| !problems.is_empty());
+        events
+    }
+
+    /// The next time after `now` at which an event may be due without a new report.
+    pub fn next_deadline(&self, now: Duration) -> Option<Duration> {
+        let problems = self.problems.values().flatten();
+        let deadlines = problems.filter_map(|(check, state)| match state.resolved_at {
+            Some(resolved_at) => Some(resolved_at + check.resolve_delay()),
+            None => (!state.is_reported).then(|| state.since + check.report_delay()),
+        });
+
+        let active = self.nodes.values().filter(|node| !node.health.is_withdrawn);
+        let deadlines = deadlines.chain(active.map(|node| node.seen_at + SILENCE_TIMEOUT));
+        deadlines.filter(|deadline| *deadline > now).min()
+    }
+
+    /// Results of the checks of each node, except those that were and are healthy.
+    fn run_checks(&self, now: Duration) -> Vec<(String, HealthCheck, CheckResult)> {
+        let mut results = Vec::new();
+        for (name, node) in &self.nodes {
+            let problems = self.problems.get(name);
+            for check in HealthCheck::ALL {
+                let result = match check {
+                    HealthCheck::Isolated => self.check_peers(now, name, node),
+                    HealthCheck::AgentSilent => self.check_renewal(now, name, node),
+                    HealthCheck::NodeProblem => check_node_problem(node),
+                    HealthCheck::RoutingDaemon => check_routing_daemon(name, node),
+                    HealthCheck::BgpSession => check_bgp_sessions(name, node),
+                    HealthCheck::Forwarding => check_forwarding(name, node),
+                };
+
+                let has_failed = matches!(result, CheckResult::Failed(_));
+                if has_failed || problems.is_some_and(|problems| problems.contains_key(&check)) {
+                    results.push((name.clone(), check, result));
+                }
+            }
+        }
+        results
+    }
+
+    /// Checks that an agent reaches its peers. A peer is known to run if it writes after the agent became isolated, or
+    /// reports missing members at the same time.
+    fn check_peers(&self, now: Duration, name: &str, node: &MonitoredNode) -> CheckResult {
+        let is_alive = |node: &MonitoredNode| !node.health.is_withdrawn && is_fresh(now, node);
+        if !is_alive(node) {
+            return CheckResult::Unknown;
+        }
+        if node.health.members > 1 {
+            return CheckResult::Healthy;
+        }
+
+        let alive = self.nodes.values().filter(|node| is_alive(node)).count();
+        let is_running = |other: &MonitoredNode| {
+            let is_after = other
+                .written_at
+                .is_some_and(|written_at| written_at > node.members_changed_at);
+            let lacks_members = usize::try_from(other.health.members).is_ok_and(|members| members < alive);
+            let is_simultaneous = other.members_changed_at.abs_diff(node.members_changed_at) < PARTITION_WINDOW;
+            is_alive(other) && (is_after || (lacks_members && is_simultaneous))
+        };
+
+        let running = self
+            .nodes
+            .iter()
+            .filter(|(other, node)| *other != name && is_running(node));
+        let running: Vec<&String> = running.map(|(other, _)| other).collect();
+        if running.is_empty() {
+            return CheckResult::Unknown;
+        }
+
+        CheckResult::Failed(format!(
+            "The agent of node {name} reaches no other agent on ports 7934 and 7935, though they are running. An address may be on \
+             two nodes. Open TCP and UDP port 7934 and UDP port 7935 between {name} and the other nodes, in firewalls and network \
+             policies for hosts. Check that all agents have the same gossip key"
+        ))
+    }
+}
+
+impl NodeHealth {
+    /// Checks that an agent still writes its LBNode. If no agent does, the API server is at fault.
+    fn check_renewal(&self, now: Duration, name: &str, node: &MonitoredNode) -> CheckResult {
+        let is_stale = |node: &MonitoredNode| now.saturating_sub(node.seen_at) >= SILENCE_TIMEOUT;
+        if node.health.is_withdrawn {
+            return CheckResult::Unknown;
+        }
+        if !is_stale(node) {
+            return CheckResult::Healthy;
+        }
+        if self.nodes.values().all(is_stale) {
+            return CheckResult::Unknown;
+        }
+
+        CheckResult::Failed(format!(
+            "The agent of node {name} has stopped updating its LBNode, so the LBNode may be outdated. The node keeps its addresses \
+             while it runs; if it is dead, other nodes have them. Check the node and its Pod: kubectl get pods -n NAMESPACE -o wide \
+             --field-selector spec.nodeName={name}"
+        ))
+    }
+}
+
+fn is_fresh(now: Duration, node: &MonitoredNode) -> bool {
+    node.written_at
+        .is_some_and(|written_at| now.saturating_sub(written_at) < ALIVE_TIMEOUT)
+}
+
+/// Problem that the agent reports about its own node.
+fn check_node_problem(node: &MonitoredNode) -> CheckResult {
+    match &node.health.problem {
+        Some(problem) => CheckResult::Failed(problem.clone()),
+        None => CheckResult::Healthy,
+    }
+}
+
+fn check_forwarding(name: &str, node: &MonitoredNode) -> CheckResult {
+    match &node.health.forwarding {
+        Some(status) if status.active => CheckResult::Healthy,
+        Some(status) if status.is_fault() => CheckResult::Failed(format!(
+            "On node {name}, {}. Services still answer, but open connections break if the node with their address dies",
+            status.message
+        )),
+        _ => CheckResult::Unknown,
+    }
+}
+
+fn check_routing_daemon(name: &str, node: &MonitoredNode) -> CheckResult {
+    match &node.health.daemon {
+        None => CheckResult::Unknown,
+        Some(RoutingDaemon {
+            name: daemon,
+            problem: Some(problem),
+            ..
+        }) => CheckResult::Failed(format!(
+            "{daemon} on node {name} does not answer, so it is unknown whether routers learn the node's addresses: {problem}"
+        )),
+        Some(_) => CheckResult::Healthy,
+    }
+}
+
+fn check_bgp_sessions(name: &str, node: &MonitoredNode) -> CheckResult {
+    let daemon = node.health.daemon.as_ref().filter(|daemon| daemon.problem.is_none());
+    let Some(daemon) = daemon.filter(|daemon| !daemon.sessions.is_empty()) else {
+        return CheckResult::Unknown;
+    };
+
+    let (daemon_name, total) = (&daemon.name, daemon.sessions.len());
+    let down = daemon.sessions.iter().filter(|session| session.state != ESTABLISHED);
+    let down: Vec<String> = down
+        .map(|session| format!("{} ({})", session.neighbor, session.state))
+        .collect();
+    if down.is_empty() {
+        return CheckResult::Healthy;
+    }
+
+    let effect = if down.len() == total {
+        "no router sends anything to this node"
+    } else {
+        "the other routers still send traffic to this node"
+    };
+    CheckResult::Failed(format!(
+        "{} of {total} BGP sessions of {daemon_name} on node {name} {} down: {}: {effect}. Check that router and the link to it",
+        down.len(),
+        if down.len() == 1 { "is" } else { "are" },
+        text::join_limited(&down, ", ")
+    ))
+}
+
+/// Message when a problem is resolved.
+fn resolved_message(check: HealthCheck, node: &str, health: &HealthReport) -> String {
+    let daemon = health
+        .daemon
+        .as_ref()
+        .map_or("the routing daemon", |daemon| &daemon.name);
+
+    match check {
+        HealthCheck::Isolated => {
+            let others = health.members.saturating_sub(1);
+            let agents = if others == 1 { "agent" } else { "agents" };
+            format!("The agent of node {node} reaches {others} other {agents} again")
+        }
+        HealthCheck::AgentSilent => format!("The agent of node {node} writes its LBNode again"),
+        HealthCheck::NodeProblem => format!("All problems of node {node} are resolved"),
+        HealthCheck::RoutingDaemon => format!("{daemon} on node {node} answers again"),
+        HealthCheck::Forwarding => format!("Forwarding is on again on node {node}"),
+        HealthCheck::BgpSession => format!("All BGP sessions of {daemon} on node {node} are established"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn secs(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn with_members(members: u32) -> HealthReport {
+        HealthReport {
+            members,
+            ..HealthReport::default()
+        }
+    }
+
+    fn with_sessions(problems: &[&str]) -> HealthReport {
+        let sessions = problems.iter().enumerate().map(|(number, state)| Session {
+            neighbor: format!("10.0.0.{number}"),
+            state: (*state).to_owned(),
+            ..Session::default()
+        });
+        let daemon = RoutingDaemon {
+            name: "BIRD".into(),
+            sessions: sessions.collect(),
+            ..RoutingDaemon::default()
+        };
+        HealthReport {
+            members: 2,
+            daemon: Some(daemon),
+            ..HealthReport::default()
+        }
+    }
+
+    /// Feeds reports in at their seconds, and returns second, node and reason of each event.
+    fn simulate(reports: &[(u64, &str, HealthReport)], until: u64) -> Vec<(u64, String, &'static str)> {
+        let mut monitor = NodeHealth::default();
+        let mut events = Vec::new();
+        let mut deadline = None;
+
+        for now in 0..until {
+            for (_, node, health) in reports.iter().filter(|(second, ..)| *second == now) {
+                monitor.apply_report(secs(now), node, health.clone(), false);
+            }
+            // As the allocator does: after each report, and at each deadline.
+            if reports.iter().any(|(second, ..)| *second == now)
+                || deadline.is_some_and(|deadline| deadline <= secs(now))
+            {
+                events.extend(
+                    monitor
+                        .due_events(secs(now))
+                        .into_iter()
+                        .map(|(node, event)| (now, node, event.reason.name())),
+                );
+                deadline = monitor.next_deadline(secs(now));
+            }
+        }
+
+        events
+    }
+
+    #[test]
+    fn isolated_agent_is_reported_if_peers_run() {
+        let all_healthy = |second| {
+            vec![
+                (second, "a", with_members(3)),
+                (second, "b", with_members(3)),
+                (second, "c", with_members(3)),
+            ]
+        };
+        let after_start = |more: &[(u64, &'static str, HealthReport)]| [all_healthy(0), more.to_vec()].concat();
+        let withdrawn = HealthReport {
+            is_withdrawn: true,
+            ..with_members(1)
+        };
+
+        for (name, reports, expected) in [
+            (
+                "a is cut off, and comes back",
+                after_start(&[
+                    (10, "b", with_members(2)),
+                    (10, "a", with_members(1)),
+                    (11, "c", with_members(2)),
+                    (30, "a", with_members(3)),
+                ]),
+                vec![(15, "a", "HearsNobody"), (50, "a", "HearsOthers")],
+            ),
+            (
+                "for four seconds",
+                after_start(&[
+                    (10, "a", with_members(1)),
+                    (11, "b", with_members(2)),
+                    (14, "a", with_members(3)),
+                ]),
+                vec![],
+            ),
+            (
+                "again and again, since only one direction is closed",
+                after_start(&[
+                    (10, "a", with_members(1)),
+                    (11, "b", with_members(2)),
+                    (17, "a", with_members(3)),
+                    (18, "a", with_members(1)),
+                    (24, "a", with_members(3)),
+                    (25, "a", with_members(1)),
+                    (26, "b", with_members(2)),
+                ]),
+                vec![(16, "a", "HearsNobody")],
+            ),
+            (
+                "both others die",
+                after_start(&[(10, "a", with_members(1)), (60, "a", with_members(1))]),
+                vec![],
+            ),
+            (
+                "both others stop",
+                after_start(&[
+                    (9, "b", withdrawn.clone()),
+                    (10, "c", withdrawn),
+                    (10, "a", with_members(1)),
+                ]),
+                vec![],
+            ),
+            (
+                "of two each hears itself",
+                vec![
+                    (0, "a", with_members(2)),
+                    (0, "b", with_members(2)),
+                    (9, "a", with_members(1)),
+                    (9, "b", with_members(1)),
+                ],
+                vec![(14, "a", "HearsNobody"), (14, "b", "HearsNobody")],
+            ),
+            (
+                "of two the other dies, having written a moment before",
+                vec![
+                    (0, "a", with_members(2)),
+                    (9, "b", with_members(2)),
+                    (10, "a", with_members(1)),
+                ],
+                vec![],
+            ),
+        ] {
+            let expected: Vec<_> = expected
+                .into_iter()
+                .map(|(second, node, reason)| (second, node.to_owned(), reason))
+                .collect();
+            assert_eq!(simulate(&reports, 80), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn listed_lbnode_does_not_prove_liveness() {
+        let mut monitor = NodeHealth::default();
+        for (node, members) in [("a", 1), ("b", 2), ("c", 3)] {
+            monitor.apply_report(secs(0), node, with_members(members), true);
+        }
+        monitor.finish_initial_sync(secs(0));
+
+        monitor.apply_report(secs(5), "a", with_members(1), false);
+        assert_eq!(monitor.due_events(secs(60)), []);
+        assert_eq!(monitor.next_deadline(secs(60)), Some(secs(90)));
+
+        monitor.apply_report(secs(61), "b", with_members(2), false);
+        assert!(monitor.due_events(secs(61)).is_empty() && monitor.next_deadline(secs(61)) == Some(secs(66)));
+        assert_eq!(monitor.due_events(secs(66)).len(), 1);
+    }
+
+    #[test]
+    fn bgp_session_is_reported_down_and_up() {
+        let (up, half_down, all_down) = (
+            with_sessions(&["Established", "Established"]),
+            with_sessions(&["Established", "Active"]),
+            with_sessions(&["Idle", "Active"]),
+        );
+        let reports = [
+            (0, "a", up.clone()),
+            (10, "a", half_down),
+            (40, "a", all_down),
+            (70, "a", up.clone()),
+        ];
+
+        let expected = [(20, "BGPSessionDown"), (50, "BGPSessionDown"), (80, "BGPSessionsUp")];
+        let expected = expected.map(|(second, reason)| (second, "a".to_owned(), reason));
+        let events = simulate(&reports, 90);
+        assert_eq!(events, expected);
+
+        let restarts = [
+            (0, "a", up.clone()),
+            (10, "a", with_sessions(&["Idle", "Idle"])),
+            (18, "a", up),
+        ];
+        assert_eq!(simulate(&restarts, 80), []);
+    }
+
+    #[test]
+    fn resolution_is_reported_after_message_change() {
+        let with_problem = |problem: Option<&str>| HealthReport {
+            problem: problem.map(Into::into),
+            ..with_members(2)
+        };
+        let reports = [
+            (0, "a", with_problem(None)),
+            (10, "a", with_problem(Some("no interface"))),
+            (30, "a", with_problem(Some("kube-proxy"))),
+            (35, "a", with_problem(None)),
+        ];
+
+        let expected = [(20, "NodeProblem"), (45, "NodeRight")];
+        let expected = expected.map(|(second, reason)| (second, "a".to_owned(), reason));
+        assert_eq!(simulate(&reports, 80), expected);
+    }
+
+    #[test]
+    fn silent_agent_is_reported_if_others_write() {
+        let renewed = |node: &'static str, until: u64| {
+            (0..until)
+                .step_by(60)
+                .map(move |second| (second, node, with_members(2)))
+        };
+        let reports: Vec<_> = renewed("a", 400)
+            .chain(renewed("b", 1))
+            .chain([(300, "b", with_members(2))])
+            .collect();
+        let expected = [(150, "b".to_owned(), "AgentSilent"), (300, "b".to_owned(), "AgentBack")];
+        assert_eq!(simulate(&reports, 380), expected);
+
+        let api_outage: Vec<_> = ["a", "b"]
+            .into_iter()
+            .flat_map(|node| [(0, node, with_members(2)), (600, node, with_members(2))])
+            .collect();
+        assert_eq!(simulate(&api_outage, 640), [], "the API server was away");
+
+        let mut stops: Vec<_> = renewed("a", 400).chain(renewed("b", 1)).collect();
+        let withdrawn = HealthReport {
+            is_withdrawn: true,
+            ..with_members(2)
+        };
+        stops.push((10, "b", withdrawn));
+        assert_eq!(simulate(&stops, 380), []);
+    }
+
+    #[test]
+    fn message_names_node_fault_and_fix() {
+        let mut monitor = NodeHealth::default();
+        monitor.apply_report(secs(0), "a", with_sessions(&["Established", "Active"]), false);
+        monitor.due_events(secs(0));
+        let [(_, half_down)] = monitor.due_events(secs(10)).try_into().unwrap();
+        assert_eq!(
+            half_down.message,
+            "1 of 2 BGP sessions of BIRD on node a is down: 10.0.0.1 (Active): the other routers still send traffic to this node. \
+             Check that router and the link to it"
+        );
+
+        let mut no_daemon = with_sessions(&[]);
+        no_daemon.daemon.as_mut().unwrap().problem = Some("no program listens there".into());
+        monitor.apply_report(secs(20), "a", no_daemon, false);
+        monitor.due_events(secs(20));
+        let [(_, silent)] = monitor.due_events(secs(30)).try_into().unwrap();
+        assert_eq!(
+            (silent.reason.name(), silent.message.as_str()),
+            (
+                "RoutingDaemonSilent",
+                "BIRD on node a does not answer, so it is unknown whether routers learn the node's addresses: no program listens \
+                 there"
+            )
+        );
+    }
+
+    #[test]
+    fn removed_node_is_forgotten() {
+        let mut monitor = NodeHealth::default();
+        monitor.apply_report(secs(0), "a", with_sessions(&["Active"]), false);
+        monitor.due_events(secs(0));
+        monitor.remove_node("a");
+        assert!(monitor.next_deadline(secs(1)).is_none() && monitor.due_events(secs(60)).is_empty());
+        assert!(monitor.problems.is_empty());
+    }
+}

@@ -1,0 +1,1188 @@
+//! Reports of all agents by address: the announcing node, a foreign host, or the reason why no node announces it.
+//!
+//! Each node reports in its LBNode. Only the allocator writes the reports into Services, as two conditions and as the
+//! annotations that PureLB's tools read. The latest report about an address counts: a dead node's last report stays,
+//! but its successor's is newer. At startup the LBNodes are ordered by their time of renewal.
+//!
+//! A node's influence is limited. It can claim an address in a Service's condition, and it can report a foreign host,
+//! within the limits of [`crate::allocation::foreign_hosts`]. Reports about addresses that no Service has are dropped.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use crds::conflict::{self, Conflict, Mac};
+use crds::lbnode::{
+    LBNodeStatus, MOST_ADDRESSES, MOST_DEAD, MOST_MOVES, MOST_VIPS, Silence, Unannounced, split_problems,
+};
+use crds::record::{self, Announced, Granted, Voice};
+use crds::servicegroup::Group;
+use crds::{Announce, LBNode, Pool, annotations};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::jiff::Timestamp;
+use smol_str::SmolStr;
+
+use crate::allocation::agent_status::AgentUsage;
+use crate::allocation::history::MoveReport;
+use crate::allocation::node_health::HealthReport;
+use crate::allocation::text::{self, truncate_node_text};
+
+/// The longest name of an interface: IFNAMSIZ less one (linux/if.h).
+const MAX_INTERFACE_NAME_LEN: usize = 15;
+const MAX_SUBNETS: usize = 64;
+
+/// Report of a node about an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AddressReport {
+    /// Announced by the node on this interface.
+    Announced(SmolStr),
+    /// Not announced, since another host has the address.
+    Conflict(Mac),
+    /// Not announced, with reason and message.
+    Unannounced(Silence, String),
+    /// Held by the node, but its routing daemon advertises no route: with reason and message.
+    Unadvertised(UnadvertisedReason, String),
+}
+
+/// Why a routing daemon advertises no route: the causes of `NotAdvertised` as reasons of a condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnadvertisedReason {
+    /// The daemon does not answer.
+    NoAnswer,
+    /// No session is established.
+    NoSession,
+    /// The daemon advertises other prefixes only.
+    NotExported,
+    /// An unknown cause, from an agent of another version.
+    Other,
+}
+
+impl UnadvertisedReason {
+    const ALL: [Self; 3] = [Self::NoAnswer, Self::NoSession, Self::NotExported];
+
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::NoAnswer => "NoAnswer",
+            Self::NoSession => "NoSession",
+            Self::NotExported => "NotExported",
+            Self::Other => "NotAdvertised",
+        }
+    }
+
+    fn from_reason(reason: &str) -> Self {
+        Self::ALL
+            .into_iter()
+            .find(|cause| cause.as_str() == reason)
+            .unwrap_or(Self::Other)
+    }
+}
+
+/// The parts of an LBNode that the allocator uses.
+#[derive(Clone, Debug, Default)]
+pub struct NodeReport {
+    renewed: Option<Timestamp>,
+    is_withdrawn: bool,
+    is_routing: bool,
+    subnets: Vec<IpNet>,
+    deprecated_prefixes: Vec<IpNet>,
+    addresses: Vec<IpAddr>,
+    reports: Vec<(IpAddr, AddressReport)>,
+    uid: Option<String>,
+    agent_usage: AgentUsage,
+    health: HealthReport,
+    moves: Vec<MoveReport>,
+    dead_nodes: Vec<String>,
+}
+
+impl NodeReport {
+    /// Reads an LBNode. Malformed parts are left out.
+    pub fn from_lbnode(object: &LBNode) -> Self {
+        let Some(status) = &object.status else {
+            return Self::default();
+        };
+        let subnets = status.interfaces.iter().flat_map(|interface| &interface.subnets);
+        let deprecated = status.deprecated_prefixes.iter().take(MAX_SUBNETS);
+
+        Self {
+            deprecated_prefixes: deprecated.filter_map(|net| net.parse().ok()).collect(),
+            renewed: status.renewed.as_ref().map(|time| time.0),
+            is_withdrawn: status.withdrawn,
+            is_routing: status.routed > 0,
+            subnets: subnets.filter_map(|net| net.parse().ok()).take(MAX_SUBNETS).collect(),
+            addresses: parse_addresses(status),
+            reports: parse_reports(status),
+            uid: object.metadata.uid.clone(),
+            agent_usage: AgentUsage {
+                configuration: status.configuration.as_deref().map(truncate_node_text),
+                interfaces: parse_interfaces(status),
+                problem: status
+                    .problem
+                    .as_deref()
+                    .and_then(configuration_problem)
+                    .map(truncate_node_text),
+                has_routing_daemon: status.routing_daemon.is_some(),
+            },
+            health: HealthReport::from_status(status),
+            moves: parse_moves(status),
+            dead_nodes: status.dead_nodes.iter().take(MOST_DEAD).cloned().collect(),
+        }
+    }
+
+    /// The addresses on the node's interfaces that its agent did not add.
+    pub fn addresses(&self) -> &[IpAddr] {
+        &self.addresses
+    }
+
+    /// The subnets in which the node announces, each with whether it is preferred, that is, not deprecated.
+    pub fn subnets(&self) -> BTreeMap<IpNet, bool> {
+        let subnets = self.subnets.iter().filter(|_| !self.is_withdrawn).map(IpNet::trunc);
+        subnets
+            .map(|net| (net, !self.deprecated_prefixes.contains(&net)))
+            .collect()
+    }
+
+    /// The nodes that its agent considers dead.
+    pub fn dead_nodes(&self) -> &[String] {
+        &self.dead_nodes
+    }
+
+    /// The latest moves to this node.
+    pub fn moves(&self) -> &[MoveReport] {
+        &self.moves
+    }
+
+    pub fn uid(&self) -> Option<&str> {
+        self.uid.as_deref()
+    }
+
+    /// Report about the LBNodeAgent that the node uses.
+    pub const fn agent_usage(&self) -> &AgentUsage {
+        &self.agent_usage
+    }
+
+    /// Report about the node itself.
+    pub const fn health(&self) -> &HealthReport {
+        &self.health
+    }
+}
+
+/// The valid addresses on a node's interfaces that its agent did not add.
+pub fn parse_addresses(status: &LBNodeStatus) -> Vec<IpAddr> {
+    let addresses = status.addresses.iter().take(MOST_ADDRESSES);
+    addresses.filter_map(|ip| ip.parse().ok()).collect()
+}
+
+/// The latest moves to a node. Malformed ones are skipped.
+fn parse_moves(status: &LBNodeStatus) -> Vec<MoveReport> {
+    let moves = status.moves.iter().take(MOST_MOVES).filter_map(|moved| {
+        Some(MoveReport {
+            time: moved.time.as_ref()?.0,
+            ip: moved.ip.parse().ok()?,
+            from: moved.from.clone(),
+            cause: truncate_node_text(&moved.cause),
+            milliseconds: moved.milliseconds,
+        })
+    });
+    moves.collect()
+}
+
+fn parse_interfaces(status: &LBNodeStatus) -> Vec<String> {
+    let names = status.interfaces.iter().map(|interface| &interface.name);
+    names
+        .filter(|name| is_valid_interface_name(name))
+        .take(MAX_SUBNETS)
+        .cloned()
+        .collect()
+}
+
+fn parse_reports(status: &LBNodeStatus) -> Vec<(IpAddr, AddressReport)> {
+    let mut reports = Vec::new();
+    for announcing in status
+        .announcing
+        .iter()
+        .filter(|announcing| is_valid_interface_name(&announcing.interface))
+    {
+        let interface = SmolStr::from(announcing.interface.as_str());
+        let ips = announcing.addresses.iter().filter_map(|held| held.ip.parse().ok());
+        reports.extend(ips.map(|ip| (ip, AddressReport::Announced(interface.clone()))));
+    }
+    reports.truncate(MOST_VIPS);
+
+    let conflicts = status.conflicts.iter().take(MOST_VIPS);
+    reports.extend(conflicts.filter_map(|conflict| {
+        Some((
+            conflict.ip.parse().ok()?,
+            AddressReport::Conflict(conflict.mac.parse().ok()?),
+        ))
+    }));
+
+    let parse_entry =
+        |unannounced: &Unannounced| Some((unannounced.ip.parse().ok()?, truncate_node_text(&unannounced.message)));
+    let unannounced = status.unannounced.iter().take(MOST_VIPS);
+    reports.extend(unannounced.filter_map(|entry| {
+        let (ip, message) = parse_entry(entry)?;
+        Some((ip, AddressReport::Unannounced(Silence::of(&entry.reason)?, message)))
+    }));
+
+    let unadvertised = status.unadvertised.iter().take(MOST_VIPS);
+    reports.extend(unadvertised.filter_map(|entry| {
+        let (ip, message) = parse_entry(entry)?;
+        Some((
+            ip,
+            AddressReport::Unadvertised(UnadvertisedReason::from_reason(&entry.reason), message),
+        ))
+    }));
+
+    reports
+}
+
+fn is_valid_interface_name(name: &str) -> bool {
+    (1..=MAX_INTERFACE_NAME_LEN).contains(&name.len())
+        && name.chars().all(|letter| letter.is_ascii_graphic() && letter != ';')
+}
+
+/// Extracts the problem of the LBNodeAgent from all problems of a node.
+fn configuration_problem(problem: &str) -> Option<&str> {
+    split_problems(problem).find(|problem| problem.contains("LBNodeAgent"))
+}
+
+/// Reports of all nodes.
+#[derive(Debug, Default)]
+pub struct NodeReports {
+    nodes: BTreeMap<String, NodeState>,
+    /// LBNodes that were read during the initial sync.
+    pending: BTreeMap<String, NodeReport>,
+    is_synced: bool,
+    /// Sequence number of the latest report about an address.
+    sequence: u64,
+    summary: ClusterSummary,
+}
+
+/// Properties of all nodes together.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct ClusterSummary {
+    /// Whether some node is not withdrawn.
+    has_agent: bool,
+    /// The subnets of those nodes.
+    subnets: BTreeSet<IpNet>,
+    /// How many of them have routed addresses.
+    routing_count: usize,
+}
+
+#[derive(Debug, Default)]
+struct NodeState {
+    is_withdrawn: bool,
+    is_routing: bool,
+    has_routing_daemon: bool,
+    subnets: Vec<IpNet>,
+    reports: HashMap<IpAddr, (u64, AddressReport)>,
+}
+
+/// The addresses whose reports may have changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AffectedAddresses {
+    Only(BTreeSet<IpAddr>),
+    All,
+}
+
+impl Default for AffectedAddresses {
+    fn default() -> Self {
+        Self::Only(BTreeSet::new())
+    }
+}
+
+/// Reports about the addresses of a Service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceReports {
+    /// The announcing node of each.
+    pub announced: Announced,
+    /// Those of the addresses that foreign hosts have.
+    pub conflicts: BTreeMap<IpAddr, Conflict>,
+}
+
+/// The report about an address that counts.
+enum LatestReport<'a> {
+    Announced(&'a str, &'a str),
+    Conflict(Conflict),
+    Unannounced(Silence, &'a str),
+}
+
+impl NodeReports {
+    /// Whether all LBNodes were read once. No reports are returned before that.
+    pub const fn is_synced(&self) -> bool {
+        self.is_synced
+    }
+
+    /// Applies a node's report. `is_held` returns whether a Service has an address.
+    pub fn apply_report(
+        &mut self,
+        node: &str,
+        node_report: NodeReport,
+        is_held: impl Fn(IpAddr) -> bool,
+    ) -> AffectedAddresses {
+        if self.is_synced {
+            return self.store_report(node, node_report, is_held);
+        }
+        self.pending.insert(node.to_owned(), node_report);
+        AffectedAddresses::default()
+    }
+
+    fn store_report(
+        &mut self,
+        name: &str,
+        node_report: NodeReport,
+        is_held: impl Fn(IpAddr) -> bool,
+    ) -> AffectedAddresses {
+        let node = self.nodes.entry(name.to_owned()).or_default();
+        let mut ips = BTreeSet::new();
+        let mut previous = std::mem::take(&mut node.reports);
+
+        for (ip, report) in node_report.reports {
+            match previous.remove(&ip) {
+                Some(same) if same.1 == report => _ = node.reports.insert(ip, same),
+                old => {
+                    if old.is_some() || is_held(ip) {
+                        self.sequence += 1;
+                        node.reports.insert(ip, (self.sequence, report));
+                        ips.insert(ip);
+                    }
+                }
+            }
+        }
+
+        ips.extend(previous.into_keys());
+        node.has_routing_daemon = node_report.agent_usage.has_routing_daemon;
+        (node.is_withdrawn, node.is_routing, node.subnets) =
+            (node_report.is_withdrawn, node_report.is_routing, node_report.subnets);
+        self.update_summary(ips)
+    }
+
+    /// Removes the reports of a node whose LBNode was deleted.
+    pub fn remove_node(&mut self, name: &str) -> AffectedAddresses {
+        self.pending.remove(name);
+        let node = self.nodes.remove(name).unwrap_or_default();
+        self.update_summary(node.reports.into_keys().collect())
+    }
+
+    /// Applies the listed LBNodes in the order of their renewal.
+    pub fn finish_initial_sync(&mut self, is_held: impl Fn(IpAddr) -> bool) {
+        let mut pending: Vec<_> = std::mem::take(&mut self.pending).into_iter().collect();
+        pending.sort_by_key(|(_, node_report)| node_report.renewed);
+        for (node, node_report) in pending {
+            self.store_report(&node, node_report, &is_held);
+        }
+        self.is_synced = true;
+    }
+
+    /// Updates the summary after the reports about `ips` have changed, and returns all affected addresses.
+    fn update_summary(&mut self, mut ips: BTreeSet<IpAddr>) -> AffectedAddresses {
+        let active_nodes = || self.nodes.values().filter(|node| !node.is_withdrawn);
+        let summary = ClusterSummary {
+            has_agent: active_nodes().next().is_some(),
+            subnets: active_nodes()
+                .flat_map(|node| &node.subnets)
+                .map(IpNet::trunc)
+                .collect(),
+            routing_count: active_nodes().filter(|node| node.is_routing).count(),
+        };
+
+        let before = std::mem::replace(&mut self.summary, summary);
+        if before.routing_count != self.summary.routing_count {
+            let reports = self.nodes.values().flat_map(|node| &node.reports);
+            let unadvertised = reports.filter(|(_, (_, report))| matches!(report, AddressReport::Unadvertised(..)));
+            ips.extend(unadvertised.map(|(ip, _)| *ip));
+        }
+
+        if (before.has_agent, &before.subnets) == (self.summary.has_agent, &self.summary.subnets) {
+            AffectedAddresses::Only(ips)
+        } else {
+            AffectedAddresses::All
+        }
+    }
+
+    /// Reports about a Service's addresses; `None` until all LBNodes were read: its status holds until then.
+    pub fn for_service(&self, service: &Service, granted: &Granted) -> Option<ServiceReports> {
+        if !self.is_synced {
+            return None;
+        }
+
+        let (owners, conflicts) = (Announced::owners(service), conflict::read(service));
+        let mut reports = ServiceReports::default();
+        for (ip, _) in &granted.addresses {
+            let before = (owners.get(ip), conflicts.get(ip));
+            if let Some(announced_by) = self.announced_by(*ip, granted.announce, before, &mut reports.conflicts) {
+                reports.announced.0.insert(*ip, announced_by);
+            }
+        }
+        Some(reports)
+    }
+
+    /// Those of a Service's addresses that foreign hosts have. During the initial sync, the Service's condition is
+    /// used.
+    pub fn conflicts(&self, service: &Service, addresses: &[IpAddr]) -> BTreeMap<IpAddr, Conflict> {
+        let before = conflict::read(service);
+        if !self.is_synced {
+            return before;
+        }
+
+        let conflict = |ip: &IpAddr| match self.latest_report(*ip) {
+            Some(LatestReport::Conflict(conflict)) => Some((*ip, conflict)),
+            Some(LatestReport::Announced(..) | LatestReport::Unannounced(..)) => None,
+            None => before.get(ip).map(|conflict| (*ip, conflict.clone())),
+        };
+        addresses.iter().filter_map(conflict).collect()
+    }
+
+    fn announced_by(
+        &self,
+        ip: IpAddr,
+        announce: Announce,
+        (owner, conflict): (Option<&(String, String)>, Option<&Conflict>),
+        conflicts: &mut BTreeMap<IpAddr, Conflict>,
+    ) -> Option<Voice> {
+        let mut report_conflict = |conflict: Conflict| {
+            let message = conflict.sentence(ip);
+            conflicts.insert(ip, conflict);
+            announced_by_nobody(conflict::REASON, &message)
+        };
+
+        match self.latest_report(ip) {
+            Some(LatestReport::Announced(node, interface)) => {
+                return Some(Voice::Local {
+                    node: node.to_owned(),
+                    interface: interface.to_owned(),
+                });
+            }
+            Some(LatestReport::Conflict(conflict)) => return Some(report_conflict(conflict)),
+            Some(LatestReport::Unannounced(reason, message)) => {
+                return Some(announced_by_nobody(reason.word(), message));
+            }
+            None => {}
+        }
+
+        // An earlier release has no LBNodes, so the owner may be a node without a report.
+        if let Some((node, interface)) = owner.filter(|(node, _)| !self.nodes.contains_key(node)) {
+            return Some(Voice::Local {
+                node: node.clone(),
+                interface: interface.clone(),
+            });
+        }
+
+        let ClusterSummary {
+            has_agent,
+            subnets,
+            routing_count,
+        } = &self.summary;
+        if !has_agent {
+            return Some(announced_by_nobody(
+                "NoAgent",
+                "no node can announce addresses. Start the Pods of the DaemonSet lbnodeagent, and check whether nodes are excluded",
+            ));
+        }
+
+        let is_routed = match announce {
+            Announce::Remote => true,
+            Announce::Local => false,
+            Announce::Auto => !subnets.iter().any(|net| net.contains(&ip)),
+        };
+
+        let problem = self.first_problem(ip);
+        if is_routed {
+            let causes = self.reports_about(ip).filter_map(|(_, (_, report))| match report {
+                AddressReport::Unadvertised(cause, _) => Some(*cause),
+                _ => None,
+            });
+            let causes: Vec<UnadvertisedReason> = causes.collect();
+            let remark = problem.map(|(node, message)| format!("on node {node}: {message}"));
+            return Some(match (remark, causes.first()) {
+                (Some(message), Some(cause)) if causes.len() >= *routing_count => {
+                    announced_by_nobody(cause.as_str(), &message)
+                }
+                (remark, _) => Voice::Routed { remark },
+            });
+        }
+
+        // The address is moving or being probed: the last report holds.
+        if let Some(conflict) = conflict {
+            return Some(report_conflict(conflict.clone()));
+        }
+        match (self.first_local_problem(ip), owner) {
+            (Some((reason, message)), _) => Some(announced_by_nobody(reason.word(), message)),
+            (None, Some((node, interface))) => Some(Voice::Local {
+                node: node.clone(),
+                interface: interface.clone(),
+            }),
+            (None, None) => None,
+        }
+    }
+
+    /// A warning if a range of a remote group lies in a subnet of the nodes. One node announces each of its addresses
+    /// there, as for a local group.
+    pub fn remote_in_subnet_warning(&self, group: &Group) -> Option<String> {
+        if group.announce != Announce::Remote {
+            return None;
+        }
+
+        let found = group.pools().iter().find_map(|pool| {
+            let (first, last) = (pool.range.first(), pool.range.last());
+            let overlaps =
+                |net: &&IpNet| net.contains(&first) || net.contains(&last) || pool.range.contains(net.network());
+            Some((&pool.text, self.summary.subnets.iter().find(overlaps)?))
+        });
+
+        found.map(|(range, net)| {
+            format!(
+                "its range {range} has addresses of {net}, a subnet of the nodes. One node announces each of them there, and no \
+                 router learns them. Make the group local, or use a range outside of the nodes' subnets"
+            )
+        })
+    }
+
+    /// A warning if a group's addresses are routed, and no agent has found a routing daemon.
+    pub fn no_routing_daemon_warning(&self, group: &Group) -> Option<String> {
+        let ClusterSummary { has_agent, subnets, .. } = &self.summary;
+        if !has_agent || self.nodes.values().any(|node| node.has_routing_daemon) {
+            return None;
+        }
+        // If no node has a subnet, the nodes have another problem, which they report.
+        if group.announce == Announce::Auto && subnets.is_empty() {
+            return None;
+        }
+
+        let is_in_subnet = |pool: &&Pool| {
+            subnets
+                .iter()
+                .any(|net| net.contains(&pool.range.first()) || net.contains(&pool.range.last()))
+        };
+        let message = match group.announce {
+            Announce::Local => return None,
+            Announce::Remote => format!(
+                "its addresses are routed: they are on {} of every node",
+                crds::lbnodeagent::DUMMY_INTERFACE
+            ),
+            Announce::Auto => {
+                let pool = group.pools().iter().find(|pool| !is_in_subnet(pool))?;
+                let listed_subnets: Vec<String> = subnets
+                    .iter()
+                    .take(text::MAX_LISTED + 1)
+                    .map(ToString::to_string)
+                    .collect();
+                format!(
+                    "no node has an interface in the subnet of its range {} (nodes have {}), so these addresses are routed: they are on {} \
+                     of every node. Is the range mistyped",
+                    pool.text,
+                    text::join_limited(&listed_subnets, ", "),
+                    crds::lbnodeagent::DUMMY_INTERFACE
+                )
+            }
+        };
+
+        let conjunction = if group.announce == Announce::Auto {
+            "? If not, they"
+        } else {
+            ", and"
+        };
+        Some(format!(
+            "{message}{conjunction} need a routing daemon, but no agent has found one. Set bird.enabled or frr.enabled in the chart. Ignore this \
+             warning if Calico or GoBGP advertises them: agents cannot query these"
+        ))
+    }
+
+    /// All reports about an address.
+    fn reports_about(&self, ip: IpAddr) -> impl Iterator<Item = (&str, &(u64, AddressReport))> {
+        let nodes = self.nodes.iter();
+        nodes.filter_map(move |(name, node)| Some((name.as_str(), node.reports.get(&ip)?)))
+    }
+
+    /// The latest report about an address that applies to all nodes.
+    fn latest_report(&self, ip: IpAddr) -> Option<LatestReport<'_>> {
+        let applicable = self.reports_about(ip).filter_map(|(node, (sequence, report))| {
+            let latest = match report {
+                AddressReport::Announced(interface) => LatestReport::Announced(node, interface),
+                AddressReport::Conflict(mac) => LatestReport::Conflict(Conflict {
+                    mac: *mac,
+                    node: node.to_owned(),
+                }),
+                AddressReport::Unannounced(reason, message) if reason.is_for_all() => {
+                    LatestReport::Unannounced(*reason, message)
+                }
+                AddressReport::Unannounced(..) | AddressReport::Unadvertised(..) => return None,
+            };
+            Some((*sequence, latest))
+        });
+
+        let latest = applicable.max_by(|(left, _), (right, _)| left.cmp(right));
+        latest.map(|(_, latest)| latest)
+    }
+
+    /// The first node that has a problem with an address, and its message.
+    fn first_problem(&self, ip: IpAddr) -> Option<(&str, &str)> {
+        self.reports_about(ip).find_map(|(node, (_, report))| match report {
+            AddressReport::Unannounced(_, message) | AddressReport::Unadvertised(_, message) => {
+                Some((node, message.as_str()))
+            }
+            AddressReport::Announced(_) | AddressReport::Conflict(_) => None,
+        })
+    }
+
+    /// The first problem that keeps a node from announcing an address on its own interface.
+    fn first_local_problem(&self, ip: IpAddr) -> Option<(Silence, &str)> {
+        self.reports_about(ip).find_map(|(_, (_, report))| match report {
+            AddressReport::Unannounced(reason, message) => Some((*reason, message.as_str())),
+            _ => None,
+        })
+    }
+}
+
+fn announced_by_nobody(reason: &'static str, message: &str) -> Voice {
+    Voice::Nobody {
+        reason,
+        why: message.to_owned(),
+    }
+}
+
+impl ServiceReports {
+    /// The addresses that are not announced, each with reason and message.
+    pub fn unannounced(&self) -> impl Iterator<Item = (IpAddr, &'static str, &str)> {
+        self.announced
+            .0
+            .iter()
+            .filter_map(|(ip, announced_by)| match announced_by {
+                Voice::Nobody { reason, why: message } => Some((*ip, *reason, message.as_str())),
+                _ => None,
+            })
+    }
+
+    /// The conditions for these reports by type; `None` for one that must be removed.
+    pub fn conditions(&self, service: &Service, now: Timestamp) -> [(&'static str, Option<Condition>); 2] {
+        let announced = (!self.announced.0.is_empty()).then(|| self.announced.condition(service, now));
+        [
+            (record::ANNOUNCED, announced),
+            (conflict::CONDITION, conflict::condition(service, &self.conflicts, now)),
+        ]
+    }
+
+    /// The annotations for these reports. With `is_short`, for groups of PureLB's v1, a single address is not named, as
+    /// in PureLB.
+    pub fn annotations(&self, is_short: bool) -> [(&'static str, Option<String>); 3] {
+        let announcing = |is_v4: bool| {
+            let reports = self.announced.0.iter().filter(|(ip, _)| ip.is_ipv4() == is_v4);
+            let local: Vec<_> = reports
+                .filter_map(|(ip, announced_by)| match announced_by {
+                    Voice::Local { node, interface } => Some((ip, node, interface)),
+                    _ => None,
+                })
+                .collect();
+            match local.as_slice() {
+                [] => None,
+                [(_, node, interface)] if is_short => Some(format!("{node},{interface}")),
+                several => {
+                    let entries = several
+                        .iter()
+                        .map(|(ip, node, interface)| format!("{node},{interface},{ip}"));
+                    Some(entries.collect::<Vec<_>>().join(" "))
+                }
+            }
+        };
+
+        [
+            (annotations::ANNOUNCING_IPV4, announcing(true)),
+            (annotations::ANNOUNCING_IPV6, announcing(false)),
+            (annotations::ADDRESS_CONFLICT, conflict::write(&self.conflicts)),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crds::lbnode::MOST_TEXT;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const LOCAL_VIP: &str = "10.0.0.1";
+    const ROUTED_VIP: &str = "10.9.0.1";
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    /// Report of an LBNode with this status, in the subnet of `LOCAL_VIP`.
+    fn report(extra_fields: &Value) -> NodeReport {
+        let mut status = json!({"interfaces": [{"name": "eth0", "subnets": ["10.0.0.250/24"]}]});
+        status
+            .as_object_mut()
+            .unwrap()
+            .extend(extra_fields.as_object().unwrap().clone());
+        let object = json!({"metadata": {"name": "x"}, "spec": {}, "status": status});
+        NodeReport::from_lbnode(&serde_json::from_value(object).unwrap())
+    }
+
+    fn announcing(ips: &[&str]) -> NodeReport {
+        let held: Vec<Value> = ips.iter().map(|ip| json!({"ip": ip})).collect();
+        report(&json!({"announcing": [{"interface": "eth0", "addresses": held}]}))
+    }
+
+    fn unannounced(reason: &str) -> NodeReport {
+        report(&json!({"unannounced": [{"ip": LOCAL_VIP, "reason": reason, "message": "since"}]}))
+    }
+
+    fn conflict() -> NodeReport {
+        report(&json!({"conflicts": [{"ip": LOCAL_VIP, "mac": "02:00:00:00:00:01", "interface": "eth0"}]}))
+    }
+
+    fn unadvertised() -> NodeReport {
+        let no_route = json!([{"ip": ROUTED_VIP, "reason": "NoRoute", "message": "no router hears"}]);
+        report(&json!({"routed": 1, "unadvertised": no_route}))
+    }
+
+    /// State after these reports, in their order.
+    fn after_reports(reports: Vec<(&str, NodeReport)>) -> NodeReports {
+        let mut nodes = NodeReports::default();
+        nodes.finish_initial_sync(|_| true);
+        for (node, report) in reports {
+            nodes.apply_report(node, report, |_| true);
+        }
+        nodes
+    }
+
+    /// Text of the condition for an address of a Service whose conditions are these.
+    fn announced_condition(
+        nodes: &NodeReports,
+        address: &str,
+        announce: Announce,
+        conditions: &[Condition],
+    ) -> (String, String) {
+        let service: Service = serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap();
+        let granted = Granted {
+            announce,
+            addresses: vec![(ip(address), None)],
+        };
+
+        let reports = nodes.for_service(&service, &granted).unwrap();
+        let [(_, announced), (_, conflict)] = reports.conditions(&service, Timestamp::now());
+        assert_eq!(conflict.is_some(), !reports.conflicts.is_empty());
+        announced.map_or_else(Default::default, |condition| (condition.reason, condition.message))
+    }
+
+    #[test]
+    fn group_with_unexpected_routing_gets_warning() {
+        let with_daemon = || report(&json!({"routingDaemon": {"name": "BIRD"}}));
+        for (name, spec, reports, subnet_warning, daemon_warning) in [
+            (
+                "local",
+                "local: {v4pool: {pool: 10.0.0.0/28, subnet: 10.0.0.0/24}}",
+                vec![announcing(&[])],
+                "",
+                "",
+            ),
+            (
+                "remote, in a subnet of nodes",
+                "remote: {v4pool: {pool: 10.0.0.0/28, subnet: 10.0.0.0/24}}",
+                vec![announcing(&[]), with_daemon()],
+                "its range 10.0.0.0/28 has addresses of 10.0.0.0/24, a subnet of the nodes",
+                "",
+            ),
+            (
+                "remote, around a subnet of nodes",
+                "remote: {v4pool: {pool: 10.0.0.0/15, subnet: 10.0.0.0/15}}",
+                vec![with_daemon()],
+                "its range 10.0.0.0/15 has addresses of 10.0.0.0/24, a subnet of the nodes",
+                "",
+            ),
+            (
+                "remote",
+                "remote: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}",
+                vec![with_daemon()],
+                "",
+                "",
+            ),
+            (
+                "remote, and no daemon",
+                "remote: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}",
+                vec![announcing(&[])],
+                "",
+                "its addresses are routed: they are on kube-lb0 of every node, and need a routing daemon, but no agent has found one.",
+            ),
+            (
+                "Auto, and the nodes have it",
+                "{announce: Auto, local: {v4pool: {pool: 10.0.0.0/28, subnet: 10.0.0.0/24}}}",
+                vec![announcing(&[])],
+                "",
+                "",
+            ),
+            (
+                "Auto, with a digit that is wrong",
+                "{announce: Auto, local: {v4pool: {pool: 10.1.0.0/28, subnet: 10.1.0.0/24}}}",
+                vec![announcing(&[])],
+                "",
+                "no node has an interface in the subnet of its range 10.1.0.0/28 (nodes have 10.0.0.0/24), so these addresses are routed: \
+                 they are on kube-lb0 of every node. Is the range mistyped? If not, they need a routing daemon",
+            ),
+            (
+                "Auto, and no node says a subnet",
+                "{announce: Auto, local: {v4pool: {pool: 10.0.0.0/28, subnet: 10.0.0.0/24}}}",
+                vec![report(&json!({}))],
+                "",
+                "",
+            ),
+            (
+                "no agent yet",
+                "remote: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}",
+                vec![],
+                "",
+                "",
+            ),
+        ] {
+            let spec: crds::ServiceGroupSpec = serde_saphyr::from_str(spec).unwrap();
+            let group = spec.parse().unwrap();
+            let names = ["a", "b"].into_iter();
+            let nodes = after_reports(names.zip(reports).collect());
+
+            for (warning, expected) in [
+                (nodes.remote_in_subnet_warning(&group), subnet_warning),
+                (nodes.no_routing_daemon_warning(&group), daemon_warning),
+            ] {
+                let warning = warning.unwrap_or_default();
+                assert!(
+                    warning.is_empty() == expected.is_empty() && warning.starts_with(expected),
+                    "{name}: {warning}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn latest_report_about_address_wins() {
+        let announced_by = |node: &str| ("Announced".to_owned(), format!("{LOCAL_VIP} by {node} (eth0)"));
+        let nobody = |reason: &str| (reason.to_owned(), format!("{LOCAL_VIP} by nobody: since"));
+
+        for (name, reports, expected) in [
+            ("one", vec![("a", announcing(&[LOCAL_VIP]))], announced_by("a")),
+            (
+                "its successor, while it is dead",
+                vec![("b", announcing(&[LOCAL_VIP])), ("a", announcing(&[LOCAL_VIP]))],
+                announced_by("a"),
+            ),
+            (
+                "one that says the same again says nothing new",
+                vec![
+                    ("b", announcing(&[LOCAL_VIP])),
+                    ("a", announcing(&[LOCAL_VIP])),
+                    ("b", announcing(&[LOCAL_VIP])),
+                ],
+                announced_by("a"),
+            ),
+            (
+                "one that gave it up and has it again does",
+                vec![
+                    ("b", announcing(&[LOCAL_VIP])),
+                    ("a", announcing(&[LOCAL_VIP])),
+                    ("b", announcing(&[])),
+                    ("b", announcing(&[LOCAL_VIP])),
+                ],
+                announced_by("b"),
+            ),
+            (
+                "who has given it up",
+                vec![
+                    ("a", announcing(&[LOCAL_VIP])),
+                    ("b", announcing(&[LOCAL_VIP])),
+                    ("b", announcing(&[])),
+                ],
+                announced_by("a"),
+            ),
+            (
+                "one that is so for all",
+                vec![("a", announcing(&[LOCAL_VIP])), ("b", unannounced("NoEndpoint"))],
+                nobody("NoEndpoint"),
+            ),
+            (
+                "and is over",
+                vec![("b", unannounced("NoEndpoint")), ("a", announcing(&[LOCAL_VIP]))],
+                announced_by("a"),
+            ),
+            (
+                "one node's own trouble is none",
+                vec![("a", announcing(&[LOCAL_VIP])), ("b", unannounced("LinkDown"))],
+                announced_by("a"),
+            ),
+            (
+                "but for nobody",
+                vec![("b", unannounced("LinkDown"))],
+                nobody("LinkDown"),
+            ),
+            (
+                "a word that is none",
+                vec![("a", announcing(&[LOCAL_VIP])), ("b", unannounced("Evil"))],
+                announced_by("a"),
+            ),
+        ] {
+            assert_eq!(
+                announced_condition(&after_reports(reports), LOCAL_VIP, Announce::Auto, &[]),
+                expected,
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn conflict_is_reported_until_announced() {
+        let mut nodes = after_reports(vec![("a", announcing(&[LOCAL_VIP])), ("b", conflict())]);
+        let (reason, message) = announced_condition(&nodes, LOCAL_VIP, Announce::Local, &[]);
+        assert_eq!(reason, conflict::REASON);
+        assert!(
+            message.contains("node b finds that the host 02:00:00:00:00:01 has it already"),
+            "{message}"
+        );
+
+        nodes.apply_report("b", announcing(&[LOCAL_VIP]), |_| true);
+        assert_eq!(
+            announced_condition(&nodes, LOCAL_VIP, Announce::Local, &[]).1,
+            "10.0.0.1 by b (eth0)"
+        );
+    }
+
+    #[test]
+    fn moving_address_keeps_last_owner() {
+        let nodes = after_reports(vec![("a", announcing(&[]))]);
+        assert_eq!(
+            announced_condition(&nodes, LOCAL_VIP, Announce::Local, &[]),
+            <(String, String)>::default()
+        );
+
+        let local = Voice::Local {
+            node: "b".into(),
+            interface: "eth0".into(),
+        };
+        let before =
+            Announced(BTreeMap::from([(ip(LOCAL_VIP), local)])).condition(&Service::default(), Timestamp::now());
+        assert_eq!(
+            announced_condition(&nodes, LOCAL_VIP, Announce::Local, &[before]).1,
+            "10.0.0.1 by b (eth0)"
+        );
+
+        let mut nodes = NodeReports::default();
+        nodes.apply_report("a", announcing(&[LOCAL_VIP]), |_| true);
+        let granted = Granted {
+            announce: Announce::Local,
+            addresses: vec![(ip(LOCAL_VIP), None)],
+        };
+        assert_eq!(
+            nodes.for_service(&Service::default(), &granted),
+            None,
+            "before all were heard"
+        );
+    }
+
+    #[test]
+    fn address_is_routed_unless_no_node_advertises() {
+        let routing = || report(&json!({"routed": 1}));
+        for (name, reports, expected) in [
+            ("one", vec![("a", routing())], "10.9.0.1 routed"),
+            (
+                "one of two",
+                vec![("a", routing()), ("b", unadvertised())],
+                "10.9.0.1 routed: on node b: no router hears",
+            ),
+            (
+                "all",
+                vec![("a", unadvertised()), ("b", unadvertised())],
+                "10.9.0.1 by nobody: on node a: no router hears",
+            ),
+        ] {
+            let nodes = after_reports(reports);
+            for announce in [Announce::Remote, Announce::Auto] {
+                assert_eq!(
+                    announced_condition(&nodes, ROUTED_VIP, announce, &[]).1,
+                    expected,
+                    "{name}"
+                );
+            }
+        }
+
+        let nodes = after_reports(vec![("a", announcing(&[]))]);
+        assert_eq!(
+            announced_condition(&nodes, LOCAL_VIP, Announce::Remote, &[]).1,
+            "10.0.0.1 routed",
+            "of a remote group"
+        );
+        assert_eq!(
+            announced_condition(&nodes, LOCAL_VIP, Announce::Auto, &[]).1,
+            "",
+            "of a subnet that a node is in"
+        );
+    }
+
+    #[test]
+    fn no_active_node_reports_no_agent() {
+        let without_node = |mut nodes: NodeReports| {
+            nodes.remove_node("a");
+            nodes
+        };
+
+        for (name, nodes) in [
+            ("none", after_reports(vec![])),
+            (
+                "one that is withdrawn",
+                after_reports(vec![("a", report(&json!({"withdrawn": true})))]),
+            ),
+            (
+                "one that is gone",
+                without_node(after_reports(vec![("a", announcing(&[LOCAL_VIP]))])),
+            ),
+        ] {
+            assert_eq!(
+                announced_condition(&nodes, LOCAL_VIP, Announce::Auto, &[]).0,
+                "NoAgent",
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn owner_without_lbnode_stays_until_replaced() {
+        let local = Voice::Local {
+            node: "b".into(),
+            interface: "eth0".into(),
+        };
+        let before =
+            [Announced(BTreeMap::from([(ip(LOCAL_VIP), local)])).condition(&Service::default(), Timestamp::now())];
+        let elsewhere = || report(&json!({"interfaces": [{"name": "eth0", "subnets": ["10.7.0.1/24"]}]}));
+
+        for (name, reports, expected) in [
+            ("nobody speaks", vec![], "10.0.0.1 by b (eth0)"),
+            (
+                "one of another subnet",
+                vec![("a", elsewhere())],
+                "10.0.0.1 by b (eth0)",
+            ),
+            (
+                "its successor",
+                vec![("a", announcing(&[LOCAL_VIP]))],
+                "10.0.0.1 by a (eth0)",
+            ),
+            ("itself, of another subnet", vec![("b", elsewhere())], "10.0.0.1 routed"),
+        ] {
+            assert_eq!(
+                announced_condition(&after_reports(reports), LOCAL_VIP, Announce::Auto, &before).1,
+                expected,
+                "{name}"
+            );
+        }
+
+        let stopping = after_reports(vec![("b", report(&json!({"withdrawn": true})))]);
+        assert_eq!(
+            announced_condition(&stopping, LOCAL_VIP, Announce::Auto, &before).0,
+            "NoAgent"
+        );
+    }
+
+    #[test]
+    fn report_affects_only_changed_held_addresses() {
+        let only = |ips: &[&str]| AffectedAddresses::Only(ips.iter().map(|text| ip(text)).collect());
+        let mut nodes = after_reports(vec![("a", announcing(&[LOCAL_VIP]))]);
+
+        assert_eq!(nodes.apply_report("a", announcing(&[LOCAL_VIP]), |_| true), only(&[]));
+        assert_eq!(
+            nodes.apply_report("a", announcing(&["10.0.0.2"]), |_| true),
+            only(&[LOCAL_VIP, "10.0.0.2"])
+        );
+        assert_eq!(
+            nodes.apply_report("a", announcing(&["10.0.0.2", "10.0.0.3"]), |_| false),
+            only(&[]),
+            "of no Service"
+        );
+
+        assert_eq!(
+            nodes.apply_report("b", report(&json!({"interfaces": []})), |_| true),
+            only(&[])
+        );
+        assert_eq!(nodes.remove_node("b"), only(&[]));
+        assert_eq!(nodes.remove_node("a"), AffectedAddresses::All, "the last one");
+
+        let mut nodes = after_reports(vec![("a", unadvertised())]);
+        assert_eq!(
+            nodes.apply_report("b", report(&json!({"routed": 1})), |_| true),
+            only(&[ROUTED_VIP]),
+            "one of two now"
+        );
+    }
+
+    #[test]
+    fn initial_sync_orders_reports_by_renewal() {
+        let renewed_at = |minute: u8| json!({"renewed": format!("2026-01-01T00:{minute:02}:00Z")});
+        let announced = json!([{"interface": "eth0", "addresses": [{"ip": LOCAL_VIP}]}]);
+
+        for (first, expected) in [("a", "b"), ("b", "a")] {
+            let mut nodes = NodeReports::default();
+            for node in ["a", "b"] {
+                let mut status = renewed_at(if node == first { 1 } else { 2 });
+                status["announcing"] = announced.clone();
+                assert_eq!(
+                    nodes.apply_report(node, report(&status), |_| true),
+                    AffectedAddresses::default()
+                );
+            }
+
+            nodes.finish_initial_sync(|_| true);
+            assert_eq!(
+                announced_condition(&nodes, LOCAL_VIP, Announce::Auto, &[]).1,
+                format!("{LOCAL_VIP} by {expected} (eth0)")
+            );
+        }
+    }
+
+    #[test]
+    fn annotations_have_purelb_format() {
+        let reports_for = |ips: &[&str]| ServiceReports {
+            announced: Announced(
+                ips.iter()
+                    .map(|text| {
+                        let (node, interface) = ("n".to_owned(), "eth0".to_owned());
+                        (ip(text), Voice::Local { node, interface })
+                    })
+                    .collect(),
+            ),
+            conflicts: BTreeMap::new(),
+        };
+        let values = |ips: &[&str], is_short| {
+            reports_for(ips)
+                .annotations(is_short)
+                .map(|(_, value)| value.unwrap_or_default())
+        };
+
+        assert_eq!(values(&[LOCAL_VIP], true), ["n,eth0", "", ""]);
+        assert_eq!(values(&[LOCAL_VIP], false), ["n,eth0,10.0.0.1", "", ""]);
+        assert_eq!(
+            values(&["10.0.0.2", LOCAL_VIP, "fd00::1"], true),
+            ["n,eth0,10.0.0.1 n,eth0,10.0.0.2", "n,eth0", ""]
+        );
+        assert_eq!(values(&[], true), ["", "", ""]);
+    }
+
+    #[test]
+    fn reports_are_bounded_and_sanitized() {
+        let long = "x".repeat(10_000);
+        let many: Vec<Value> = (0..20_000_u32)
+            .map(|n| json!({"ip": std::net::Ipv4Addr::from(n).to_string()}))
+            .collect();
+        let parsed = report(&json!({"announcing": [{"interface": "eth0", "addresses": many}]}));
+        assert_eq!(parsed.reports.len(), MOST_VIPS);
+
+        let forged =
+            json!([{"ip": LOCAL_VIP, "reason": "NoSubnet", "message": format!("a\n; 10.0.0.9 by evil (eth0){long}")}]);
+        let nodes = after_reports(vec![("a", report(&json!({"unannounced": forged})))]);
+        let (_, message) = announced_condition(&nodes, LOCAL_VIP, Announce::Auto, &[]);
+        assert!(
+            message.len() < 2 * MOST_TEXT && !message.contains("; ") && !message.contains('\n'),
+            "{message}"
+        );
+
+        for interface in ["", "eth0; 10.0.0.9 by evil (eth0)", "a b", &long] {
+            let parsed = report(&json!({"announcing": [{"interface": interface, "addresses": [{"ip": LOCAL_VIP}]}]}));
+            assert!(parsed.reports.is_empty(), "{interface}");
+        }
+    }
+}

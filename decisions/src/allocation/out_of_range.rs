@@ -1,0 +1,207 @@
+//! Services whose addresses lie outside of their group's ranges after an edit. An edit never releases an address, so
+//! these are reported on the group.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use crds::ServiceKey;
+use crds::record::Granted;
+
+use crate::allocation::ledger::Ledger;
+use crate::allocation::text;
+
+/// Which Services have addresses outside of the ranges of a group.
+#[derive(Debug, Default)]
+pub struct OutOfRangeTracker {
+    groups: BTreeMap<String, BTreeMap<ServiceKey, BTreeSet<IpAddr>>>,
+    /// The groups under which each Service is listed.
+    by_service: HashMap<ServiceKey, BTreeSet<String>>,
+    /// The addresses of each group that an event has reported.
+    reported: BTreeMap<String, BTreeSet<IpAddr>>,
+}
+
+impl OutOfRangeTracker {
+    /// Updates the addresses of a Service. Returns whether a group's warning changes.
+    pub fn update_service(&mut self, service: &ServiceKey, granted: Option<&Granted>, ledger: &Ledger) -> bool {
+        let mut current: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
+        for (ip, group) in granted.into_iter().flat_map(|granted| &granted.addresses) {
+            let Some(name) = group else { continue };
+            let has_ranges = ledger.group(name).is_some_and(|group| !group.is_elsewhere());
+            let keeps_old = ledger.retired_address(*ip).is_some_and(|retired| retired.keeps_old);
+            // One that has moved to the range of another group is that group's.
+            if has_ranges && !keeps_old && ledger.pool_of(*ip).is_none() {
+                current.entry(name.clone()).or_default().insert(*ip);
+            }
+        }
+
+        let before = self.by_service.remove(service).unwrap_or_default();
+        let mut is_changed = false;
+        for name in before.iter().filter(|name| !current.contains_key(*name)) {
+            is_changed = true;
+            if let Some(group) = self.groups.get_mut(name) {
+                group.remove(service);
+                if group.is_empty() {
+                    self.groups.remove(name);
+                }
+            }
+        }
+
+        if !current.is_empty() {
+            self.by_service
+                .insert(service.clone(), current.keys().cloned().collect());
+        }
+        for (name, ips) in current {
+            let group = self.groups.entry(name).or_default();
+            is_changed |= group.insert(service.clone(), ips.clone()) != Some(ips);
+        }
+
+        is_changed
+    }
+
+    /// Message for a group: how many Services, which addresses, and what to do; `None` if there are none.
+    pub fn warning(&self, group: &str) -> Option<String> {
+        let services = self.groups.get(group)?;
+        let ips: BTreeSet<IpAddr> = services.values().flatten().copied().collect();
+        let ips: Vec<IpAddr> = ips.into_iter().take(text::MAX_LISTED + 1).collect();
+
+        let subject = match services.len() {
+            1 => "1 Service keeps".to_owned(),
+            count => format!("{count} Services keep"),
+        };
+        Some(format!(
+            "{subject} addresses outside of its ranges: {}. They stay and go on working. To move a Service into the ranges: kubectl \
+             annotate service NAME purelb.io/re-evaluate=true; or put the range back",
+            text::join_limited(&ips, ", ")
+        ))
+    }
+
+    /// Marks a group's addresses as reported, and returns whether some are new and need an event. `is_in_status`: the
+    /// group's status has the condition, so a previous allocator emitted the event.
+    pub fn mark_reported(&mut self, group: &str, is_in_status: bool) -> bool {
+        let services = self.groups.get(group);
+        let current: BTreeSet<IpAddr> = services
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .flatten()
+            .copied()
+            .collect();
+
+        if current.is_empty() {
+            self.reported.remove(group);
+            return false;
+        }
+
+        let previous = self.reported.insert(group.to_owned(), current.clone());
+        previous.map_or(!is_in_status, |previous| !current.is_subset(&previous))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crds::Announce;
+
+    use super::*;
+    use crate::allocation::ledger::tests::{groups, ip};
+
+    fn ledger(pool: &str) -> Ledger {
+        let mut ledger = Ledger::default();
+        let spec = format!("local: {{v4pool: {{pool: {pool}, subnet: 10.0.0.0/16}}}}");
+        ledger.set_groups(groups(&[
+            ("g", &spec),
+            ("h", "local: {v4pool: {pool: 10.0.1.0/24, subnet: 10.0.0.0/16}}"),
+            ("e", "external: {announce: remote, provider: p}"),
+        ]));
+        ledger
+    }
+
+    fn granted(addresses: &[(&str, Option<&str>)]) -> Granted {
+        let addresses = addresses.iter();
+        Granted {
+            announce: Announce::Local,
+            addresses: addresses
+                .map(|(address, group)| (ip(address), group.map(Into::into)))
+                .collect(),
+        }
+    }
+
+    fn key(name: &str) -> ServiceKey {
+        ServiceKey::new("default", name)
+    }
+
+    #[test]
+    fn only_addresses_outside_own_group_count() {
+        let ledger = ledger("10.0.0.0/28");
+        for (name, address, group, expected) in [
+            ("in it", "10.0.0.1", Some("g"), false),
+            ("outside", "10.0.0.99", Some("g"), true),
+            ("in another group now", "10.0.1.7", Some("g"), false),
+            ("of no known group", "10.0.0.99", None, false),
+            ("of a group that is gone", "10.0.0.99", Some("gone"), false),
+            ("of a provider", "10.9.0.1", Some("e"), false),
+        ] {
+            let mut tracker = OutOfRangeTracker::default();
+            let record = granted(&[(address, group)]);
+            assert_eq!(
+                tracker.update_service(&key("a"), Some(&record), &ledger),
+                expected,
+                "{name}"
+            );
+            assert_eq!(tracker.warning("g").is_some(), expected, "{name}");
+            assert!(
+                !tracker.update_service(&key("a"), Some(&record), &ledger),
+                "{name}: the same again"
+            );
+        }
+    }
+
+    #[test]
+    fn group_edit_is_reported_once() {
+        let (wide, narrow) = (ledger("10.0.0.0/24"), ledger("10.0.0.0/30"));
+        let mut tracker = OutOfRangeTracker::default();
+        let records: Vec<(String, Granted)> = (8..20)
+            .map(|n| (format!("s{n}"), granted(&[(&format!("10.0.0.{n}"), Some("g"))])))
+            .collect();
+        let update = |tracker: &mut OutOfRangeTracker, ledger: &Ledger, range: std::ops::Range<usize>| {
+            for (name, granted) in records.get(range).unwrap_or_default() {
+                tracker.update_service(&key(name), Some(granted), ledger);
+            }
+        };
+
+        update(&mut tracker, &wide, 0..12);
+        assert!(!tracker.mark_reported("g", false) && tracker.warning("g").is_none());
+
+        update(&mut tracker, &narrow, 0..12);
+        let warning = tracker.warning("g").unwrap();
+        let prefix = "12 Services keep addresses outside of its ranges: 10.0.0.8, 10.0.0.9, ";
+        assert!(
+            warning.starts_with(prefix) && warning.contains("10.0.0.15, …. They stay"),
+            "{warning}"
+        );
+
+        assert!(tracker.mark_reported("g", false));
+        assert!(!tracker.mark_reported("g", false), "the same");
+
+        assert!(tracker.update_service(&key("s8"), None, &narrow), "one leaves");
+        assert!(tracker.warning("g").unwrap().starts_with("11 Services keep"));
+        assert!(!tracker.mark_reported("g", false));
+        update(&mut tracker, &narrow, 0..1);
+        assert!(tracker.mark_reported("g", false), "one that comes is news");
+
+        update(&mut tracker, &wide, 0..12);
+        assert!(!tracker.mark_reported("g", true) && tracker.warning("g").is_none());
+        update(&mut tracker, &narrow, 0..1);
+        assert!(tracker.mark_reported("g", false), "edited again");
+        let singular = "1 Service keeps addresses outside of its ranges: 10.0.0.8. They stay";
+        assert!(tracker.warning("g").unwrap().starts_with(singular));
+    }
+
+    #[test]
+    fn existing_condition_suppresses_event() {
+        let narrow = ledger("10.0.0.0/30");
+        let mut tracker = OutOfRangeTracker::default();
+        tracker.update_service(&key("a"), Some(&granted(&[("10.0.0.9", Some("g"))])), &narrow);
+        assert!(!tracker.mark_reported("g", true));
+        tracker.update_service(&key("b"), Some(&granted(&[("10.0.0.10", Some("g"))])), &narrow);
+        assert!(tracker.mark_reported("g", true));
+    }
+}

@@ -1,0 +1,76 @@
+//! Parts of messages, with bounded length: an event has room for 1 KiB, and users control the number and content of
+//! objects.
+
+use std::fmt;
+
+use crds::ServiceKey;
+use crds::event::cut;
+use crds::lbnode::MOST_TEXT;
+
+/// At most this many names are listed.
+pub const MAX_LISTED: usize = 8;
+
+/// Joins the first [`MAX_LISTED`] items, with an ellipsis if there are more.
+pub fn join_limited<T: ToString>(items: &[T], separator: &str) -> String {
+    let is_truncated = items.len() > MAX_LISTED;
+    let names = items.iter().take(MAX_LISTED).map(ToString::to_string);
+    let names: Vec<String> = names.chain(is_truncated.then(|| "…".to_owned())).collect();
+    names.join(separator)
+}
+
+/// A text from a node, limited in length and on one line.
+pub(crate) fn truncate_node_text(text: &str) -> String {
+    cut(text, MOST_TEXT)
+}
+
+/// Other Services in a message about one Service: those of its namespace by name, all others as a count.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OtherServices {
+    named: Box<[ServiceKey]>,
+    hidden_count: usize,
+    has_more: bool,
+}
+
+impl OtherServices {
+    /// Services that the author of `service` may see: at most the first [`MAX_LISTED`].
+    pub fn visible_to<'a>(service: &ServiceKey, services: impl IntoIterator<Item = &'a ServiceKey>) -> Self {
+        let mut services = services.into_iter();
+        let first: Vec<&ServiceKey> = services.by_ref().take(MAX_LISTED).collect();
+        let is_visible = |other: &&&ServiceKey| other.namespace == service.namespace;
+        let named: Box<[ServiceKey]> = first.iter().filter(is_visible).copied().cloned().collect();
+        Self {
+            hidden_count: first.len() - named.len(),
+            named,
+            has_more: services.next().is_some(),
+        }
+    }
+
+    pub fn named(&self) -> &[ServiceKey] {
+        &self.named
+    }
+
+    pub(crate) fn join(&self, separator: &str) -> String {
+        let hidden = match self.hidden_count {
+            0 => None,
+            1 => Some("a Service of another namespace".to_owned()),
+            count => Some(format!("{count} Services of other namespaces")),
+        };
+
+        let mut parts: Vec<String> = self.named.iter().map(ToString::to_string).collect();
+        if self.has_more {
+            parts.extend(hidden);
+            parts.push("…".to_owned());
+            return parts.join(separator);
+        }
+
+        let named = (!parts.is_empty()).then(|| parts.join(separator));
+        let parts: Vec<String> = named.into_iter().chain(hidden).collect();
+        parts.join(" and ")
+    }
+}
+
+impl fmt::Display for OtherServices {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.join(", "))
+    }
+}

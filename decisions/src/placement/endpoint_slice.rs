@@ -1,0 +1,475 @@
+//! An EndpointSlice, reduced during parsing to its nodes and its first endpoints.
+//!
+//! Anybody who may write EndpointSlices controls their number and size. A thousand endpoints on ten nodes are stored as
+//! ten numbers and a hundred addresses.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+use std::num::NonZeroU64;
+use std::sync::{Arc, LazyLock};
+
+use crds::store::StoredObject;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::Resource;
+use serde::de::{IgnoredAny, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use smol_str::SmolStr;
+
+/// A hash of a node's name. The author of a slice controls the names, which may be long or name no node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeId(NonZeroU64);
+
+impl NodeId {
+    /// The hash is stable within this process, and its seed is secret.
+    pub fn from_name(name: &str) -> Self {
+        static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        Self(NonZeroU64::new(SEED.hash_one(name)).unwrap_or(NonZeroU64::MIN))
+    }
+}
+
+impl<'de> Deserialize<'de> for NodeId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct NodeNameVisitor;
+
+        impl Visitor<'_> for NodeNameVisitor {
+            type Value = NodeId;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a node's name")
+            }
+
+            fn visit_str<E>(self, name: &str) -> Result<NodeId, E> {
+                Ok(NodeId::from_name(name))
+            }
+        }
+
+        deserializer.deserialize_str(NodeNameVisitor)
+    }
+}
+
+/// An EndpointSlice as it comes from the API server.
+#[derive(Clone, Debug, Deserialize, Resource)]
+#[resource(inherit = EndpointSlice)]
+#[serde(from = "RawSlice")]
+pub struct WireSlice {
+    metadata: ObjectMeta,
+    service: Option<SmolStr>,
+    usable: SliceEndpoints,
+}
+
+#[derive(Deserialize)]
+struct RawSlice {
+    #[serde(default)]
+    metadata: RawMetadata,
+    #[serde(default, deserialize_with = "deserialize_endpoints")]
+    endpoints: SliceEndpoints,
+    #[serde(default)]
+    ports: Option<Vec<WirePort>>,
+}
+
+#[derive(Deserialize)]
+struct WirePort {
+    name: Option<String>,
+    /// The API server does not check the range.
+    port: Option<i32>,
+    protocol: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct RawMetadata {
+    name: Option<String>,
+    namespace: Option<String>,
+    resource_version: Option<String>,
+    labels: Option<RawLabels>,
+}
+
+#[derive(Deserialize)]
+struct RawLabels {
+    /// The label that ties an EndpointSlice to its Service (KEP-752).
+    #[serde(rename = "kubernetes.io/service-name")]
+    service: Option<String>,
+}
+
+impl From<RawSlice> for WireSlice {
+    fn from(raw: RawSlice) -> Self {
+        let mut usable = raw.endpoints;
+        let ports = raw.ports.unwrap_or_default();
+        usable.is_complete &= ports.len() <= MAX_PORTS;
+        let ports = ports.into_iter().take(MAX_PORTS);
+        usable.ports = ports
+            .filter_map(|port| {
+                Some(NamedPort {
+                    name: port.name.unwrap_or_default().into(),
+                    protocol: protocol_number(port.protocol.as_deref())?,
+                    port: u16::try_from(port.port?).ok().filter(|port| *port > 0)?,
+                })
+            })
+            .collect();
+
+        Self {
+            metadata: ObjectMeta {
+                name: raw.metadata.name,
+                namespace: raw.metadata.namespace,
+                resource_version: raw.metadata.resource_version,
+                ..ObjectMeta::default()
+            },
+            service: raw.metadata.labels.and_then(|labels| labels.service.map(SmolStr::from)),
+            usable,
+        }
+    }
+}
+
+/// How many addresses are read of the API servers' slice.
+const MAX_API_SERVER_ADDRESSES: usize = 64;
+/// How many endpoints are kept of a slice: the default limit of the EndpointSlice controller.
+const MAX_ENDPOINTS: usize = 100;
+const MAX_PORTS: usize = 100;
+
+/// IP protocol number.
+pub const TCP: u8 = 6;
+/// IP protocol number.
+pub const UDP: u8 = 17;
+
+/// The number of a protocol by its name in Kubernetes.
+pub fn protocol_number(name: Option<&str>) -> Option<u8> {
+    match name.unwrap_or("TCP") {
+        "TCP" => Some(TCP),
+        "UDP" => Some(UDP),
+        "SCTP" => Some(132),
+        _ => None,
+    }
+}
+
+/// Whether this slice lists the API servers.
+pub(super) fn is_api_server_slice(namespace: &str, name: &str) -> bool {
+    namespace == "default" && name == "kubernetes"
+}
+
+/// The stored part of a slice.
+#[derive(Debug)]
+pub struct CachedSlice {
+    version: u64,
+    /// The Service it belongs to, in the slice's namespace.
+    pub service: Option<SmolStr>,
+    /// Where its endpoints are.
+    pub usable: SliceEndpoints,
+}
+
+impl From<WireSlice> for Arc<CachedSlice> {
+    fn from(mut wire: WireSlice) -> Self {
+        let name = |text: &Option<String>| text.as_deref().unwrap_or_default().to_owned();
+        if !is_api_server_slice(&name(&wire.metadata.namespace), &name(&wire.metadata.name)) {
+            wire.usable.addresses = Box::default();
+        }
+        if wire.service.is_none() {
+            wire.usable.endpoints = Box::default();
+            wire.usable.ports = Box::default();
+        }
+
+        Self::new(CachedSlice {
+            version: crds::store::resource_version(&wire),
+            service: wire.service,
+            usable: wire.usable,
+        })
+    }
+}
+
+impl StoredObject<WireSlice> for Arc<CachedSlice> {
+    fn resource_version(&self) -> u64 {
+        self.version
+    }
+}
+
+/// Nodes with endpoints of a slice that traffic may go to. One outside the cluster is on no node.
+#[derive(Clone, Debug, Default)]
+pub struct SliceEndpoints {
+    /// Nodes with an endpoint that is ready.
+    pub ready: Box<[NodeId]>,
+    /// Nodes with one that serves while it terminates (KEP-1672).
+    pub serving: Box<[NodeId]>,
+    /// Nodes with one that takes no new connections, and may have open ones.
+    pub draining: Box<[NodeId]>,
+    /// Whether there is any endpoint that traffic may go to.
+    pub has_usable: bool,
+    /// The first addresses of its endpoints, usable or not. Kept of the API servers' slice only.
+    pub addresses: Box<[IpAddr]>,
+    /// The first of the endpoints themselves.
+    pub endpoints: Box<[Endpoint]>,
+    /// The ports that all of them have.
+    pub ports: Box<[NamedPort]>,
+    /// Whether `endpoints` and `ports` are complete.
+    pub is_complete: bool,
+    /// Whether endpoints have topology hints, as with `trafficDistribution`.
+    pub has_hints: bool,
+}
+
+/// An endpoint that traffic may go to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    pub address: IpAddr,
+    /// Its node; `None` if it is outside the cluster.
+    pub node: Option<NodeId>,
+    /// Ready, and not only serving while it terminates.
+    pub is_ready: bool,
+}
+
+/// A port of all endpoints of a slice.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedPort {
+    /// The name of the Service's port that leads here.
+    pub name: SmolStr,
+    /// The number of its protocol.
+    pub protocol: u8,
+    pub port: u16,
+}
+
+impl NamedPort {
+    /// Whether it is the port of FTP or TFTP. Their data arrives at other ports, and only the node with the first connection expects it.
+    pub const fn needs_conntrack_helper(&self) -> bool {
+        matches!((self.protocol, self.port), (TCP, 21) | (UDP, 69))
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct WireEndpoint {
+    #[serde(default)]
+    conditions: Option<WireConditions>,
+    node_name: Option<NodeId>,
+    #[serde(default)]
+    addresses: Option<Vec<String>>,
+    hints: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+struct WireConditions {
+    ready: Option<bool>,
+    serving: Option<bool>,
+    terminating: Option<bool>,
+}
+
+impl WireConditions {
+    /// Missing conditions count as good, as for kube-proxy.
+    fn is_ready(&self) -> bool {
+        self.ready.unwrap_or(true)
+    }
+
+    /// Whether it serves while it ends.
+    fn is_serving_terminating(&self) -> bool {
+        self.terminating.unwrap_or(false) && self.serving.unwrap_or(true)
+    }
+}
+
+/// Parses endpoints one at a time, so that only one is in memory.
+fn deserialize_endpoints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SliceEndpoints, D::Error> {
+    struct EndpointsVisitor;
+
+    impl<'de> Visitor<'de> for EndpointsVisitor {
+        type Value = SliceEndpoints;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("endpoints")
+        }
+
+        fn visit_unit<E>(self) -> Result<SliceEndpoints, E> {
+            Ok(SliceEndpoints::default())
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut endpoints: A) -> Result<SliceEndpoints, A::Error> {
+            let (mut ready, mut serving, mut draining) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+            let mut has_usable = false;
+            let mut addresses = Vec::new();
+            let mut usable = Vec::new();
+            let (mut is_complete, mut has_hints) = (true, false);
+
+            while let Some(endpoint) = endpoints.next_element::<WireEndpoint>()? {
+                if addresses.len() < MAX_API_SERVER_ADDRESSES {
+                    let texts = endpoint.addresses.iter().flatten();
+                    addresses.extend(
+                        texts
+                            .take(MAX_API_SERVER_ADDRESSES)
+                            .filter_map(|text| text.parse::<IpAddr>().ok()),
+                    );
+                }
+
+                has_hints |= endpoint.hints.is_some();
+                let conditions = endpoint.conditions.unwrap_or_default();
+                let is_ready = conditions.is_ready();
+                let nodes = if is_ready {
+                    &mut ready
+                } else if conditions.is_serving_terminating() {
+                    &mut serving
+                } else {
+                    draining.extend(endpoint.node_name);
+                    continue;
+                };
+                has_usable = true;
+                nodes.extend(endpoint.node_name);
+
+                // Of several addresses the first is the one that counts.
+                let address = endpoint.addresses.iter().flatten().next();
+                let Some(address) = address.and_then(|text| text.parse().ok()) else {
+                    continue;
+                };
+                is_complete = usable.len() < MAX_ENDPOINTS;
+                if is_complete {
+                    usable.push(Endpoint {
+                        address,
+                        node: endpoint.node_name,
+                        is_ready,
+                    });
+                }
+            }
+
+            Ok(SliceEndpoints {
+                ready: ready.into_iter().collect(),
+                serving: serving.into_iter().collect(),
+                draining: draining.into_iter().collect(),
+                has_usable,
+                addresses: addresses.into(),
+                endpoints: usable.into(),
+                ports: Box::default(),
+                is_complete,
+                has_hints,
+            })
+        }
+    }
+
+    deserializer.deserialize_any(EndpointsVisitor)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn parse(value: &serde_json::Value) -> Arc<CachedSlice> {
+        let wire: WireSlice = serde_json::from_str(&value.to_string()).unwrap();
+        wire.into()
+    }
+
+    #[test]
+    fn large_slice_keeps_one_entry_per_node() {
+        let endpoint = |n: usize| {
+            json!({
+                "addresses": [format!("10.0.{}.{}", n / 250, n % 250)],
+                "conditions": {"ready": n % 10 != 9, "serving": true, "terminating": n % 10 == 9},
+                "nodeName": format!("node-{}", n % 10), "hostname": "x".repeat(60),
+                "targetRef": {"kind": "Pod", "name": "x".repeat(200)},
+            })
+        };
+
+        let slice = parse(&json!({
+            "metadata": {"name": "web-1", "namespace": "default", "resourceVersion": "7", "labels": {
+                "kubernetes.io/service-name": "web", "other": "x".repeat(60)}},
+            "endpoints": (0..10_000).map(endpoint).collect::<Vec<_>>(),
+        }));
+
+        assert_eq!((slice.version, slice.service.as_deref()), (7, Some("web")));
+        assert_eq!((slice.usable.ready.len(), slice.usable.serving.len()), (9, 1));
+        assert_eq!(*slice.usable.serving, [NodeId::from_name("node-9")]);
+        assert!(slice.usable.addresses.is_empty());
+        assert_eq!(
+            (slice.usable.endpoints.len(), slice.usable.is_complete),
+            (MAX_ENDPOINTS, false)
+        );
+        assert!(size_of::<Endpoint>() <= 32, "there are many");
+    }
+
+    #[test]
+    fn only_usable_endpoints_and_ports_are_kept() {
+        let slice = |labels: serde_json::Value| {
+            parse(&json!({
+                "metadata": {"name": "web-1", "namespace": "default", "labels": labels},
+                "endpoints": [
+                    {"addresses": ["10.0.0.1", "10.0.0.9"], "nodeName": "a"},
+                    {"addresses": ["10.0.0.2"], "conditions": {"ready": false}, "nodeName": "a"},
+                    {"addresses": ["10.0.0.3"], "conditions": {"ready": false, "serving": true, "terminating": true}},
+                    {"addresses": ["example.org"]},
+                ],
+                "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}, {"name": "any"},
+                    {"port": 1, "protocol": "ICMP"}, {"port": 70_000}, {"port": 0}, {"port": -1}],
+            }))
+        };
+
+        let cached = slice(json!({"kubernetes.io/service-name": "web"}));
+        let endpoint = |ip: &str, node: Option<&str>, is_ready| Endpoint {
+            address: ip.parse().unwrap(),
+            node: node.map(NodeId::from_name),
+            is_ready,
+        };
+        assert_eq!(
+            *cached.usable.endpoints,
+            [endpoint("10.0.0.1", Some("a"), true), endpoint("10.0.0.3", None, false)]
+        );
+
+        let port = |name: &str, protocol, port| NamedPort {
+            name: name.into(),
+            protocol,
+            port,
+        };
+        assert_eq!(*cached.usable.ports, [port("http", 6, 8080), port("", 17, 53)]);
+        assert!(cached.usable.is_complete);
+        assert!(slice(json!({})).usable.endpoints.is_empty(), "of no Service");
+    }
+
+    #[test]
+    fn only_api_server_slice_keeps_addresses() {
+        for (namespace, expected) in [("default", 2), ("elsewhere", 0)] {
+            let slice = parse(&json!({
+                "metadata": {"name": "kubernetes", "namespace": namespace},
+                "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["10.0.0.2", "odd"]}],
+            }));
+            assert_eq!(slice.usable.addresses.len(), expected, "{namespace}");
+        }
+    }
+
+    #[test]
+    fn optional_fields_may_be_missing() {
+        for (name, slice, ready, has_usable) in [
+            ("no endpoints", json!({"metadata": {"name": "a"}}), 0, false),
+            (
+                "null",
+                json!({"metadata": {"labels": null}, "endpoints": null}),
+                0,
+                false,
+            ),
+            (
+                "nothing known of one is ready",
+                json!({"endpoints": [{"addresses": [], "nodeName": "n"}]}),
+                1,
+                true,
+            ),
+            (
+                "no conditions known",
+                json!({"endpoints": [{"conditions": {"ready": null}, "nodeName": "n"}]}),
+                1,
+                true,
+            ),
+            (
+                "outside the cluster",
+                json!({"endpoints": [{"conditions": null, "nodeName": null}]}),
+                0,
+                true,
+            ),
+            (
+                "not usable",
+                json!({"endpoints": [{"conditions": {"ready": false}, "nodeName": "n"}]}),
+                0,
+                false,
+            ),
+        ] {
+            let cached = parse(&slice);
+            assert_eq!(
+                (cached.usable.ready.len(), cached.usable.has_usable),
+                (ready, has_usable),
+                "{name}"
+            );
+        }
+    }
+}

@@ -1,0 +1,450 @@
+//! Desired minus actual: the changes that make the kernel hold exactly the VIPs it should.
+//!
+//! Pure. Decides neither which VIPs are desired nor how a change is carried out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::snapshot::{KernelAddress, KernelSnapshot};
+
+/// How long an address lives if nobody refreshes it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum AddressLifetime {
+    /// Until removed.
+    #[default]
+    Forever,
+    /// This many seconds, then the kernel removes it.
+    Seconds(u32),
+}
+
+impl AddressLifetime {
+    /// Whether an address with this remaining time needs no refresh: at least half of its lifetime is left.
+    fn is_fresh(self, expires_in: Option<u32>) -> bool {
+        match (self, expires_in) {
+            (Self::Forever, None) => true,
+            (Self::Seconds(lifetime), Some(remaining)) => remaining >= lifetime / 2 && remaining <= lifetime,
+            (Self::Forever, Some(_)) | (Self::Seconds(_), None) => false,
+        }
+    }
+}
+
+/// The kernel counts whole seconds.
+const LIFETIME_SLACK: Duration = Duration::from_secs(1);
+
+/// A VIP as the kernel is to hold it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct VipAddress {
+    /// Index of the link to put it on.
+    pub link: u32,
+    pub ip: IpAddr,
+    /// Length of the prefix in bits: the mask of the interface's own subnet, or the aggregation of a routed pool.
+    pub prefix_len: u8,
+    /// How long the kernel keeps it. [`diff_addresses`] refreshes it when half of this time is over.
+    pub valid: AddressLifetime,
+    /// How long the kernel calls it preferred; never longer than it keeps it.
+    pub preferred: AddressLifetime,
+    /// Adds the address with preferred lifetime 0, so that the node never picks it as the source of a connection of its
+    /// own. Only IPv6 knows that (RFC 6724 rule 3); IPv4 prefers the primary address of a subnet anyway, and the flag
+    /// is ignored.
+    pub is_deprecated: bool,
+    /// Adds no route to the prefix (`IFA_F_NOPREFIXROUTE`).
+    pub no_prefix_route: bool,
+}
+
+impl VipAddress {
+    /// A VIP on a node's own interface: kept until removed, deprecated if IPv6.
+    pub const fn local(link: u32, ip: IpAddr, prefix_len: u8) -> Self {
+        Self {
+            link,
+            ip,
+            prefix_len,
+            valid: AddressLifetime::Forever,
+            preferred: AddressLifetime::Forever,
+            is_deprecated: ip.is_ipv6(),
+            no_prefix_route: ip.is_ipv6(),
+        }
+    }
+
+    /// A VIP on the dummy interface, with the kernel's prefix route for routing daemons to pick up.
+    pub const fn routed(link: u32, ip: IpAddr, prefix_len: u8) -> Self {
+        Self {
+            no_prefix_route: false,
+            ..Self::local(link, ip, prefix_len)
+        }
+    }
+
+    /// A VIP with the properties of an existing address.
+    pub fn from_kernel(address: &KernelAddress) -> Self {
+        Self {
+            link: address.link,
+            ip: address.ip,
+            prefix_len: address.prefix_len,
+            valid: address
+                .expires_in
+                .map_or(AddressLifetime::Forever, AddressLifetime::Seconds),
+            preferred: AddressLifetime::Forever,
+            is_deprecated: address.is_deprecated,
+            no_prefix_route: address.has_no_prefix_route,
+        }
+    }
+
+    /// The address as the kernel lists it after it was added.
+    pub const fn to_kernel_address(&self) -> KernelAddress {
+        KernelAddress {
+            is_managed: true,
+            expires_in: match self.valid {
+                AddressLifetime::Forever => None,
+                AddressLifetime::Seconds(seconds) => Some(seconds),
+            },
+            is_deprecated: self.is_deprecated && self.ip.is_ipv6(),
+            has_no_prefix_route: self.no_prefix_route,
+            ..KernelAddress::new(self.link, self.ip, self.prefix_len)
+        }
+    }
+
+    /// Whether an address of the same link and IP needs no change to be this one.
+    pub fn is_satisfied_by(&self, actual: &KernelAddress) -> bool {
+        self.has_same_flags(actual) && self.valid.is_fresh(actual.expires_in) && !actual.is_adopted
+    }
+
+    /// Whether at most its lifetime or its mark differ, which the kernel changes in place.
+    fn has_same_flags(&self, actual: &KernelAddress) -> bool {
+        let same_deprecation = !self.ip.is_ipv6() || self.is_deprecated == actual.is_deprecated;
+        self.prefix_len == actual.prefix_len && self.no_prefix_route == actual.has_no_prefix_route && same_deprecation
+    }
+
+    /// Time until it must be refreshed, given the address before the last change; `None`: never.
+    fn time_to_refresh(&self, actual: Option<&KernelAddress>) -> Option<Duration> {
+        let AddressLifetime::Seconds(lifetime) = self.valid else {
+            return None;
+        };
+        let expires_in = actual.map_or(Some(lifetime), |actual| actual.expires_in)?;
+        let remaining = expires_in.saturating_sub(lifetime / 2);
+        Some(Duration::from_secs(remaining.into()) + LIFETIME_SLACK)
+    }
+}
+
+/// One step towards the desired state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum AddressChange {
+    Add(VipAddress),
+    /// The address exists, but expires soon or lacks the agent's mark. It is updated in place.
+    Refresh(VipAddress),
+    /// The address exists, but has another prefix or other flags, or precedes the node's own address.
+    Replace {
+        /// Prefix length it has now.
+        old_prefix_len: u8,
+        /// The desired address.
+        new: VipAddress,
+    },
+    Remove {
+        /// Link that holds it.
+        link: u32,
+        ip: IpAddr,
+        /// Prefix length it has.
+        prefix_len: u8,
+    },
+}
+
+impl AddressChange {
+    /// Link and address it is about.
+    pub const fn key(&self) -> (u32, IpAddr) {
+        match self {
+            Self::Add(vip) | Self::Refresh(vip) | Self::Replace { new: vip, .. } => (vip.link, vip.ip),
+            Self::Remove { link, ip, .. } => (*link, *ip),
+        }
+    }
+}
+
+/// The changes from the managed addresses in the kernel to the desired ones. Additions come first, then refreshes and
+/// replacements, then removals, each in address order. So an address that moves to another link is never missing.
+/// Foreign addresses are left alone.
+pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -> Vec<AddressChange> {
+    let wanted: BTreeMap<(u32, IpAddr), &VipAddress> = desired.iter().map(|vip| ((vip.link, vip.ip), vip)).collect();
+    let mut held: BTreeMap<(u32, IpAddr), Vec<&KernelAddress>> = BTreeMap::new();
+    for address in actual.managed_addresses() {
+        held.entry((address.link, address.ip)).or_default().push(address);
+    }
+
+    let misplaced = actual.misplaced_primaries();
+    let mut additions = Vec::new();
+    let mut replacements = Vec::new();
+    let mut removals = Vec::new();
+    for (key, vip) in &wanted {
+        // IPv4 allows one address several times with different masks: all but one are surplus.
+        let (matching, mut others): (Vec<&KernelAddress>, Vec<&KernelAddress>) = held
+            .remove(key)
+            .unwrap_or_default()
+            .into_iter()
+            .partition(|address| vip.is_satisfied_by(address) && !misplaced.contains(key));
+
+        if matching.is_empty() {
+            match others.pop() {
+                None => additions.push(AddressChange::Add(**vip)),
+                Some(address) if vip.has_same_flags(address) && !misplaced.contains(key) => {
+                    replacements.push(AddressChange::Refresh(**vip));
+                }
+                Some(address) => replacements.push(AddressChange::Replace {
+                    old_prefix_len: address.prefix_len,
+                    new: **vip,
+                }),
+            }
+        }
+        removals.extend(others.into_iter().map(removal));
+    }
+
+    removals.extend(held.into_values().flatten().map(removal));
+    additions.into_iter().chain(replacements).chain(removals).collect()
+}
+
+/// Time until the next desired address must be refreshed, given the state before the last change; `None` if none
+/// expires.
+pub fn next_refresh_in(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -> Option<Duration> {
+    let expiring: Vec<&VipAddress> = desired
+        .iter()
+        .filter(|vip| vip.valid != AddressLifetime::Forever)
+        .collect();
+    if expiring.is_empty() {
+        return None;
+    }
+
+    let held: BTreeMap<(u32, IpAddr), &KernelAddress> = actual
+        .managed_addresses()
+        .map(|address| ((address.link, address.ip), address))
+        .collect();
+    expiring
+        .into_iter()
+        .filter_map(|vip| vip.time_to_refresh(held.get(&(vip.link, vip.ip)).copied()))
+        .min()
+}
+
+const fn removal(address: &KernelAddress) -> AddressChange {
+    AddressChange::Remove {
+        link: address.link,
+        ip: address.ip,
+        prefix_len: address.prefix_len,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ipnet::IpNet;
+    use proptest::prelude::*;
+
+    fn managed(link: u32, text: &str) -> KernelAddress {
+        let net: IpNet = text.parse().unwrap();
+        KernelAddress {
+            is_managed: true,
+            ..KernelAddress::new(link, net.addr(), net.prefix_len())
+        }
+    }
+
+    fn vip(link: u32, text: &str) -> VipAddress {
+        let net: IpNet = text.parse().unwrap();
+        VipAddress::local(link, net.addr(), net.prefix_len())
+    }
+
+    fn remove(link: u32, text: &str) -> AddressChange {
+        removal(&managed(link, text))
+    }
+
+    fn snapshot(addresses: Vec<KernelAddress>) -> KernelSnapshot {
+        KernelSnapshot {
+            addresses,
+            ..KernelSnapshot::default()
+        }
+    }
+
+    /// Name of the row, desired addresses, present ones, and expected changes.
+    type TestRow = (&'static str, Vec<VipAddress>, Vec<KernelAddress>, Vec<AddressChange>);
+
+    #[test]
+    fn diff_finds_missing_wrong_and_surplus() {
+        let foreign = KernelAddress {
+            is_managed: false,
+            ..managed(2, "10.0.0.5/24")
+        };
+        let deprecated = KernelAddress {
+            is_deprecated: true,
+            has_no_prefix_route: true,
+            ..managed(2, "fd00::5/64")
+        };
+        let claimed = KernelAddress {
+            is_adopted: true,
+            ..managed(2, "10.0.0.5/24")
+        };
+        let with_lifetime = |seconds| VipAddress {
+            valid: AddressLifetime::Seconds(seconds),
+            ..vip(2, "10.0.0.5/24")
+        };
+        let expiring_in = |seconds| KernelAddress {
+            expires_in: Some(seconds),
+            ..managed(2, "10.0.0.5/24")
+        };
+
+        let rows: [TestRow; 13] = [
+            ("at rest", vec![], vec![], vec![]),
+            (
+                "left by somebody else and wanted",
+                vec![vip(2, "10.0.0.5/24")],
+                vec![claimed],
+                vec![AddressChange::Refresh(vip(2, "10.0.0.5/24"))],
+            ),
+            (
+                "left by somebody else",
+                vec![],
+                vec![claimed],
+                vec![remove(2, "10.0.0.5/24")],
+            ),
+            (
+                "more than half of its lifetime left",
+                vec![with_lifetime(100)],
+                vec![expiring_in(50)],
+                vec![],
+            ),
+            (
+                "less than half of its lifetime left",
+                vec![with_lifetime(100)],
+                vec![expiring_in(49)],
+                vec![AddressChange::Refresh(with_lifetime(100))],
+            ),
+            (
+                "missing",
+                vec![vip(2, "10.0.0.5/24")],
+                vec![],
+                vec![AddressChange::Add(vip(2, "10.0.0.5/24"))],
+            ),
+            (
+                "there",
+                vec![vip(2, "10.0.0.5/24")],
+                vec![managed(2, "10.0.0.5/24")],
+                vec![],
+            ),
+            (
+                "surplus",
+                vec![],
+                vec![managed(2, "10.0.0.5/24")],
+                vec![remove(2, "10.0.0.5/24")],
+            ),
+            ("foreign stays", vec![], vec![foreign], vec![]),
+            (
+                "moved to another link: added first",
+                vec![vip(3, "10.0.0.5/24")],
+                vec![managed(2, "10.0.0.5/24")],
+                vec![AddressChange::Add(vip(3, "10.0.0.5/24")), remove(2, "10.0.0.5/24")],
+            ),
+            (
+                "wrong mask",
+                vec![vip(2, "10.0.0.5/24")],
+                vec![managed(2, "10.0.0.5/32")],
+                vec![AddressChange::Replace {
+                    old_prefix_len: 32,
+                    new: vip(2, "10.0.0.5/24"),
+                }],
+            ),
+            (
+                "twice with different masks",
+                vec![vip(2, "10.0.0.5/24")],
+                vec![managed(2, "10.0.0.5/24"), managed(2, "10.0.0.5/32")],
+                vec![remove(2, "10.0.0.5/32")],
+            ),
+            (
+                "IPv6 that should be deprecated and is",
+                vec![vip(2, "fd00::5/64")],
+                vec![deprecated],
+                vec![],
+            ),
+        ];
+
+        for (name, desired, actual, expected) in rows {
+            let desired: BTreeSet<VipAddress> = desired.into_iter().collect();
+            assert_eq!(diff_addresses(&desired, &snapshot(actual)), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn ipv6_vip_without_deprecation_is_replaced() {
+        let new = vip(2, "fd00::5/64");
+        let desired = BTreeSet::from([new]);
+        let changes = diff_addresses(&desired, &snapshot(vec![managed(2, "fd00::5/64")]));
+        assert_eq!(
+            changes,
+            [AddressChange::Replace {
+                old_prefix_len: 64,
+                new
+            }]
+        );
+    }
+
+    /// A kernel as simple as can be: applies the changes one by one.
+    fn apply_changes(mut addresses: Vec<KernelAddress>, changes: &[AddressChange]) -> Vec<KernelAddress> {
+        for change in changes {
+            let (link, ip) = change.key();
+            let removed_prefix = match change {
+                AddressChange::Add(_) => None,
+                AddressChange::Refresh(vip) => Some(vip.prefix_len),
+                AddressChange::Replace { old_prefix_len, .. } => Some(*old_prefix_len),
+                AddressChange::Remove { prefix_len, .. } => Some(*prefix_len),
+            };
+            addresses.retain(|address| {
+                !(address.link == link && address.ip == ip && Some(address.prefix_len) == removed_prefix)
+            });
+
+            if let AddressChange::Add(vip) | AddressChange::Refresh(vip) | AddressChange::Replace { new: vip, .. } =
+                change
+            {
+                addresses.push(KernelAddress {
+                    is_managed: true,
+                    expires_in: match vip.valid {
+                        AddressLifetime::Forever => None,
+                        AddressLifetime::Seconds(seconds) => Some(seconds),
+                    },
+                    is_deprecated: vip.is_deprecated,
+                    has_no_prefix_route: vip.no_prefix_route,
+                    ..KernelAddress::new(vip.link, vip.ip, vip.prefix_len)
+                });
+            }
+        }
+        addresses
+    }
+
+    fn any_address() -> impl Strategy<Value = KernelAddress> {
+        (1..4u32, 0..6u8, 30..=32u8, any::<bool>()).prop_map(|(link, host, prefix_len, is_managed)| KernelAddress {
+            is_managed,
+            ..KernelAddress::new(link, IpAddr::from([10, 0, 0, host]), prefix_len)
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn applied_diff_converges_and_keeps_foreign(
+            actual in proptest::collection::btree_set(any_address(), 0..12),
+            desired in proptest::collection::btree_map((1..4u32, 0..6u8), 30..=32u8, 0..12),
+        ) {
+            let desired: BTreeSet<VipAddress> = desired
+                .into_iter()
+                .map(|((link, host), len)| VipAddress::local(link, IpAddr::from([10, 0, 0, host]), len))
+                .collect();
+            let actual: Vec<KernelAddress> = actual.into_iter().collect();
+            // The kernel refuses the same address and mask twice on a link, whoever put it there.
+            let mut seen = BTreeSet::new();
+            let actual: Vec<KernelAddress> =
+                actual.into_iter().filter(|address| seen.insert((address.link, address.ip, address.prefix_len))).collect();
+
+            let before = snapshot(actual.clone());
+            let after = snapshot(apply_changes(actual.clone(), &diff_addresses(&desired, &before)));
+            prop_assert_eq!(diff_addresses(&desired, &after), vec![]);
+
+            let foreign = |addresses: &[KernelAddress]| -> Vec<KernelAddress> {
+                addresses.iter().filter(|address| !address.is_managed).copied().collect()
+            };
+            let untouched = foreign(&actual).into_iter().filter(|address| !desired.iter().any(|vip|
+                (vip.link, vip.ip) == (address.link, address.ip))).collect::<Vec<_>>();
+            for address in untouched {
+                prop_assert!(after.addresses.contains(&address));
+            }
+        }
+    }
+}

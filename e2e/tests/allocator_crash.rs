@@ -1,0 +1,320 @@
+//! The allocator is killed at every point of its work. No address is allocated twice or leaked.
+#![allow(clippy::indexing_slicing, reason = "tests may panic")]
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use crds::service::{self, ingress};
+use crds::{ServiceKey, annotations};
+use e2e::{CutPoint, FaultProxy, Lab, LabOptions, Process, check_allocations, wait_until};
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Service;
+use kube::api::{Api, DeleteParams, ListParams, PostParams};
+use serde_json::json;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Fewer than there are Services, so that some always wait.
+const POOL: &str = "10.210.0.1-10.210.0.12";
+const GROUP: &str = "
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: default, namespace: purelb}
+spec:
+  remote: {v4pool: {pool: 10.210.0.1-10.210.0.12, subnet: 10.210.0.0/24}}
+";
+
+/// Creates and deletes Services in a reproducible sequence.
+struct ServiceChurn {
+    api: Api<Service>,
+    next_id: usize,
+    live_names: Vec<String>,
+    rng_state: u64,
+}
+
+impl ServiceChurn {
+    fn new(lab: &Lab) -> Self {
+        Self {
+            api: Api::namespaced(lab.client(), "default"),
+            next_id: 0,
+            live_names: Vec::new(),
+            rng_state: 7,
+        }
+    }
+
+    fn random_below(&mut self, limit: usize) -> usize {
+        self.rng_state = self
+            .rng_state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        usize::try_from(self.rng_state >> 33).unwrap_or_default() % limit
+    }
+
+    /// Creates a Service, every third of them with one of two sharing keys.
+    async fn create(&mut self) -> Result<()> {
+        let name = format!("s{}", self.next_id);
+        self.next_id += 1;
+
+        let annotations = match self.random_below(6) {
+            0 => json!({annotations::ALLOW_SHARED_IP: "a"}),
+            1 => json!({annotations::ALLOW_SHARED_IP: "b"}),
+            _ => json!({}),
+        };
+        let port = 80 + self.random_below(20);
+        let object = json!({
+            "metadata": {"name": name, "annotations": annotations},
+            "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": port}]},
+        });
+
+        self.api
+            .create(&PostParams::default(), &serde_json::from_value(object)?)
+            .await?;
+        self.live_names.push(name);
+        Ok(())
+    }
+
+    async fn delete(&mut self) -> Result<()> {
+        if !self.live_names.is_empty() {
+            let index = self.random_below(self.live_names.len());
+            let name = self.live_names.swap_remove(index);
+            self.api.delete(&name, &DeleteParams::default()).await?;
+        }
+        Ok(())
+    }
+
+    /// A few come, a few go; there are always more than addresses.
+    async fn step(&mut self) -> Result<()> {
+        for _ in 0..3 {
+            self.create().await?;
+        }
+        while self.live_names.len() > 18 {
+            self.delete().await?;
+        }
+        Ok(())
+    }
+
+    async fn audit(&self) -> Result<(Vec<Service>, BTreeSet<IpAddr>)> {
+        let services = self.api.list(&ListParams::default()).await?.items;
+        let used = check_allocations(&services, &[POOL])?;
+        Ok((services, used))
+    }
+
+    /// Waits until the pool is full, or until only Services with a sharing key are pending.
+    async fn wait_until_settled(&self, context: &str) -> Result<()> {
+        // Audit first, so that waiting cannot hide a fault.
+        self.audit().await.with_context(|| context.to_owned())?;
+
+        let settled = wait_until("everybody is served who can be", WAIT_TIMEOUT, async || {
+            let (services, used) = self.audit().await?;
+            let is_pending = |service: &&Service| service::is_load_balancer(service) && ingress(service).is_empty();
+            let pending: Vec<&Service> = services.iter().filter(is_pending).collect();
+            let has_sharing_key =
+                |service: &Service| service::annotation(service, annotations::ALLOW_SHARED_IP).is_some();
+            ensure!(
+                used.len() == 12 || pending.iter().all(|service| has_sharing_key(service)),
+                "{} addresses are in use, and {:?} wait",
+                used.len(),
+                pending
+                    .iter()
+                    .map(|service| ServiceKey::of(service).name)
+                    .collect::<Vec<_>>()
+            );
+            Ok(())
+        });
+        settled.await.with_context(|| context.to_owned())
+    }
+}
+
+/// A proxy on the first node, which the allocator's Pod reaches.
+fn start_cutter(lab: &Lab) -> Result<FaultProxy> {
+    let listener = lab.in_netns("m", || std::net::TcpListener::bind("10.31.188.1:0"))??;
+    FaultProxy::start(listener, "10.31.188.1:6443".parse()?)
+}
+
+/// A kubeconfig that leads through the proxy.
+fn proxied_kubeconfig(lab: &Lab, kubeconfig: &str, proxy: SocketAddr) -> Result<String> {
+    let text = std::fs::read_to_string(lab.host_path(kubeconfig))?;
+    let mut config: serde_json::Value = serde_json::from_str(&text)?;
+    let cluster = &mut config["clusters"][0]["cluster"];
+    cluster["server"] = format!("https://{proxy}").into();
+    cluster["tls-server-name"] = "10.31.188.1".into();
+    let path = "/run/lab/detour.kubeconfig";
+    std::fs::write(lab.host_path(path), config.to_string())?;
+    Ok(path.to_owned())
+}
+
+#[test]
+fn kill_at_any_request_keeps_ledger_consistent() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
+        lab.install().await?;
+        lab.apply(GROUP).await?;
+
+        let cutter = start_cutter(&lab)?;
+        let kubeconfig = lab.service_account_kubeconfig("purelb", "allocator").await?;
+        let kubeconfig = proxied_kubeconfig(&lab, &kubeconfig, cutter.address())?;
+        let start = async || {
+            lab.start_allocator_replica("allocator", &[("KUBECONFIG", &kubeconfig)])
+                .await
+        };
+        let mut churn = ServiceChurn::new(&lab);
+
+        // By default, cuts alternate between before and after the API server. CUTS=60 does both at each of 60 points.
+        let cut_count: Option<usize> = std::env::var("CUTS").ok().and_then(|n| n.parse().ok());
+        for cut_point in 1..=cut_count.unwrap_or(40) {
+            let sides = match (cut_count, cut_point % 2) {
+                (Some(_), _) => &[CutPoint::Before, CutPoint::After][..],
+                (None, 0) => &[CutPoint::Before],
+                (None, _) => &[CutPoint::After],
+            };
+            for side in sides.iter().copied() {
+                churn.step().await?;
+                cutter.arm(Some((cut_point, side)));
+                let allocator = start().await?;
+                // Services keep changing. If the allocator finishes before the cut point, it is killed while idle.
+                churn.step().await?;
+                let _ = tokio::time::timeout(Duration::from_secs(2), cutter.wait_for_cut()).await;
+                allocator.kill().await?;
+                churn
+                    .audit()
+                    .await
+                    .with_context(|| format!("cut {side:?} record {cut_point}"))?;
+
+                cutter.arm(None);
+                let allocator = start().await?;
+                churn
+                    .wait_until_settled(&format!("after a cut {side:?} record {cut_point}"))
+                    .await?;
+                println!(
+                    "cut {side:?} record {cut_point}: settled after {} records",
+                    cutter.records_sent()
+                );
+                allocator.kill().await?;
+            }
+        }
+
+        // No address leaked: the whole pool can be allocated.
+        let _allocator = start().await?;
+        while !churn.live_names.is_empty() {
+            churn.delete().await?;
+        }
+        for n in 0..12 {
+            let object = json!({
+                "metadata": {"name": format!("rest-{n}")},
+                "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 80}]},
+            });
+            churn
+                .api
+                .create(&PostParams::default(), &serde_json::from_value(object)?)
+                .await?;
+        }
+
+        wait_until("the whole pool is in use", WAIT_TIMEOUT, async || {
+            let (_, used) = churn.audit().await?;
+            ensure!(used.len() == 12, "{used:?}");
+            Ok(())
+        })
+        .await
+    })
+}
+
+/// Holder of the allocators' Lease.
+async fn current_leader(lab: &Lab) -> Result<String> {
+    let lease = Api::<Lease>::namespaced(lab.client(), "purelb")
+        .get("purelb-allocator")
+        .await?;
+    let holder = lease.spec.and_then(|spec| spec.holder_identity);
+    holder.context("nobody leads")
+}
+
+#[test]
+fn leader_change_never_duplicates_addresses() -> Result<()> {
+    const LEASE: (&str, &str) = ("PURELB_ALLOCATOR_LEASE_DURATION", "3");
+    Lab::run(LabOptions::one_node(), async |lab| {
+        lab.install().await?;
+        lab.apply(GROUP).await?;
+        let mut churn = ServiceChurn::new(&lab);
+        let mut replicas: Vec<Process> = Vec::new();
+        for name in ["one", "two"] {
+            replicas.push(lab.start_allocator_replica(name, &[LEASE]).await?);
+        }
+
+        for round in 0..8 {
+            churn.step().await?;
+            churn.wait_until_settled("a leader serves").await?;
+            let name = current_leader(&lab).await?;
+            let index = replicas.iter().position(|replica| replica.name() == name);
+            let old = replicas.swap_remove(index.context("an unknown leader")?);
+
+            churn.step().await?;
+            let stopped_at = Instant::now();
+            // Rounds alternate between SIGKILL and a graceful stop.
+            if round % 2 == 0 {
+                old.kill().await?;
+            } else {
+                old.stop().await?;
+            }
+            churn.step().await?;
+
+            let new = wait_until("another leads", WAIT_TIMEOUT, async || {
+                let new = current_leader(&lab).await?;
+                ensure!(new != name, "still {new}");
+                Ok(new)
+            })
+            .await?;
+
+            let elapsed = stopped_at.elapsed();
+            let how = if round % 2 == 0 { "killed" } else { "stopped" };
+            println!("{name} {how}, {new} leads after {} ms", elapsed.as_millis());
+            // A Lease of 3 s, plus time for a busy machine. A released Lease is taken over in about 0.1 s.
+            let limit = Duration::from_secs(if round % 2 == 0 { 12 } else { 2 });
+            ensure!(elapsed < limit, "{name} {how}: {new} took over only after {elapsed:?}");
+
+            churn.wait_until_settled(&format!("after {name} was {how}")).await?;
+            replicas.push(lab.start_allocator_replica(&name, &[LEASE]).await?);
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn isolated_leader_stops_before_successor_starts() -> Result<()> {
+    const LEASE: (&str, &str) = ("PURELB_ALLOCATOR_LEASE_DURATION", "4");
+    Lab::run(LabOptions::one_node(), async |lab| {
+        lab.install().await?;
+        lab.apply(GROUP).await?;
+        let mut churn = ServiceChurn::new(&lab);
+
+        let cutter = start_cutter(&lab)?;
+        let kubeconfig = lab.service_account_kubeconfig("purelb", "allocator").await?;
+        let kubeconfig = proxied_kubeconfig(&lab, &kubeconfig, cutter.address())?;
+        let old = lab
+            .start_allocator_replica("old", &[LEASE, ("KUBECONFIG", &kubeconfig)])
+            .await?;
+        churn.step().await?;
+        churn.wait_until_settled("the first serves").await?;
+
+        let new = lab.start_allocator_replica("new", &[LEASE]).await?;
+        cutter.arm(Some((1, CutPoint::Before)));
+        wait_until("the other leads", WAIT_TIMEOUT, async || {
+            let holder = current_leader(&lab).await?;
+            ensure!(holder == "new", "{holder} leads");
+            Ok(())
+        })
+        .await?;
+        ensure!(old.log().contains("lost the Lease"), "{}", old.log());
+
+        churn.step().await?;
+        churn.wait_until_settled("the second serves").await?;
+
+        // The first comes back and waits.
+        cutter.arm(None);
+        churn.step().await?;
+        churn.wait_until_settled("both are there").await?;
+        ensure!(current_leader(&lab).await? == "new", "the first took over again");
+
+        new.stop().await?;
+        churn.step().await?;
+        churn.wait_until_settled("the first leads again").await
+    })
+}

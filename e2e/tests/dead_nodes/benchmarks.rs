@@ -1,0 +1,115 @@
+//! Measurements for the docs: `make bench-service` prints them.
+//!
+//! A client opens 100 connections a second to a VIP with a Pod on each of three nodes. A node other than the owner is
+//! cut off for 12 s, without and with the bypass. Thirty connections stay open, each with one request a second.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use e2e::{HttpSession, Lab, LabOptions, fixture, fixture::VIP};
+use tokio::time::sleep;
+
+use super::{OBJECTS, OutageStats, open_connections, start_agents, wait_until_settled};
+
+const ROUNDS: usize = 10;
+const CUT_DURATION: Duration = Duration::from_secs(12);
+const CONNECT_INTERVAL: Duration = Duration::from_millis(10);
+const SESSION_COUNT: usize = 30;
+/// Long, because TCP backs off its retransmissions while the node is cut off.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Broken and total connections.
+#[derive(Debug, Default)]
+struct BrokenConnections {
+    to_live_pods: (usize, usize),
+    to_dead_pod: (usize, usize),
+}
+
+async fn run_round(lab: &Lab) -> Result<(OutageStats, BrokenConnections)> {
+    let server = SocketAddr::from((VIP, 80));
+    let open = || HttpSession::open(server, RESPONSE_TIMEOUT);
+    let sessions = lab.in_netns("client", || {
+        (0..SESSION_COUNT).map(|_| open()).collect::<Result<Vec<_>, _>>()
+    })??;
+    let dead = &lab.node("w12")?.name;
+    let (mut cut, mut living): (Vec<_>, Vec<_>) = sessions.into_iter().partition(|session| session.node == *dead);
+    let mut broken = BrokenConnections {
+        to_live_pods: (0, living.len()),
+        to_dead_pod: (0, cut.len()),
+    };
+
+    lab.unplug("w12").await?;
+    // Send requests to the dead Pod, which does not answer yet.
+    for session in &mut cut {
+        session.send_request()?;
+    }
+    let requests = tokio::task::spawn_blocking(move || {
+        for _ in 0..CUT_DURATION.as_secs() {
+            std::thread::sleep(Duration::from_secs(1));
+            living.retain_mut(|session| session.round_trip().is_ok());
+        }
+        living
+    });
+    let stats = open_connections(lab, CUT_DURATION, CONNECT_INTERVAL).await?;
+    broken.to_live_pods.0 = broken.to_live_pods.1 - requests.await?.len();
+
+    lab.plug_in("w12").await?;
+    let survivors = tokio::task::spawn_blocking(move || {
+        cut.retain_mut(|session| session.read_response().is_ok() && session.round_trip().is_ok());
+        cut.len()
+    });
+    broken.to_dead_pod.0 = broken.to_dead_pod.1 - survivors.await?;
+
+    wait_until_settled(lab).await?;
+    // Wait until all agents know that the node is back.
+    sleep(Duration::from_secs(1)).await;
+    Ok((stats, broken))
+}
+
+fn median<T: Copy + Ord>(mut values: Vec<T>) -> Option<T> {
+    values.sort_unstable();
+    values.get(values.len() / 2).copied()
+}
+
+#[test]
+#[ignore = "a measurement: make bench-service"]
+fn failed_connections_after_node_death() -> Result<()> {
+    let rounds = std::env::var("ROUNDS").ok().map(|rounds| rounds.parse()).transpose()?;
+    let rounds = rounds.unwrap_or(ROUNDS);
+
+    Lab::run(LabOptions::default(), async |lab| {
+        lab.install().await?;
+        let _allocator = lab.start_allocator().await?;
+        lab.apply(&format!("{}---{OBJECTS}", fixture::web_deployment("default", 3)))
+            .await?;
+        lab.wait_for_ready_pods("default", "app=web", 3).await?;
+
+        let mut medians = Vec::new();
+        for (name, bypass) in [("without", "false"), ("with", "true")] {
+            let agents = start_agents(&lab, bypass).await?;
+            wait_until_settled(&lab).await?;
+            let (mut failed, mut last) = (Vec::new(), Vec::new());
+            for number in 1..=rounds {
+                let (stats, broken) = run_round(&lab).await?;
+                println!("{name}, round {number}: {stats}; of open connections broke, of how many: {broken:?}");
+                ensure!(broken.to_live_pods.0 == 0, "a connection to a living Pod broke");
+                failed.push(stats.failed);
+                last.push(stats.last_failure);
+            }
+
+            let (failed, last) = (median(failed).context("no rounds")?, median(last).context("no rounds")?);
+            println!(
+                "{name}: {failed} failed, the last one opened {last:?} after the cut (medians of {rounds} rounds)"
+            );
+            medians.push(failed);
+            for agent in agents.values() {
+                agent.stop().await?;
+            }
+        }
+
+        let (without, with) = (medians.first(), medians.last());
+        ensure!(with.map(|with| with * 10) <= without.copied(), "{medians:?}");
+        Ok(())
+    })
+}

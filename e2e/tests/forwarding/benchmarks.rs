@@ -1,0 +1,273 @@
+//! Measurements for the docs, with the programs of the last release and with these: `make bench-service` prints them.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use e2e::fixture::VIP;
+use e2e::{HttpSession, Lab, LabOptions, Process, ProductVersion, wait_until};
+use tokio::time::sleep;
+
+use super::changes::many_services_yaml;
+use super::{WAIT_TIMEOUT, deploy_services};
+
+const ROUNDS: usize = 10;
+const SESSION_COUNT: usize = 300;
+/// Long enough for the address to move and for clients to retransmit.
+const CUT_DURATION: Duration = Duration::from_secs(6);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connections that are answered one after the other before a measurement begins.
+const WARMUP_CONNECTIONS: usize = 50;
+/// Of each node's cable, in each direction.
+const LINK_RATE: &str = "200mbit";
+const PARALLEL_DOWNLOADS: usize = 24;
+const DOWNLOAD_MEGABYTES: usize = 4;
+const DATAGRAMS_PER_BATCH: u32 = 4_000;
+const BATCHES: usize = 50;
+
+/// Measures the same with both releases.
+fn measure_both_releases<T: Send>(
+    options: &LabOptions,
+    policy: &str,
+    measure: impl AsyncFn(&Lab, &str) -> Result<T> + Sync,
+) -> Result<[T; 2]> {
+    let released = ProductVersion::released(None)?.context("a clone without history has no last release")?;
+    let measure_version = |name: &str, version: &ProductVersion| {
+        Lab::run(options.clone(), async |lab| {
+            let _allocator = start_version(&lab, version, policy).await?;
+            measure(&lab, name).await
+        })
+    };
+    Ok([
+        measure_version("the last release", &released)?,
+        measure_version("this one", &ProductVersion::current()?)?,
+    ])
+}
+
+async fn start_version(lab: &Lab, version: &ProductVersion, policy: &str) -> Result<Process> {
+    lab.install_version(version).await?;
+    let allocator = lab.start_allocator_version(version).await?;
+    for node in lab.nodes() {
+        lab.start_agent_version(version, &node.ns).await?;
+    }
+    deploy_services(lab, policy).await?;
+    wait_until_serving(lab).await?;
+    Ok(allocator)
+}
+
+async fn wait_until_serving(lab: &Lab) -> Result<()> {
+    wait_until(
+        "every connection is answered, and all nodes serve",
+        WAIT_TIMEOUT,
+        async || {
+            let open = || HttpSession::open((VIP, 80).into(), RESPONSE_TIMEOUT).map(|session| session.node);
+            let nodes: BTreeSet<String> = lab.in_netns("client", || {
+                (0..WARMUP_CONNECTIONS).map(|_| open()).collect::<Result<_, _>>()
+            })??;
+            ensure!(nodes.len() == lab.nodes().len(), "{nodes:?}");
+            Ok(())
+        },
+    )
+    .await
+}
+
+/// How many connections to Pods on living nodes broke, of how many.
+async fn run_round(lab: &Lab) -> Result<(usize, usize)> {
+    let open = || HttpSession::open((VIP, 80).into(), RESPONSE_TIMEOUT);
+    let mut open = lab.in_netns("client", || {
+        (0..SESSION_COUNT).map(|_| open()).collect::<Result<Vec<_>, _>>()
+    })??;
+    let dead = &lab.node("w11")?.name;
+    open.retain(|session| session.node != *dead);
+    let count = open.len();
+
+    lab.unplug("w11").await?;
+    let living = tokio::task::spawn_blocking(move || {
+        let sent: Vec<_> = open.iter_mut().map(HttpSession::send_request).collect();
+        std::thread::sleep(CUT_DURATION);
+        let answers = open
+            .iter_mut()
+            .zip(sent)
+            .map(|(session, sent)| sent.and_then(|()| session.read_response()));
+        answers.flatten().count()
+    });
+    let living = living.await?;
+
+    lab.plug_in("w11").await?;
+    lab.wait_for_holders(&VIP.to_string(), None, &["w11"], WAIT_TIMEOUT)
+        .await?;
+    wait_until_serving(lab).await?;
+    Ok((count - living, count))
+}
+
+#[test]
+#[ignore = "a measurement: make bench-service"]
+fn broken_connections_after_owner_death() -> Result<()> {
+    let rounds = std::env::var("ROUNDS").ok().map(|rounds| rounds.parse()).transpose()?;
+    let rounds = rounds.unwrap_or(ROUNDS);
+    for policy in ["Cluster", "Local"] {
+        let [_, (broken, total)] = measure_both_releases(&LabOptions::default(), policy, async |lab, name| {
+            let (mut broken, mut total) = (0, 0);
+            for number in 1..=rounds {
+                let (lost, count) = run_round(lab).await?;
+                println!("{policy}, {name}, round {number}: {lost} of {count} connections to living Pods broke");
+                (broken, total) = (broken + lost, total + count);
+            }
+            println!("{policy}, {name}: {broken} of {total} in {rounds} rounds");
+            Ok((broken, total))
+        })?;
+        ensure!(broken == 0 && total > 0, "{policy}: {broken} of {total}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "a measurement: make bench-service"]
+fn owner_death_with_thousands_of_services() -> Result<()> {
+    const SERVICES: usize = 3_000;
+    let [_, (broken, total)] = measure_both_releases(&LabOptions::default(), "Cluster", async |lab, name| {
+        let pool = "{local: {v4pool: {subnet: 10.31.0.0/16, pool: 10.31.208.0/20}}}";
+        let group = format!(
+            "{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: default, namespace: purelb}}, spec: {pool}}}"
+        );
+        lab.apply(&group).await?;
+        // Without selectors they need no EndpointSlices, which the controller writes slowly.
+        lab.apply(&many_services_yaml(SERVICES).replace("selector: {app: web}, ", ""))
+            .await?;
+        wait_until("all have addresses", 10 * WAIT_TIMEOUT, async || {
+            let counts = lab
+                .kubectl([
+                    "get",
+                    "lbnodes",
+                    "-n",
+                    "purelb",
+                    "-o",
+                    "jsonpath={.items[*].status.local}",
+                ])
+                .await?;
+            let announced: usize = counts.split(' ').filter_map(|count| count.parse::<usize>().ok()).sum();
+            ensure!(announced > SERVICES, "{announced}");
+            Ok(())
+        })
+        .await?;
+
+        let (broken, total) = run_round(lab).await?;
+        println!("{SERVICES} Services, {name}: {broken} of {total} connections to living Pods broke");
+        Ok((broken, total))
+    })?;
+    ensure!(broken == 0 && total > 0, "{broken} of {total}");
+    Ok(())
+}
+
+/// Returns the total Mbit/s of parallel downloads.
+pub(super) fn measure_throughput() -> Result<f64> {
+    let started = Instant::now();
+    let download = || -> Result<usize> {
+        let mut stream = TcpStream::connect((VIP, 80))?;
+        write!(stream, "GET /megabytes/{DOWNLOAD_MEGABYTES} HTTP/1.0\r\n\r\n")?;
+        let (mut total, mut buffer) = (0, vec![0; 1 << 18]);
+        loop {
+            match stream.read(&mut buffer)? {
+                0 => return Ok(total),
+                length => total += length,
+            }
+        }
+    };
+
+    let total: usize = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..PARALLEL_DOWNLOADS).map(|_| scope.spawn(download)).collect();
+        let sizes = threads
+            .into_iter()
+            .map(|thread| thread.join().ok().context("a download panicked")?);
+        sizes.sum::<Result<_>>()
+    })?;
+
+    ensure!(
+        total >= PARALLEL_DOWNLOADS * (DOWNLOAD_MEGABYTES << 20),
+        "only {total} bytes came"
+    );
+    let bits = u32::try_from(total >> 17)?;
+    Ok(f64::from(bits) * 1.048_576 / started.elapsed().as_secs_f64())
+}
+
+#[test]
+#[ignore = "a measurement: make bench-service"]
+fn throughput_over_limited_links() -> Result<()> {
+    for nodes in [3, 6] {
+        let options = LabOptions {
+            nodes,
+            ..LabOptions::default()
+        };
+        let [before, now] = measure_both_releases(&options, "Cluster", async |lab, name| {
+            for node in lab.nodes() {
+                let limit = format!("tc qdisc add dev eth0 root tbf rate {LINK_RATE} burst 128k latency 80ms");
+                lab.exec(&node.ns, limit.split(' ')).await?;
+            }
+
+            let mut rates = Vec::new();
+            for _ in 0..15 {
+                rates.push(lab.in_netns("client", measure_throughput)??);
+            }
+            rates.sort_by(f64::total_cmp);
+            println!("{nodes} nodes of {LINK_RATE}, {name}: {rates:.0?} Mbit/s");
+            rates.get(7).copied().context("no rates")
+        })?;
+        println!("{nodes} nodes: {:.2} times as much", now / before);
+    }
+    Ok(())
+}
+
+/// Returns microseconds per datagram. The sender waits while the kernel carries each datagram up to the owner's
+/// outgoing link.
+fn measure_datagram_cost() -> Result<f64> {
+    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    socket.connect(SocketAddr::from((VIP, 80)))?;
+    let mut fastest = f64::MAX;
+    for _ in 0..BATCHES {
+        let started = Instant::now();
+        for _ in 0..DATAGRAMS_PER_BATCH {
+            socket.send(&[b'x'; 64])?;
+        }
+        fastest = fastest.min(started.elapsed().as_secs_f64() * 1e6 / f64::from(DATAGRAMS_PER_BATCH));
+    }
+    Ok(fastest)
+}
+
+#[test]
+#[ignore = "a measurement: make bench-service"]
+fn owner_cost_per_forwarded_packet() -> Result<()> {
+    let [before, now] = measure_both_releases(&LabOptions::default(), "Cluster", async |lab, name| {
+        // UDP is not forwarded by default.
+        let force_forwarding = r#"{"spec":{"directServerReturn":true}}"#;
+        lab.kubectl([
+            "patch",
+            "sg/segment",
+            "-n",
+            "purelb",
+            "--type=merge",
+            "-p",
+            force_forwarding,
+        ])
+        .await?;
+        let ports = r#"{"spec":{"ports":[{"name":"tcp","port":80},{"name":"udp","port":80,"protocol":"UDP"}]}}"#;
+        lab.kubectl(["patch", "service", "web", "-p", ports]).await?;
+
+        let serving = &lab.node("w12")?.name;
+        for pod in lab.wait_for_ready_pods("default", "app=web", 3).await? {
+            let is_ready = pod.spec.and_then(|spec| spec.node_name).as_ref() == Some(serving);
+            let name = pod.metadata.name.context("a Pod without a name")?;
+            lab.set_pod_ready("default", &name, is_ready).await?;
+        }
+        sleep(Duration::from_secs(5)).await;
+
+        let sink_table = "table netdev sink { chain in { type filter hook ingress device \"eth0\" priority -100; udp dport 80 drop; }; }";
+        lab.exec("w12", ["nft", sink_table]).await?;
+        let time = lab.in_netns("client", measure_datagram_cost)??;
+        println!("{name}: {time:.2} µs");
+        Ok(time)
+    })?;
+    println!("{:.2} times as long", now / before);
+    Ok(())
+}

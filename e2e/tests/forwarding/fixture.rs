@@ -1,0 +1,180 @@
+//! The set-up of the tests that compare forwarding with plain layer 2: Services whose addresses are all on w11.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use e2e::{HttpSession, Lab, wait_until};
+use serde_json::{Value, json};
+
+use super::WAIT_TIMEOUT;
+
+/// Connections that are opened at once.
+pub(super) const BURST_SIZE: usize = 30;
+/// Long enough for a repeated SYN on a busy machine.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A cluster with a group `default` that prefers w11.
+pub(super) struct ForwardingSite<'a> {
+    pub(super) lab: &'a Lab,
+    /// The namespace of the clients.
+    pub(super) client_ns: &'a str,
+}
+
+impl ForwardingSite<'_> {
+    /// Creates the group with pools of a /24 and a /120, or sets its `directServerReturn`.
+    pub(super) async fn apply_group(&self, prefixes: [&str; 2], setting: Option<bool>) -> Result<()> {
+        let [v4, v6] = prefixes.map(|prefix| json!({"pool": format!("{prefix}20-{prefix}199")}));
+        let w11 = json!({"matchLabels": {"kubernetes.io/hostname": self.lab.node("w11")?.name}});
+        let mut spec = json!({
+            "local": {"v4pool": v4, "v6pool": v6},
+            "preferredNodes": [{"weight": 1, "preference": w11}],
+        });
+        if let Some(setting) = setting {
+            merge_fields(&mut spec, json!({"directServerReturn": setting}));
+        }
+
+        let metadata = json!({"name": "default", "namespace": "purelb"});
+        self.apply(json!({"apiVersion": "purelb.io/v2", "kind": "ServiceGroup", "metadata": metadata, "spec": spec}))
+            .await
+    }
+
+    async fn apply(&self, object: Value) -> Result<()> {
+        self.lab.apply(&object.to_string()).await.map(drop)
+    }
+
+    /// Starts a Pod with the label `app` on a node, and waits until it is ready.
+    pub(super) async fn start_pod(&self, name: &str, app: &str, node: &str) -> Result<()> {
+        let metadata = json!({"name": name, "labels": {"app": app, "name": name}});
+        let spec = json!({"nodeName": self.lab.node(node)?.name, "containers": [{"name": "web", "image": "web"}]});
+        self.apply(json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}))
+            .await?;
+        self.lab
+            .wait_for_ready_pods("default", &format!("name={name}"), 1)
+            .await
+            .map(drop)
+    }
+
+    /// Creates a Service of the Pods `web` on port 80, with `extra` merged into its spec. Returns when w11 has its
+    /// address.
+    pub(super) async fn create_service(&self, name: &str, ip: &str, extra: Value) -> Result<SocketAddr> {
+        let address: IpAddr = ip.parse()?;
+        let mut spec = json!({
+            "type": "LoadBalancer",
+            "selector": {"app": "web"},
+            "ipFamilies": [if address.is_ipv4() { "IPv4" } else { "IPv6" }],
+            "ports": [{"name": "tcp", "port": 80}],
+        });
+        merge_fields(&mut spec, extra);
+
+        let metadata = json!({"name": name, "annotations": {"purelb.io/addresses": ip}});
+        self.apply(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}))
+            .await?;
+        self.lab.wait_for_holders(ip, None, &["w11"], WAIT_TIMEOUT).await?;
+        Ok((address, 80).into())
+    }
+
+    /// Runs a shell script on each node.
+    pub(super) async fn run_on_nodes(&self, script: &str) -> Result<()> {
+        for node in self.lab.nodes() {
+            self.lab.exec(&node.ns, ["sh", "-ec", script]).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the LBNode of w11 has this state of forwarding.
+    pub(super) async fn wait_for_state(&self, reason: &str) -> Result<()> {
+        let name = &self.lab.node("w11")?.name;
+        wait_until(&format!("forwarding is {reason}"), WAIT_TIMEOUT, async || {
+            let get = [
+                "get",
+                "lbnode",
+                name,
+                "-n",
+                "purelb",
+                "-o",
+                "jsonpath={.status.forwarding}",
+            ];
+            let status = self.lab.kubectl(get).await?;
+            ensure!(status.contains(&format!(r#""reason":"{reason}""#)), "{status}");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Opens connections all at once. Fails unless each is answered.
+    pub(super) fn open_burst(&self, server: SocketAddr) -> Result<Vec<HttpSession>> {
+        let open = || {
+            std::thread::scope(|scope| {
+                let threads: Vec<_> = (0..BURST_SIZE)
+                    .map(|_| scope.spawn(|| HttpSession::open(server, ANSWER_TIMEOUT)))
+                    .collect();
+                let sessions = threads
+                    .into_iter()
+                    .map(|thread| Ok(thread.join().ok().context("a client panicked")??));
+                sessions.collect::<Result<_>>()
+            })
+        };
+        let sessions = tokio::task::block_in_place(|| self.lab.in_netns(self.client_ns, open))?;
+        sessions.with_context(|| format!("connections to {server}"))
+    }
+
+    /// Waits until new connections reach exactly these Pods, and returns them.
+    pub(super) async fn wait_for_pods(&self, server: SocketAddr, pods: &[&str]) -> Result<Vec<HttpSession>> {
+        wait_until(&format!("{server} reaches {pods:?}"), WAIT_TIMEOUT, async || {
+            let sessions = self.open_burst(server)?;
+            let mut shares = BTreeMap::<&str, usize>::new();
+            for session in &sessions {
+                *shares.entry(session.pod.trim_start_matches("default/")).or_default() += 1;
+            }
+            ensure!(shares.keys().eq(pods), "{shares:?}");
+            Ok(sessions)
+        })
+        .await
+    }
+
+    /// Opens UDP sessions.
+    pub(super) fn open_udp_sockets(&self, server: SocketAddr) -> Result<Vec<UdpSocket>> {
+        let open = || -> Result<UdpSocket> {
+            let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+            socket.connect(server)?;
+            socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+            Ok(socket)
+        };
+        self.lab
+            .in_netns(self.client_ns, || (0..BURST_SIZE).map(|_| open()).collect())?
+    }
+}
+
+fn merge_fields(object: &mut Value, extra: Value) {
+    if let (Value::Object(object), Value::Object(extra)) = (object, extra) {
+        object.extend(extra);
+    }
+}
+
+/// The ports of a Service for TCP and UDP.
+pub(super) fn tcp_and_udp_ports() -> Value {
+    json!([{"name": "tcp", "port": 80}, {"name": "udp", "port": 80, "protocol": "UDP"}])
+}
+
+/// The Pod that answers each UDP session. No datagram is repeated.
+pub(super) fn answering_pods(sockets: &[UdpSocket]) -> Result<Vec<String>> {
+    let query_pod = |socket: &UdpSocket| {
+        socket.send(b"x")?;
+        let mut answer = [0; 512];
+        socket.recv(&mut answer).context("a datagram is not answered")?;
+        Ok(String::from_utf8_lossy(&answer)
+            .split(' ')
+            .nth(1)
+            .context("no Pod")?
+            .to_owned())
+    };
+    tokio::task::block_in_place(|| sockets.iter().map(query_pod).collect())
+}
+
+/// Sends a request over each connection.
+pub(super) fn check_alive(sessions: &mut [HttpSession], when: &str) -> Result<()> {
+    let request_all = || sessions.iter_mut().try_for_each(HttpSession::round_trip);
+    tokio::task::block_in_place(request_all).with_context(|| format!("an open connection broke: {when}"))
+}

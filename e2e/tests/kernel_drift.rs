@@ -1,0 +1,344 @@
+//! The agent reconciles the kernel after changes by hand, by a network manager or by a crash.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use e2e::{Lab, LabOptions, Product, assert_stays, wait_until};
+use serde_json::json;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+const OBJECTS: &str = "
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: default, namespace: purelb}
+spec:
+  local:
+    v4pool: {pool: 10.31.200.2-10.31.200.30, subnet: 10.31.0.0/16}
+    v6pool: {pool: 'fd00:10:31::c8:1-fd00:10:31::c8:1e', subnet: 'fd00:10:31::/64'}
+---
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: routed, namespace: purelb}
+spec:
+  remote:
+    v4pool: {pool: 10.200.0.1-10.200.0.9, subnet: 10.200.0.0/24, aggregation: /32}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: local}
+spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, ports: [{port: 80}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: routed, annotations: {purelb.io/service-group: routed}}
+spec: {type: LoadBalancer, ports: [{port: 80}]}
+";
+
+const VIP_V4: &str = "10.31.200.2";
+const VIP_V6: &str = "fd00:10:31::c8:1";
+const ROUTED_VIP: &str = "10.200.0.1";
+
+/// Runs a test on two nodes. The election makes w11 the owner of both VIPs.
+fn with_services(test: impl AsyncFnOnce(&Lab, Product) -> Result<()> + Send) -> Result<()> {
+    let options = LabOptions {
+        nodes: 2,
+        ..LabOptions::default()
+    };
+    Lab::run(options, async |lab| {
+        lab.install().await?;
+        let product = lab.start_product().await?;
+        lab.apply(OBJECTS).await?;
+        test(&lab, product).await
+    })
+}
+
+async fn node_addresses(lab: &Lab, ns: &str) -> Result<String> {
+    lab.exec(ns, ["ip", "-brief", "address", "show"]).await
+}
+
+async fn wait_for_holder(lab: &Lab, vip: &str) -> Result<&'static str> {
+    wait_until(&format!("{vip} is announced"), WAIT_TIMEOUT, async || {
+        for ns in ["m", "w11"] {
+            if node_addresses(lab, ns).await?.contains(&format!(" {vip}/")) {
+                return Ok(ns);
+            }
+        }
+        anyhow::bail!("nowhere")
+    })
+    .await
+}
+
+/// Runs `ip` with these commands in one go, as a network manager does it.
+async fn run_ip_commands(lab: &Lab, ns: &str, commands: &[&str]) -> Result<()> {
+    let script = commands
+        .iter()
+        .map(|command| format!("ip {command}"))
+        .collect::<Vec<_>>();
+    lab.exec(ns, ["sh", "-ec", &script.join("\n")]).await.map(drop)
+}
+
+#[test]
+fn removed_vip_is_restored_within_a_second() -> Result<()> {
+    with_services(async |lab, _| {
+        for (vip, device, prefix) in [(VIP_V4, "eth0", 16), (VIP_V6, "eth0", 64), (ROUTED_VIP, "kube-lb0", 32)] {
+            let ns = wait_for_holder(lab, vip).await?;
+            let address = format!("{vip}/{prefix}");
+            lab.exec(ns, ["ip", "address", "del", &address, "dev", device]).await?;
+
+            let start = Instant::now();
+            wait_until(&format!("{vip} is back"), WAIT_TIMEOUT, async || {
+                ensure!(node_addresses(lab, ns).await?.contains(&address), "it is not there");
+                Ok(())
+            })
+            .await?;
+            println!("{vip} was back after {:?}", start.elapsed());
+            ensure!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
+        }
+
+        // The interface for routed addresses is renamed, taken down, removed.
+        // Older kernels rename only a link that is down, and the agent brings it up again meanwhile.
+        for command in [
+            "until ip link set kube-lb0 down && ip link set kube-lb0 name other0; do :; done",
+            "ip link set kube-lb0 down",
+            "ip link del kube-lb0",
+        ] {
+            lab.exec("w11", ["sh", "-c", command]).await?;
+            wait_until(&format!("{command:?} is mended"), WAIT_TIMEOUT, async || {
+                let output = lab
+                    .exec("w11", ["ip", "address", "show", "dev", "kube-lb0", "up"])
+                    .await?;
+                ensure!(output.contains(ROUTED_VIP), "{output}");
+                let addresses = node_addresses(lab, "w11").await?;
+                ensure!(
+                    addresses.matches(&format!(" {ROUTED_VIP}/")).count() == 1,
+                    "{addresses}"
+                );
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn readded_node_address_stays_primary() -> Result<()> {
+    with_services(async |lab, product| {
+        let ns = wait_for_holder(lab, VIP_V4).await?;
+        ensure!(ns == "w11", "by the election w11 announces {VIP_V4}, not {ns}");
+
+        let node_address = "10.31.188.11/16";
+        for promotes in ["1", "0"] {
+            let setting = format!("echo {promotes} >/proc/sys/net/ipv4/conf/eth0/promote_secondaries");
+            lab.exec("w11", ["sh", "-c", &setting]).await?;
+
+            // As a DHCP client does it: off and on again. The routes through it go with it.
+            let routes = lab.exec("w11", ["ip", "-4", "route", "show", "proto", "boot"]).await?;
+            let restored: Vec<String> = routes.lines().map(|route| format!("route replace {route}")).collect();
+            let mut commands = vec![
+                "address del 10.31.188.11/16 dev eth0",
+                "address add 10.31.188.11/16 brd + dev eth0",
+            ];
+            commands.extend(restored.iter().map(String::as_str));
+            run_ip_commands(lab, "w11", &commands).await?;
+
+            wait_until("it has both, its own first", WAIT_TIMEOUT, async || {
+                let output = lab
+                    .exec("w11", ["ip", "-4", "-brief", "address", "show", "dev", "eth0"])
+                    .await?;
+                let positions = [node_address, VIP_V4].map(|address| output.find(address));
+                ensure!(
+                    positions[0].is_some() && positions[1].is_some() && positions[0] < positions[1],
+                    "{output}"
+                );
+                let route = lab.exec("w11", ["ip", "route", "get", "10.31.188.200"]).await?;
+                ensure!(route.contains("src 10.31.188.11 "), "{route}");
+                Ok(())
+            })
+            .await?;
+        }
+
+        // With the kernel's default, removing a VIP removes no other address.
+        lab.kubectl(["delete", "service", "local"]).await?;
+        wait_until("it is withdrawn", WAIT_TIMEOUT, async || {
+            let addresses = node_addresses(lab, "w11").await?;
+            ensure!(
+                !addresses.contains(VIP_V4) && !addresses.contains(VIP_V6),
+                "{addresses}"
+            );
+            Ok(())
+        })
+        .await?;
+        let addresses = node_addresses(lab, "w11").await?;
+        ensure!(
+            addresses.contains(node_address),
+            "the node's own address stays: {addresses}"
+        );
+        product.agents.get("w11").context("no agent")?.ensure_running()
+    })
+}
+
+#[test]
+fn idle_agent_writes_nothing_and_uses_little_cpu() -> Result<()> {
+    with_services(async |lab, product| {
+        wait_for_holder(lab, VIP_V4).await?;
+        wait_for_holder(lab, ROUTED_VIP).await?;
+        let agent = product.agents.get("w11").context("no agent")?;
+
+        // Wait for duplicate address detection of link-local addresses, and for the annotation's watch event.
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let monitor = lab.start_process("w11", "monitor", ["ip", "monitor", "address", "link", "route"], &[])?;
+        let before = process_usage(agent.pid())?;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let after = process_usage(agent.pid())?;
+
+        ensure!(monitor.log().trim().is_empty(), "{}", monitor.log());
+        let (ticks, writes) = (after.0 - before.0, after.1 - before.1);
+        println!("in 5 s at rest: {ticks} hundredths of CPU time, {writes} system calls that write to files");
+        // Gossip and heartbeats continue in an unoptimised build. `bench-watch` and `bench-scale` measure the real
+        // figure.
+        ensure!(ticks < 250, "{ticks} hundredths of a second of 5 s");
+        monitor.kill().await?;
+        check_idle(lab, "with a configuration").await?;
+
+        // A configuration that applies to no node.
+        let unmatched_selector = json!({"spec": {"nodeSelector": {"matchLabels": {"no": "node"}}}}).to_string();
+        lab.kubectl([
+            "patch",
+            "lbnodeagent",
+            "default",
+            "-n",
+            "purelb",
+            "--type",
+            "merge",
+            "-p",
+            &unmatched_selector,
+        ])
+        .await?;
+        wait_until("the nodes hold nothing", WAIT_TIMEOUT, async || {
+            let output = node_addresses(lab, "w11").await?;
+            ensure!(!output.contains(VIP_V4) && !output.contains(ROUTED_VIP), "{output}");
+            Ok(())
+        })
+        .await?;
+        check_idle(lab, "without one").await
+    })
+}
+
+/// Checks that nothing wakes the agents once they have handled the last change.
+async fn check_idle(lab: &Lab, when: &str) -> Result<()> {
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let reconcile_count = async || -> Result<f64> {
+        let url = format!("http://{}:7472/metrics", lab.node("w11")?.ipv4);
+        let metrics = lab.curl("w11", &url).await?;
+        let samples = metrics
+            .lines()
+            .filter(|line| line.starts_with("purelb_lbnodeagent_looks_total"));
+        samples
+            .map(|line| Ok(line.rsplit(' ').next().unwrap_or_default().parse::<f64>()?))
+            .sum()
+    };
+
+    let before = reconcile_count().await?;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let reconciles = reconcile_count().await? - before;
+    println!("{when} an agent at rest looked {reconciles} times in 5 s");
+    // A Node's heartbeat may cause a reconcile. A busy loop would cause thousands.
+    ensure!(
+        reconciles <= 5.0,
+        "{when} an agent at rest looked {reconciles} times in 5 s"
+    );
+    Ok(())
+}
+
+/// CPU time in hundredths of a second, and system calls that write.
+fn process_usage(pid: i32) -> Result<(u64, u64)> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let fields: Vec<&str> = stat.rsplit_once(')').context("stat")?.1.split_whitespace().collect();
+    let ticks = fields.get(11..13).context("times")?.iter().map(|n| n.parse::<u64>());
+
+    let io = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
+    let writes = io
+        .lines()
+        .find_map(|line| line.strip_prefix("syscw: "))
+        .context("syscw")?;
+    Ok((ticks.sum::<Result<u64, _>>()?, writes.parse()?))
+}
+
+#[test]
+fn purelb_leftovers_are_adopted_and_foreign_kept() -> Result<()> {
+    let options = LabOptions {
+        nodes: 2,
+        ..LabOptions::default()
+    };
+    Lab::run(options, async |lab| {
+        lab.install().await?;
+
+        // A crashed PureLB: permanent addresses without a mark, on the interface its annotations name and on its dummy.
+        for command in [
+            vec![
+                "address add 10.31.200.2/16 brd + dev eth0",
+                "address add fd00:10:31::c8:1/64 dev eth0",
+            ],
+            // The address of a deleted Service, and a foreign one that looks like a VIP.
+            vec![
+                "address add 10.31.200.29/16 dev eth0",
+                "address add 10.31.199.1/16 dev eth0",
+            ],
+            vec![
+                "link add kube-lb0 type veth peer name kube-lb0-peer",
+                "link set kube-lb0 up arp off",
+                "link set kube-lb0-peer up",
+                "address add 10.200.0.1/32 dev kube-lb0",
+                "address add 10.200.0.7/32 dev kube-lb0",
+                "address add 10.66.0.1/32 dev kube-lb0",
+            ],
+        ] {
+            run_ip_commands(&lab, "w11", &command).await?;
+        }
+
+        lab.apply(OBJECTS).await?;
+        for (name, addresses, group) in [
+            ("local", vec![VIP_V4, VIP_V6], "default"),
+            ("routed", vec![ROUTED_VIP], "routed"),
+        ] {
+            let ingress: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
+            let status = json!({"loadBalancer": {"ingress": ingress}});
+            lab.patch_status("service", "default", name, status).await?;
+            let from = format!("purelb.io/allocated-from={group}");
+            lab.kubectl(["annotate", "service", name, "purelb.io/allocated-by=PureLB", &from])
+                .await?;
+        }
+
+        lab.start_product().await?;
+        wait_until("what is gone is taken off", WAIT_TIMEOUT, async || {
+            let addresses = node_addresses(&lab, "w11").await?;
+            ensure!(!addresses.contains("10.200.0.7/"), "{addresses}");
+            Ok(())
+        })
+        .await?;
+        assert_stays("the rest is there", Duration::from_secs(1), async || {
+            let addresses = node_addresses(&lab, "w11").await?;
+            for text in ["10.31.200.2/16", "fd00:10:31::c8:1/64", "10.200.0.1/32"] {
+                ensure!(addresses.contains(text), "{text} of a Service is kept: {addresses}");
+            }
+            for text in ["10.31.200.29/16", "10.31.199.1/16", "10.66.0.1/32", "10.31.188.11/16"] {
+                ensure!(addresses.contains(text), "{text} is not ours: {addresses}");
+            }
+            Ok(())
+        })
+        .await?;
+
+        // The addresses are now managed, so they are withdrawn with their Services.
+        lab.kubectl(["delete", "service", "local", "routed"]).await?;
+        wait_until("they are withdrawn", WAIT_TIMEOUT, async || {
+            let addresses = node_addresses(&lab, "w11").await?;
+            for vip in [VIP_V4, VIP_V6, ROUTED_VIP] {
+                ensure!(!addresses.contains(&format!(" {vip}/")), "{addresses}");
+            }
+            Ok(())
+        })
+        .await
+    })
+}

@@ -1,0 +1,281 @@
+//! Migration from PureLB or MetalLB: every Service of the cluster keeps its address.
+#![allow(clippy::indexing_slicing, reason = "tests may panic")]
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use e2e::{Lab, LabOptions, ROOT, fixture, wait_until};
+use serde_json::{Value, json};
+
+/// Far more than anything here takes: the machine may be busy.
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// The second address of its pool. M wins its election. The routed address is not the first of its pool either.
+const LOCAL_VIP: &str = "10.31.188.65";
+const ROUTED_VIP: &str = "10.189.0.7";
+const FOREIGN_VIP: &str = "10.31.188.64";
+
+#[test]
+fn purelb_v0_6_cluster_keeps_addresses() -> Result<()> {
+    // Permanent, with the interface's mask, and nothing that marks them.
+    check_migration_from("v0.6", &["valid_lft", "forever", "preferred_lft", "forever"])
+}
+
+#[test]
+fn purelb_v0_17_cluster_keeps_addresses() -> Result<()> {
+    // They expire unless they are refreshed.
+    check_migration_from("v0.17", &["valid_lft", "300", "preferred_lft", "300", "noprefixroute"])
+}
+
+fn check_migration_from(release: &str, address_flags: &[&str]) -> Result<()> {
+    Lab::run(LabOptions::fresh_api_server(), async |lab| {
+        let foreign_service = create_purelb_leftovers(&lab, release, address_flags)
+            .await
+            .context("as PureLB leaves it")?;
+        lab.apply(&fixture::web_deployment("web", 2)).await?;
+        lab.wait_for_ready_pods("web", "app=web", 2).await?;
+
+        lab.install().await.context("one apply")?;
+        let product = lab.start_product().await?;
+        lab.wait_for_holders(LOCAL_VIP, Some("eth0"), &["m"], WAIT_TIMEOUT)
+            .await?;
+        lab.wait_for_holders(ROUTED_VIP, Some("kube-lb0"), &["m", "w11", "w12"], WAIT_TIMEOUT)
+            .await?;
+
+        for vip in [LOCAL_VIP, ROUTED_VIP] {
+            wait_until(&format!("{vip} answers"), WAIT_TIMEOUT, async || {
+                let via = if vip == LOCAL_VIP { "client" } else { "w11" };
+                let answer = lab.http_get(via, &format!("http://{vip}/")).await?;
+                ensure!(answer.status == 200, "status {}", answer.status);
+                Ok(())
+            })
+            .await?;
+        }
+
+        wait_until("the local address has no end", WAIT_TIMEOUT, async || {
+            let output = lab
+                .exec("m", ["ip", "-4", "addr", "show", "dev", "eth0", "to", LOCAL_VIP])
+                .await?;
+            ensure!(output.contains("valid_lft forever"), "{output}");
+            Ok(())
+        })
+        .await?;
+
+        // A new Service gets the next address. The allocator knows the used ones, including that of the foreign
+        // Service.
+        lab.kubectl([
+            "expose",
+            "deployment",
+            "web",
+            "-n",
+            "web",
+            "--name",
+            "new",
+            "--port",
+            "80",
+            "--type",
+            "LoadBalancer",
+        ])
+        .await?;
+        lab.kubectl([
+            "annotate",
+            "service",
+            "new",
+            "-n",
+            "web",
+            "purelb.io/service-group=layer2-ippool",
+        ])
+        .await?;
+
+        wait_until("a new Service has an address", WAIT_TIMEOUT, async || {
+            let addresses = ingress_ips(&lab, "new").await?;
+            ensure!(addresses == ["10.31.188.66"], "{addresses:?}");
+            Ok(())
+        })
+        .await?;
+        ensure!(ingress_ips(&lab, "local").await? == [LOCAL_VIP] && ingress_ips(&lab, "routed").await? == [ROUTED_VIP]);
+        ensure!(
+            service_json(&lab, "others").await? == foreign_service,
+            "a Service of another class is touched by nobody"
+        );
+
+        // The allocator writes the annotation after the node has reported the address.
+        wait_until("the Service says who announces it", WAIT_TIMEOUT, async || {
+            let local = service_json(&lab, "local").await?;
+            let announcing = local["metadata"]["annotations"]["purelb.io/announcing-IPv4"].as_str();
+            let names_owner =
+                announcing.is_some_and(|value| value.starts_with("tiny-cilium-master-188-1.k8s.tcinternal,eth0"));
+            ensure!(names_owner, "{local}");
+            Ok(())
+        })
+        .await?;
+
+        // The adopted addresses are withdrawn with their Services.
+        lab.kubectl(["delete", "service", "-n", "web", "local", "routed"])
+            .await?;
+        lab.wait_for_holders(LOCAL_VIP, Some("eth0"), &[], WAIT_TIMEOUT).await?;
+        lab.wait_for_holders(ROUTED_VIP, Some("kube-lb0"), &[], WAIT_TIMEOUT)
+            .await?;
+        product.allocator.ensure_running()?;
+        lab.check_processes()
+    })
+}
+
+/// Leftovers of MetalLB: its annotations, and addresses in the status of Services.
+const METALLB_OBJECTS: &str = "
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: first-pool, namespace: purelb}
+spec: {local: {v4pools: [{pool: 10.31.188.64-10.31.188.90, subnet: 10.31.0.0/16}]}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: any, namespace: web, annotations: {metallb.io/ip-allocated-from-pool: first-pool}}
+spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80}]}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: asks
+  namespace: web
+  annotations:
+    metallb.io/address-pool: first-pool
+    metallb.universe.tf/allow-shared-ip: it's one
+spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 81, targetPort: 80}]}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: insists
+  namespace: web
+  annotations: {metallb.io/loadBalancerIPs: 10.31.188.70}
+spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80}]}
+";
+
+#[test]
+fn documented_metallb_script_keeps_addresses() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        lab.kubectl(["create", "namespace", "web"]).await?;
+        lab.install().await.context("one apply")?;
+        wait_until("the definitions are served", WAIT_TIMEOUT, async || {
+            lab.apply(METALLB_OBJECTS).await
+        })
+        .await?;
+
+        let existing = [
+            ("any", "10.31.188.66"),
+            ("asks", "10.31.188.65"),
+            ("insists", "10.31.188.70"),
+        ];
+        for (service, ip) in existing {
+            let status = json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}});
+            lab.patch_status("service", "web", service, status).await?;
+        }
+        lab.apply(&fixture::web_deployment("web", 2)).await?;
+        lab.wait_for_ready_pods("web", "app=web", 2).await?;
+
+        // Run the command of the page, and pipe its output to a shell.
+        let script = format!(
+            "KUBECONFIG={} PATH={}:$PATH; export KUBECONFIG PATH\n({}) | sh -e",
+            lab.admin_kubeconfig(),
+            e2e::kubernetes_dir()?.display(),
+            translation_script()?
+        );
+        lab.exec(ROOT, ["sh", "-ec", &script]).await.context("translating")?;
+        for (name, annotation, value) in [
+            ("asks", "purelb.io/service-group", "first-pool"),
+            ("asks", "purelb.io/allow-shared-ip", "it's one"),
+            ("insists", "purelb.io/addresses", "10.31.188.70"),
+            ("any", "purelb.io/allocated-by", "PureLB"),
+        ] {
+            let service = service_json(&lab, name).await?;
+            ensure!(service["metadata"]["annotations"][annotation] == value, "{service}");
+        }
+
+        let product = lab.start_product().await?;
+        for (name, ip) in existing {
+            wait_until(&format!("{name} is ours, and answers"), WAIT_TIMEOUT, async || {
+                let service = service_json(&lab, name).await?;
+                let annotations = &service["metadata"]["annotations"];
+                ensure!(
+                    annotations["purelb.io/allocated-from"] == "first-pool"
+                        && annotations["purelb.io/announcing-IPv4"].is_string(),
+                    "{service}"
+                );
+                let port = &service["spec"]["ports"][0]["port"];
+                let answer = lab.http_get("client", &format!("http://{ip}:{port}/")).await?;
+                ensure!(answer.status == 200, "status {}", answer.status);
+                Ok(())
+            })
+            .await?;
+            ensure!(ingress_ips(&lab, name).await? == [ip], "{name} has another address");
+        }
+        product.allocator.ensure_running()?;
+        lab.check_processes()
+    })
+}
+
+/// The command in `docs/coming-from.md` that translates annotations.
+fn translation_script() -> Result<String> {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/coming-from.md");
+    let text = std::fs::read_to_string(page)?;
+    let (_, after) = text
+        .split_once("<!-- run by e2e/tests/migration.rs -->\n   ```sh\n")
+        .context("the page has no such command")?;
+    let (command, _) = after.split_once("```").context("it has no end")?;
+    Ok(command.to_owned())
+}
+
+/// Creates the definitions and objects of a PureLB release, its Services with their status, and its addresses on the
+/// nodes. Returns the Service of another controller.
+async fn create_purelb_leftovers(lab: &Lab, release: &str, address_flags: &[&str]) -> Result<Value> {
+    lab.kubectl(["apply", "-f", &manifest_path(&format!("{release}.yaml"))])
+        .await?;
+    wait_until("the definitions are served", WAIT_TIMEOUT, async || {
+        lab.kubectl(["apply", "-f", &manifest_path(&format!("{release}-objects.yaml"))])
+            .await
+    })
+    .await?;
+
+    for (service, ip) in [("local", LOCAL_VIP), ("routed", ROUTED_VIP), ("others", FOREIGN_VIP)] {
+        let status = json!({"loadBalancer": {"ingress": [{"ip": ip}]}});
+        lab.patch_status("service", "web", service, status).await?;
+    }
+
+    let local = format!("{LOCAL_VIP}/16");
+    let add = ["ip", "addr", "add", &local, "dev", "eth0"];
+    lab.exec("m", add.iter().chain(address_flags)).await?;
+    for node in lab.nodes() {
+        for command in [
+            "ip link add kube-lb0 type veth peer name kube-lb0-peer",
+            "ip link set dev kube-lb0 arp off up",
+            "ip link set dev kube-lb0-peer up",
+            &format!("ip addr add {ROUTED_VIP}/32 dev kube-lb0"),
+        ] {
+            lab.exec(&node.ns, command.split(' ')).await?;
+        }
+    }
+    service_json(lab, "others").await
+}
+
+fn manifest_path(file: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("takeover").join(file);
+    path.to_string_lossy().into_owned()
+}
+
+async fn service_json(lab: &Lab, name: &str) -> Result<Value> {
+    let output = lab.kubectl(["get", "service", name, "-n", "web", "-o", "json"]).await?;
+    Ok(serde_json::from_str(&output)?)
+}
+
+async fn ingress_ips(lab: &Lab, name: &str) -> Result<Vec<String>> {
+    let service = service_json(lab, name).await?;
+    let entries = service["status"]["loadBalancer"]["ingress"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    Ok(entries
+        .filter_map(|entry| entry["ip"].as_str().map(str::to_owned))
+        .collect())
+}

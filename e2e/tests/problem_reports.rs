@@ -1,0 +1,747 @@
+//! Reports of problems, and how soon they come: what an operator meets, row by row.
+//! The time is the longest of three runs on two busy cores, as the tests print it.
+//!
+//! | What is so | Told where | After | Shown by |
+//! |---|---|---|---|
+//! | a Service asks in a word that nothing reads, or with a class that resembles ours | its event `AnnotationIgnored` | 1 s | `unmet_requests_are_reported_quickly`, `questions` |
+//! | another controller writes its status | its event and condition `StatusOverwritten` | 1 s | the same, `strangers record` |
+//! | no such group, pool full, an address that cannot be had | its event and condition | 1 s | the same, `allocation` |
+//! | a foreign host has its address | its event and condition `AddressConflict` | 2 s | the same, `conflicts` |
+//! | no allocator decides | alert `PureLBNoLeader`, the Lease's `renewTime` | 2 min | `charts/monitoring`, `crash` |
+//! | no node can announce addresses: agents stopped, all nodes excluded | its event `NotAnnounced`, its condition | 8 s | `stopping_all_agents_is_reported`, `unmet_requests_are_reported_quickly` |
+//! | a local group whose subnet no node has | its event `NotAnnounced`, its condition | 6 s | the same, `lbnodes` |
+//! | an interface pattern that matches nothing | event `ConfigError`, column `PROBLEM` of LBNode and LBNodeAgent | 1 s | the same, `interfaces` |
+//! | an LBNodeAgent elsewhere, or that selects no node | its event, its column `PROBLEM` | 1 s | `unused_lbnodeagent_is_reported` |
+//! | the last LBNodeAgent is deleted, or that which applied to a node | event `NodeProblem` of the LBNode, column `PROBLEM` | 11 s | `node_without_lbnodeagent_is_reported` |
+//! | a mistyped range of a v1 group, a routed one without a daemon | the group's event and condition `NoRoutingDaemon` | 13 s | `misplaced_groups_and_moves_are_reported` |
+//! | a remote group in the nodes' subnet | the group's event and condition `RemoteInSubnet` | 3 s | the same |
+//! | an edit that leaves Services outside of a group's ranges | the group's event and condition `AddressesOutside` | 3 s | `edited_group_reports_addresses_outside` |
+//! | a routing daemon without a session, with a filter, dead | event `NotAdvertised`, condition, metric | 15 s | `routing advertised` |
+//! | one BGP session of several down | the LBNode's event `BGPSessionDown`, column `BGP`, metric | 15 s | `routing advertised` |
+//! | an agent that hears no other one, or has another key | the LBNode's event `HearsNobody`, column `MEMBERS` | 12 s | `blocked_gossip_port_is_reported` |
+//! | an agent that is not there, though its node is | the LBNode's event `AgentSilent`, its column `RENEWED`, the Pod | 150 s | `allocator`'s `troubles` |
+//! | kube-proxy in IPVS mode without `strictARP` | the LBNode's event `NodeProblem`, column `PROBLEM` | 11 s | `ipvs_without_strict_arp_is_reported` |
+//! | only UDP port 7935 closed | event `NodeProblem` of the LBNode of the node that asks, column `PROBLEM` | 21 s | `blocked_heartbeat_port_is_reported` |
+//! | kube-proxy dead, or not working, where it answered at its health port, or left its rules in the kernel | event `NodeProblem` of the LBNode, column `PROBLEM` | 46 s | `dead_kube_proxy_is_reported` |
+//!
+//! Two times are no test's: the alert waits for two minutes, and `AgentSilent` for two and a half, on virtual time.
+//!
+//! Two problems cannot be detected:
+//! - The replacement of kube-proxy is dead on a node where nobody has answered at that port since the agent's start: it may have no such port.
+//! - Port 7935 is closed between nodes of which none watches the other. Each node has three watchers.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, assert_stays, fixture, wait_until};
+use k8s_openapi::api::events::v1::Event;
+use kube::api::{Api, ListParams};
+use tokio::time::sleep;
+
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+const NAMESPACE: &str = "purelb";
+
+/// The notes of an object's events with a reason.
+async fn event_notes(lab: &Lab, kind: &str, name: &str, reason: &str) -> Result<Vec<String>> {
+    let events = Api::<Event>::all(lab.client()).list(&ListParams::default()).await?;
+    let matching = events.items.into_iter().filter(|event| {
+        let regarding = event.regarding.as_ref();
+        event.reason.as_deref() == Some(reason)
+            && regarding.and_then(|object| object.kind.as_deref()) == Some(kind)
+            && regarding.and_then(|object| object.name.as_deref()) == Some(name)
+    });
+    Ok(matching.filter_map(|event| event.note).collect())
+}
+
+/// Waits for an event that contains all fragments, and prints how long after `since` it appeared.
+async fn wait_for_event(
+    lab: &Lab,
+    since: Instant,
+    (kind, name): (&str, &str),
+    reason: &str,
+    fragments: &[&str],
+) -> Result<String> {
+    let note = wait_until(
+        &format!("{reason} of {kind} {name}: {fragments:?}"),
+        WAIT_TIMEOUT,
+        async || {
+            let notes = event_notes(lab, kind, name, reason).await?;
+            let found = notes
+                .iter()
+                .find(|note| fragments.iter().all(|fragment| note.contains(fragment)))
+                .cloned();
+            ensure!(found.is_some(), "there are {notes:#?}");
+            Ok(found.unwrap_or_default())
+        },
+    )
+    .await?;
+
+    println!("{reason} of {kind} {name} after {:.1} s", since.elapsed().as_secs_f64());
+    Ok(note)
+}
+
+/// Waits until a field of an object contains this text. An empty text requires an empty field.
+async fn wait_for_field(lab: &Lab, object: [&str; 4], path: &str, expected: &str) -> Result<()> {
+    let [kind, name, flag, namespace] = object;
+    wait_until(&format!("{kind} {name} shows {expected:?}"), WAIT_TIMEOUT, async || {
+        let output = lab
+            .kubectl(["get", kind, name, flag, namespace, "-o", &format!("jsonpath={path}")])
+            .await?;
+        let matches = if expected.is_empty() {
+            output.is_empty()
+        } else {
+            output.contains(expected)
+        };
+        ensure!(matches, "{output}");
+        Ok(())
+    })
+    .await
+}
+
+const GROUP_TEMPLATE: &str = "
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: default, namespace: purelb}
+spec: {local: {v4pool: {pool: RANGE, subnet: 10.31.0.0/16}}}
+";
+
+fn service_yaml(name: &str, extra_annotations: &str) -> String {
+    format!(
+        "---
+apiVersion: v1
+kind: Service
+metadata: {{name: {name}, namespace: default, annotations: {{a: b{extra_annotations}}}}}
+spec: {{type: LoadBalancer, allocateLoadBalancerNodePorts: false, ports: [{{port: 80}}]}}
+"
+    )
+}
+
+#[test]
+fn edited_group_reports_addresses_outside() -> Result<()> {
+    let group = |range: &str| GROUP_TEMPLATE.replace("RANGE", range);
+    Lab::with_allocator(&group("10.31.200.1-10.31.200.9"), async |lab, allocator| {
+        let names = ["a", "b", "c"];
+        lab.apply(&names.map(|name| service_yaml(name, "")).concat()).await?;
+        for name in names {
+            wait_for_field(
+                lab,
+                ["service", name, "-n", "default"],
+                "{.status.loadBalancer.ingress[*].ip}",
+                "10.31.200.",
+            )
+            .await?;
+        }
+
+        let edited = Instant::now();
+        lab.apply(&group("10.31.220.1-10.31.220.9")).await?;
+        let fragments = ["3 Services keep addresses outside of its ranges: 10.31.200.1, 10.31.200.2, 10.31.200.3. "];
+        let group_ref = ("ServiceGroup", "default");
+        let note = wait_for_event(lab, edited, group_ref, "AddressesOutside", &fragments).await?;
+        ensure!(note.contains("purelb.io/re-evaluate=true"), "{note}");
+        let condition = "{.status.conditions[?(@.type==\"AddressesOutside\")].message}";
+        let group_args = ["sg", "default", "-n", NAMESPACE];
+        wait_for_field(lab, group_args, condition, "3 Services keep").await?;
+
+        // Apply the remedy that the event names. Neither a leaving Service nor a new allocator causes another event.
+        lab.kubectl(["annotate", "service", "a", "purelb.io/re-evaluate=true"])
+            .await?;
+        wait_for_field(
+            lab,
+            group_args,
+            condition,
+            "2 Services keep addresses outside of its ranges: 10.31.200.2, 10.31.200.3",
+        )
+        .await?;
+
+        allocator.kill().await?;
+        let _allocator = lab.start_allocator().await?;
+        lab.kubectl(["delete", "service", "b"]).await?;
+        wait_for_field(
+            lab,
+            group_args,
+            condition,
+            "1 Service keeps addresses outside of its ranges: 10.31.200.3",
+        )
+        .await?;
+
+        let notes = event_notes(lab, group_ref.0, group_ref.1, "AddressesOutside").await?;
+        ensure!(notes.len() == 1, "{notes:#?}");
+        lab.kubectl(["delete", "service", "a"]).await?;
+        lab.apply(&group("10.31.200.1-10.31.200.9")).await?;
+        wait_for_field(lab, group_args, condition, "").await
+    })
+}
+
+fn agent_yaml(namespace: &str, name: &str, selector: &str) -> String {
+    format!(
+        "
+apiVersion: purelb.io/v2
+kind: LBNodeAgent
+metadata: {{name: {name}, namespace: {namespace}}}
+spec: {{local: {{}}{selector}}}
+"
+    )
+}
+
+#[test]
+fn unused_lbnodeagent_is_reported() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        FailoverFixture::start(&lab).await?;
+        // An LBNodeAgent that applies reports its nodes and interfaces.
+        let default = ["lbna", "default", "-n", NAMESPACE];
+        wait_for_field(
+            &lab,
+            default,
+            "{.status.nodes} {.status.interfaces[*]}|{.status.problem}",
+            "3 eth0|",
+        )
+        .await?;
+        let columns = lab.kubectl(["get", "lbna", "-n", NAMESPACE]).await?;
+        ensure!(
+            columns.contains("INTERFACES") && columns.contains("PROBLEM"),
+            "{columns}"
+        );
+
+        let created = Instant::now();
+        lab.apply(&agent_yaml("default", "stray", "")).await?;
+        let fragments = [
+            "only from the PureLB install namespace",
+            "kubectl get lbnodeagent stray -n default -o yaml | sed",
+        ];
+        wait_for_event(
+            &lab,
+            created,
+            ("LBNodeAgent", "stray"),
+            "LBNodeAgentOutOfScope",
+            &fragments,
+        )
+        .await?;
+        wait_for_field(
+            &lab,
+            ["lbna", "stray", "-n", "default"],
+            "{.status.problem}",
+            "it is in namespace \"default\"",
+        )
+        .await?;
+
+        let created = Instant::now();
+        let selector = ", nodeSelector: {matchLabels: {rack: r9}}";
+        lab.apply(&agent_yaml(NAMESPACE, "nowhere", selector)).await?;
+        let fragments = ["matches none of the 3 nodes", "no node has rack=r9"];
+        wait_for_event(&lab, created, ("LBNodeAgent", "nowhere"), "NoNodeSelected", &fragments).await?;
+        let nowhere = ["lbna", "nowhere", "-n", NAMESPACE];
+        wait_for_field(&lab, nowhere, "{.status.problem}", "matches none of the 3 nodes").await?;
+
+        lab.kubectl(["label", "node", &lab.node("w12")?.name, "rack=r9"])
+            .await?;
+        wait_for_field(
+            &lab,
+            nowhere,
+            "{.status.nodes} {.status.interfaces[*]}|{.status.problem}",
+            "1 eth0|",
+        )
+        .await?;
+        wait_for_field(&lab, default, "{.status.nodes}", "2").await?;
+
+        for (name, reason) in [("stray", "LBNodeAgentOutOfScope"), ("nowhere", "NoNodeSelected")] {
+            let notes = event_notes(&lab, "LBNodeAgent", name, reason).await?;
+            ensure!(notes.len() == 1, "{notes:#?}");
+        }
+
+        // An invalid duration is rejected.
+        let fast = r#"{"spec":{"local":{"garpConfig":{"interval":"fast"}}}}"#;
+        let patch = ["patch", "lbna", "default", "-n", NAMESPACE, "--type=merge", "-p", fast];
+        ensure!(lab.kubectl(patch).await.is_err(), "an interval \"fast\" was taken");
+        Ok(())
+    })
+}
+
+const MISCONFIGURED_GROUPS: &str = "
+apiVersion: purelb.io/v1
+kind: ServiceGroup
+metadata: {name: mistyped, namespace: purelb}
+spec: {local: {v4pool: {pool: 10.32.200.1-10.32.200.9, subnet: 10.32.0.0/16}}}
+---
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: near, namespace: purelb}
+spec: {remote: {v4pool: {pool: 10.31.210.1-10.31.210.9, subnet: 10.31.0.0/16}}}
+";
+
+#[test]
+fn misplaced_groups_and_moves_are_reported() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+
+        let created = Instant::now();
+        lab.apply(&format!(
+            "{MISCONFIGURED_GROUPS}{}",
+            service_yaml("typo", ", purelb.io/service-group: mistyped")
+        ))
+        .await?;
+
+        let near = [
+            "its range 10.31.210.1-10.31.210.9 has addresses of 10.31.0.0/16",
+            "Make the group local",
+        ];
+        wait_for_event(&lab, created, ("ServiceGroup", "near"), "RemoteInSubnet", &near).await?;
+        let typo = [
+            "no node has an interface in the subnet of its range 10.32.200.1-10.32.200.9 (nodes have 10.31.0.0/16",
+            "mistyped?",
+        ];
+        wait_for_event(&lab, created, ("ServiceGroup", "mistyped"), "NoRoutingDaemon", &typo).await?;
+
+        let segment = event_notes(&lab, "ServiceGroup", "segment", "NoRoutingDaemon").await?;
+        ensure!(segment.is_empty(), "its addresses are the nodes' own: {segment:#?}");
+
+        // The event of a move names its cause.
+        let (owner, excluded) = (
+            &lab.node("w11")?.name,
+            "node.kubernetes.io/exclude-from-external-load-balancers",
+        );
+        let moved = Instant::now();
+        lab.kubectl(["label", "node", owner, &format!("{excluded}=")]).await?;
+        let vip = fixture::VIP.to_string();
+        let fragments = [vip.as_str(), "took announcement of", owner, " (handed over)"];
+        wait_for_event(&lab, moved, ("Service", "web"), "AnnounceSlotSteal", &fragments).await?;
+
+        lab.kubectl(["label", "node", owner, &format!("{excluded}-")]).await?;
+        scene.wait_for_owner("w11").await?;
+        let cut = Instant::now();
+        lab.unplug("w11").await?;
+        let fragments = [vip.as_str(), owner, " (silent for ", " ms)"];
+        wait_for_event(&lab, cut, ("Service", "web"), "AnnounceSlotSteal", &fragments).await?;
+        Ok(())
+    })
+}
+
+/// Blocks gossip and heartbeats in both directions, and nothing else.
+const BLOCK_PEER_PORTS: &str = "table inet closed {
+    chain incoming {
+        type filter hook input priority -300
+        tcp dport 7934 drop
+        udp dport { 7934, 7935 } drop
+    }
+    chain outgoing {
+        type filter hook output priority -300
+        tcp dport 7934 drop
+        udp dport { 7934, 7935 } drop
+    }
+}";
+
+#[test]
+fn blocked_gossip_port_is_reported() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+        let name = &lab.node("w12")?.name;
+
+        let closed = Instant::now();
+        lab.exec("w12", ["nft", BLOCK_PEER_PORTS]).await?;
+        let fragments = [
+            name.as_str(),
+            "reaches no other agent on ports 7934 and 7935",
+            "Open TCP and UDP port 7934",
+        ];
+        wait_for_event(&lab, closed, ("LBNode", name), "HearsNobody", &fragments).await?;
+        wait_for_field(&lab, ["lbnode", name, "-n", NAMESPACE], "{.status.members}", "1").await?;
+        // `kubectl describe` shows the event too.
+        let described = lab.kubectl(["describe", "lbnode", name, "-n", NAMESPACE]).await?;
+        ensure!(described.contains("HearsNobody"), "{described}");
+
+        lab.exec("w12", ["nft", "delete table inet closed"]).await?;
+        let opened = Instant::now();
+        wait_for_event(&lab, opened, ("LBNode", name), "HearsOthers", &["reaches ", " again"]).await?;
+        for ns in ["m", "w11"] {
+            let notes = event_notes(&lab, "LBNode", &lab.node(ns)?.name, "HearsNobody").await?;
+            ensure!(notes.is_empty(), "{ns} heard the other one: {notes:#?}");
+        }
+
+        // Readiness can be queried from another node.
+        let ready = lab
+            .http_get("m", &format!("http://{}:7472/readyz", lab.node("w12")?.ipv4))
+            .await?;
+        ensure!(ready.body.contains("ready"), "{}", ready.body);
+        scene.wait_for_owner("w11").await
+    })
+}
+
+#[test]
+fn ipvs_without_strict_arp_is_reported() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        FailoverFixture::start(&lab).await?;
+        let name = &lab.node("w11")?.name;
+
+        // As kube-proxy in IPVS mode has it. The lab's kernel may have no dummy links.
+        let started = Instant::now();
+        lab.exec(
+            "w11",
+            [
+                "ip",
+                "link",
+                "add",
+                "kube-ipvs0",
+                "type",
+                "veth",
+                "peer",
+                "name",
+                "ipvs-peer",
+            ],
+        )
+        .await?;
+        let fragments = ["IPVS mode without strictARP", "ipvs.strictARP: true"];
+        wait_for_event(&lab, started, ("LBNode", name), "NodeProblem", &fragments).await?;
+
+        // The agent reads the settings again when a link changes. The greater of the global and the interface's setting
+        // counts.
+        let set_arp_ignore = async |interface: &str, value: &str, state: &str| {
+            let setting = format!("net.ipv4.conf.{interface}.arp_ignore={value}");
+            lab.exec("w11", ["sysctl", "-qw", &setting]).await?;
+            lab.exec("w11", ["ip", "link", "set", "kube-ipvs0", state]).await
+        };
+
+        let lbnode = ["lbnode", name, "-n", NAMESPACE];
+        set_arp_ignore("eth0", "1", "up").await?;
+        wait_for_field(&lab, lbnode, "{.status.problem}", "").await?;
+        wait_for_event(
+            &lab,
+            Instant::now(),
+            ("LBNode", name),
+            "NodeRight",
+            &["All problems of node"],
+        )
+        .await?;
+
+        set_arp_ignore("eth0", "0", "down").await?;
+        wait_for_field(&lab, lbnode, "{.status.problem}", "IPVS mode without strictARP").await?;
+        set_arp_ignore("all", "1", "up").await?;
+        wait_for_field(&lab, lbnode, "{.status.problem}", "").await
+    })
+}
+
+const BLOCK_HEARTBEAT_PORT: &str = "table inet closed {
+    chain incoming {
+        type filter hook input priority -300
+        udp dport 7935 drop
+    }
+}";
+
+/// Also blocks the standby's ARP probes of the owner's kernel. All other traffic passes.
+const BLOCK_ARP_PROBES: &str = "table arp closed {
+    chain incoming {
+        type filter hook input priority 0
+        arp operation request arp saddr ether MAC drop
+    }
+}";
+
+#[test]
+fn blocked_heartbeat_port_is_reported() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+        let (owner, standby) = (lab.node("w11")?, lab.node("w12")?);
+        let standby_ref = ("LBNode", standby.name.as_str());
+
+        let closed = Instant::now();
+        lab.exec("w11", ["nft", BLOCK_HEARTBEAT_PORT]).await?;
+        // No VIP is IPv6, so no heartbeat uses IPv6.
+        let owner_label = format!("{} ({})", owner.name, owner.ipv4);
+        let fragments = [
+            "does not answer this node on UDP port 7935, though gossip reaches it: ",
+            &owner_label,
+            "failover from it is as fast as before",
+            "Open UDP port 7935 between the nodes",
+        ];
+        wait_for_event(&lab, closed, standby_ref, "NodeProblem", &fragments).await?;
+
+        let columns = lab.kubectl(["get", "lbnodes", "-n", NAMESPACE]).await?;
+        ensure!(columns.contains("on UDP port 7935"), "{columns}");
+        let standby_args = ["lbnode", standby_ref.1, "-n", NAMESPACE];
+        assert_stays("it is said all the time", Duration::from_secs(12), async || {
+            let note = lab
+                .kubectl([
+                    "get",
+                    "lbnode",
+                    standby_ref.1,
+                    "-n",
+                    NAMESPACE,
+                    "-o",
+                    "jsonpath={.status.problem}",
+                ])
+                .await?;
+            ensure!(note.contains(&owner_label), "{note:?}");
+            scene.check_sole_owner("w11").await
+        })
+        .await?;
+        measure_failover(&lab, &scene, "with kernels that answer").await?;
+
+        // As on a segment where ARP is not let through: gossip alone is left.
+        lab.exec("w11", ["nft", &BLOCK_ARP_PROBES.replace("MAC", &standby.mac())])
+            .await?;
+        let static_neighbor = format!(
+            "ip neigh replace {} lladdr {} dev eth0 nud permanent",
+            owner.ipv4,
+            owner.mac()
+        );
+        lab.exec("w12", ["sh", "-ec", &static_neighbor]).await?;
+        wait_for_field(&lab, standby_args, "{.status.problem}", "Only gossip detects whether").await?;
+        scene.wait_for_owner("w11").await?;
+        measure_failover(&lab, &scene, "with gossip alone").await?;
+
+        lab.exec("w11", ["nft", "delete table arp closed"]).await?;
+        lab.exec("w11", ["nft", "delete table inet closed"]).await?;
+        wait_for_field(&lab, standby_args, "{.status.problem}", "").await?;
+        let cleared = Instant::now();
+        let resolved = ["All problems of node"];
+        wait_for_event(&lab, cleared, standby_ref, "NodeRight", &resolved).await?;
+        scene.wait_for_owner("w11").await
+    })
+}
+
+/// Cuts the owner off, prints how long a client waited, and reconnects the owner.
+async fn measure_failover(lab: &Lab, scene: &FailoverFixture<'_>, how: &str) -> Result<()> {
+    // Make the client resolve the address again, whatever it has cached.
+    lab.exec("client", ["ip", "neigh", "flush", "all"]).await?;
+    let probe = scene.start_probe(ProbeProtocol::Udp, Duration::from_millis(5))?;
+    tokio::time::sleep(Duration::from_millis(300)).await;
+
+    lab.unplug("w11").await?;
+    wait_until("w12 announces", WAIT_TIMEOUT, async || {
+        scene.check_vip("w12", true).await
+    })
+    .await?;
+    tokio::time::sleep(Duration::from_millis(700)).await;
+
+    let report = probe.stop().await?;
+    println!("cut {how}: {report}");
+    ensure!(report.longest_outage < Duration::from_secs(10), "{report}");
+    lab.plug_in("w11").await?;
+    scene.wait_for_owner("w11").await
+}
+
+#[test]
+fn dead_kube_proxy_is_reported() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+        let name = &lab.node("w11")?.name;
+        // The agent has probed kube-proxy once.
+        sleep(Duration::from_secs(11)).await;
+
+        let killed = Instant::now();
+        lab.kill_proxy("w11").await?;
+        let fragments = [
+            "kube-proxy of this node no longer answers on port 10256: connections to addresses that this node announces may fail",
+            &format!("--field-selector spec.nodeName={name}"),
+        ];
+        wait_for_event(&lab, killed, ("LBNode", name), "NodeProblem", &fragments).await?;
+        let columns = lab.kubectl(["get", "lbnodes", "-n", NAMESPACE]).await?;
+        ensure!(columns.contains("kube-proxy of this node"), "{columns}");
+
+        // The LBNodeAgent does not have this problem.
+        wait_for_field(&lab, ["lbna", "default", "-n", NAMESPACE], "{.status.problem}", "").await?;
+
+        // A restarted agent finds the rules that kube-proxy left.
+        scene.agent("w11")?.stop().await?;
+        lab.start_agent("w11").await?;
+        sleep(Duration::from_secs(5)).await;
+        assert_stays("it goes on saying so", Duration::from_secs(15), async || {
+            let columns = lab.kubectl(["get", "lbnodes", "-n", NAMESPACE]).await?;
+            ensure!(
+                columns.contains("kube-proxy of this node has left its rules"),
+                "{columns}"
+            );
+            let event_notes = lab.kubectl(["get", "events", "-n", NAMESPACE]).await?;
+            ensure!(!event_notes.contains("NodeRight"), "{event_notes}");
+            Ok(())
+        })
+        .await?;
+
+        lab.start_proxy("w11")?;
+        let started = Instant::now();
+        let resolved = ["All problems of node"];
+        wait_for_event(&lab, started, ("LBNode", name), "NodeRight", &resolved).await?;
+        Ok(())
+    })
+}
+
+/// A chain that only kube-proxy has.
+const KUBE_PROXY_CHAIN: &str = "table ip kube-proxy { chain masquerading { counter; }; }";
+
+/// Docker and other programs leave a table `nat` of legacy iptables, too.
+#[test]
+fn legacy_iptables_table_is_no_fault() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
+        if let Err(error) = lab.exec("m", ["iptables-legacy", "-t", "nat", "-L"]).await {
+            println!("this kernel has no legacy iptables, so the node is tested without their table: {error:#}");
+        }
+
+        lab.install().await?;
+        let _allocator = lab.start_allocator().await?;
+        let agent = lab.start_agent("m").await?;
+        let lbnode = ["lbnode", &lab.node("m")?.name, "-n", NAMESPACE];
+        wait_for_field(&lab, lbnode, "{.status.members}", "1").await?;
+
+        assert_stays("the node has no problem", Duration::from_secs(15), async || {
+            let problem = ["get"]
+                .into_iter()
+                .chain(lbnode)
+                .chain(["-o", "jsonpath={.status.problem}"]);
+            let problem = lab.kubectl(problem).await?;
+            ensure!(problem.is_empty(), "{problem}");
+            Ok(())
+        })
+        .await?;
+
+        // With rules of kube-proxy itself, the node has a problem.
+        agent.stop().await?;
+        lab.exec("m", ["nft", KUBE_PROXY_CHAIN]).await?;
+        let _agent = lab.start_agent("m").await?;
+        wait_for_field(
+            &lab,
+            lbnode,
+            "{.status.problem}",
+            "kube-proxy of this node has left its rules",
+        )
+        .await
+    })
+}
+
+#[test]
+fn node_without_lbnodeagent_is_reported() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+        let lbnode_ref = ("LBNode", lab.node("w11")?.name.as_str());
+        let delete = || lab.kubectl(["delete", "lbna", "default", "-n", NAMESPACE]);
+        let resolved = ["All problems of node"];
+
+        let deleted = Instant::now();
+        delete().await?;
+        let fragments = [
+            "namespace purelb has no LBNodeAgent, so this node uses the default settings",
+            "Apply yours again",
+        ];
+        wait_for_event(&lab, deleted, lbnode_ref, "NodeProblem", &fragments).await?;
+        scene.check_sole_owner("w11").await?;
+
+        let created = Instant::now();
+        lab.apply(&agent_yaml(NAMESPACE, "default", "")).await?;
+        wait_for_event(&lab, created, lbnode_ref, "NodeRight", &resolved).await?;
+
+        // Another one is there, for other nodes.
+        let selector = ", nodeSelector: {matchLabels: {rack: r9}}";
+        lab.apply(&agent_yaml(NAMESPACE, "nowhere", selector)).await?;
+        let deleted = Instant::now();
+        delete().await?;
+        let fragments = [
+            "LBNodeAgent purelb/default applied to this node and was deleted, and no other one applies: the node keeps its settings",
+            "Create one without a nodeSelector",
+        ];
+        wait_for_event(&lab, deleted, lbnode_ref, "NodeProblem", &fragments).await?;
+        scene.check_sole_owner("w11").await
+    })
+}
+
+const UNREACHABLE_GROUP: &str = "
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: far, namespace: purelb}
+spec: {local: {v4pool: {pool: 10.77.0.1-10.77.0.9, subnet: 10.77.0.0/16}}}
+";
+
+#[test]
+fn unmet_requests_are_reported_quickly() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        FailoverFixture::start(&lab).await?;
+        lab.apply(UNREACHABLE_GROUP).await?;
+
+        for (name, annotation, reason, fragment) in [
+            (
+                "wrong",
+                "purelb.io/service-groups: segment",
+                "AnnotationIgnored",
+                "purelb.io/service-group",
+            ),
+            (
+                "nowhere",
+                "purelb.io/service-group: nosuch",
+                "AllocationFailed",
+                "nosuch",
+            ),
+            (
+                "unseen",
+                "purelb.io/service-group: far",
+                "NotAnnounced",
+                "no node has an interface",
+            ),
+        ] {
+            let created = Instant::now();
+            lab.apply(&service_yaml(name, &format!(", {annotation}"))).await?;
+            wait_for_event(&lab, created, ("Service", name), reason, &[fragment]).await?;
+        }
+
+        let foreign = ["ip", "address", "add", "10.31.188.70/16", "dev", "eth0"];
+        lab.exec("client", foreign).await?;
+        let created = Instant::now();
+        let taken = ", purelb.io/service-group: segment, purelb.io/addresses: 10.31.188.70";
+        lab.apply(&service_yaml("taken", taken)).await?;
+        wait_for_event(
+            &lab,
+            created,
+            ("Service", "taken"),
+            "AddressConflict",
+            &["10.31.188.70"],
+        )
+        .await?;
+
+        let written = Instant::now();
+        let ingress = serde_json::json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.77"}]}});
+        lab.patch_status("service", "default", "unseen", ingress).await?;
+        wait_for_event(
+            &lab,
+            written,
+            ("Service", "unseen"),
+            "StatusOverwritten",
+            &["192.0.2.77"],
+        )
+        .await?;
+
+        let excluded = "node.kubernetes.io/exclude-from-external-load-balancers";
+        let labeled = Instant::now();
+        lab.kubectl(["label", "nodes", "--all", &format!("{excluded}=")])
+            .await?;
+        let fragments = ["no node can announce addresses"];
+        wait_for_event(&lab, labeled, ("Service", "web"), "NotAnnounced", &fragments).await?;
+        lab.kubectl(["label", "nodes", "--all", &format!("{excluded}-")])
+            .await?;
+
+        let patched = Instant::now();
+        let wrong = r#"{"spec":{"local":{"localInterface":"^wlan"}}}"#;
+        lab.kubectl(["patch", "lbna", "default", "-n", NAMESPACE, "--type=merge", "-p", wrong])
+            .await?;
+        let fragments = ["matches no interface of this node"];
+        wait_for_event(&lab, patched, ("LBNodeAgent", "default"), "ConfigError", &fragments).await?;
+        let column = ["lbna", "default", "-n", NAMESPACE];
+        wait_for_field(&lab, column, "{.status.problem}", "matches no interface").await
+    })
+}
+
+#[test]
+fn stopping_all_agents_is_reported() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let scene = FailoverFixture::start(&lab).await?;
+        let stopped = Instant::now();
+        for node in lab.nodes() {
+            scene.agent(&node.ns)?.stop().await?;
+        }
+        let fragments = ["no node can announce addresses. Start the Pods of the DaemonSet lbnodeagent"];
+        wait_for_event(&lab, stopped, ("Service", "web"), "NotAnnounced", &fragments).await?;
+
+        // Agents that stop gracefully are no problem of a node.
+        assert_stays("nothing is told of the LBNodes", Duration::from_secs(10), async || {
+            for node in lab.nodes() {
+                let notes = event_notes(&lab, "LBNode", &node.name, "HearsNobody").await?;
+                ensure!(notes.is_empty(), "{notes:#?}");
+            }
+            Ok(())
+        })
+        .await
+    })
+}

@@ -1,0 +1,429 @@
+//! The allocator records its decisions in the status, which authors cannot write. Removed, changed or forged
+//! annotations move no address.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use crds::event::ALLOCATOR;
+use crds::record::Granted;
+use crds::service::{annotation, ingress};
+use e2e::{Lab, LabOptions, assert_stays, wait_until};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::jiff::Timestamp;
+use kube::Api;
+use serde_json::{Value, json};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+const GROUPS: &str = "
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: default, namespace: purelb}
+spec:
+  local:
+    v4pool: {pool: 10.31.200.1-10.31.200.30, subnet: 10.31.0.0/16}
+    v6pool: {pool: 'fd00:10:31::c8:1-fd00:10:31::c8:1e', subnet: 'fd00:10:31::/64'}
+---
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: routed, namespace: purelb}
+spec: {remote: {v4pool: {pool: 10.201.0.1-10.201.0.9, subnet: 10.201.0.0/24}}}
+";
+
+/// The name, annotations and extra spec of each Service.
+const SERVICES: [(&str, &str, &str); 5] = [
+    ("plain", "", ""),
+    ("pinned", "purelb.io/addresses: 10.31.200.9", ""),
+    ("shares", "purelb.io/allow-shared-ip: k", ""),
+    ("routed", "purelb.io/service-group: routed", ""),
+    ("dual", "", ", ipFamilyPolicy: RequireDualStack"),
+];
+
+const MANAGED_ANNOTATIONS: [&str; 3] = [
+    "purelb.io/allocated-by",
+    "purelb.io/allocated-from",
+    "purelb.io/pool-type",
+];
+
+fn service_yaml((name, annotations, extra_spec): (&str, &str, &str)) -> String {
+    format!(
+        "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, namespace: default, annotations: {{{annotations}}}}}\n\
+         spec: {{type: LoadBalancer, ports: [{{port: 80}}]{extra_spec}}}\n"
+    )
+}
+
+async fn get_service(lab: &Lab, name: &str) -> Result<Service> {
+    Ok(Api::namespaced(lab.client(), "default").get(name).await?)
+}
+
+/// Events of the allocator about a Service; the API server may have one about its cluster IP.
+async fn allocator_events(lab: &Lab, name: &str) -> Result<String> {
+    let selector = format!("involvedObject.name={name},reportingComponent={ALLOCATOR}");
+    let path = "jsonpath={range .items[*]}{.type} {.reason} {.message}{\"\\n\"}{end}";
+    lab.kubectl(["get", "events", "--field-selector", &selector, "-o", path])
+        .await
+}
+
+/// Checks that a Service's status, record and annotations agree, and returns its addresses.
+async fn check_consistent(lab: &Lab, name: &str) -> Result<Vec<String>> {
+    let service = get_service(lab, name).await?;
+    let ips = ingress(&service);
+    ensure!(!ips.is_empty(), "{name} has no address");
+
+    let granted = Granted::read(&service).with_context(|| format!("{name} has no record"))?;
+    let recorded: Vec<_> = granted.addresses.iter().map(|(ip, _)| *ip).collect();
+    ensure!(recorded == ips, "{name}: {ips:?}, and in the record {granted:?}");
+    let group = if name == "routed" { "routed" } else { "default" };
+    ensure!(granted.groups() == [group], "{name}: {granted:?}");
+
+    let kind = if name == "routed" { "remote" } else { "local" };
+    for (key, value) in MANAGED_ANNOTATIONS.into_iter().zip(["PureLB", group, kind]) {
+        ensure!(
+            annotation(&service, key) == Some(value),
+            "{name}: {:?}",
+            service.metadata.annotations
+        );
+    }
+    Ok(ips.iter().map(ToString::to_string).collect())
+}
+
+async fn wait_until_restored(lab: &Lab, change: &str, name: &str, addresses: &[String]) -> Result<()> {
+    wait_until(&format!("{name} is whole again: {change}"), WAIT_TIMEOUT, async || {
+        let current = check_consistent(lab, name).await?;
+        ensure!(current == addresses, "{current:?}, not {addresses:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[test]
+fn removed_fields_are_restored_with_same_address() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
+        let lab = &lab;
+        lab.install().await?;
+        let allocator = lab.start_allocator().await?;
+        lab.apply(GROUPS).await?;
+
+        let mut created = Vec::new();
+        for service in SERVICES {
+            let path = format!("/run/lab/{}.yaml", service.0);
+            std::fs::write(lab.host_path(&path), service_yaml(service))?;
+            lab.kubectl(["create", "-f", &path]).await?;
+            let name = service.0;
+            let addresses = wait_until("it has an address", WAIT_TIMEOUT, async || {
+                check_consistent(lab, name).await
+            })
+            .await?;
+            created.push((name, path, addresses));
+        }
+
+        for (name, path, addresses) in &created {
+            lab.kubectl(["replace", "-f", path]).await?;
+            wait_until_restored(lab, "replaced by its own manifest", name, addresses).await?;
+            for key in MANAGED_ANNOTATIONS {
+                lab.kubectl(["annotate", "service", name, &format!("{key}-")]).await?;
+                wait_until_restored(lab, &format!("without {key}"), name, addresses).await?;
+                lab.kubectl(["annotate", "--overwrite", "service", name, &format!("{key}=forged")])
+                    .await?;
+                wait_until_restored(lab, &format!("{key} forged"), name, addresses).await?;
+            }
+            for (change, status) in [
+                ("no address in the status", json!({"loadBalancer": null})),
+                ("no conditions", json!({"conditions": null})),
+                (
+                    "nothing in the status",
+                    json!({"loadBalancer": null, "conditions": null}),
+                ),
+            ] {
+                lab.patch_status("service", "default", name, status).await?;
+                wait_until_restored(lab, change, name, addresses).await?;
+            }
+
+            let events = allocator_events(lab, name).await?;
+            let assignments = events.lines().filter(|event| event.contains("AddressAssigned"));
+            ensure!(assignments.count() == 1, "{name} has moved: {events}");
+        }
+
+        // All of it at once, while no allocator runs.
+        allocator.kill().await?;
+        for (name, path, _) in &created {
+            lab.kubectl(["replace", "-f", path]).await?;
+            lab.patch_status("service", "default", name, json!({"loadBalancer": null}))
+                .await?;
+        }
+
+        lab.start_allocator().await?;
+        for (name, _, addresses) in &created {
+            wait_until_restored(lab, "after a restart", name, addresses).await?;
+        }
+
+        let managers = lab
+            .kubectl(["get", "service", "plain", "-o", "yaml", "--show-managed-fields"])
+            .await?;
+        ensure!(managers.contains("manager: purelb-allocator"), "{managers}");
+
+        // A Service that is no longer a load balancer keeps no managed annotation, not even a forged one.
+        lab.kubectl([
+            "annotate",
+            "service",
+            "plain",
+            "purelb.io/address-conflict=10.31.200.1,x,y",
+        ])
+        .await?;
+        lab.kubectl([
+            "patch",
+            "service",
+            "plain",
+            "--type=merge",
+            "-p",
+            "{\"spec\":{\"type\":\"ClusterIP\"}}",
+        ])
+        .await?;
+
+        wait_until("nothing is left", WAIT_TIMEOUT, async || {
+            let plain = get_service(lab, "plain").await?;
+            let status = plain.status.unwrap_or_default();
+            ensure!(status.conditions.unwrap_or_default().is_empty());
+            let annotations = plain.metadata.annotations.unwrap_or_default();
+            ensure!(
+                annotations.keys().all(|key| !key.starts_with("purelb.io/")),
+                "{annotations:?}"
+            );
+            Ok(())
+        })
+        .await
+    })
+}
+
+/// A Service that is written while no allocator runs, with a status that another controller wrote.
+async fn create_with_ingress(lab: &Lab, manifest: &str, name: &str, ingress: Value) -> Result<()> {
+    lab.apply(manifest).await?;
+    lab.patch_status(
+        "service",
+        "default",
+        name,
+        json!({"loadBalancer": {"ingress": ingress}}),
+    )
+    .await
+}
+
+#[test]
+fn only_genuine_leftovers_are_adopted() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
+        let lab = &lab;
+        lab.install().await?;
+        wait_until("the definitions are served", WAIT_TIMEOUT, async || {
+            lab.apply(GROUPS).await
+        })
+        .await?;
+
+        let node = lab.node("m")?.ipv4.to_string();
+        let managed_annotations = "purelb.io/allocated-by: PureLB, purelb.io/allocated-from: default, \
+                     purelb.io/announcing-IPv4: 'x,eth0'";
+        let class = ", loadBalancerClass: example.org/lb";
+        create_with_ingress(
+            lab,
+            &service_yaml(("mine", managed_annotations, "")),
+            "mine",
+            json!([{"ip": "10.31.200.5"}]),
+        )
+        .await?;
+        create_with_ingress(
+            lab,
+            &service_yaml(("node", managed_annotations, "")),
+            "node",
+            json!([{"ip": node}]),
+        )
+        .await?;
+        create_with_ingress(
+            lab,
+            &service_yaml(("other-pool", managed_annotations, "")),
+            "other-pool",
+            json!([{"ip": "10.201.0.3"}]),
+        )
+        .await?;
+        create_with_ingress(
+            lab,
+            &service_yaml(("named", managed_annotations, "")),
+            "named",
+            json!([{"hostname": "lb.example.org"}]),
+        )
+        .await?;
+        create_with_ingress(
+            lab,
+            &service_yaml(("class", managed_annotations, class)),
+            "class",
+            json!([{"ip": "10.31.200.6"}]),
+        )
+        .await?;
+
+        let allocator = lab.start_allocator().await?;
+        let adopted_ips = wait_until("ours is adopted", WAIT_TIMEOUT, async || {
+            check_consistent(lab, "mine").await
+        })
+        .await?;
+        ensure!(adopted_ips == ["10.31.200.5"], "{adopted_ips:?}");
+
+        // A Service shows an address that is in another Service's record.
+        allocator.kill().await?;
+        create_with_ingress(
+            lab,
+            &service_yaml(("thief", managed_annotations, "")),
+            "thief",
+            json!([{"ip": "10.31.200.5"}]),
+        )
+        .await?;
+        // The record decides, not the age of the Services.
+        lab.kubectl(["delete", "service", "mine"]).await?;
+        create_with_ingress(
+            lab,
+            &service_yaml(("mine", managed_annotations, "")),
+            "mine",
+            json!([{"ip": "10.31.200.5"}]),
+        )
+        .await?;
+        let granted = Granted {
+            announce: crds::Announce::Local,
+            addresses: vec![("10.31.200.5".parse()?, Some("default".into()))],
+        };
+        let record = json!({"conditions": [granted.condition(&Service::default(), Timestamp::now())]});
+        lab.patch_status("service", "default", "mine", record).await?;
+
+        lab.start_allocator().await?;
+        let thief = wait_until("the thief has another", WAIT_TIMEOUT, async || {
+            check_consistent(lab, "thief").await
+        })
+        .await?;
+        ensure!(thief == ["10.31.200.1"], "{thief:?}");
+        wait_until_restored(lab, "after a restart beside a thief", "mine", &adopted_ips).await?;
+
+        for (name, expected) in [
+            ("node", json!([{"ip": node, "ipMode": "VIP"}])),
+            ("other-pool", json!([{"ip": "10.201.0.3", "ipMode": "VIP"}])),
+            ("named", json!([{"hostname": "lb.example.org"}])),
+            ("class", json!([{"ip": "10.31.200.6", "ipMode": "VIP"}])),
+        ] {
+            let service = get_service(lab, name).await?;
+            let status = serde_json::to_value(&service.status)?;
+            let found = status.pointer("/loadBalancer/ingress");
+            ensure!(found == Some(&expected), "{name}: {status}");
+            ensure!(Granted::read(&service).is_none(), "{name} was adopted");
+        }
+
+        wait_until(
+            "the other class's Service has lost our marks",
+            WAIT_TIMEOUT,
+            async || {
+                let class = get_service(lab, "class").await?;
+                let annotations = class.metadata.annotations.unwrap_or_default();
+                ensure!(
+                    annotations.keys().all(|key| !key.starts_with("purelb.io/")),
+                    "{annotations:?}"
+                );
+                Ok(())
+            },
+        )
+        .await?;
+        check_foreign_addresses_respected(lab).await
+    })
+}
+
+/// Addresses of another controller count as used. They are adopted once a group contains them and the annotations name
+/// it.
+async fn check_foreign_addresses_respected(lab: &Lab) -> Result<()> {
+    lab.apply(&service_yaml(("wants", "purelb.io/addresses: 10.31.200.6", "")))
+        .await?;
+    wait_until("it is told who has it", WAIT_TIMEOUT, async || {
+        let events = allocator_events(lab, "wants").await?;
+        ensure!(events.contains("default/class"), "{events}");
+        Ok(())
+    })
+    .await?;
+
+    // A later group adopts the addresses in its range, if their annotations name it.
+    lab.kubectl([
+        "annotate",
+        "--overwrite",
+        "service",
+        "other-pool",
+        "purelb.io/allocated-from=late",
+    ])
+    .await?;
+    lab.kubectl(["delete", "servicegroup", "-n", "purelb", "routed"])
+        .await?;
+    lab.apply(
+        "
+apiVersion: purelb.io/v2
+kind: ServiceGroup
+metadata: {name: late, namespace: purelb}
+spec: {remote: {v4pool: {pool: 10.201.0.1-10.201.0.9, subnet: 10.201.0.0/24}}}
+",
+    )
+    .await?;
+
+    wait_until("it is adopted", WAIT_TIMEOUT, async || {
+        let granted = Granted::read(&get_service(lab, "other-pool").await?).context("no record")?;
+        ensure!(granted.groups() == ["late"], "{granted:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[test]
+fn overwritten_status_is_reported_not_fought() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
+        let lab = &lab;
+        lab.install().await?;
+        lab.start_allocator().await?;
+        lab.apply(GROUPS).await?;
+        lab.apply(&service_yaml(SERVICES[0])).await?;
+        let addresses = wait_until("it has an address", WAIT_TIMEOUT, async || {
+            check_consistent(lab, "plain").await
+        })
+        .await?;
+
+        for foreign_ingress in [json!([{"ip": "192.0.2.77"}]), json!([{"hostname": "lb.example.org"}])] {
+            let value = foreign_ingress
+                .pointer("/0/ip")
+                .or(foreign_ingress.pointer("/0/hostname"));
+            let value = value.and_then(Value::as_str).context("a name")?.to_owned();
+            lab.patch_status(
+                "service",
+                "default",
+                "plain",
+                json!({"loadBalancer": {"ingress": foreign_ingress}}),
+            )
+            .await?;
+
+            wait_until("it says so", WAIT_TIMEOUT, async || {
+                let events = allocator_events(lab, "plain").await?;
+                let expected = format!("Warning StatusOverwritten another controller wrote {value} into the status");
+                ensure!(events.contains(&expected) && events.contains(&addresses[0]), "{events}");
+                Ok(())
+            })
+            .await?;
+
+            let version = get_service(lab, "plain").await?.metadata.resource_version;
+            assert_stays("nobody writes", Duration::from_secs(2), async || {
+                let current = get_service(lab, "plain").await?;
+                ensure!(current.metadata.resource_version == version, "{current:?}");
+                Ok(())
+            })
+            .await?;
+
+            // Nobody else gets the address meanwhile.
+            let name = format!("other-{}", value.replace('.', "-"));
+            lab.apply(&service_yaml((&name, "", ""))).await?;
+            let other = wait_until("it has an address", WAIT_TIMEOUT, async || {
+                check_consistent(lab, &name).await
+            })
+            .await?;
+            ensure!(other != addresses, "{other:?}");
+
+            lab.patch_status("service", "default", "plain", json!({"loadBalancer": null}))
+                .await?;
+            wait_until_restored(lab, "the other controller is gone", "plain", &addresses).await?;
+        }
+        Ok(())
+    })
+}

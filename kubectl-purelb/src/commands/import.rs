@@ -1,0 +1,253 @@
+//! `import`: prints the converted objects of other load balancers, and the steps that remain to do by hand.
+
+use std::collections::BTreeMap;
+
+use crds::event::line;
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+
+use crate::import::{ImportRemark, ImportResult, ServiceAnnotations};
+use crate::render::{
+    Report, TextColor, TextStyle, add_line, annotate_command, pluralize, to_yaml, yaml_comment, yaml_document,
+};
+
+/// Objects in YAML, with remarks.
+#[derive(Debug, Serialize)]
+pub struct ImportReport {
+    /// Whole objects, for `kubectl apply`. Services are never among them: see [`annotate_command`].
+    items: Vec<Value>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    services: Vec<ServiceAnnotations>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    values: Option<Value>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    remarks: Vec<ImportRemark>,
+}
+
+pub fn build_report(import: &ImportResult) -> ImportReport {
+    let groups = import.groups.iter().map(|group| json!(group));
+    let agents = import.agents.iter().map(|agent| json!(agent));
+    ImportReport {
+        items: groups.chain(agents).collect(),
+        services: import.services.clone(),
+        values: import.chart_values.clone(),
+        remarks: import.remarks.clone(),
+    }
+}
+
+impl ImportReport {
+    /// Steps that the user has to take by hand.
+    pub fn remarks(&self) -> &[ImportRemark] {
+        &self.remarks
+    }
+
+    /// BGP sessions as a file of values for the chart; `None` where there is none.
+    pub fn chart_values(&self) -> Option<String> {
+        to_yaml(self.values.as_ref()?).ok()
+    }
+
+    /// A shell script that annotates the Services.
+    pub fn annotate_script(&self) -> String {
+        let mut text = String::new();
+        for service in &self.services {
+            let command = annotate_command(service.namespace.as_deref(), &service.name, &service.annotations);
+            add_line!(text, "{command}");
+        }
+        text
+    }
+
+    /// How to take the Services over; `None` if there is none.
+    pub fn services_hint(&self) -> Option<String> {
+        (!self.services.is_empty()).then(|| {
+            format!(
+                "Applying the objects takes no Service over. For {}, run kubectl purelb move, or the output of import --commands",
+                pluralize(self.services.len(), "Service")
+            )
+        })
+    }
+
+    /// Whether nothing was found.
+    pub fn is_empty(&self) -> bool {
+        self.items.is_empty() && self.services.is_empty() && self.remarks.is_empty()
+    }
+
+    /// The objects, and the changed parts of the Services.
+    fn changed_objects(&self) -> impl Iterator<Item = Value> {
+        let services = self.services.iter();
+        let services = services.map(|service| json!({"kind": "Service", "metadata": service}));
+        self.items.iter().cloned().chain(services)
+    }
+}
+
+impl Report for ImportReport {
+    const KIND: &'static str = "List";
+    const VERSION: u32 = 2;
+
+    fn to_text(&self, _: TextStyle) -> String {
+        let mut text =
+            String::from("# Apply with: kubectl apply --server-side --field-manager purelb-import -f FILE\n");
+        text.extend(self.remarks.iter().map(yaml_comment));
+
+        if let Some(values) = self.chart_values() {
+            text.push_str("# Values of the chart, which --values prints alone:\n");
+            text.extend(values.lines().map(|line| yaml_comment(&format!("  {line}"))));
+        }
+        if let Some(hint) = self.services_hint() {
+            text.push_str(&yaml_comment(&format!("{hint}:")));
+            text.extend(
+                self.annotate_script()
+                    .lines()
+                    .map(|line| yaml_comment(&format!("  {line}"))),
+            );
+        }
+
+        text.extend(self.items.iter().filter_map(|item| yaml_document(item).ok()));
+        text
+    }
+
+    fn object_names(&self) -> Vec<String> {
+        self.changed_objects()
+            .map(|item| object_id(&item).to_lowercase())
+            .collect()
+    }
+}
+
+fn object_id(item: &Value) -> String {
+    let string_at = |pointer: &str| item.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+    format!(
+        "{}/{}/{}",
+        string_at("/kind"),
+        string_at("/metadata/namespace"),
+        string_at("/metadata/name")
+    )
+}
+
+/// Changes that an import would make.
+#[derive(Debug, Serialize)]
+pub struct DiffReport {
+    objects: Vec<ChangedObject>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    remarks: Vec<ImportRemark>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ChangedObject {
+    object: String,
+    /// The object does not exist yet.
+    is_new: bool,
+    fields: Vec<ChangedField>,
+}
+
+#[derive(Debug, Serialize)]
+struct ChangedField {
+    path: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    was: Option<String>,
+    is: String,
+}
+
+/// Compares the result of an import with the existing objects.
+pub fn diff_with_cluster(report: &ImportReport, existing: &[Value]) -> DiffReport {
+    let by_id: BTreeMap<String, &Value> = existing.iter().map(|object| (object_id(object), object)).collect();
+    let changed = report.changed_objects().filter_map(|item| {
+        let object = object_id(&item);
+        let current = by_id.get(&object).copied();
+
+        let mut fields = Vec::new();
+        for part in ["metadata", "spec"] {
+            let before = current.and_then(|was| was.get(part));
+            if let Some(desired) = item.get(part) {
+                diff_values(part, desired, before, &mut fields);
+            }
+        }
+        if current.is_none() {
+            fields.retain(|field| !["metadata.name", "metadata.namespace"].contains(&field.path.as_str()));
+        }
+
+        (current.is_none() || !fields.is_empty()).then_some(ChangedObject {
+            object,
+            is_new: current.is_none(),
+            fields,
+        })
+    });
+
+    DiffReport {
+        objects: changed.collect(),
+        remarks: report.remarks.clone(),
+    }
+}
+
+fn diff_values(path: &str, is: &Value, was: Option<&Value>, fields: &mut Vec<ChangedField>) {
+    let empty = Map::new();
+    match is {
+        Value::Object(entries) => {
+            let before = was.and_then(Value::as_object).unwrap_or(&empty);
+            for (key, value) in entries {
+                let path = if key.contains(['.', '/']) {
+                    format!("{path}[{key}]")
+                } else {
+                    format!("{path}.{key}")
+                };
+                diff_values(&path, value, before.get(key), fields);
+            }
+        }
+        Value::Null => {}
+        is if Some(is) != was => fields.push(ChangedField {
+            path: path.to_owned(),
+            was: was.filter(|was| !was.is_null()).map(ToString::to_string),
+            is: is.to_string(),
+        }),
+        _ => {}
+    }
+}
+
+impl DiffReport {
+    /// Steps that the user has to take by hand.
+    pub fn remarks(&self) -> &[ImportRemark] {
+        &self.remarks
+    }
+}
+
+impl Report for DiffReport {
+    const KIND: &'static str = "Difference";
+
+    fn to_text(&self, style: TextStyle) -> String {
+        let mut text = String::new();
+        for changed in &self.objects {
+            let sign = if changed.is_new { "+" } else { "~" };
+            add_line!(
+                text,
+                "{}",
+                style.paint(TextColor::Bold, &line(&format!("{sign} {}", changed.object)))
+            );
+
+            for field in &changed.fields {
+                if let Some(was) = &field.was {
+                    add_line!(
+                        text,
+                        "{}",
+                        style.paint(TextColor::Red, &line(&format!("  - {}: {was}", field.path)))
+                    );
+                }
+                add_line!(
+                    text,
+                    "{}",
+                    style.paint(TextColor::Green, &line(&format!("  + {}: {}", field.path, field.is)))
+                );
+            }
+        }
+
+        if text.is_empty() {
+            "no difference\n".clone_into(&mut text);
+        }
+        text
+    }
+
+    fn object_names(&self) -> Vec<String> {
+        self.objects
+            .iter()
+            .map(|changed| changed.object.to_lowercase())
+            .collect()
+    }
+}

@@ -1,0 +1,151 @@
+//! `ip`: which addresses the nodes have on their interfaces, as `ip address` would show them there.
+
+use std::net::IpAddr;
+
+use anyhow::Result;
+use decisions::placement::config::NodeConfig;
+use serde::Serialize;
+
+use crate::commands::nodes::find_node;
+use crate::render::{Report, TextStyle, TextTable, format_age, or_dash, pluralize};
+use crate::view::{Announcement, ClusterView, NodeAgent};
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct AddressesReport {
+    addresses: Vec<AddressRow>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    not_asked: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct AddressRow {
+    node: String,
+    interface: String,
+    /// Absent if the agent reports only a count.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address: Option<String>,
+    /// Empty for the node's own address.
+    services: Vec<String>,
+    /// How many addresses it stands for.
+    count: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seconds: Option<i64>,
+}
+
+/// The addresses of all nodes, of one of them, or the nodes that have one address.
+///
+/// # Errors
+/// When there is no such node.
+pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<AddressesReport> {
+    let ip: Option<IpAddr> = target.and_then(|target| target.parse().ok());
+    let node = match (target, ip) {
+        (Some(target), None) => Some(find_node(view, target)?),
+        _ => None,
+    };
+    let is_selected =
+        |name: &str, address: IpAddr| node.is_none_or(|node| node == name) && ip.is_none_or(|ip| ip == address);
+
+    let mut rows = Vec::new();
+    for (name, agent) in &view.agents {
+        for (interface, net) in agent.subnets() {
+            if is_selected(name, net.addr()) {
+                rows.push(new_row(name, interface, Some(net.to_string())));
+            }
+        }
+    }
+
+    for (address, holders) in view.services_by_address() {
+        let services: Vec<String> = holders.iter().map(|(key, _)| key.to_string()).collect();
+        match holders.first().map(|(_, vip)| &vip.announcement) {
+            Some(Announcement::Local {
+                node, interface, since, ..
+            }) if is_selected(node, address) => rows.push(AddressRow {
+                services,
+                seconds: since.map(|since| view.seconds_since(since)),
+                ..new_row(node, interface, Some(address.to_string()))
+            }),
+            // A node reports only the number of its routed addresses. Assume that each node with any has this one.
+            Some(Announcement::Routed { .. }) if ip == Some(address) => {
+                rows.extend(routing_agents(view).map(|(name, agent)| AddressRow {
+                    services: services.clone(),
+                    ..new_row(name, &dummy_interface(agent), Some(address.to_string()))
+                }));
+            }
+            _ => {}
+        }
+    }
+
+    if ip.is_none() {
+        let routing = routing_agents(view).filter(|(name, _)| node.is_none_or(|node| node == *name));
+        rows.extend(routing.map(|(name, agent)| AddressRow {
+            count: agent.status.map_or(0, |status| status.routed),
+            ..new_row(name, &dummy_interface(agent), None)
+        }));
+    }
+
+    // The sort is stable, so an interface's own address stays first.
+    rows.sort_by(|a, b| (&a.node, &a.interface).cmp(&(&b.node, &b.interface)));
+    Ok(AddressesReport {
+        addresses: rows,
+        not_asked: super::check::failed_read_messages(view.cluster),
+    })
+}
+
+fn new_row(node: &str, interface: &str, address: Option<String>) -> AddressRow {
+    AddressRow {
+        node: node.to_owned(),
+        interface: interface.to_owned(),
+        address,
+        services: Vec::new(),
+        count: 1,
+        seconds: None,
+    }
+}
+
+/// The nodes with routed addresses.
+fn routing_agents<'v, 'c>(view: &'v ClusterView<'c>) -> impl Iterator<Item = (&'v str, &'v NodeAgent<'c>)> {
+    let agents = view.agents.iter().map(|(name, agent)| (name.as_str(), agent));
+    agents.filter(|(_, agent)| agent.can_announce() && agent.status.is_some_and(|status| status.routed > 0))
+}
+
+/// The interface on which a node has routed addresses.
+fn dummy_interface(agent: &NodeAgent<'_>) -> String {
+    let local_config = agent.config.and_then(|config| config.spec.local.as_ref());
+    let config = NodeConfig::from_spec(local_config.unwrap_or(&crds::lbnodeagent::LocalConfig::default()));
+    config.map_or_else(|_| or_dash(None::<String>), |config| config.dummy_interface)
+}
+
+impl Report for AddressesReport {
+    const KIND: &'static str = "Addresses";
+
+    fn to_text(&self, style: TextStyle) -> String {
+        let mut table = TextTable::new(&["NODE", "INTERFACE", "ADDRESS", "WHOSE", "SINCE"]);
+        for row in &self.addresses {
+            let holder = match (&row.address, row.services.is_empty()) {
+                (None, _) => "Services, routed".to_owned(),
+                (Some(_), true) => "the node".to_owned(),
+                (Some(_), false) => row.services.join(", "),
+            };
+            let number = usize::try_from(row.count).unwrap_or(usize::MAX);
+            table.add_row([
+                row.node.clone(),
+                row.interface.clone(),
+                row.address.clone().unwrap_or_else(|| pluralize(number, "address")),
+                holder,
+                row.seconds.map_or_else(|| "–".to_owned(), format_age),
+            ]);
+        }
+
+        if table.is_empty() {
+            return "no node reports this address\n".to_owned();
+        }
+        table.to_text(style)
+    }
+
+    fn object_names(&self) -> Vec<String> {
+        let rows = self.addresses.iter();
+        rows.filter_map(|row| row.address.clone()).collect()
+    }
+}

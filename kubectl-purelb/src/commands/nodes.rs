@@ -1,0 +1,344 @@
+//! `nodes`: what each node announces and can announce, and which nodes would take over its addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use anyhow::{Result, bail};
+use crds::state::AgentState;
+use kube::ResourceExt;
+use serde::Serialize;
+
+use crate::render::{Report, TextColor, TextStyle, TextTable, add_line, format_age, or_dash};
+use crate::view::{AgentLiveness, ClusterView, ElectionResult, NodeAgent};
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodesReport {
+    #[serde(rename = "nodes")]
+    pub(crate) all: Vec<NodeRow>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) drain: Option<DrainSimulation>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) not_asked: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeRow {
+    pub(crate) name: String,
+    pub(crate) ready: bool,
+    /// State of its agent: speaking, silent, stopped or missing.
+    pub(crate) agent: String,
+    pub(crate) version: String,
+    pub(crate) members: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) configuration: Option<String>,
+    pub(crate) excluded: bool,
+    pub(crate) interfaces: BTreeMap<String, Vec<String>>,
+    /// Interfaces on which the agent announces nothing, with the reasons, if it reports them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) left_out: BTreeMap<String, String>,
+    /// The agent's start time, and the peers that it probes continuously with their states, if it reports them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) started: Option<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) watches: BTreeMap<String, String>,
+    pub(crate) owns: u32,
+    pub(crate) routes: u32,
+    pub(crate) standby_of: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) routing_daemon: Option<String>,
+    pub(crate) sessions: usize,
+    pub(crate) sessions_established: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) problem: Option<String>,
+    pub(crate) well: bool,
+}
+
+/// Effects of the loss of a node.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DrainSimulation {
+    node: String,
+    moves: Vec<SimulatedMove>,
+    lost: Vec<LostAddress>,
+}
+
+#[derive(Debug, Serialize)]
+struct SimulatedMove {
+    address: IpAddr,
+    to: String,
+}
+
+#[derive(Debug, Serialize)]
+struct LostAddress {
+    address: IpAddr,
+    why: String,
+}
+
+/// All nodes, or those whose names begin with `node_prefix`. With `drained`, also simulates the loss of that node.
+///
+/// # Errors
+/// When there is no such node.
+pub fn list_nodes(view: &ClusterView<'_>, node_prefix: Option<&str>, drained: Option<&str>) -> Result<NodesReport> {
+    let mut standby_of: BTreeMap<String, usize> = BTreeMap::new();
+    for standby in view.standby_nodes().into_values() {
+        *standby_of.entry(standby).or_default() += 1;
+    }
+    let mut rows = node_rows(view, &standby_of);
+    rows.retain(|row| node_prefix.is_none_or(|node_prefix| row.name.starts_with(node_prefix)));
+    Ok(NodesReport {
+        all: rows,
+        drain: drained.map(|name| simulate_drain(view, name)).transpose()?,
+        not_asked: super::check::failed_read_messages(view.cluster),
+    })
+}
+
+/// The nodes, each with the number of addresses that it would take over.
+pub(crate) fn node_rows(view: &ClusterView<'_>, standby_of: &BTreeMap<String, usize>) -> Vec<NodeRow> {
+    let rows = view
+        .agents
+        .iter()
+        .map(|(name, agent)| build_row(name, agent, standby_of.get(name).copied().unwrap_or_default()));
+    let mut rows: Vec<NodeRow> = rows.collect();
+    for row in &mut rows {
+        if let Some(state) = view.cluster.program_states.agents.get(&row.name) {
+            row.apply_agent_state(state);
+        }
+    }
+    rows
+}
+
+impl NodeRow {
+    fn apply_agent_state(&mut self, state: &AgentState) {
+        let left_out = state.interfaces.iter();
+        let left_out = left_out.filter_map(|interface| Some((interface.name.clone(), interface.why_not.clone()?)));
+        self.left_out = left_out.collect();
+
+        let local = state.members.iter().find(|member| member.node == state.node);
+        self.started = local.and_then(|local| Some(local.started.as_ref()?.0.to_string()));
+
+        let watches = state.watches.iter().filter(|probe| probe.steady);
+        self.watches = watches
+            .map(|probe| (format!("{} {}", probe.node, probe.address), probe.verdict.clone()))
+            .collect();
+    }
+}
+
+fn build_row(name: &str, agent: &NodeAgent<'_>, standby_of: usize) -> NodeRow {
+    let status = agent.status.cloned().unwrap_or_default();
+    let conditions = agent.node.and_then(|node| node.status.as_ref()?.conditions.as_ref());
+    let mut conditions = conditions.into_iter().flatten();
+    let daemon = status.routing_daemon.as_ref();
+    let sessions = || daemon.into_iter().flat_map(|daemon| &daemon.sessions);
+
+    NodeRow {
+        name: name.to_owned(),
+        ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
+        agent: match agent.liveness {
+            AgentLiveness::Reporting => "speaking".to_owned(),
+            AgentLiveness::Stale(seconds) => format!("silent {}", format_age(seconds)),
+            AgentLiveness::Stopped => "stopped".to_owned(),
+            AgentLiveness::Missing => "missing".to_owned(),
+        },
+        members: status.members,
+        configuration: agent.config.map(ResourceExt::name_any),
+        excluded: agent.is_excluded,
+        interfaces: status
+            .interfaces
+            .iter()
+            .map(|interface| (interface.name.clone(), interface.subnets.clone()))
+            .collect(),
+        owns: status.local,
+        routes: status.routed,
+        standby_of,
+        left_out: BTreeMap::new(),
+        started: None,
+        watches: BTreeMap::new(),
+        routing_daemon: daemon.map(|daemon| daemon.name.clone()),
+        sessions: sessions().count(),
+        sessions_established: sessions().filter(|session| session.state == "Established").count(),
+        well: matches!(agent.liveness, AgentLiveness::Reporting) && status.problem.is_none(),
+        problem: status.problem,
+        version: status.version,
+    }
+}
+
+/// Finds a node by its name, or by a prefix that matches only one node.
+pub fn find_node<'v>(view: &'v ClusterView<'_>, prefix: &str) -> Result<&'v str> {
+    let names = || view.agents.keys().map(String::as_str);
+    if let Some(name) = names().find(|name| *name == prefix) {
+        return Ok(name);
+    }
+
+    let matching: Vec<&str> = names().filter(|name| name.starts_with(prefix)).collect();
+    match matching.as_slice() {
+        [name] => Ok(name),
+        [] => bail!(
+            "there is no node {prefix}. The nodes are {}",
+            crate::render::join_first(names(), 8, ", ")
+        ),
+        several => bail!(
+            "{prefix} matches several nodes: {}",
+            crate::render::join_first(several, 8, ", ")
+        ),
+    }
+}
+
+/// Simulates the loss of a node.
+///
+/// # Errors
+/// When there is no such node.
+pub fn simulate_drain(view: &ClusterView<'_>, prefix: &str) -> Result<DrainSimulation> {
+    let node = find_node(view, prefix)?;
+    let with_node = view.run_elections(&BTreeSet::new(), None);
+    let without_node = view.run_elections(&BTreeSet::from([node]), None);
+
+    let (mut moves, mut lost) = (Vec::new(), Vec::new());
+    for (ip, before) in with_node {
+        let was_here = before == ElectionResult::Node(node.to_owned());
+        match without_node.get(&ip) {
+            Some(ElectionResult::Node(to)) if was_here => moves.push(SimulatedMove {
+                address: ip,
+                to: to.clone(),
+            }),
+            Some(ElectionResult::Routed) if was_here => moves.push(SimulatedMove {
+                address: ip,
+                to: "all other nodes, routed".to_owned(),
+            }),
+            Some(ElectionResult::Nobody(reason)) if !matches!(before, ElectionResult::Nobody(_)) => {
+                lost.push(LostAddress {
+                    address: ip,
+                    why: reason.description().to_owned(),
+                })
+            }
+            _ => {}
+        }
+    }
+
+    Ok(DrainSimulation {
+        node: node.to_owned(),
+        moves,
+        lost,
+    })
+}
+
+impl NodesReport {
+    pub fn is_healthy(&self) -> bool {
+        self.all.iter().all(|row| row.well)
+    }
+}
+
+impl DrainSimulation {
+    /// The addresses that no node would announce, each with the reason.
+    pub fn lost_addresses(&self) -> Vec<String> {
+        let lost = self.lost.iter();
+        lost.map(|lost| format!("{} ({})", lost.address, lost.why)).collect()
+    }
+}
+
+impl Report for NodesReport {
+    const KIND: &'static str = "Nodes";
+
+    fn to_text(&self, style: TextStyle) -> String {
+        let mut heading = vec![
+            "NODE",
+            "READY",
+            "AGENT",
+            "MEMBERS",
+            "LBNA",
+            "INTERFACES",
+            "OWNS",
+            "STANDBY OF",
+            "ROUTES",
+            "BGP",
+        ];
+        if style.is_wide {
+            heading.extend(["WATCHES", "STARTED", "VERSION"]);
+        }
+        heading.push("PROBLEM");
+        let mut table = TextTable::new(&heading);
+
+        for row in &self.all {
+            let interfaces: Vec<String> = row
+                .interfaces
+                .iter()
+                .map(|(name, subnets)| format!("{name} {}", subnets.join(" ")))
+                .collect();
+            let bgp = row
+                .routing_daemon
+                .as_ref()
+                .map(|_| format!("{}/{}", row.sessions_established, row.sessions));
+
+            let mut cells = vec![
+                row.name.clone(),
+                if row.ready { "yes" } else { "no" }.to_owned(),
+                row.agent.clone(),
+                row.members.to_string(),
+                or_dash(row.configuration.as_deref()),
+                if interfaces.is_empty() {
+                    "–".to_owned()
+                } else {
+                    interfaces.join(", ")
+                },
+                row.owns.to_string(),
+                row.standby_of.to_string(),
+                row.routes.to_string(),
+                or_dash(bgp),
+            ];
+
+            if style.is_wide {
+                let answering = row.watches.values().filter(|state| *state == "agent").count();
+                let watches = (!row.watches.is_empty()).then(|| format!("{answering}/{} answer", row.watches.len()));
+                cells.extend([
+                    or_dash(watches),
+                    or_dash(row.started.as_deref()),
+                    or_dash(Some(row.version.as_str())),
+                ]);
+            }
+
+            let excluded = row.excluded.then(|| "excluded by its label or a taint".to_owned());
+            cells.push(row.problem.clone().or(excluded).unwrap_or_default());
+            table.add_colored_row(cells, (!row.well).then_some(TextColor::Red));
+        }
+
+        let mut text = table.to_text(style);
+        for row in self.all.iter().filter(|_| style.is_wide) {
+            for (interface, reason) in &row.left_out {
+                add_line!(text, "{} announces nothing on {interface}: {reason}", row.name);
+            }
+        }
+        if let Some(drain) = &self.drain {
+            text.push_str(&render_simulation(drain, style));
+        }
+        text
+    }
+
+    fn object_names(&self) -> Vec<String> {
+        self.all.iter().map(|row| format!("node/{}", row.name)).collect()
+    }
+}
+
+/// Renders the effects of the loss of a node.
+pub(crate) fn render_simulation(drain: &DrainSimulation, style: TextStyle) -> String {
+    let mut text = String::new();
+    let mut by_node: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for moved in &drain.moves {
+        by_node.entry(&moved.to).or_default().push(moved.address.to_string());
+    }
+
+    text.push('\n');
+    add_line!(text, "if {} fails:", drain.node);
+    for (to, addresses) in by_node {
+        add_line!(text, "  {} → {to}", crate::render::join_first(addresses, 12, ", "));
+    }
+    for lost in &drain.lost {
+        let line = format!("no node announces {}: {}", lost.address, lost.why);
+        add_line!(text, "  {}", style.paint(TextColor::Red, &line));
+    }
+
+    if drain.lost.is_empty() {
+        add_line!(text, "  all its addresses remain announced");
+    }
+    text
+}

@@ -1,0 +1,100 @@
+//! `pin`: prints the addresses of Services as annotations, so that they get the same addresses in another cluster.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crds::annotations;
+use crds::prefix::host_part;
+use decisions::allocation::ownership::Ownership;
+use decisions::allocation::request::ParsedService;
+use serde::Serialize;
+
+use crate::render::{Report, TextStyle, add_line, annotate_command};
+use crate::view::{ClusterView, ServiceView};
+
+/// Services with the annotation that names their addresses.
+#[derive(Debug, Serialize)]
+pub struct PinReport {
+    items: Vec<PinnedService>,
+}
+
+/// A Service without `apiVersion` and `kind`, so that `kubectl apply` rejects it.
+#[derive(Debug, Serialize)]
+struct PinnedService {
+    metadata: PinMetadata,
+}
+
+#[derive(Debug, Serialize)]
+struct PinMetadata {
+    name: String,
+    namespace: String,
+    annotations: BTreeMap<&'static str, String>,
+}
+
+/// The text that requests an address again: the host part, if the Service follows the nodes' prefix. `None` if the address is replaced.
+fn pin_value(view: &ClusterView<'_>, managed: &ServiceView<'_>, ip: IpAddr) -> Option<String> {
+    if matches!(&managed.request_result, ParsedService::Request(request) if request.pinned.contains(&ip)) {
+        return Some(ip.to_string());
+    }
+    let is_current = |ip| view.ledger.complete_host_part(host_part(ip)) == Some(ip);
+    let is_retired = view.ledger.retired_address(ip).is_some();
+    if is_retired && managed.vips.iter().any(|vip| is_current(vip.ip)) {
+        return None;
+    }
+    Some(
+        if is_retired || is_current(ip) {
+            host_part(ip)
+        } else {
+            ip
+        }
+        .to_string(),
+    )
+}
+
+/// The Services of a namespace, or of all.
+pub fn pin_addresses(view: &ClusterView<'_>, namespace: Option<&str>) -> PinReport {
+    let mut items = Vec::new();
+    for (key, managed) in &view.services {
+        let ips: Vec<String> = managed
+            .vips
+            .iter()
+            .filter_map(|vip| pin_value(view, managed, vip.ip))
+            .collect();
+        if namespace.is_some_and(|namespace| namespace != key.namespace)
+            || !matches!(managed.ownership, Ownership::Managed(_) | Ownership::Adopted(_))
+            || ips.is_empty()
+        {
+            continue;
+        }
+
+        items.push(PinnedService {
+            metadata: PinMetadata {
+                name: key.name.to_string(),
+                namespace: key.namespace.to_string(),
+                annotations: BTreeMap::from([(annotations::ADDRESSES, ips.join(","))]),
+            },
+        });
+    }
+    PinReport { items }
+}
+
+impl Report for PinReport {
+    const KIND: &'static str = "Pins";
+    const VERSION: u32 = 2;
+
+    fn to_text(&self, _: TextStyle) -> String {
+        let mut text = String::from("# Addresses of Services. To keep them, run these commands: sh FILE\n");
+        for PinnedService { metadata } in &self.items {
+            let command = annotate_command(Some(&metadata.namespace), &metadata.name, &metadata.annotations);
+            add_line!(text, "{command}");
+        }
+        text
+    }
+
+    fn object_names(&self) -> Vec<String> {
+        let items = self.items.iter();
+        items
+            .map(|item| format!("service/{}/{}", item.metadata.namespace, item.metadata.name))
+            .collect()
+    }
+}

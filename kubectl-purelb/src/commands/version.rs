@@ -1,0 +1,75 @@
+//! `version`: of the plugin, the programs and the API server.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::cluster::component_label;
+use crate::render::{Report, TextStyle, add_line, pluralize};
+use crate::view::ClusterView;
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VersionReport {
+    plugin: &'static str,
+    namespace: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kubernetes: Option<String>,
+    /// How many agents of each version there are.
+    agents: BTreeMap<String, usize>,
+    /// The allocator's images.
+    allocators: BTreeMap<String, usize>,
+}
+
+pub fn collect_versions(view: &ClusterView<'_>) -> VersionReport {
+    let mut agents: BTreeMap<String, usize> = BTreeMap::new();
+    for status in view.agents.values().filter_map(|agent| agent.status) {
+        *agents.entry(status.version.clone()).or_default() += 1;
+    }
+
+    let mut allocators: BTreeMap<String, usize> = BTreeMap::new();
+    for pod in view
+        .cluster
+        .pods
+        .iter()
+        .filter(|pod| component_label(pod) == Some("allocator"))
+    {
+        let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+        let image = containers.into_iter().find(|container| container.name == "allocator");
+        if let Some(image) = image.and_then(|container| container.image.clone()) {
+            *allocators.entry(image).or_default() += 1;
+        }
+    }
+
+    VersionReport {
+        plugin: env!("CARGO_PKG_VERSION"),
+        namespace: view.cluster.namespace.clone(),
+        kubernetes: view.cluster.kubernetes_version.clone(),
+        agents,
+        allocators,
+    }
+}
+
+impl Report for VersionReport {
+    const KIND: &'static str = "Version";
+
+    fn to_text(&self, _: TextStyle) -> String {
+        let mut text = format!("plugin      {}\n", self.plugin);
+        let describe = |counts: &BTreeMap<String, usize>, noun: &str| {
+            let parts: Vec<String> = counts
+                .iter()
+                .map(|(version, number)| format!("{version} ({})", pluralize(*number, noun)))
+                .collect();
+            if parts.is_empty() {
+                "unknown".to_owned()
+            } else {
+                parts.join(", ")
+            }
+        };
+
+        add_line!(text, "agents      {}", describe(&self.agents, "node"));
+        add_line!(text, "allocators  {}", describe(&self.allocators, "Pod"));
+        add_line!(text, "Kubernetes  {}", self.kubernetes.as_deref().unwrap_or("unknown"));
+        text
+    }
+}

@@ -1,0 +1,563 @@
+//! The server of `ui`: one read-only page on 127.0.0.1, for clients with the printed URL.
+//!
+//! Other users of the machine can reach the port, and so can any page in a browser. So a request needs the token of the
+//! URL. It must also name this server as its host, against DNS rebinding. The page runs one script, loads nothing, and
+//! treats the content of objects as text.
+//!
+//! Connections are limited in number, header size and time. Only event streams have no time limit.
+
+use std::convert::Infallible;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use crds::event::line;
+use futures::stream;
+use hmac::{Hmac, KeyInit, Mac};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::{Bytes, Frame, Incoming};
+use hyper::header::{
+    ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue,
+    REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
+};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use serde::Serialize;
+use sha2::Sha256;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::ClusterSnapshot;
+use crate::commands::{explain, nodes};
+use crate::dashboard::{self, DashboardData};
+use crate::render::{OutputFormat, TextStyle, render_as};
+use crate::view::ClusterView;
+
+const MAX_CONNECTIONS: usize = 64;
+const MAX_EVENT_STREAMS: usize = 16;
+/// The request line and headers.
+const MAX_HEADER_BYTES: usize = 16 * 1024;
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Does not apply to event streams.
+const CONNECTION_TIMEOUT: Duration = Duration::from_mins(1);
+/// Applies after `accept` failed, for example without file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(1);
+/// An older snapshot is not served before a new one is read.
+const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(5);
+/// How long a single request keeps the refresh loop running.
+const REFRESH_AFTER_REQUEST: Duration = Duration::from_secs(10);
+/// How long a request waits for a new snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+
+const PAGE_HTML: &str = include_str!("ui/page.html");
+const PAGE_CSS: &str = include_str!("ui/page.css");
+const PAGE_SCRIPT: &str = include_str!("ui/page.js");
+
+const X_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+
+type ResponseBody = UnsyncBoxBody<Bytes, Infallible>;
+
+/// Latest snapshot of the cluster.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CacheState {
+    pub(crate) latest: Option<Arc<CachedSnapshot>>,
+    /// Why the last read failed.
+    pub(crate) error: Option<Arc<str>>,
+    updated_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+pub(crate) struct CachedSnapshot {
+    pub(crate) cluster: ClusterSnapshot,
+    pub(crate) dashboard: DashboardData,
+    /// The page as JSON.
+    json: Bytes,
+    /// Raised whenever the dashboard's content changes.
+    revision: u64,
+}
+
+/// Passes snapshots from the refresh loop to the server.
+#[derive(Debug)]
+pub struct SnapshotCache {
+    state: watch::Sender<CacheState>,
+    last_request: watch::Sender<Option<Instant>>,
+    demand: Notify,
+    /// Name of the cluster: the context of the kubeconfig.
+    cluster_name: String,
+    /// The namespace of Services that are named without one.
+    namespace: String,
+}
+
+impl SnapshotCache {
+    pub fn new(cluster_name: &str, namespace: &str) -> Self {
+        Self {
+            state: watch::Sender::default(),
+            last_request: watch::Sender::default(),
+            demand: Notify::new(),
+            cluster_name: cluster_name.to_owned(),
+            namespace: namespace.to_owned(),
+        }
+    }
+
+    pub fn publish(&self, snapshot: Result<ClusterSnapshot>) {
+        let previous = self.state.borrow().latest.clone();
+        let snapshot = snapshot.and_then(|cluster| {
+            let dashboard = dashboard::build_dashboard(&ClusterView::new(&cluster), &self.cluster_name);
+            let revision = match previous {
+                // Only the time differs.
+                Some(previous)
+                    if DashboardData {
+                        time: dashboard.time,
+                        ..previous.dashboard.clone()
+                    } == dashboard =>
+                {
+                    previous.revision
+                }
+                Some(previous) => previous.revision + 1,
+                None => 1,
+            };
+            Ok(CachedSnapshot {
+                json: to_json_line(&dashboard)?,
+                cluster,
+                dashboard,
+                revision,
+            })
+        });
+
+        self.state.send_modify(|state| {
+            match snapshot {
+                Ok(latest) => {
+                    state.latest = Some(Arc::new(latest));
+                    state.error = None;
+                }
+                Err(error) => state.error = Some(format!("{error:#}").into()),
+            }
+            state.updated_at = Some(Instant::now());
+        });
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<CacheState> {
+        let state = self.state.subscribe();
+        self.demand.notify_one();
+        state
+    }
+
+    /// Waits until a client wants data.
+    pub async fn wait_for_demand(&self) {
+        loop {
+            let is_recent = self
+                .last_request
+                .borrow()
+                .is_some_and(|time| time.elapsed() < REFRESH_AFTER_REQUEST);
+            if is_recent || self.state.receiver_count() > 0 {
+                return;
+            }
+            self.demand.notified().await;
+        }
+    }
+
+    /// Returns a recent snapshot, or waits for the next one.
+    async fn fresh_state(&self) -> CacheState {
+        self.last_request.send_replace(Some(Instant::now()));
+        let mut state = self.subscribe();
+        let is_fresh = |state: &CacheState| {
+            state
+                .updated_at
+                .is_some_and(|updated_at| updated_at.elapsed() < MAX_SNAPSHOT_AGE)
+        };
+        let result = timeout(SNAPSHOT_TIMEOUT, state.wait_for(is_fresh)).await;
+        match result {
+            Ok(Ok(result)) => result.clone(),
+            _ => self.state.borrow().clone(),
+        }
+    }
+}
+
+/// Target of a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// The page, as HTML.
+    Html,
+    /// Data of the page, as JSON.
+    DashboardJson,
+    EventStream,
+    Explain(String),
+    /// Simulates the loss of a node.
+    SimulateDrain(String),
+}
+
+/// Why a request is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    WrongMethod,
+    WrongHost,
+    WrongToken,
+    UnknownPath,
+}
+
+impl Rejection {
+    const fn status_and_text(self) -> (StatusCode, &'static str) {
+        match self {
+            Self::WrongMethod => (StatusCode::METHOD_NOT_ALLOWED, "only GET\n"),
+            Self::WrongHost => (
+                StatusCode::FORBIDDEN,
+                "this server answers to 127.0.0.1, localhost and [::1] with its own port alone\n",
+            ),
+            Self::WrongToken => (
+                StatusCode::FORBIDDEN,
+                "the token is missing or wrong: open the URL that kubectl purelb ui printed last\n",
+            ),
+            Self::UnknownPath => (StatusCode::NOT_FOUND, "not found\n"),
+        }
+    }
+}
+
+/// Access rules of the server.
+#[derive(Clone, Debug)]
+pub struct AccessRules {
+    port: u16,
+    /// Tokens are compared by their signatures, which takes constant time.
+    key: Hmac<Sha256>,
+    signature: Vec<u8>,
+}
+
+impl AccessRules {
+    /// Rules for a server on this port, whose URL has this token.
+    ///
+    /// # Errors
+    /// When the system has no random numbers.
+    pub fn new(port: u16, token: &str) -> Result<Self> {
+        let mut key = [0; 32];
+        getrandom::fill(&mut key).context("random numbers")?;
+        let key = Hmac::<Sha256>::new_from_slice(&key).context("a key")?;
+        let signature = key.clone().chain_update(token).finalize().into_bytes().to_vec();
+        Ok(Self { port, key, signature })
+    }
+
+    fn is_valid_token(&self, given: &str) -> bool {
+        let signed = self.key.clone().chain_update(given);
+        signed.verify_slice(&self.signature).is_ok()
+    }
+
+    /// Whether a `Host` header names this server. Every browser sends one.
+    fn is_own_host(&self, host: &str) -> bool {
+        let Some((name, port)) = host.rsplit_once(':') else {
+            return false;
+        };
+        let is_loopback = name.eq_ignore_ascii_case("localhost") || ["127.0.0.1", "[::1]"].contains(&name);
+        is_loopback && port == self.port.to_string()
+    }
+
+    /// Target of a request, or the reason to reject it.
+    ///
+    /// # Errors
+    /// If the method, host, token or path is wrong.
+    pub fn authorize(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Route, Rejection> {
+        if *method != Method::GET {
+            return Err(Rejection::WrongMethod);
+        }
+
+        let mut hosts = headers.get_all(HOST).iter();
+        let (host, second_host) = (hosts.next(), hosts.next());
+        let has_own_host = host
+            .and_then(|host| host.to_str().ok())
+            .is_some_and(|host| self.is_own_host(host));
+        let is_own_target = uri.authority().is_none_or(|target| self.is_own_host(target.as_str()));
+        if !has_own_host || second_host.is_some() || !is_own_target {
+            return Err(Rejection::WrongHost);
+        }
+
+        let query: Vec<(_, _)> = url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).collect();
+        let parameter = |name: &str| {
+            let result = query.iter().find(|(key, _)| key == name);
+            result.map_or("", |(_, value)| value.as_ref())
+        };
+        if !self.is_valid_token(parameter("token")) {
+            return Err(Rejection::WrongToken);
+        }
+
+        match uri.path() {
+            "/" => Ok(Route::Html),
+            "/page" => Ok(Route::DashboardJson),
+            "/live" => Ok(Route::EventStream),
+            "/explain" => Ok(Route::Explain(parameter("what").to_owned())),
+            "/simulate" => Ok(Route::SimulateDrain(parameter("node").to_owned())),
+            _ => Err(Rejection::UnknownPath),
+        }
+    }
+}
+
+/// A random token of 128 bits.
+///
+/// # Errors
+/// When the system has no random numbers.
+pub fn generate_token() -> Result<String> {
+    random_hex::<16>()
+}
+
+fn random_hex<const BYTES: usize>() -> Result<String> {
+    let mut bytes = [0; BYTES];
+    getrandom::fill(&mut bytes).context("random numbers")?;
+    Ok(bytes
+        .iter()
+        .fold(String::new(), |text, byte| text + &format!("{byte:02x}")))
+}
+
+/// Listens on 127.0.0.1.
+///
+/// # Errors
+/// When the port is taken, naming it.
+pub async fn listen_on_loopback(port: u16) -> Result<TcpListener> {
+    let listener = TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).await;
+    listener.with_context(|| format!("listening on 127.0.0.1:{port}: --port takes another, --port 0 any that is free"))
+}
+
+/// Answers for as long as the process lives.
+pub async fn serve_dashboard(listener: TcpListener, access: AccessRules, cache: Arc<SnapshotCache>) -> Infallible {
+    let (access, stream_permits) = (Arc::new(access), Arc::new(Semaphore::new(MAX_EVENT_STREAMS)));
+    let connection_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        let Ok(permit) = Arc::clone(&connection_permits).try_acquire_owned() else {
+            continue;
+        };
+
+        let server = ServerState {
+            access: Arc::clone(&access),
+            cache: Arc::clone(&cache),
+            stream_permits: Arc::clone(&stream_permits),
+        };
+        tokio::spawn(async move {
+            server.serve_connection(stream).await;
+            drop(permit);
+        });
+    }
+}
+
+#[derive(Clone)]
+struct ServerState {
+    access: Arc<AccessRules>,
+    cache: Arc<SnapshotCache>,
+    stream_permits: Arc<Semaphore>,
+}
+
+impl ServerState {
+    /// Serves one request. Disconnects and invalid HTTP are not reported.
+    async fn serve_connection(self, stream: TcpStream) {
+        // Notified if the request is for an event stream, which has no time limit.
+        let stream_started = Arc::new(Notify::new());
+        let service = service_fn(|request: Request<Incoming>| {
+            let route = self
+                .access
+                .authorize(request.method(), request.uri(), request.headers());
+            let (server, stream_started) = (self.clone(), Arc::clone(&stream_started));
+            async move { Ok::<_, Infallible>(server.respond(route, &stream_started).await) }
+        });
+
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_TIMEOUT)
+            .max_buf_size(MAX_HEADER_BYTES)
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(stream), service);
+
+        let mut connection = std::pin::pin!(connection);
+        tokio::select! {
+            _ = &mut connection => {}
+            () = sleep(CONNECTION_TIMEOUT) => {}
+            () = stream_started.notified() => drop(connection.await),
+        }
+    }
+
+    async fn respond(&self, route: Result<Route, Rejection>, stream_started: &Notify) -> Response<ResponseBody> {
+        let is_get = route != Err(Rejection::WrongMethod);
+        let mut response = match route {
+            Ok(Route::Html) => html_response(),
+            Ok(Route::DashboardJson) => self.serve_dashboard_data().await,
+            Ok(Route::EventStream) => self.serve_event_stream(stream_started),
+            Ok(Route::Explain(target)) => self.serve_explain(target).await,
+            Ok(Route::SimulateDrain(node)) => self.serve_drain_simulation(node).await,
+            Err(rejection) => {
+                let (status, text) = rejection.status_and_text();
+                text_response(status, "text/plain; charset=utf-8", text)
+            }
+        };
+
+        let headers = response.headers_mut();
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        headers.insert(X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
+        headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+        headers.insert(X_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+        headers
+            .entry(CONTENT_SECURITY_POLICY)
+            .or_insert(HeaderValue::from_static("default-src 'none'; frame-ancestors 'none'"));
+        if !is_get {
+            headers.insert(ALLOW, HeaderValue::from_static("GET"));
+        }
+        response
+    }
+
+    async fn serve_dashboard_data(&self) -> Response<ResponseBody> {
+        match self.cache.fresh_state().await {
+            CacheState {
+                latest: Some(latest), ..
+            } => json_response(StatusCode::OK, latest.json.clone()),
+            CacheState { error, .. } => unavailable_response(error.as_deref()),
+        }
+    }
+
+    /// Runs a query on the latest snapshot. It can take long in a large cluster, so it runs on another thread.
+    async fn query_view<T: Serialize>(
+        &self,
+        query: impl FnOnce(&ClusterView<'_>) -> Result<T> + Send + 'static,
+    ) -> Response<ResponseBody> {
+        let state = self.cache.fresh_state().await;
+        let Some(latest) = state.latest else {
+            return unavailable_response(state.error.as_deref());
+        };
+
+        let task = tokio::task::spawn_blocking(move || {
+            let result = query(&ClusterView::new(&latest.cluster))?;
+            to_json_line(&result)
+        });
+        match task.await {
+            Ok(Ok(text)) => json_response(StatusCode::OK, text),
+            Ok(Err(error)) => error_response(StatusCode::NOT_FOUND, &format!("{error:#}")),
+            Err(_) => error_response(StatusCode::INTERNAL_SERVER_ERROR, "it could not be found out"),
+        }
+    }
+
+    async fn serve_explain(&self, target: String) -> Response<ResponseBody> {
+        let namespace = self.cache.namespace.clone();
+        self.query_view(move |view| {
+            let explanations = explain::ExplainReport::from(explain::explain_target(view, &target, &namespace)?);
+            // The same as `explain -o json`.
+            let text = render_as(&explanations, OutputFormat::Json, TextStyle::default())?;
+            Ok(serde_json::from_str::<serde_json::Value>(&text)?)
+        })
+        .await
+    }
+
+    async fn serve_drain_simulation(&self, node: String) -> Response<ResponseBody> {
+        self.query_view(move |view| nodes::simulate_drain(view, &node)).await
+    }
+
+    /// Sends an event after each read: `page` if the content changed, `seen` if not, and `trouble` if the read failed.
+    fn serve_event_stream(&self, stream_started: &Notify) -> Response<ResponseBody> {
+        let Ok(permit) = Arc::clone(&self.stream_permits).try_acquire_owned() else {
+            return error_response(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "too many pages are open: close some of them",
+            );
+        };
+        stream_started.notify_one();
+
+        let state = self.cache.subscribe();
+        let initial = (state, 0, true, permit);
+        let messages = stream::unfold(initial, |(mut state, mut sent_revision, is_first, permit)| async move {
+            if !is_first {
+                sleep(MIN_EVENT_INTERVAL).await;
+            }
+            let has_snapshot = |state: &CacheState| state.updated_at.is_some();
+            if is_first {
+                state.wait_for(has_snapshot).await.ok()?;
+            } else {
+                state.changed().await.ok()?;
+            }
+
+            let current = state.borrow_and_update().clone();
+            let text = next_event(&current, &mut sent_revision);
+            Some((Ok(Frame::data(text)), (state, sent_revision, false, permit)))
+        });
+
+        build_response(
+            StatusCode::OK,
+            "text/event-stream",
+            UnsyncBoxBody::new(StreamBody::new(messages)),
+        )
+    }
+}
+
+/// JSON on one line, without characters that change the direction of writing in a browser.
+fn to_json_line(value: &impl Serialize) -> Result<Bytes> {
+    Ok(Bytes::from(line(&serde_json::to_string(value)?).into_owned()))
+}
+
+/// The next event for a client that has the revision `sent_revision`.
+fn next_event(state: &CacheState, sent_revision: &mut u64) -> Bytes {
+    #[derive(Serialize)]
+    struct ErrorEvent<'a> {
+        error: &'a str,
+    }
+    let event = |kind: &str, data: &[u8]| {
+        let parts = [b"event: ", kind.as_bytes(), b"\ndata: ", data, b"\n\n"];
+        Bytes::from(parts.concat())
+    };
+
+    match (&state.error, &state.latest) {
+        (Some(error), _) => event("trouble", &to_json_line(&ErrorEvent { error }).unwrap_or_default()),
+        (None, Some(latest)) if latest.revision != *sent_revision => {
+            *sent_revision = latest.revision;
+            event("page", &latest.json)
+        }
+        (None, Some(latest)) => event("seen", format!("\"{}\"", latest.dashboard.time).as_bytes()),
+        (None, None) => event("seen", b"null"),
+    }
+}
+
+fn html_response() -> Response<ResponseBody> {
+    let Ok(nonce) = random_hex::<16>() else {
+        return error_response(StatusCode::INTERNAL_SERVER_ERROR, "there are no random numbers");
+    };
+
+    let text = PAGE_HTML
+        .replace("{{nonce}}", &nonce)
+        .replace("{{style}}", PAGE_CSS)
+        .replace("{{script}}", PAGE_SCRIPT);
+    let mut response = text_response(StatusCode::OK, "text/html; charset=utf-8", text);
+
+    let policy = format!(
+        "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; connect-src 'self'; img-src data:; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    );
+    if let Ok(policy) = HeaderValue::try_from(policy) {
+        response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
+    }
+    response
+}
+
+fn unavailable_response(error: Option<&str>) -> Response<ResponseBody> {
+    let reason = error.unwrap_or("the API server has not answered yet");
+    error_response(StatusCode::SERVICE_UNAVAILABLE, reason)
+}
+
+fn error_response(status: StatusCode, reason: &str) -> Response<ResponseBody> {
+    json_response(status, serde_json::json!({"error": reason}).to_string())
+}
+
+fn json_response(status: StatusCode, text: impl Into<Bytes>) -> Response<ResponseBody> {
+    text_response(status, "application/json", text)
+}
+
+fn text_response(status: StatusCode, content_type: &'static str, text: impl Into<Bytes>) -> Response<ResponseBody> {
+    build_response(status, content_type, Full::new(text.into()).boxed_unsync())
+}
+
+fn build_response(status: StatusCode, content_type: &'static str, body: ResponseBody) -> Response<ResponseBody> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}

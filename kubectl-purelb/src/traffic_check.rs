@@ -1,0 +1,321 @@
+//! `check --traffic`: two Pods test whether the addresses answer inside the cluster.
+//!
+//! One Pod has an address of its own, the other uses the host network. Both run the allocator's image, which is in the
+//! cluster already, without a ServiceAccount token. They connect, report the addresses that did not answer, and exit.
+//!
+//! They belong to Jobs, which the cluster ends after a minute and deletes, even if the plugin dies. The user needs only
+//! the rights to create and delete Jobs and to list Pods in the install namespace.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use crds::ServiceKey;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use kube::api::{Api, DeleteParams, ListParams, PostParams};
+use kube::{Client, ResourceExt};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::finding::{Finding, PLB436};
+use crate::render::{join_first, pluralize, print_stderr};
+use crate::view::{Announcement, ClusterView};
+
+/// From the creation of a Job to the exit of its Pod.
+const JOB_TIMEOUT_SECONDS: u16 = 60;
+/// How long a finished Job remains if the plugin does not delete it.
+const JOB_TTL_SECONDS: u16 = 30;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ProbeSource {
+    Pod,
+    Node,
+}
+
+/// Results of the connection test.
+#[derive(Debug, Default)]
+pub struct TrafficReport {
+    /// Addresses that did not answer.
+    pub findings: Vec<Finding>,
+    pub passed: Vec<String>,
+    /// Checks that could not run, with the reasons.
+    pub skipped: Vec<String>,
+}
+
+/// Targets with their Services: TCP ports of announced addresses. The Service must have an endpoint and accept all clients.
+pub fn probe_targets(view: &ClusterView<'_>) -> BTreeMap<SocketAddr, ServiceKey> {
+    let mut targets = BTreeMap::new();
+    for (key, managed) in &view.services {
+        let spec = managed.service.spec.as_ref();
+        let allows_all_clients =
+            spec.is_some_and(|spec| spec.load_balancer_source_ranges.as_ref().is_none_or(Vec::is_empty));
+        if !allows_all_clients
+            || !view
+                .announced_service(key)
+                .is_some_and(|announced| announced.has_endpoints)
+        {
+            continue;
+        }
+
+        let ports = spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        let tcp = ports.filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
+        let ports: Vec<u16> = tcp.filter_map(|port| u16::try_from(port.port).ok()).collect();
+
+        let announced = managed
+            .vips
+            .iter()
+            .filter(|vip| !matches!(vip.announcement, Announcement::Nobody { .. }));
+        for vip in announced {
+            targets.extend(ports.iter().map(|port| (SocketAddr::new(vip.ip, *port), key.clone())));
+        }
+    }
+    targets
+}
+
+/// Tries all targets from a Pod and from a node, and cleans up.
+pub async fn check_traffic(client: &Client, view: &ClusterView<'_>) -> TrafficReport {
+    let targets = probe_targets(view);
+    if targets.is_empty() {
+        return TrafficReport {
+            skipped: vec!["traffic: no Service has an address, a TCP port and an endpoint that is ready".to_owned()],
+            ..TrafficReport::default()
+        };
+    }
+
+    let (pod, node) = tokio::join!(
+        run_probe_job(client, view, &targets, ProbeSource::Pod),
+        run_probe_job(client, view, &targets, ProbeSource::Node),
+    );
+
+    let mut traffic = TrafficReport::default();
+    for (source, result) in [(ProbeSource::Pod, pod), (ProbeSource::Node, node)] {
+        match result {
+            Ok((node, failures)) => traffic.add_results(source, &node, &failures, &targets),
+            Err(error) => {
+                let source = if source == ProbeSource::Pod { "a Pod" } else { "a node" };
+                traffic.skipped.push(format!("traffic from {source}: {error:#}"));
+            }
+        }
+    }
+    traffic
+}
+
+impl TrafficReport {
+    fn add_results(
+        &mut self,
+        source: ProbeSource,
+        node: &str,
+        failures: &[(SocketAddr, String)],
+        targets: &BTreeMap<SocketAddr, ServiceKey>,
+    ) {
+        let client = match source {
+            ProbeSource::Pod => format!("a Pod on node {node}"),
+            ProbeSource::Node => format!("node {node}"),
+        };
+
+        let mut by_service: BTreeMap<&ServiceKey, Vec<String>> = BTreeMap::new();
+        for (target, reason) in failures {
+            if let Some(key) = targets.get(target) {
+                by_service.entry(key).or_default().push(format!("{target} ({reason})"));
+            }
+        }
+
+        if by_service.is_empty() {
+            self.passed.push(format!(
+                "{} of addresses answer {client}",
+                pluralize(targets.len(), "port")
+            ));
+        }
+        for (key, failures) in by_service {
+            let message = format!(
+                "{client} cannot connect to {}. Check that its Pods listen on that port, that kube-proxy works on that node, and that \
+                 no NetworkPolicy or firewall drops the packets",
+                join_first(failures, 5, ", ")
+            );
+            self.findings
+                .push(Finding::new(&PLB436, format!("Service {key}"), message));
+        }
+    }
+}
+
+/// Runs a Pod that connects to all targets. Returns its node, and the failed targets with the reasons.
+async fn run_probe_job(
+    client: &Client,
+    view: &ClusterView<'_>,
+    targets: &BTreeMap<SocketAddr, ServiceKey>,
+    source: ProbeSource,
+) -> Result<(String, Vec<(SocketAddr, String)>)> {
+    let namespace = &view.cluster.namespace;
+    let jobs: Api<Job> = Api::namespaced(client.clone(), namespace);
+    let job = build_probe_job(view, targets.keys(), source)?;
+    let job = jobs
+        .create(&PostParams::default(), &job)
+        .await
+        .context("creating a Job")?;
+
+    let name = job.name_any();
+    let pods: Api<Pod> = Api::namespaced(client.clone(), namespace);
+    let result = tokio::select! {
+        result = wait_for_result(&pods, &name) => result,
+        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
+    };
+
+    let deleted = jobs.delete(&name, &DeleteParams::background()).await;
+    if let Err(error) = deleted {
+        print_stderr(format!(
+            "Job {namespace}/{name} could not be deleted, and expires in {} s: {error}",
+            JOB_TIMEOUT_SECONDS + JOB_TTL_SECONDS
+        ));
+    }
+    result
+}
+
+/// A Job whose Pod has no privileges.
+fn build_probe_job<'a>(
+    view: &ClusterView<'_>,
+    targets: impl Iterator<Item = &'a SocketAddr>,
+    source: ProbeSource,
+) -> Result<Job> {
+    let deployment_spec = view
+        .cluster
+        .allocator_deployment
+        .as_ref()
+        .and_then(|deployment| deployment.spec.as_ref()?.template.spec.as_ref());
+    let pod_specs = view.cluster.pods.iter().filter_map(|pod| pod.spec.as_ref());
+    let has_allocator = |spec: &&PodSpec| spec.containers.iter().any(|container| container.name == "allocator");
+    let allocator_spec = deployment_spec.into_iter().chain(pod_specs).find(has_allocator);
+    let allocator_spec =
+        allocator_spec.context("the allocator's image is unknown: neither its Deployment nor its Pods can be read")?;
+
+    let image = allocator_spec
+        .containers
+        .iter()
+        .find(|container| container.name == "allocator");
+    let image = image
+        .and_then(|container| container.image.as_deref())
+        .context("the allocator has no image")?;
+
+    let targets: Vec<String> = targets.map(ToString::to_string).collect();
+    let args: Vec<&str> = ["connect"]
+        .into_iter()
+        .chain(targets.iter().map(String::as_str))
+        .collect();
+
+    let job = json!({
+        "metadata": {"generateName": "purelb-check-", "labels": {"app.kubernetes.io/managed-by": "kubectl-purelb"}},
+        "spec": {
+            "backoffLimit": 0, "activeDeadlineSeconds": JOB_TIMEOUT_SECONDS, "ttlSecondsAfterFinished": JOB_TTL_SECONDS,
+            "template": {"metadata": {"labels": {"app.kubernetes.io/managed-by": "kubectl-purelb"}}, "spec": {
+                "restartPolicy": "Never", "automountServiceAccountToken": false, "enableServiceLinks": false,
+                "hostNetwork": source == ProbeSource::Node,
+                "imagePullSecrets": allocator_spec.image_pull_secrets,
+                "nodeSelector": {"kubernetes.io/os": "linux"},
+                "tolerations": allocator_spec.tolerations,
+                "securityContext": {
+                    "runAsNonRoot": true, "runAsUser": 65534, "runAsGroup": 65534, "seccompProfile": {"type": "RuntimeDefault"},
+                },
+                "containers": [{
+                    "name": "connect", "image": image, "args": args,
+                    "terminationMessagePolicy": "FallbackToLogsOnError",
+                    "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"memory": "64Mi"}},
+                    "securityContext": {
+                        "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true, "capabilities": {"drop": ["ALL"]},
+                    },
+                }],
+            }},
+        },
+    });
+    Ok(serde_json::from_value(job)?)
+}
+
+/// Waits for the termination message of a Job's Pod.
+async fn wait_for_result(pods: &Api<Pod>, job: &str) -> Result<(String, Vec<(SocketAddr, String)>)> {
+    let deadline = Instant::now() + Duration::from_secs(JOB_TIMEOUT_SECONDS.into());
+    let job_selector = ListParams::default().labels(&format!("batch.kubernetes.io/job-name={job}"));
+    let mut wait_reason = "no Pod was made".to_owned();
+
+    loop {
+        let listed = pods.list(&job_selector).await.context("listing Pods")?;
+        if let Some(pod) = listed.items.first() {
+            let node = pod
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.node_name.clone())
+                .unwrap_or_default();
+
+            let status = pod.status.as_ref();
+            let container = status.and_then(|status| status.container_statuses.as_ref()?.first());
+            let state = container.and_then(|container| container.state.as_ref());
+            if let Some(terminated) = state.and_then(|state| state.terminated.as_ref()) {
+                let message = terminated.message.as_deref().unwrap_or_default();
+                let failures = parse_failures(message);
+                if terminated.exit_code != 0 && failures.is_empty() {
+                    bail!("its Pod on {node} failed: {}", message.trim());
+                }
+                return Ok((node, failures));
+            }
+
+            let waiting = state.and_then(|state| state.waiting.as_ref());
+            let conditions = status
+                .and_then(|status| status.conditions.as_ref())
+                .into_iter()
+                .flatten();
+            let unscheduled = conditions
+                .filter(|condition| condition.status == "False")
+                .find_map(|condition| condition.message.clone());
+            let reason = waiting.and_then(|waiting| waiting.message.clone().or_else(|| waiting.reason.clone()));
+            wait_reason = reason
+                .or(unscheduled)
+                .unwrap_or_else(|| "its Pod runs still".to_owned());
+        }
+
+        if Instant::now() >= deadline {
+            bail!("it took longer than {JOB_TIMEOUT_SECONDS} s: {wait_reason}");
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Parses the targets that did not answer from the output of the allocator's `connect`. The first line may be cut off.
+fn parse_failures(message: &str) -> Vec<(SocketAddr, String)> {
+    let lines = message.lines().filter_map(|line| line.split_once(' '));
+    lines
+        .filter_map(|(target, reason)| Some((target.parse().ok()?, reason.to_owned())))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_targets_are_reported_by_service() {
+        let key = ServiceKey::new("shop", "web");
+        let targets = BTreeMap::from([
+            ("10.0.0.1:80".parse().unwrap(), key.clone()),
+            ("10.0.0.1:443".parse().unwrap(), key),
+        ]);
+        let output =
+            "1:80 Connection refused (os error 111)\n10.0.0.1:443 no answer within 2 s\nError: 2 of 2 do not answer\n";
+
+        let failures = parse_failures(output);
+        assert_eq!(failures.len(), 1);
+
+        let mut traffic = TrafficReport::default();
+        traffic.add_results(ProbeSource::Node, "w11", &failures, &targets);
+        traffic.add_results(ProbeSource::Pod, "w12", &[], &targets);
+
+        assert_eq!(traffic.passed, ["2 ports of addresses answer a Pod on node w12"]);
+        let finding = traffic.findings.first().unwrap();
+        assert_eq!((finding.code, finding.object.as_str()), ("PLB436", "Service shop/web"));
+        assert!(
+            finding
+                .message
+                .starts_with("node w11 cannot connect to 10.0.0.1:443 (no answer within 2 s)"),
+            "{finding:?}"
+        );
+    }
+}

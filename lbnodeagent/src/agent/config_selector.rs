@@ -1,0 +1,168 @@
+//! Settings that apply to this node: its LBNodeAgent, and its interfaces for VIPs.
+
+use crds::LBNodeAgent;
+use crds::event::Notice;
+use crds::lbnodeagent::LocalConfig;
+use decisions::placement::config::{self, ConfigError, NodeConfig};
+use decisions::placement::plan::DefaultRouteHistory;
+
+use super::Effect;
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use crate::report::metrics::SelectorState;
+use crate::report::notices;
+use crate::vips::kernel::{DummyKind, DummyLink, KernelSnapshot, Link};
+
+/// Selects the settings of this node.
+#[derive(Debug, Default)]
+pub(super) struct ConfigSelector {
+    /// The last valid settings, and the name of their LBNodeAgent.
+    last_valid: Option<(String, NodeConfig)>,
+    /// The LBNodeAgent in use.
+    agent_name: Option<String>,
+    problem: Option<String>,
+    /// The interfaces of default routes.
+    default_interfaces: DefaultRouteHistory,
+    dummy_name: Option<String>,
+}
+
+impl ConfigSelector {
+    /// The settings of this node; none if no LBNodeAgent applies. Also returns events about invalid LBNodeAgents.
+    pub(super) fn select_config(
+        &mut self,
+        ctx: &Context,
+        kernel: &KernelSnapshot,
+    ) -> (Option<NodeConfig>, Vec<(LBNodeAgent, Notice)>) {
+        let (cluster, node) = (&ctx.cluster, ctx.node_name());
+        let (chosen, invalid) = config::select_agent(cluster.agents(), cluster.local_labels());
+        let parsed = chosen.and_then(|agent| Some((agent, NodeConfig::from_spec(agent.spec.local.as_ref()?))));
+        let has_agents = cluster.agents().any(|agent| agent.spec.local.is_some());
+
+        ctx.metrics.set_selector_state(match &parsed {
+            Some((_, Ok(_))) => SelectorState::Configured,
+            None if !has_agents => SelectorState::Default,
+            None if invalid
+                .iter()
+                .all(|(_, error)| matches!(error, ConfigError::Ignored(_))) =>
+            {
+                SelectorState::Deselected
+            }
+            _ => SelectorState::Invalid,
+        });
+
+        let to_warning =
+            |agent: &LBNodeAgent, error: &ConfigError| (agent.clone(), notices::config_rejected(node, error));
+        let mut warnings: Vec<_> = invalid.iter().map(|(agent, error)| to_warning(agent, error)).collect();
+        let previous = || self.last_valid.as_ref().map(|(_, config)| config.clone());
+        let exists = |title: &String| cluster.agents().any(|agent| config::namespaced_name(agent) == *title);
+        let config = match parsed {
+            Some((agent, Ok(config))) => match (config.check_interfaces_exist(kernel), previous()) {
+                (Some(error), Some(previous)) if previous.check_interfaces_exist(kernel).is_none() => {
+                    warnings.push(to_warning(agent, &error));
+                    Some(previous)
+                }
+                _ => {
+                    self.last_valid = Some((config::namespaced_name(agent), config.clone()));
+                    Some(config)
+                }
+            },
+            Some((agent, Err(error))) => {
+                warnings.push(to_warning(agent, &error));
+                previous()
+            }
+            // No LBNodeAgent: the same as the default one.
+            None if !has_agents => NodeConfig::from_spec(&LocalConfig::default()).ok(),
+            // The LBNodeAgent in use was deleted, which does not mean that none should apply.
+            None if self.last_valid.as_ref().is_some_and(|(title, _)| !exists(title)) => previous(),
+            None => None,
+        };
+
+        let chosen = chosen.map(config::namespaced_name);
+        let own_warning = warnings
+            .iter()
+            .find(|(agent, _)| Some(config::namespaced_name(agent)) == chosen);
+        self.problem = match own_warning {
+            Some((agent, notice)) => Some(format!(
+                "LBNodeAgent {}: {}",
+                config::namespaced_name(agent),
+                notice.message
+            )),
+            None if chosen.is_none() => Some(self.unconfigured_message(ctx, has_agents, config.is_some())),
+            None => None,
+        };
+        self.agent_name = config.as_ref().and(chosen);
+        ctx.metrics
+            .set_configuration_problem(own_warning.is_some() || config.is_none());
+
+        (config, warnings)
+    }
+
+    /// The problem of a node to which no LBNodeAgent applies.
+    fn unconfigured_message(&self, ctx: &Context, has_agents: bool, keeps_config: bool) -> String {
+        let namespace = &ctx.settings.namespace;
+        if !has_agents {
+            return format!(
+                "namespace {namespace} has no LBNodeAgent, so this node uses the default settings (localInterface default, \
+                 dummyInterface kube-lb0). Apply yours again, or one with spec.local: {{}}"
+            );
+        }
+        let advice = "Create one without a nodeSelector, or with one that matches the node's labels";
+        match &self.last_valid {
+            Some((title, _)) if keeps_config => format!(
+                "LBNodeAgent {title} applied to this node and was deleted, and no other one applies: the node keeps its settings until \
+                 its agent restarts, and announces nothing from then on. {advice}"
+            ),
+            _ => format!("no LBNodeAgent applies to this node, so it announces nothing. {advice}"),
+        }
+    }
+
+    /// The LBNodeAgent in use.
+    pub(super) fn agent_name(&self) -> Option<&str> {
+        self.agent_name.as_deref()
+    }
+
+    pub(super) fn problem(&self) -> Option<&str> {
+        self.problem.as_deref()
+    }
+
+    /// Adds the interfaces to use in place of those of default routes.
+    pub(super) fn add_fallback_interfaces(&mut self, ctx: &Context, kernel: &mut KernelSnapshot) {
+        let mut node_addresses = ctx.cluster.internal_ips(ctx.node_name());
+        node_addresses.push(ctx.settings.host);
+        self.default_interfaces.add_fallback_interfaces(kernel, &node_addresses);
+    }
+
+    /// Whether the dummy interface of these settings exists, is up and in use.
+    pub(super) fn is_dummy_ready(&self, config: &NodeConfig, kernel: &KernelSnapshot) -> bool {
+        self.dummy_name.as_ref() == Some(&config.dummy_interface)
+            && self.dummy_link(kernel).is_some_and(|link| link.is_up)
+    }
+
+    pub(super) fn dummy_link<'a>(&self, kernel: &'a KernelSnapshot) -> Option<&'a Link> {
+        kernel.link_by_name(self.dummy_name.as_deref()?)
+    }
+
+    /// Switches to this dummy interface, and removes the previous one.
+    pub(super) fn use_dummy(&mut self, name: &str, link: &DummyLink, effects: &mut EffectQueue) {
+        if link.is_new && link.kind == DummyKind::VethPair {
+            tracing::warn!(
+                interface = name,
+                "this kernel has no dummy links: using a veth pair without ARP"
+            );
+        } else if link.is_new {
+            tracing::info!(interface = name, "dummy interface created");
+        }
+
+        if self.dummy_name.as_deref() != Some(name) {
+            self.remove_dummy(effects);
+            self.dummy_name = Some(name.to_owned());
+        }
+    }
+
+    pub(super) fn remove_dummy(&mut self, effects: &mut EffectQueue) {
+        if let Some(name) = self.dummy_name.take() {
+            tracing::info!(interface = name, "dummy interface no longer in use");
+            effects.push(Effect::RemoveDummy(name));
+        }
+    }
+}

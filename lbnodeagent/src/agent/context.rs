@@ -1,0 +1,173 @@
+//! The inputs that all parts of an agent read: settings, time, API objects and the state of other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::lbnode::RoutingDaemon;
+use decisions::placement::api_cache::{ApiCache, WatchEvent};
+
+use super::effect_queue::EffectQueue;
+use super::{Effect, Now};
+use crate::bgp::status::{DaemonSocket, UnadvertisedCause};
+use crate::dataplane::bypass::SuspectProbeResults;
+use crate::dataplane::kube_proxy::{KubeProxyFault, ProxyProbeResult};
+use crate::dataplane::port_filter::TableFingerprint;
+use crate::liveness::detector::{PeerState, PeerStates, ProbeTarget};
+use crate::liveness::members::{JoinRefusal, LiveMembers, Member, PeerAddresses};
+use crate::report::metrics::AgentMetrics;
+
+#[derive(Clone, Debug)]
+pub struct AgentSettings {
+    pub node: String,
+    /// Its address, for gossip.
+    pub host: IpAddr,
+    /// The API server's address, if it is known by its address.
+    pub api_server: Option<IpAddr>,
+    /// The install namespace: ServiceGroups and LBNodeAgents are read from here only.
+    pub namespace: String,
+    /// How long routers may need to stop sending to a node that has withdrawn its routed addresses.
+    pub route_withdrawal_delay: Duration,
+    /// The routing daemon of this node, if one is configured.
+    pub routing_daemon: Option<DaemonSocket>,
+    /// Whether new connections bypass Pods of dead nodes.
+    pub bypass_dead_nodes: bool,
+    /// Whether packets are forwarded to the nodes that serve their connections.
+    pub forward_connections: bool,
+    /// How long a node must be dead until open connections to its Pods are reset. `None` never resets them.
+    pub reset_after: Option<Duration>,
+    /// The health port of this node's kube-proxy. `None` turns the check off.
+    pub proxy_port: Option<u16>,
+}
+
+/// What the host has detected about the other nodes, and about this node's ARP settings.
+#[derive(Clone, Debug, Default)]
+pub struct PeerView {
+    /// The live members of the gossip, this node included.
+    pub live_members: LiveMembers,
+    /// Why another agent does not let this one join, if it does not.
+    pub join_refusal: Option<JoinRefusal>,
+    /// Results of the failure detector.
+    pub peer_states: PeerStates,
+    /// The last answers of the targets that are silent now.
+    pub last_seen: BTreeMap<ProbeTarget, Duration>,
+    /// In IPVS mode: the interfaces on which the kernel answers ARP for the addresses of all others (ip-sysctl, `arp_ignore`).
+    pub arp_flux_interfaces: BTreeSet<String>,
+}
+
+/// The latest results of background jobs.
+#[derive(Debug, Default)]
+pub(super) struct JobResults {
+    pub(super) suspect_answers: SuspectProbeResults,
+    /// The result of the last probe, or true before the first.
+    pub(super) is_api_reachable: bool,
+    /// Routed addresses that no route is advertised to.
+    pub(super) unadvertised: BTreeMap<IpAddr, UnadvertisedCause>,
+    /// The last table of the port filter that another program has changed.
+    pub(super) lost_port_filter: Option<TableFingerprint>,
+    pub(super) sessions: Option<RoutingDaemon>,
+    /// The problem of this node's kube-proxy.
+    pub(super) proxy_fault: Option<KubeProxyFault>,
+    /// The last answer at its health port.
+    pub(super) proxy_answer: Option<ProxyProbeResult>,
+    /// Whether kube-proxy's rules are in this node's kernel. `None` if that is unknown.
+    pub(super) has_proxy_rules: Option<bool>,
+}
+
+/// The parts of an agent read this, and change nothing here.
+#[derive(Debug)]
+pub(super) struct Context {
+    pub(super) settings: AgentSettings,
+    pub(super) metrics: AgentMetrics,
+    pub(super) now: Now,
+    pub(super) cluster: ApiCache,
+    /// The other Nodes of the cluster.
+    pub(super) peers: PeerAddresses,
+    pub(super) peer_view: PeerView,
+    pub(super) job_results: JobResults,
+}
+
+impl Context {
+    pub(super) fn new(settings: AgentSettings, metrics: AgentMetrics) -> Self {
+        Self {
+            now: Now::START,
+            cluster: ApiCache::new(&settings.node, &settings.namespace),
+            settings,
+            metrics,
+            peers: PeerAddresses::new(),
+            peer_view: PeerView::default(),
+            job_results: JobResults {
+                is_api_reachable: true,
+                ..JobResults::default()
+            },
+        }
+    }
+
+    pub(super) fn apply_event(&mut self, event: WatchEvent, effects: &mut EffectQueue) {
+        self.metrics.client.updates.inc();
+        let is_node = matches!(event, WatchEvent::Node(_));
+        self.cluster.apply_event(event);
+
+        let deleted = self.cluster.take_removed();
+        for node in &deleted.nodes {
+            self.metrics.remove_node_series(node, &self.settings.node);
+        }
+        for service in &deleted.services {
+            self.metrics.remove_service_series(service);
+        }
+
+        if is_node {
+            let peers = self.cluster.peers();
+            if self.peers != peers {
+                self.peers.clone_from(&peers);
+                effects.push(Effect::SetPeers(peers));
+            }
+        }
+    }
+
+    /// Returns the nodes that have become silent. Returns none if the members have changed too, since the last election
+    /// is then outdated.
+    pub(super) fn update_peer_view(&mut self, view: PeerView, effects: &mut EffectQueue) -> BTreeSet<String> {
+        let counters = |member: &Member| (member.meta.generation, member.meta.handback_count);
+        let mut members = view.live_members.iter();
+        if members.any(|(name, member)| self.peer_view.live_members.get(name).map(counters) != Some(counters(member))) {
+            // This member may have considered this node dead, and announced its VIPs. That includes a member whose
+            // agent restarted unnoticed by gossip, one that ran while this agent did not, and one that reports a
+            // handback.
+            effects.request_reannounce();
+        }
+
+        let is_silent =
+            |view: &PeerView, target: &ProbeTarget| view.peer_states.get(target) == Some(&PeerState::Silent);
+        let newly_silent = view
+            .peer_states
+            .keys()
+            .filter(|target| is_silent(&view, target) && !is_silent(&self.peer_view, target));
+        let mut newly_silent: BTreeSet<String> = newly_silent.map(|target| target.node.clone()).collect();
+        if !newly_silent.is_empty() && view.live_members != self.peer_view.live_members {
+            newly_silent.clear();
+        }
+
+        self.peer_view = view;
+        newly_silent
+    }
+
+    pub(super) fn node_name(&self) -> &str {
+        &self.settings.node
+    }
+
+    pub(super) fn other_members(&self) -> impl Iterator<Item = &Member> + Clone {
+        let other_members = self
+            .peer_view
+            .live_members
+            .iter()
+            .filter(|(name, _)| *name != self.node_name());
+        other_members.map(|(_, member)| member)
+    }
+
+    /// Whether this node reaches another one or the API server. If not, it is isolated itself, and its connections
+    /// resume later.
+    pub(super) fn is_connected(&self) -> bool {
+        self.peer_view.live_members.len() > 1 || self.job_results.is_api_reachable
+    }
+}

@@ -1,0 +1,114 @@
+//! Pending work of an agent: the effects of this step, and the deadlines of the next steps.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::event::Notice;
+use daemon::Timers;
+use decisions::placement::scope::ReconcileScope;
+
+use super::Effect;
+
+/// After changing addresses, an agent batches changes of Services for this long. To add an address, the kernel walks
+/// all addresses of the interface. With 10,000 that takes a millisecond, and a third of that for additions that follow
+/// at once.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+
+/// Effects in the order of their execution, and the VIPs to reconcile later.
+#[derive(Debug, Default)]
+pub(super) struct EffectQueue {
+    pending: Vec<Effect>,
+    /// Set if neighbours may send the traffic for this node's VIPs elsewhere.
+    is_reannounce_requested: bool,
+    full_sync_at: Option<Duration>,
+    vip_timers: Timers<IpAddr, Duration>,
+    /// VIPs to reconcile in the next step, in addition to those of changed Services.
+    dirty: ReconcileScope,
+    /// VIPs of changed Services wait until then.
+    batch_until: Duration,
+}
+
+impl EffectQueue {
+    pub(super) fn push(&mut self, effect: Effect) {
+        self.pending.push(effect);
+    }
+
+    pub(super) fn emit_event<K: kube::Resource<DynamicType = ()>>(&mut self, object: &K, notice: Notice) {
+        self.push(Effect::EmitEvent(Box::new(object.object_ref(&())), notice));
+    }
+
+    pub(super) fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.pending)
+    }
+
+    /// Has all local VIPs announced again at the end of the step.
+    pub(super) const fn request_reannounce(&mut self) {
+        self.is_reannounce_requested = true;
+    }
+
+    pub(super) fn take_reannounce_request(&mut self) -> bool {
+        std::mem::take(&mut self.is_reannounce_requested)
+    }
+
+    /// Schedules a full sync, unless an earlier one is scheduled.
+    pub(super) fn requeue_all(&mut self, deadline: Duration) {
+        self.full_sync_at = Some(self.full_sync_at.map_or(deadline, |earlier| earlier.min(deadline)));
+    }
+
+    /// Schedules the reconciliation of a VIP, unless an earlier one is scheduled.
+    pub(super) fn requeue_vip(&mut self, vip: IpAddr, deadline: Duration) {
+        self.vip_timers.set_if_earlier(vip, deadline);
+    }
+
+    /// Has VIPs reconciled in the next step.
+    pub(super) fn mark_dirty(&mut self, vips: impl IntoIterator<Item = IpAddr>) {
+        self.dirty.add(vips);
+    }
+
+    /// Delays further changes of Services by [`BATCH_DELAY`].
+    pub(super) fn start_batching(&mut self, now: Duration) {
+        self.batch_until = now + BATCH_DELAY;
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        self.full_sync_at
+            .into_iter()
+            .chain(self.vip_timers.next_deadline())
+            .min()
+    }
+
+    /// Removes and returns the VIPs to reconcile now. `changed` are the VIPs of changed Services.
+    pub(super) fn take_due_scope(
+        &mut self,
+        now: Duration,
+        mut changed: ReconcileScope,
+        is_full_sync: bool,
+    ) -> ReconcileScope {
+        if now < self.batch_until
+            && let ReconcileScope::Vips(vips) = &mut changed
+        {
+            for vip in std::mem::take(vips) {
+                self.vip_timers.set_if_earlier(vip, self.batch_until);
+            }
+        }
+
+        let mut scope = changed;
+        match std::mem::take(&mut self.dirty) {
+            ReconcileScope::Vips(vips) => scope.add(vips),
+            ReconcileScope::All => scope = ReconcileScope::All,
+        }
+        scope.add(self.vip_timers.expired(now).copied());
+        if is_full_sync || self.full_sync_at.is_some_and(|deadline| deadline <= now) {
+            scope = ReconcileScope::All;
+        }
+
+        match &scope {
+            ReconcileScope::All => {
+                self.full_sync_at = None;
+                self.vip_timers.clear();
+            }
+            ReconcileScope::Vips(vips) => vips.iter().for_each(|vip| self.vip_timers.cancel(vip)),
+        }
+        scope
+    }
+}

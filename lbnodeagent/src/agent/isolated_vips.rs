@@ -1,0 +1,222 @@
+//! The local VIPs of an isolated node: it releases those for which another host answers, and announces the others.
+//!
+//! A node that reaches neither the API server nor another node may be the broken one, or the last one of a small
+//! cluster. Only the segment shows which: the node probes it for each VIP, again and again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::Family;
+use decisions::placement::plan::{Candidate, Placement, VipPlan};
+
+use super::Effect;
+use super::effect_queue::EffectQueue;
+use crate::vips::conflict_probe::ConflictProbe;
+use crate::vips::neighbor::AnnounceTarget;
+use crate::vips::neighbor::frame::Mac;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Added for each VIP, which limits the probes to 100 frames a second on average.
+const INTERVAL_PER_VIP: Duration = Duration::from_millis(30);
+
+/// Hosts that answer for the VIPs of an isolated node.
+#[derive(Debug, Default)]
+pub(super) struct IsolatedVips {
+    /// Families in which this node is isolated.
+    families: BTreeSet<Family>,
+    /// VIPs of these families that this node may announce.
+    uncontested: BTreeSet<IpAddr>,
+    /// For each VIP of the last probe, whether a host answered.
+    contested: BTreeMap<IpAddr, bool>,
+    /// Ethernet addresses of the other nodes. The candidates are forgotten after some minutes.
+    node_macs: BTreeSet<Mac>,
+    /// Whether other hosts' answers are ignored: with `detectConflicts: false` a router may answer for all addresses.
+    counts_nodes_only: bool,
+    /// The VIPs of the probe in progress.
+    pending_targets: Option<Vec<AnnounceTarget>>,
+    next_probe: Duration,
+}
+
+impl IsolatedVips {
+    /// The VIPs that this node may announce although it is isolated.
+    pub(super) const fn uncontested(&self) -> &BTreeSet<IpAddr> {
+        &self.uncontested
+    }
+
+    /// Updates the families in which this node is isolated. It keeps the VIPs of `plan` until a probe is answered.
+    pub(super) fn set_families(
+        &mut self,
+        families: &BTreeSet<Family>,
+        plan: &VipPlan,
+        nodes: &BTreeMap<String, Candidate>,
+    ) {
+        if families.is_empty() {
+            self.node_macs.clear();
+        } else {
+            self.node_macs
+                .extend(nodes.values().flat_map(|node| node.macs.values()));
+        }
+        if *families == self.families {
+            return;
+        }
+
+        let newly_isolated = families - &self.families;
+        if !newly_isolated.is_empty() {
+            tracing::warn!(
+                families = ?newly_isolated,
+                "no contact to the API server and other nodes: releasing local addresses for which another host answers"
+            );
+        }
+
+        let local = plan
+            .placements
+            .iter()
+            .filter(|(_, placement)| matches!(placement, Placement::Local(_)));
+        self.uncontested.extend(
+            local
+                .map(|(ip, _)| *ip)
+                .filter(|ip| newly_isolated.contains(&Family::of(*ip))),
+        );
+        self.uncontested.retain(|ip| families.contains(&Family::of(*ip)));
+        self.contested.retain(|ip, _| families.contains(&Family::of(*ip)));
+        self.families.clone_from(families);
+    }
+
+    /// Starts a probe if one is due.
+    pub(super) fn probe_if_due(
+        &mut self,
+        now: Duration,
+        targets: Vec<AnnounceTarget>,
+        local_macs: BTreeSet<Mac>,
+        detects_conflicts: bool,
+        effects: &mut EffectQueue,
+    ) {
+        if targets.is_empty() || self.pending_targets.is_some() {
+            return;
+        }
+        if now < self.next_probe {
+            return effects.requeue_all(self.next_probe);
+        }
+
+        self.counts_nodes_only = !detects_conflicts;
+        self.pending_targets = Some(targets.clone());
+        effects.push(Effect::ProbeIsolatedVips(ConflictProbe {
+            targets,
+            local_macs,
+            ..ConflictProbe::default()
+        }));
+    }
+
+    /// `hosts` has the host that answers for each VIP.
+    pub(super) fn handle_probe_result(
+        &mut self,
+        now: Duration,
+        hosts: &BTreeMap<IpAddr, Mac>,
+        effects: &mut EffectQueue,
+    ) {
+        let mut targets = self.pending_targets.take().unwrap_or_default();
+        let count = u32::try_from(targets.len()).unwrap_or(u32::MAX);
+        self.next_probe = now + PROBE_INTERVAL + INTERVAL_PER_VIP.saturating_mul(count);
+        targets.retain(|target| self.families.contains(&Family::of(target.ip)));
+
+        let contested_before = std::mem::take(&mut self.contested);
+        let mut regained = Vec::new();
+        for target in targets {
+            let (ip, was_contested) = (target.ip, contested_before.get(&target.ip).copied());
+            let other_mac = hosts
+                .get(&ip)
+                .filter(|mac| !self.counts_nodes_only || self.node_macs.contains(*mac));
+            self.contested.insert(ip, other_mac.is_some());
+            match other_mac {
+                // The other host may be isolated too. Then the lower Ethernet address yields first, or both would.
+                Some(mac) if *mac < target.mac && was_contested != Some(true) => {}
+                Some(_) => _ = self.uncontested.remove(&ip),
+                None if was_contested == Some(false) => _ = self.uncontested.insert(ip),
+                None => {
+                    self.uncontested.insert(ip);
+                    regained.push(target);
+                }
+            }
+        }
+
+        // Neighbours may still send to a host that has yielded.
+        if !regained.is_empty() {
+            effects.push(Effect::Reannounce(regained));
+        }
+        effects.requeue_all(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use decisions::placement::kernel::VipAddress;
+    use decisions::placement::plan::InterfaceAddress;
+
+    use super::*;
+
+    const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 9));
+    const LOCAL_MAC: Mac = [2, 0, 0, 0, 0, 5];
+    const LOWER_MAC: Mac = [2, 0, 0, 0, 0, 1];
+    const HIGHER_MAC: Mac = [2, 0, 0, 0, 0, 9];
+    const ROUTER_MAC: Mac = [4; 6];
+
+    /// Whether an isolated node keeps the VIP: at first, and after each probe with these answers.
+    fn ownership_after(is_owner: bool, detects_conflicts: bool, answers: &[Option<Mac>]) -> Vec<bool> {
+        let placed = InterfaceAddress {
+            address: VipAddress::local(2, VIP, 24),
+            interface: "eth0".into(),
+        };
+        let mut plan = VipPlan::default();
+        plan.placements
+            .extend(is_owner.then_some((VIP, Placement::Local(placed))));
+        let other = Candidate {
+            macs: [([192, 0, 2, 2].into(), HIGHER_MAC)].into(),
+            ..Candidate::default()
+        };
+        let target = AnnounceTarget {
+            link: 2,
+            mac: LOCAL_MAC,
+            ip: VIP,
+            is_router: false,
+        };
+        let mut isolated = IsolatedVips::default();
+        isolated.set_families(&[Family::V4].into(), &plan, &[("other".to_owned(), other)].into());
+
+        let mut history = vec![isolated.uncontested().contains(&VIP)];
+        for answer in answers {
+            let (now, mut effects) = (isolated.next_probe, EffectQueue::default());
+            isolated.probe_if_due(now, vec![target], [LOCAL_MAC].into(), detects_conflicts, &mut effects);
+            assert!(matches!(effects.take_effects()[..], [Effect::ProbeIsolatedVips(_)]));
+            isolated.handle_probe_result(now, &answer.iter().map(|mac| (VIP, *mac)).collect(), &mut effects);
+            history.push(isolated.uncontested().contains(&VIP));
+        }
+        history
+    }
+
+    #[test]
+    fn owner_releases_only_while_contested() {
+        let answers = [None, Some(HIGHER_MAC), Some(HIGHER_MAC), None];
+        assert_eq!(ownership_after(true, true, &answers), [true, true, false, false, true]);
+    }
+
+    #[test]
+    fn isolated_node_takes_no_vip_before_a_probe() {
+        assert_eq!(
+            ownership_after(false, true, &[Some(LOWER_MAC), None]),
+            [false, false, true]
+        );
+    }
+
+    #[test]
+    fn higher_ethernet_address_yields_one_probe_later() {
+        let answers = [Some(LOWER_MAC), None, Some(LOWER_MAC), Some(LOWER_MAC)];
+        assert_eq!(ownership_after(true, true, &answers), [true, true, true, true, false]);
+    }
+
+    #[test]
+    fn only_nodes_count_without_conflict_detection() {
+        let answers = [Some(ROUTER_MAC), Some(ROUTER_MAC), Some(HIGHER_MAC)];
+        assert_eq!(ownership_after(true, false, &answers), [true, true, true, false]);
+    }
+}

@@ -1,0 +1,415 @@
+//! Reports of this node: events for the authors of Services and LBNodeAgents, and the status of its LBNode.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crds::conflict::Conflict;
+use crds::event::{Notice, Reason as Why};
+use crds::lbnode::LBNodeStatus;
+use crds::{LBNodeAgent, ServiceKey};
+use decisions::placement::plan::{Placement, UnannouncedReason};
+use decisions::placement::{config, election};
+
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use super::owners::Takeover;
+use super::vips::{VipDecision, VipPlanner};
+use crate::bgp::status::UnadvertisedCause;
+use crate::report::event_dedup::EventDedup;
+use crate::report::lbnode::AnnouncementHistory;
+use crate::report::metrics::{TakeoverCause, UNKNOWN_NODE_LABEL};
+use crate::report::notices::{self, TakeoverReason};
+use crate::vips::neighbor::frame;
+
+/// Least time between updates of the LBNode while only single VIPs change.
+const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(300);
+/// Added for each VIP. Every update of an LBNode contains all VIPs, and the API server parses, stores and distributes
+/// all of it. With 10,000 VIPs on each of three nodes, that was most of its work while Services were created.
+const STATUS_INTERVAL_PER_VIP: Duration = Duration::from_micros(200);
+
+/// Emits each event once, and paces the updates of the LBNode.
+#[derive(Debug, Default)]
+pub(super) struct NodeReporter {
+    /// Emitted warnings: those of an LBNodeAgent by its name, those of a Service by its name and address.
+    events: EventDedup,
+    /// Routed addresses that were reported as not advertised, with the name of the cause.
+    unadvertised: BTreeMap<(ServiceKey, IpAddr), &'static str>,
+    /// Past moves of VIPs.
+    history: AnnouncementHistory,
+    /// The last status of the LBNode.
+    status: Option<Arc<LBNodeStatus>>,
+    status_built_at: Option<Duration>,
+    status_deadline: Option<Duration>,
+}
+
+impl NodeReporter {
+    // ---- the LBNode -----------------------------------------------------------------------------
+
+    pub(super) const fn history(&self) -> &AnnouncementHistory {
+        &self.history
+    }
+
+    pub(super) fn record_local_vips(&mut self, ctx: &Context, vips: &VipPlanner) {
+        let placements = vips.plan().placements.iter();
+        let local = placements
+            .filter(|(ip, placement)| matches!(placement, Placement::Local(_)) && vips.kernel_error(**ip).is_none());
+        let local = local.map(|(ip, _)| *ip).collect();
+        self.history.set_announced(ctx.now.wall_clock, &local);
+    }
+
+    pub(super) const fn status(&self) -> Option<&Arc<LBNodeStatus>> {
+        self.status.as_ref()
+    }
+
+    /// Updates the status of the LBNode. Its pointer changes only if the status does.
+    pub(super) fn set_status(&mut self, now: Duration, status: LBNodeStatus) {
+        self.status_built_at = Some(now);
+        self.status_deadline = None;
+        if self.status.as_deref() != Some(&status) {
+            self.status = Some(Arc::new(status));
+        }
+    }
+
+    pub(super) fn request_status_update(&mut self, now: Duration) {
+        self.status_deadline.get_or_insert(now);
+    }
+
+    /// Whether to rebuild the status now. Changes are batched, since a rebuild visits all VIPs.
+    pub(super) fn is_status_due(&mut self, now: Duration, vip_count: usize) -> bool {
+        let earliest = self.status_built_at.map_or(Duration::ZERO, |status_built_at| {
+            status_built_at + status_interval(vip_count)
+        });
+        self.status_deadline = self.status_deadline.map(|deadline| deadline.max(earliest));
+        self.status_deadline.is_some_and(|deadline| deadline <= now)
+    }
+
+    pub(super) const fn next_deadline(&self) -> Option<Duration> {
+        self.status_deadline
+    }
+
+    /// The status of a node that stops: it announces nothing.
+    pub(super) fn take_final_status(&mut self) -> Option<Arc<LBNodeStatus>> {
+        let mut status = Arc::unwrap_or_clone(self.status.take()?);
+        status.withdrawn = true;
+        (status.local, status.routed) = (0, 0);
+        status.announcing.clear();
+        status.conflicts.clear();
+        status.unannounced.clear();
+        status.unadvertised.clear();
+        Some(Arc::new(status))
+    }
+
+    // ---- events ---------------------------------------------------------------------------------
+
+    /// Emits events about LBNodeAgents. `warnings` are those about invalid ones.
+    pub(super) fn emit_config_events(
+        &mut self,
+        ctx: &Context,
+        warnings: Vec<(LBNodeAgent, Notice)>,
+        effects: &mut EffectQueue,
+    ) {
+        let is_still_invalid = |title: &str, reason: Why| {
+            let mut warnings = warnings.iter();
+            warnings.any(|(agent, notice)| notice.reason == reason && config::namespaced_name(agent) == title)
+        };
+
+        // A problem that was solved leads to another event if it comes back.
+        let fixed = self.events.retain(|title, reason| {
+            !notices::CONFIG_ERROR_REASONS.contains(&reason) || is_still_invalid(title, reason)
+        });
+        for title in fixed {
+            if let Some(agent) = ctx
+                .cluster
+                .agents()
+                .find(|agent| config::namespaced_name(agent) == title)
+            {
+                effects.emit_event(agent, notices::config_accepted(ctx.node_name()));
+            }
+        }
+
+        for (agent, notice) in warnings {
+            self.emit_warning_once(&config::namespaced_name(&agent), &agent, notice, effects);
+        }
+    }
+
+    /// Emits events about the VIPs of a decision. `newly_announced` has the Services of each VIP that is new on this
+    /// node.
+    pub(super) fn emit_vip_events(
+        &mut self,
+        ctx: &Context,
+        vips: &VipPlanner,
+        decision: &VipDecision,
+        newly_announced: &BTreeMap<IpAddr, Vec<ServiceKey>>,
+        effects: &mut EffectQueue,
+    ) {
+        self.forget_resolved_warnings(ctx, vips, decision);
+
+        let node = ctx.node_name();
+        for (ip, placement) in &decision.plan.placements {
+            let notice = match placement {
+                Placement::Local(placed) | Placement::Routed(placed) => {
+                    if let Some(error) = vips.kernel_error(*ip) {
+                        Some(notices::announcement_failed(node, *ip, &placed.interface, error))
+                    } else {
+                        let host = vips.conflicts().foreign_host((placed.address.link, *ip));
+                        let host = host.filter(|_| matches!(placement, Placement::Local(_)));
+                        host.map(|mac| notices::address_conflict(node, *ip, &placed.interface, &frame::format_mac(mac)))
+                    }
+                }
+                Placement::Conflict(placed, mac) => {
+                    let conflict = Conflict {
+                        mac: crds::conflict::Mac(*mac),
+                        node: node.to_owned(),
+                    };
+                    let message = format!("{} (interface {})", conflict.sentence(*ip), placed.interface);
+                    Some(Notice::warning(Why::AddressConflict, message))
+                }
+                Placement::Unannounced(UnannouncedReason::InUse(user)) => {
+                    // All nodes detect it, and one of them reports it.
+                    let members = ctx.peer_view.live_members.keys().map(String::as_str);
+                    let is_reporter = election::elect_owner(members, *ip).is_none_or(|first| first == node);
+                    is_reporter.then(|| notices::address_in_use(*ip, *user))
+                }
+                Placement::PendingProbe(_) | Placement::OtherNode(_) | Placement::Unannounced(_) => None,
+            };
+
+            if let Some(notice) = notice {
+                for (key, _) in ctx.cluster.managed_services().services_with_vip(*ip) {
+                    if let Some(service) = ctx.cluster.service_reference(key) {
+                        self.emit_warning_once(&event_key(key, *ip), &service, notice.clone(), effects);
+                    }
+                }
+            }
+
+            for key in newly_announced.get(ip).into_iter().flatten() {
+                emit_announcing_events(ctx, key, *ip, placement, decision.takeovers.get(ip), effects);
+            }
+        }
+
+        for ((ip, key), cause) in &decision.unreachable_pods {
+            if let Some(service) = ctx.cluster.service_reference(key) {
+                self.emit_warning_once(
+                    &event_key(key, *ip),
+                    &service,
+                    notices::pods_out_of_reach(node, *ip, *cause),
+                    effects,
+                );
+            }
+        }
+
+        self.emit_route_events(ctx, vips, decision, effects);
+    }
+
+    /// Emits a warning about an object, unless it has this one already.
+    fn emit_warning_once<K: kube::Resource<DynamicType = ()>>(
+        &mut self,
+        about: &str,
+        object: &K,
+        notice: Notice,
+        effects: &mut EffectQueue,
+    ) {
+        if self
+            .events
+            .check_and_record(about, object.meta().uid.as_deref(), &notice)
+        {
+            tracing::warn!(about, reason = %notice.reason, message = %notice.message, "an event warns of a configuration or an address");
+            effects.emit_event(object, notice);
+        }
+    }
+
+    /// Forgets events of addresses that have no Service, and of problems that are solved.
+    fn forget_resolved_warnings(&mut self, ctx: &Context, vips: &VipPlanner, decision: &VipDecision) {
+        // Nearly always empty.
+        if self.events.is_empty() {
+            return;
+        }
+
+        let services = ctx.cluster.managed_services();
+        self.events.retain(|about, reason| {
+            let address = about.rsplit_once(' ').and_then(|(_, ip)| ip.parse::<IpAddr>().ok());
+            let is_decided =
+                |ip: &IpAddr| decision.scope.contains(*ip) && !notices::CONFIG_ERROR_REASONS.contains(&reason);
+            let Some(ip) = address.filter(is_decided) else {
+                return true;
+            };
+            let Some((key, _)) = services
+                .services_with_vip(ip)
+                .find(|(key, _)| self::event_key(key, ip) == about)
+            else {
+                return false;
+            };
+
+            match decision.plan.placements.get(&ip) {
+                Some(Placement::Local(placed) | Placement::Routed(placed)) => match reason {
+                    Why::AnnouncementFailed => vips.kernel_error(ip).is_some(),
+                    Why::AddressConflict => vips.conflicts().foreign_host((placed.address.link, ip)).is_some(),
+                    Why::PodsOutOfReach => decision.unreachable_pods.contains_key(&(ip, key.clone())),
+                    _ => false,
+                },
+                Some(_) => reason != Why::PodsOutOfReach,
+                None => false,
+            }
+        });
+    }
+
+    /// Emits an event for each routed address that the routing daemon does not advertise, once per cause, and for each
+    /// that it advertises again.
+    fn emit_route_events(
+        &mut self,
+        ctx: &Context,
+        vips: &VipPlanner,
+        decision: &VipDecision,
+        effects: &mut EffectQueue,
+    ) {
+        let Some(daemon) = &ctx.settings.routing_daemon else {
+            return;
+        };
+
+        let is_decided = |(_, ip): &(ServiceKey, IpAddr), _: &mut &str| decision.scope.contains(*ip);
+        let mut reported: BTreeMap<_, _> = self.unadvertised.extract_if(.., is_decided).collect();
+        let node = ctx.node_name();
+
+        for (ip, placement) in &decision.plan.placements {
+            let Placement::Routed(placed) = placement else { continue };
+            if vips.kernel_error(*ip).is_some() {
+                continue;
+            }
+
+            let cause = ctx.job_results.unadvertised.get(ip);
+            let name = cause.map(UnadvertisedCause::name);
+            for (key, _) in ctx.cluster.managed_services().services_with_vip(*ip) {
+                let entry_key = (key.clone(), *ip);
+                let is_reported = reported.remove(&entry_key) == name;
+                if let Some(name) = name {
+                    self.unadvertised.insert(entry_key, name);
+                }
+                let Some(service) = ctx.cluster.service_reference(key).filter(|_| !is_reported) else {
+                    continue;
+                };
+
+                let notice = if let Some(cause) = cause {
+                    let explanation = cause.message(daemon, *ip);
+                    let interface = &placed.interface;
+                    let message =
+                        format!("Node {node} advertises no route to {ip} on interface {interface}: {explanation}");
+                    Notice::warning(Why::NotAdvertised, message)
+                } else {
+                    Notice::normal(Why::Advertised, format!("Node {node} advertises a route to {ip} again"))
+                };
+
+                tracing::info!(service = %key, vip = %ip, cause = name, "{}", notice.reason);
+                effects.emit_event(&service, notice);
+            }
+        }
+    }
+
+    /// Called when this node has no routed addresses left.
+    pub(super) fn forget_unadvertised(&mut self) {
+        self.unadvertised.clear();
+    }
+
+    /// Counts and logs the VIPs that this node has taken over. `started_at` is the time of the decision.
+    pub(super) fn record_takeovers(
+        &mut self,
+        ctx: &Context,
+        takeovers: &BTreeMap<IpAddr, Takeover>,
+        started_at: Duration,
+    ) {
+        for (ip, takeover) in takeovers {
+            let silence = silence_duration(ctx, takeover);
+            let time = silence.unwrap_or(ctx.now.uptime.saturating_sub(started_at));
+            let (from, cause) = (&takeover.previous_owner, takeover.cause.name());
+            let milliseconds = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+            tracing::info!(vip = %ip, from, cause, milliseconds, "taken over");
+
+            ctx.metrics.record_takeover(takeover.cause, time);
+            let silence = (takeover.cause == TakeoverCause::Silent).then_some(time);
+            self.history.record_move(ctx.now.wall_clock, *ip, from, cause, silence);
+        }
+    }
+}
+
+/// Emits the events for an address of a Service that this node has begun to announce.
+fn emit_announcing_events(
+    ctx: &Context,
+    key: &ServiceKey,
+    ip: IpAddr,
+    placement: &Placement,
+    takeover: Option<&Takeover>,
+    effects: &mut EffectQueue,
+) {
+    let (Placement::Local(placed) | Placement::Routed(placed)) = placement else {
+        return;
+    };
+
+    let (node, interface) = (ctx.node_name(), placed.interface.as_str());
+    let is_local = matches!(placement, Placement::Local(_));
+    tracing::info!(service = %key, vip = %ip, interface, local = is_local, "announcing");
+
+    let Some(service) = ctx.cluster.service_reference(key) else {
+        return;
+    };
+
+    let notices = if is_local {
+        let cached = ctx.cluster.managed_services().get(key);
+        let previous_owner = cached
+            .and_then(|cached| cached.recorded_owner(ip))
+            .filter(|other| *other != node);
+        if let Some(other) = previous_owner {
+            let is_node = ctx.cluster.node(other).is_some();
+            ctx.metrics
+                .record_steal(if is_node { other } else { UNKNOWN_NODE_LABEL }, node);
+        }
+        let takeover_details = takeover.map(|takeover| TakeoverReason {
+            cause: takeover.cause,
+            silence: silence_duration(ctx, takeover),
+        });
+        notices::announcing_local(
+            node,
+            ip,
+            interface,
+            previous_owner.map(|previous_owner| (previous_owner, takeover_details)),
+        )
+    } else {
+        vec![notices::announcing_routed(node, ip, interface)]
+    };
+
+    for notice in notices {
+        effects.emit_event(&service, notice);
+    }
+}
+
+/// How long the owner of a VIP was silent until now, if that is why the VIP was taken over.
+fn silence_duration(ctx: &Context, takeover: &Takeover) -> Option<Duration> {
+    let target = takeover
+        .target
+        .as_ref()
+        .filter(|_| takeover.cause == TakeoverCause::Silent)?;
+    let last_seen = ctx.peer_view.last_seen.get(target)?;
+    Some(ctx.now.uptime.saturating_sub(*last_seen))
+}
+
+/// Key of the events about an address of a Service.
+fn event_key(key: &ServiceKey, ip: IpAddr) -> String {
+    format!("{key} {ip}")
+}
+
+fn status_interval(vip_count: usize) -> Duration {
+    MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_VIP.saturating_mul(u32::try_from(vip_count).unwrap_or(u32::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_write_rate_is_bounded() {
+        for addresses in [0, 1, 1_000, 10_000, 50_000, 1_000_000] {
+            let per_second = f64::from(u32::try_from(addresses).unwrap()) / status_interval(addresses).as_secs_f64();
+            assert!(per_second < 5_000.0, "{addresses}: {per_second} addresses a second");
+        }
+        assert!(status_interval(100) < 2 * MIN_STATUS_INTERVAL, "few are not held up");
+    }
+}

@@ -1,0 +1,170 @@
+//! Withdrawal of all addresses, at shutdown or when no LBNodeAgent applies. At shutdown, addresses that no other node
+//! takes over stay for the next agent.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crds::lbnodeagent::LocalConfig;
+use decisions::placement::config::NodeConfig;
+
+use super::{Agent, Effect, Host, Job};
+use crate::vips::kernel::{AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, VipAddress, diff_addresses};
+
+/// Time that a stopping node keeps its addresses after it has notified the members.
+const HANDOVER_DELAY: Duration = Duration::from_millis(500);
+/// Lifetime of the addresses that stay for the next agent. None may come, as when the DaemonSet stops selecting the node.
+const RETAINED_ADDRESS_LIFETIME: AddressLifetime = AddressLifetime::Seconds(15 * 60);
+
+impl Agent {
+    /// Withdraws everything, as no LBNodeAgent applies to this node.
+    pub(super) async fn withdraw_all(&mut self, host: &mut impl Host, kernel: &KernelSnapshot) {
+        self.participation.withdraw(&mut self.effects);
+        self.vips.withdraw_all(&self.ctx, &mut self.effects);
+        self.remove_addresses(host, diff_addresses(&BTreeSet::new(), kernel), "no LBNodeAgent applies")
+            .await;
+
+        self.forwarding.clear();
+        self.port_filter.clear();
+        self.reporter.forget_unadvertised();
+        self.config_selector.remove_dummy(&mut self.effects);
+        self.ctx.metrics.local_subnets.set(0);
+
+        self.update_status(kernel, None);
+    }
+
+    /// Notifies the other nodes, gives them time to take over, and withdraws this node's addresses. No step may follow.
+    pub async fn shut_down(&mut self, host: &mut impl Host, has_peers: bool) {
+        self.participation.announce_leaving(&mut self.effects);
+        // Only the successor announces from now on. Announcements of this node would undo the move.
+        self.vips.announcements_mut().stop_local(&mut self.effects);
+        self.flush_effects(host).await;
+
+        match host.snapshot().await {
+            Ok(kernel) => self.hand_over_addresses(host, &kernel, has_peers).await,
+            Err(error) => tracing::warn!(%error, "some addresses may still be on this node"),
+        }
+
+        self.release_port_filter(host).await;
+        if let Some(status) = self.reporter.take_final_status() {
+            self.effects
+                .push(Effect::StartJob(Job::write_lbnode(&self.ctx, status)));
+        }
+        self.flush_effects(host).await;
+    }
+
+    /// Withdraws the addresses that the kernel holds.
+    ///
+    /// Routed addresses go first: the other nodes have them already. This node still forwards packets for them, and the last pause gives
+    /// routers the time to send these elsewhere: the node itself may be about to stop.
+    async fn hand_over_addresses(&mut self, host: &mut impl Host, kernel: &KernelSnapshot, has_peers: bool) {
+        let dummy = self.config_selector.dummy_link(kernel).map(|link| link.index);
+        let (routed, local): (Vec<KernelAddress>, Vec<KernelAddress>) = kernel
+            .managed_addresses()
+            .partition(|address| dummy == Some(address.link));
+        let mut router_delay = self.ctx.settings.route_withdrawal_delay;
+
+        let retained_routed = self.release_addresses(host, kernel, &routed, has_peers).await;
+        if has_peers && !local.is_empty() {
+            self.effects.push(Effect::Sleep(HANDOVER_DELAY));
+            router_delay = router_delay.saturating_sub(HANDOVER_DELAY);
+        }
+        self.release_addresses(host, kernel, &local, has_peers).await;
+
+        if has_peers && retained_routed < routed.len() {
+            self.effects.push(Effect::Sleep(router_delay));
+        }
+        if retained_routed == 0 {
+            self.config_selector.remove_dummy(&mut self.effects);
+        }
+    }
+
+    /// Removes addresses, except those that only the next agent of this node can announce. Returns how many stay.
+    async fn release_addresses(
+        &mut self,
+        host: &mut impl Host,
+        kernel: &KernelSnapshot,
+        managed: &[KernelAddress],
+        has_peers: bool,
+    ) -> usize {
+        // Other agents may have begun to stop during the pause.
+        self.flush_effects(host).await;
+        self.ctx.peer_view = host.peer_view();
+        let mut retained = self.addresses_without_successor(kernel, managed, has_peers);
+        if !retained.is_empty() && !host.expects_restart().await {
+            retained.clear();
+        }
+
+        if !retained.is_empty() {
+            tracing::info!(
+                addresses = retained.len(),
+                "addresses stay for the next agent: no other node takes them over"
+            );
+            let with_expiry = |address| VipAddress {
+                valid: RETAINED_ADDRESS_LIFETIME,
+                ..VipAddress::from_kernel(address)
+            };
+            host.change_addresses(retained.iter().map(with_expiry).map(AddressChange::Refresh).collect())
+                .await;
+        }
+
+        let retained: BTreeSet<&KernelAddress> = retained.iter().collect();
+        let removals = managed.iter().filter(|address| !retained.contains(address));
+        let removals = removals.map(
+            |&KernelAddress {
+                 link, ip, prefix_len, ..
+             }| AddressChange::Remove { link, ip, prefix_len },
+        );
+        self.remove_addresses(host, removals.collect(), "stopping").await;
+        retained.len()
+    }
+
+    /// The addresses that no other node takes over.
+    fn addresses_without_successor(
+        &mut self,
+        kernel: &KernelSnapshot,
+        managed: &[KernelAddress],
+        has_peers: bool,
+    ) -> Vec<KernelAddress> {
+        // An agent that stops before its first election has the addresses that the previous agent left.
+        if !self.ctx.cluster.is_ready() {
+            return if has_peers { Vec::new() } else { managed.to_vec() };
+        }
+
+        let config = self.last_sync.as_ref().map(|last_sync| last_sync.config.clone());
+        let Some(config) = config.or_else(|| NodeConfig::from_spec(&LocalConfig::default()).ok()) else {
+            return Vec::new();
+        };
+
+        let peers = self.liveness.peer_candidates(&self.ctx, false);
+        self.vips
+            .addresses_without_successor(&self.ctx, (kernel, &config), &peers, managed)
+    }
+
+    /// Removes the port filter, because the next agent may be of a version that does not maintain it. If addresses stay on this node, it
+    /// is renewed instead, and lasts as long as they do.
+    async fn release_port_filter(&mut self, host: &mut impl Host) {
+        if self.port_filter.fingerprint().is_none() {
+            return;
+        }
+        if host
+            .snapshot()
+            .await
+            .is_ok_and(|kernel| kernel.managed_addresses().next().is_none())
+        {
+            self.port_filter.clear();
+        } else {
+            self.port_filter.renew();
+        }
+        self.sync_port_filter(host).await;
+    }
+
+    /// Removes addresses, after executing the pending effects.
+    async fn remove_addresses(&mut self, host: &mut impl Host, changes: Vec<AddressChange>, cause: &str) {
+        self.flush_effects(host).await;
+        if !changes.is_empty() {
+            let applied = host.change_addresses(changes).await;
+            let failed = applied.iter().filter(|outcome| outcome.result.is_err()).count();
+            tracing::info!(addresses = applied.len(), failed, cause, "addresses were withdrawn");
+        }
+    }
+}

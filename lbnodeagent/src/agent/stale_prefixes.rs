@@ -1,0 +1,202 @@
+//! IPv6 prefixes that no router advertises, although the node's addresses in them are preferred (RFC 8978).
+//!
+//! A router that restarts with a new prefix may not deprecate the old one, and the kernel then keeps it for hours or
+//! days. So a node with two prefixes on a link solicits the routers. A second router answers; a former prefix does not.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crds::prefix::{can_be_followed, is_global};
+use decisions::placement::config::NodeConfig;
+use decisions::placement::plan;
+use ipnet::{IpNet, Ipv6Net};
+
+use super::Effect;
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use crate::vips::kernel::{KernelAddress, KernelSnapshot};
+use crate::vips::routers::LinkPrefix;
+
+/// Time between solicitations while the prefixes stay the same.
+const SOLICIT_INTERVAL: Duration = Duration::from_mins(1);
+
+#[derive(Debug, Default)]
+pub(super) struct StalePrefixDetector {
+    stale: BTreeSet<LinkPrefix>,
+    /// The prefixes of the last solicitation.
+    solicited: BTreeSet<LinkPrefix>,
+    is_soliciting: bool,
+    next_solicitation: Duration,
+}
+
+impl StalePrefixDetector {
+    /// Checks the prefixes of the interfaces for local VIPs, if any pool follows them.
+    pub(super) fn deprecate_stale(
+        &mut self,
+        ctx: &Context,
+        config: &NodeConfig,
+        kernel: &mut KernelSnapshot,
+        effects: &mut EffectQueue,
+    ) {
+        let mut groups = ctx.cluster.groups().values();
+        if groups.any(|group| !group.following.pools.is_empty()) {
+            let offered = plan::subnets_by_interface(kernel, config).into_keys();
+            let links = offered
+                .filter_map(|name| Some(kernel.link_by_name(&name)?.index))
+                .collect();
+            self.mark_and_solicit(ctx.now.uptime, &links, kernel, effects);
+        }
+    }
+
+    /// Marks the node's addresses in stale prefixes as deprecated, and solicits the routers of `links` if that is due.
+    fn mark_and_solicit(
+        &mut self,
+        now: Duration,
+        links: &BTreeSet<u32>,
+        kernel: &mut KernelSnapshot,
+        effects: &mut EffectQueue,
+    ) {
+        let on_links = kernel.addresses.iter().filter(|address| links.contains(&address.link));
+        let preferred: BTreeSet<LinkPrefix> = on_links.filter_map(preferred_prefix).collect();
+        self.stale.retain(|prefix| preferred.contains(prefix));
+        for address in &mut kernel.addresses {
+            address.is_deprecated |= preferred_prefix(address).is_some_and(|prefix| self.stale.contains(&prefix));
+        }
+
+        let has_competitor = |prefix: &LinkPrefix| {
+            preferred
+                .iter()
+                .any(|other| other != prefix && can_replace(prefix, other))
+        };
+        let suspect = preferred
+            .iter()
+            .filter(|prefix| has_competitor(prefix) || self.stale.contains(prefix));
+        let suspect: BTreeSet<LinkPrefix> = suspect.copied().collect();
+        if suspect.is_empty() || self.is_soliciting {
+            return;
+        }
+        if suspect == self.solicited && now < self.next_solicitation {
+            return effects.requeue_all(self.next_solicitation);
+        }
+
+        self.solicited = suspect;
+        self.is_soliciting = true;
+        effects.push(Effect::SolicitRouters(self.solicited.clone()));
+    }
+
+    /// Records the prefixes that routers have advertised. If no router answers on a link, nothing changes there.
+    pub(super) fn handle_advertisements(
+        &mut self,
+        now: Duration,
+        advertised: &BTreeSet<LinkPrefix>,
+        effects: &mut EffectQueue,
+    ) {
+        for prefix in &self.solicited {
+            let is_replaced = || advertised.iter().any(|other| can_replace(prefix, other));
+            if advertised.contains(prefix) {
+                self.stale.remove(prefix);
+            } else if is_replaced() && self.stale.insert(*prefix) {
+                tracing::info!(prefix = %prefix.1, link = prefix.0, "no router advertises a prefix: it counts as deprecated");
+            }
+        }
+
+        self.is_soliciting = false;
+        self.next_solicitation = now + SOLICIT_INTERVAL;
+        effects.requeue_all(now);
+    }
+}
+
+/// The prefix of an address of the node that is preferred and expires, as those from routers do.
+fn preferred_prefix(address: &KernelAddress) -> Option<LinkPrefix> {
+    let IpNet::V6(prefix) = address.subnet()? else {
+        return None;
+    };
+    let is_autoconfigured = !address.is_managed && address.expires_in.is_some() && can_be_followed(prefix);
+    (is_autoconfigured && !address.is_deprecated).then_some((address.link, prefix))
+}
+
+/// Whether one prefix can replace the other: both are global, or both unique local, on one link.
+fn can_replace(first: &LinkPrefix, second: &LinkPrefix) -> bool {
+    let kind = |(link, prefix): &(u32, Ipv6Net)| (*link, is_global(*prefix));
+    kind(first) == kind(second)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD_PREFIX: &str = "2001:db8:a::/64";
+    const NEW_PREFIX: &str = "2001:db8:b::/64";
+    const UNIQUE_LOCAL_PREFIX: &str = "fd00::/64";
+
+    /// Runs a step of a node with addresses in these prefixes. Returns whether it solicits, and the deprecated
+    /// prefixes.
+    fn run_step<'a>(
+        prefixes: &mut StalePrefixDetector,
+        now: Duration,
+        node_prefixes: &[&'a str],
+    ) -> (bool, Vec<&'a str>) {
+        let address = |prefix: &&str| KernelAddress {
+            expires_in: Some(7200),
+            ..KernelAddress::new(2, prefix.parse::<IpNet>().unwrap().addr(), 64)
+        };
+        let mut kernel = KernelSnapshot {
+            addresses: node_prefixes.iter().map(address).collect(),
+            ..KernelSnapshot::default()
+        };
+
+        let mut effects = EffectQueue::default();
+        prefixes.mark_and_solicit(now, &[2].into(), &mut kernel, &mut effects);
+        let deprecated = node_prefixes
+            .iter()
+            .filter(|prefix| kernel.is_deprecated(prefix.parse().unwrap()));
+        (!effects.take_effects().is_empty(), deprecated.copied().collect())
+    }
+
+    fn advertise(prefixes: &mut StalePrefixDetector, now: Duration, advertised: &[&str]) {
+        let advertised = advertised.iter().map(|prefix| (2, prefix.parse().unwrap())).collect();
+        prefixes.handle_advertisements(now, &advertised, &mut EffectQueue::default());
+    }
+
+    #[test]
+    fn prefix_is_stale_only_if_replaced() {
+        for (advertised, expected) in [
+            (&[NEW_PREFIX, UNIQUE_LOCAL_PREFIX][..], &[OLD_PREFIX][..]),
+            (&[OLD_PREFIX, NEW_PREFIX], &[]),
+            (&[UNIQUE_LOCAL_PREFIX], &[]),
+            (&[], &[]),
+        ] {
+            let (mut prefixes, now) = (StalePrefixDetector::default(), Duration::ZERO);
+            assert_eq!(
+                run_step(&mut prefixes, now, &[OLD_PREFIX, UNIQUE_LOCAL_PREFIX]),
+                (false, vec![])
+            );
+            assert_eq!(
+                run_step(&mut prefixes, now, &[OLD_PREFIX, NEW_PREFIX, UNIQUE_LOCAL_PREFIX]),
+                (true, vec![])
+            );
+            advertise(&mut prefixes, now, advertised);
+            assert_eq!(
+                run_step(&mut prefixes, now, &[OLD_PREFIX, NEW_PREFIX, UNIQUE_LOCAL_PREFIX]),
+                (false, expected.to_vec())
+            );
+        }
+    }
+
+    #[test]
+    fn prefix_stays_stale_until_advertised() {
+        let mut prefixes = StalePrefixDetector::default();
+        let mut now = Duration::ZERO;
+        for (node_prefixes, advertised, expected) in [
+            (&[OLD_PREFIX, NEW_PREFIX][..], &[NEW_PREFIX][..], &[OLD_PREFIX][..]),
+            (&[OLD_PREFIX, NEW_PREFIX], &[], &[OLD_PREFIX]),
+            (&[OLD_PREFIX], &[], &[OLD_PREFIX]),
+            (&[OLD_PREFIX, NEW_PREFIX], &[OLD_PREFIX], &[NEW_PREFIX]),
+        ] {
+            assert!(run_step(&mut prefixes, now, node_prefixes).0);
+            advertise(&mut prefixes, now, advertised);
+            assert_eq!(run_step(&mut prefixes, now, node_prefixes).1, expected);
+            now += SOLICIT_INTERVAL;
+        }
+    }
+}

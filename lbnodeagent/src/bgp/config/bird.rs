@@ -1,0 +1,197 @@
+//! The configuration of BIRD 2 and 3.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use crds::Family;
+use crds::bgp::{As, RoutedPrefixes};
+
+use super::{BgpSession, Community, DaemonSettings, GRACEFUL_RESTART_SECS, SessionPeer, content_hash};
+
+pub(super) fn render_config(settings: &DaemonSettings) -> String {
+    let DaemonSettings {
+        router_id,
+        interface,
+        bfd: (interval, multiplier),
+        ..
+    } = settings;
+    let mut text = format!(
+        "# Written by `lbnodeagent bgp` from spec.bgp of the LBNodeAgents.\n\
+         log stderr all;\n\
+         router id {router_id};\n\
+         graceful restart wait {GRACEFUL_RESTART_SECS};\n\
+         protocol device {{ scan time 10; }}\n\
+         \n\
+         # Only addresses that the node agent adds to this interface are announced.\n\
+         protocol direct {{ ipv4; ipv6; interface \"{interface}\"; }}\n\
+         \n\
+         protocol bfd {{\n  \
+           interface \"*\" {{ interval {interval} ms; multiplier {multiplier}; }};\n  \
+           multihop {{ interval {interval} ms; multiplier {multiplier}; }};\n\
+         }}\n"
+    );
+
+    push_radv_protocol(&mut text, &settings.sessions);
+    let mut filters = BTreeMap::new();
+    let mut protocols = String::new();
+    for session in &settings.sessions {
+        protocols.push('\n');
+        protocols.push_str(&render_protocol(session, &settings.communities, &mut filters));
+    }
+
+    for (name, lines) in filters {
+        let _ = write!(text, "\nfilter {name} {{\n{lines}}}\n");
+    }
+    text + &protocols
+}
+
+/// Adds the filter for the routes of a family in a session, and returns its name.
+fn add_export_filter(
+    session: &BgpSession,
+    family: Family,
+    global_communities: &[Community],
+    filters: &mut BTreeMap<String, String>,
+) -> String {
+    let mut lines = String::from("  if source != RTS_DEVICE then reject;\n");
+    for community in global_communities {
+        let _ = writeln!(lines, "  {}", add_community_statement(community));
+    }
+
+    for (prefixes, attributes) in session.rules_for_family(family) {
+        let sets = prefixes
+            .iter()
+            .map(|RoutedPrefixes { net, length }| format!("{net}{{{length},{length}}}"));
+        let _ = write!(lines, "  if net ~ [ {} ] then ", sets.collect::<Vec<_>>().join(", "));
+        let Some(attributes) = attributes else {
+            lines.push_str("reject;\n");
+            continue;
+        };
+
+        let mut actions: Vec<String> = attributes.communities.iter().map(add_community_statement).collect();
+        if let Some(preference) = attributes.local_preference {
+            actions.push(format!("bgp_local_pref = {preference};"));
+        }
+        if let Some(med) = attributes.med {
+            actions.push(format!("bgp_med = {med};"));
+        }
+        if !session.is_internal() {
+            let prepend = format!("bgp_path.prepend({});", session.local_as);
+            actions.extend((0..attributes.prepend).map(|_| prepend.clone()));
+        }
+        actions.push("accept;".to_owned());
+        let _ = writeln!(lines, "{{ {} }}", actions.join(" "));
+    }
+
+    lines.push_str("  accept;\n");
+    let name = format!("announced_{}", content_hash(&lines));
+    filters.insert(name.clone(), lines);
+    name
+}
+
+fn add_community_statement(community: &Community) -> String {
+    match community {
+        Community::Standard(a, b) => format!("bgp_community.add(({a}, {b}));"),
+        Community::Large(a, b, c) => format!("bgp_large_community.add(({a}, {b}, {c}));"),
+    }
+}
+
+/// Routers find the node at the other end of an interface by its router advertisements. These offer neither a route nor an address.
+fn push_radv_protocol(text: &mut String, sessions: &[BgpSession]) {
+    let names = sessions.iter().filter_map(|session| match &session.peer {
+        SessionPeer::Interface(name) => Some(name),
+        SessionPeer::Address(..) => None,
+    });
+    let names: Vec<&String> = names.collect();
+    if names.is_empty() {
+        return;
+    }
+
+    text.push_str("\nprotocol radv {\n");
+    for name in names {
+        let _ = writeln!(
+            text,
+            "  interface \"{name}\" {{ max ra interval 10; default lifetime 0; prefix ::/0 {{ skip; }}; }};"
+        );
+    }
+    text.push_str("}\n");
+}
+
+/// BIRD keeps a session open as long as its protocol's name and options stay the same.
+fn render_protocol(
+    session: &BgpSession,
+    global_communities: &[Community],
+    filters: &mut BTreeMap<String, String>,
+) -> String {
+    let mut lines = Vec::new();
+    let source = session.source.map_or_else(String::new, |ip| format!("{ip} "));
+    lines.push(format!("local {source}as {}", session.local_as));
+
+    let port = session.port.map_or_else(String::new, |port| format!(" port {port}"));
+    let asn = match session.asn {
+        As::Number(number) => format!("as {number}"),
+        As::External => "external".to_owned(),
+    };
+    match &session.peer {
+        SessionPeer::Address(ip, None) => lines.push(format!("neighbor {ip}{port} {asn}")),
+        SessionPeer::Address(ip, Some(interface)) => {
+            lines.push(format!("neighbor {ip}{port} {asn}"));
+            lines.push(format!("interface \"{interface}\""));
+        }
+        SessionPeer::Interface(name) => {
+            lines.push(format!("neighbor range fe80::/10{port} {asn}"));
+            lines.push(format!("interface \"{name}\""));
+            lines.push(format!("dynamic name \"{name}-\""));
+        }
+    }
+
+    // BIRD treats a neighbor in its own AS as multihop, and sends BFD to port 4784. FRR and most switches expect it on
+    // port 3784 from a neighbor in their subnet.
+    if let Some(hops) = session.multihop {
+        lines.push(format!("multihop {hops}"));
+    } else if session.bfd && session.is_internal() && session.is_on_link {
+        lines.push("direct".to_owned());
+    }
+
+    lines.push(format!("hold time {}", session.hold_time));
+    lines.push("connect delay time 1".to_owned());
+    lines.push("connect retry time 5".to_owned());
+    lines.push("error wait time 5, 30".to_owned());
+    if session.bfd {
+        lines.push("bfd".to_owned());
+    }
+    if let Some(password) = &session.password {
+        lines.push(format!("password \"{password}\""));
+    }
+    if session.graceful_restart {
+        lines.push("graceful restart on".to_owned());
+        lines.push(format!("graceful restart time {GRACEFUL_RESTART_SECS}"));
+    }
+
+    let mut add_channel = |family: Family, option: &str| {
+        let filter = add_export_filter(session, family, global_communities, filters);
+        let name = if family == Family::V4 { "ipv4" } else { "ipv6" };
+        lines.push(format!("{name} {{ {option}import none; export filter {filter}; }}"));
+    };
+    match session.peer {
+        SessionPeer::Address(ip, _) => add_channel(Family::of(ip), ""),
+        SessionPeer::Interface(_) => {
+            add_channel(Family::V4, "extended next hop; ");
+            add_channel(Family::V6, "");
+        }
+    }
+
+    format!(
+        "protocol bgp '{}' {{\n  {};\n}}\n",
+        protocol_name(&session.peer),
+        lines.join(";\n  ")
+    )
+}
+
+/// The protocol's name, which does not depend on its place in the list.
+fn protocol_name(peer: &SessionPeer) -> String {
+    match peer {
+        SessionPeer::Address(ip, None) => ip.to_string(),
+        SessionPeer::Address(ip, Some(interface)) => format!("{ip}-{interface}"),
+        SessionPeer::Interface(name) => format!("{name}-"),
+    }
+}

@@ -1,0 +1,368 @@
+//! The configuration of FRR, as commands for bgpd and bfdd.
+//!
+//! FRR has no way to load a whole configuration into a running daemon. So the difference to the last one is sent: a session stays open unless
+//! its own options change. Route maps are named after their content and never change.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use crds::Family;
+use crds::bgp::RoutedPrefixes;
+use serde::{Deserialize, Serialize};
+
+use super::{BgpSession, Community, DaemonSettings, GRACEFUL_RESTART_SECS, SessionPeer, content_hash};
+
+/// A configuration that bgpd and bfdd can have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FrrConfig {
+    /// The AS of `router bgp`.
+    asn: u32,
+    /// Its options. If one changes, the router is configured from scratch.
+    options: Vec<String>,
+    /// Lines of bfdd.
+    bfd: Vec<String>,
+    /// Entries of route maps, by the map's name.
+    maps: BTreeMap<String, Vec<String>>,
+    /// Prefix lists, by name: their commands.
+    lists: BTreeMap<String, Vec<String>>,
+    /// The map that selects the addresses to announce.
+    source: String,
+    neighbors: BTreeMap<String, FrrNeighbor>,
+}
+
+/// A neighbour of bgpd.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct FrrNeighbor {
+    /// Lines of `router bgp` after `neighbor NAME`. If one changes, the session is reopened.
+    options: Vec<String>,
+    /// The address families that the session carries, with the route map for what is sent.
+    families: BTreeMap<String, String>,
+}
+
+/// Commands for one configuration session of each daemon.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct FrrCommands {
+    pub(super) zebra: Vec<String>,
+    pub(super) bgpd: Vec<String>,
+    pub(super) bfdd: Vec<String>,
+}
+
+/// The route map that rejects every route from routers.
+const DENY_ALL_MAP: &str = "NOTHING";
+
+impl FrrConfig {
+    /// The configuration for these settings.
+    ///
+    /// # Errors
+    /// If FRR cannot have sessions like these side by side.
+    pub(super) fn new(settings: &DaemonSettings) -> Result<Self, String> {
+        let mut config = Self {
+            asn: router_as(&settings.sessions)?,
+            ..Self::default()
+        };
+
+        let (interval, multiplier) = settings.bfd;
+        config.bfd = vec![
+            "bfd".to_owned(),
+            "profile node".to_owned(),
+            format!("transmit-interval {interval}"),
+            format!("receive-interval {interval}"),
+            format!("detect-multiplier {multiplier}"),
+            // Packets from a neighbor several hops away have a lower TTL than 254, FRR's default.
+            "minimum-ttl 1".to_owned(),
+        ];
+
+        config.options = vec![
+            format!("bgp router-id {}", settings.router_id),
+            "bgp log-neighbor-changes".to_owned(),
+            "no bgp ebgp-requires-policy".to_owned(),
+            "no bgp default ipv4-unicast".to_owned(),
+            format!("bgp graceful-restart restart-time {GRACEFUL_RESTART_SECS}"),
+            "bgp graceful-restart preserve-fw-state".to_owned(),
+        ];
+
+        config.maps.insert(DENY_ALL_MAP.to_owned(), vec!["deny 10".to_owned()]);
+        config.source = config.add_route_map(vec![
+            "permit 10".to_owned(),
+            format!("match interface {}", settings.interface),
+        ]);
+
+        for session in &settings.sessions {
+            let families = match session.peer {
+                SessionPeer::Address(ip, _) => vec![Family::of(ip)],
+                SessionPeer::Interface(_) => vec![Family::V4, Family::V6],
+            };
+            let mut neighbor = FrrNeighbor {
+                options: neighbor_options(session, config.asn),
+                families: BTreeMap::new(),
+            };
+            for family in families {
+                let map = config.add_export_map(session, family, &settings.communities);
+                neighbor.families.insert(family_keyword(family).to_owned(), map);
+            }
+            config.neighbors.insert(neighbor_name(&session.peer), neighbor);
+        }
+        Ok(config)
+    }
+
+    /// Adds a route map and returns its name.
+    fn add_route_map(&mut self, entries: Vec<String>) -> String {
+        let name = format!("MAP-{}", content_hash(&entries.join("\n")));
+        self.maps.insert(name.clone(), entries);
+        name
+    }
+
+    /// Adds the route map for the routes of a family that a session exports, and returns its name.
+    fn add_export_map(&mut self, session: &BgpSession, family: Family, global_communities: &[Community]) -> String {
+        let mut entries = Vec::new();
+        let mut sequence = 10;
+        for (prefixes, attributes) in session.rules_for_family(family) {
+            let ip = if family == Family::V4 { "ip" } else { "ipv6" };
+            let lines = prefixes.iter().map(|RoutedPrefixes { net, length }| {
+                let exact = format!(" ge {length} le {length}");
+                format!("permit {net}{}", if net.prefix_len() < *length { &exact } else { "" })
+            });
+            let lines: Vec<String> = lines.collect();
+            let list = format!("LIST-{}", content_hash(&lines.join("\n")));
+            let lines = lines.iter().map(|line| format!("{ip} prefix-list {list} {line}"));
+            self.lists.insert(list.clone(), lines.collect());
+
+            let action = if attributes.is_some() { "permit" } else { "deny" };
+            entries.push(format!("{action} {sequence}"));
+            entries.push(format!("match {ip} address prefix-list {list}"));
+            if let Some(attributes) = attributes {
+                entries.extend(community_lines(
+                    global_communities.iter().chain(&attributes.communities),
+                ));
+                entries.extend(
+                    attributes
+                        .local_preference
+                        .map(|value| format!("set local-preference {value}")),
+                );
+                entries.extend(attributes.med.map(|value| format!("set metric {value}")));
+                if attributes.prepend > 0 && !session.is_internal() {
+                    let path = format!(" {}", session.local_as).repeat(attributes.prepend.into());
+                    entries.push(format!("set as-path prepend{path}"));
+                }
+            }
+            sequence += 10;
+        }
+
+        entries.push(format!("permit {sequence}"));
+        entries.extend(community_lines(global_communities.iter()));
+        self.add_route_map(entries)
+    }
+
+    /// The commands that turn the previous configuration into this one. `previous` is `None` if the daemons have just
+    /// started.
+    pub(super) fn commands_since(&self, previous: Option<&Self>) -> FrrCommands {
+        let mut commands = FrrCommands::default();
+        if previous.is_none() {
+            // Some neighbors are behind the default route.
+            commands.zebra = ["ip", "ipv6"].map(|ip| format!("{ip} nht resolve-via-default")).into();
+        }
+        if previous.map(|previous| &previous.bfd) != Some(&self.bfd) {
+            commands.bfdd.clone_from(&self.bfd);
+        }
+
+        let empty = Self::default();
+        let old = previous.unwrap_or(&empty);
+        let restarts_router = (old.asn, &old.options, &old.source) != (self.asn, &self.options, &self.source);
+        let running = if restarts_router { &empty } else { old };
+        let bgpd = &mut commands.bgpd;
+        if restarts_router && old.asn > 0 {
+            bgpd.push(format!("no router bgp {}", old.asn));
+        }
+
+        for (_, lines) in self.lists.iter().filter(|(name, _)| !old.lists.contains_key(*name)) {
+            bgpd.extend(lines.iter().cloned());
+        }
+        for (name, entries) in self.maps.iter().filter(|(name, _)| !old.maps.contains_key(*name)) {
+            for line in entries {
+                match line.split_once(' ') {
+                    Some(("permit" | "deny", _)) => bgpd.push(format!("route-map {name} {line}")),
+                    _ => bgpd.push(line.clone()),
+                }
+            }
+            bgpd.push("exit".to_owned());
+        }
+
+        if self.asn > 0 && (restarts_router || running.neighbors != self.neighbors) {
+            self.push_router_commands(running, restarts_router, bgpd);
+        }
+
+        let unused = old.maps.keys().filter(|name| !self.maps.contains_key(*name));
+        bgpd.extend(unused.map(|name| format!("no route-map {name}")));
+        for (name, lines) in old.lists.iter().filter(|(name, _)| !self.lists.contains_key(*name)) {
+            let ip = lines
+                .first()
+                .and_then(|line| line.split(' ').next())
+                .unwrap_or_default();
+            bgpd.push(format!("no {ip} prefix-list {name}"));
+        }
+        commands
+    }
+
+    /// The commands below `router bgp`.
+    fn push_router_commands(&self, running: &Self, restarts_router: bool, bgpd: &mut Vec<String>) {
+        bgpd.push(format!("router bgp {}", self.asn));
+        if restarts_router {
+            bgpd.extend(self.options.iter().cloned());
+        }
+
+        let is_unchanged = |name: &String, neighbor: &FrrNeighbor| {
+            let old = running.neighbors.get(name);
+            old.is_some_and(|old| old.options == neighbor.options && old.families.keys().eq(neighbor.families.keys()))
+        };
+
+        for (name, neighbor) in &running.neighbors {
+            if !self
+                .neighbors
+                .get(name)
+                .is_some_and(|desired| is_unchanged(name, desired))
+            {
+                let kind = if neighbor.is_interface() { " interface" } else { "" };
+                bgpd.push(format!("no neighbor {name}{kind}"));
+            }
+        }
+
+        let added: Vec<_> = self
+            .neighbors
+            .iter()
+            .filter(|(name, desired)| !is_unchanged(name, desired))
+            .collect();
+        for (name, neighbor) in &added {
+            for (index, option) in neighbor.options.iter().enumerate() {
+                bgpd.push(format!("neighbor {name} {option}"));
+                // A session that opens before all of this is configured may send nothing.
+                if index == 0 {
+                    bgpd.push(format!("neighbor {name} shutdown"));
+                }
+            }
+        }
+
+        for family in [Family::V4, Family::V6].map(family_keyword) {
+            let mut lines = Vec::new();
+            if restarts_router {
+                lines.push(format!("redistribute connected route-map {}", self.source));
+            }
+            for (name, neighbor) in &self.neighbors {
+                let Some(map) = neighbor.families.get(family) else {
+                    continue;
+                };
+                let is_unchanged = is_unchanged(name, neighbor);
+                if !is_unchanged {
+                    lines.push(format!("neighbor {name} activate"));
+                    lines.push(format!("neighbor {name} route-map {DENY_ALL_MAP} in"));
+                }
+                let old_map = running.neighbors.get(name).and_then(|old| old.families.get(family));
+                if !is_unchanged || old_map != Some(map) {
+                    lines.push(format!("neighbor {name} route-map {map} out"));
+                }
+            }
+
+            if !lines.is_empty() {
+                bgpd.push(format!("address-family {family} unicast"));
+                bgpd.extend(lines);
+                bgpd.push("exit-address-family".to_owned());
+            }
+        }
+
+        bgpd.extend(added.iter().map(|(name, _)| format!("no neighbor {name} shutdown")));
+        bgpd.push("exit".to_owned());
+    }
+}
+
+impl FrrNeighbor {
+    fn is_interface(&self) -> bool {
+        self.options
+            .first()
+            .is_some_and(|option| option.starts_with("interface remote-as"))
+    }
+}
+
+/// Lines of a route map that add communities.
+fn community_lines<'a>(to_add: impl Iterator<Item = &'a Community>) -> Vec<String> {
+    let (mut standard, mut large) = (String::new(), String::new());
+    for community in to_add {
+        let _ = match community {
+            Community::Standard(a, b) => write!(standard, "{a}:{b} "),
+            Community::Large(a, b, c) => write!(large, "{a}:{b}:{c} "),
+        };
+    }
+
+    let mut lines = Vec::new();
+    if !standard.is_empty() {
+        lines.push(format!("set community {standard}additive"));
+    }
+    if !large.is_empty() {
+        lines.push(format!("set large-community {large}additive"));
+    }
+    lines
+}
+
+const fn family_keyword(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "ipv4",
+        Family::V6 => "ipv6",
+    }
+}
+
+/// The AS of `router bgp`: that of the internal sessions, since FRR cannot have any in another AS. Without those it is
+/// that of the first session, and without any session 0.
+fn router_as(sessions: &[BgpSession]) -> Result<u32, String> {
+    let mut internal = sessions.iter().filter(|session| session.is_internal());
+    let asn = internal
+        .next()
+        .or(sessions.first())
+        .map_or(0, |session| session.local_as);
+    match internal.find(|session| session.local_as != asn) {
+        Some(other) => Err(format!(
+            "FRR cannot have internal sessions in two autonomous systems on one node ({asn} and {}): use BIRD, or one AS",
+            other.local_as
+        )),
+        None => Ok(asn),
+    }
+}
+
+fn neighbor_name(peer: &SessionPeer) -> String {
+    match peer {
+        SessionPeer::Address(ip, _) => ip.to_string(),
+        SessionPeer::Interface(name) => name.clone(),
+    }
+}
+
+fn neighbor_options(session: &BgpSession, router_as: u32) -> Vec<String> {
+    let asn = session.asn;
+    let mut lines = match &session.peer {
+        SessionPeer::Address(_, None) => vec![format!("remote-as {asn}")],
+        SessionPeer::Address(_, Some(interface)) => vec![format!("remote-as {asn}"), format!("interface {interface}")],
+        SessionPeer::Interface(_) => vec![format!("interface remote-as {asn}")],
+    };
+
+    if session.local_as != router_as {
+        lines.push(format!("local-as {} no-prepend replace-as", session.local_as));
+    }
+    if let Some(port) = session.port {
+        lines.push(format!("port {port}"));
+    }
+    if let Some(ip) = session.source {
+        lines.push(format!("update-source {ip}"));
+    }
+
+    lines.push(format!("timers {} {}", session.keepalive_secs(), session.hold_time));
+    lines.push("timers connect 5".to_owned());
+    if let Some(hops) = session.multihop {
+        lines.push(format!("ebgp-multihop {hops}"));
+    }
+    if session.bfd {
+        lines.push("bfd profile node".to_owned());
+    }
+    if session.graceful_restart {
+        lines.push("graceful-restart".to_owned());
+    }
+    if let Some(password) = &session.password {
+        lines.push(format!("password {password}"));
+    }
+    lines
+}

@@ -1,0 +1,649 @@
+//! Whether routed addresses are advertised, according to the routing daemon of this node.
+//!
+//! An address on the dummy interface is useless while no router learns it. The daemon's control socket shows its
+//! sessions and the prefixes that it exports. This module decides which addresses are missing, why, and when to report
+//! that. It is pure; `report::bgp_monitor` runs the queries. It cannot see what routers do with the prefixes.
+
+pub(crate) mod bird;
+pub(crate) mod frr;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use crds::Family;
+use crds::lbnode::{ESTABLISHED, RoutingDaemon};
+use ipnet::IpNet;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+
+/// How long a cause must last, or be gone, before that is reported. A restarted daemon, as in an upgrade, has its
+/// sessions back within this time.
+pub const REPORT_DELAY: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DaemonKind {
+    /// BIRD 2 and 3, at its control socket.
+    Bird,
+    /// FRR, at bgpd's socket for vtysh.
+    Frr,
+}
+
+impl fmt::Display for DaemonKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Bird => "BIRD",
+            Self::Frr => "FRR",
+        })
+    }
+}
+
+/// The routing daemon of this node, written `bird=SOCKET` or `frr=SOCKET`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DaemonSocket {
+    pub kind: DaemonKind,
+    pub socket: PathBuf,
+}
+
+/// File in which `lbnodeagent bgp` reports configuration problems of the daemon with this socket. Its directory belongs
+/// to root, unlike FRR's own.
+pub(crate) fn problem_file(socket: &Path) -> PathBuf {
+    socket.with_file_name("expected").join("problem")
+}
+
+/// Error in the setting that names a daemon.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0:?} names no routing daemon: write bird=PATH with the path of BIRD's control socket, or frr=PATH with that of bgpd.vty"
+)]
+pub struct ParseDaemonError(String);
+
+impl FromStr for DaemonSocket {
+    type Err = ParseDaemonError;
+
+    fn from_str(text: &str) -> Result<Self, ParseDaemonError> {
+        let invalid = || ParseDaemonError(text.to_owned());
+        let (kind, socket) = text.split_once('=').ok_or_else(invalid)?;
+        let kind = match kind {
+            "bird" => DaemonKind::Bird,
+            "frr" => DaemonKind::Frr,
+            _ => return Err(invalid()),
+        };
+        let socket = PathBuf::from(socket);
+        if socket.is_absolute() {
+            Ok(Self { kind, socket })
+        } else {
+            Err(invalid())
+        }
+    }
+}
+
+/// One address family of a BGP session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SessionState {
+    /// The other end: an address, or an interface's name.
+    pub neighbor: String,
+    pub family: Family,
+    /// The exported prefixes, or the daemon's text for a state other than established.
+    pub exported: Result<BTreeSet<IpNet>, String>,
+    /// Time of the last change of its state.
+    pub since: Option<Timestamp>,
+    /// Last error, in the daemon's words.
+    pub error: Option<String>,
+}
+
+/// Times that differ by less are the same: some are computed from the daemon's clock.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
+
+/// The time and the errors of a neighbour's sessions, and how many prefixes they carry.
+fn session_details(
+    sessions: &[SessionState],
+    neighbor: &str,
+    previous: Option<&crds::lbnode::Session>,
+) -> crds::lbnode::Session {
+    let neighbor_sessions = || sessions.iter().filter(|session| session.neighbor == neighbor);
+    let established = || neighbor_sessions().filter(|session| session.exported.is_ok());
+    let previous_since = previous
+        .and_then(|previous| previous.since.as_ref())
+        .map(|since| since.0);
+    let since = established().filter_map(|session| session.since).min().map(|since| {
+        let is_same =
+            |previous_since: &Timestamp| since.duration_since(*previous_since).unsigned_abs() < CLOCK_TOLERANCE;
+        previous_since.filter(is_same).unwrap_or(since)
+    });
+
+    let sent = established().filter_map(|session| session.exported.as_ref().ok());
+    let sent = sent.flatten().collect::<BTreeSet<_>>().len();
+    crds::lbnode::Session {
+        since: since.map(Time),
+        prefixes: established().next().and_then(|_| u32::try_from(sent).ok()),
+        last_error: neighbor_sessions().find_map(|session| session.error.clone()),
+        ..crds::lbnode::Session::default()
+    }
+}
+
+/// Status of a daemon and its sessions. A session that is still down keeps its state text from `previous`, since that
+/// text changes all the time.
+pub fn daemon_status(
+    kind: DaemonKind,
+    state: &Result<Vec<SessionState>, String>,
+    previous: Option<&RoutingDaemon>,
+) -> RoutingDaemon {
+    let name = kind.to_string();
+    let sessions = match state {
+        Ok(sessions) => sessions,
+        Err(error) => {
+            let previous_problem = previous.and_then(|previous| previous.problem.clone());
+            return RoutingDaemon {
+                name,
+                problem: Some(previous_problem.unwrap_or_else(|| error.clone())),
+                ..RoutingDaemon::default()
+            };
+        }
+    };
+
+    let states = neighbor_states(sessions);
+    let up = states.values().filter(|state| **state == ESTABLISHED).count();
+    let total = states.len();
+
+    let previously_down = |neighbor: &str| {
+        let old_sessions = previous.into_iter().flat_map(|old_sessions| &old_sessions.sessions);
+        let mut down = old_sessions.filter(|session| session.state != ESTABLISHED);
+        down.find(|session| session.neighbor == neighbor)
+    };
+    let previous_session = |neighbor: &str| {
+        let mut old_sessions = previous.into_iter().flat_map(|previous| &previous.sessions);
+        old_sessions.find(|session| session.neighbor == neighbor)
+    };
+
+    let sessions = states.into_iter().map(|(neighbor, state)| crds::lbnode::Session {
+        neighbor: neighbor.to_owned(),
+        state: match previously_down(neighbor) {
+            Some(old) if state != ESTABLISHED => old.state.clone(),
+            _ => state.to_owned(),
+        },
+        ..session_details(sessions, neighbor, previous_session(neighbor))
+    });
+    RoutingDaemon {
+        name,
+        problem: None,
+        established: if total == 0 {
+            String::new()
+        } else {
+            format!("{up}/{total}")
+        },
+        sessions: sessions.collect(),
+        ..RoutingDaemon::default()
+    }
+}
+
+/// The state of each neighbor. It is established if any of its families is.
+fn neighbor_states(sessions: &[SessionState]) -> BTreeMap<&str, &str> {
+    let mut states: BTreeMap<&str, &str> = BTreeMap::new();
+    for session in sessions {
+        let state = session.exported.as_ref().map_or_else(String::as_str, |_| ESTABLISHED);
+        let entry = states.entry(&session.neighbor).or_insert(state);
+        if state == ESTABLISHED {
+            *entry = state;
+        }
+    }
+    states
+}
+
+/// The states of BGP (RFC 4271 section 8.2.2) as label values, and one for all other texts.
+pub(crate) const BGP_STATE_LABELS: [&str; 7] = [
+    "idle",
+    "connect",
+    "active",
+    "opensent",
+    "openconfirm",
+    "established",
+    "other",
+];
+
+pub fn count_peers_by_state(sessions: &[SessionState]) -> BTreeMap<&'static str, usize> {
+    let mut counts: BTreeMap<_, _> = BGP_STATE_LABELS.iter().map(|state| (*state, 0)).collect();
+    for state in neighbor_states(sessions).values() {
+        let word = state.split(|letter: char| !letter.is_alphabetic()).next();
+        let word = word.unwrap_or_default().to_lowercase();
+        let label = BGP_STATE_LABELS.into_iter().find(|state| *state == word);
+        *counts.entry(label.unwrap_or("other")).or_default() += 1;
+    }
+    counts
+}
+
+/// Number of prefixes that each neighbour is sent; `None` while it has no established session.
+pub(crate) fn count_prefixes_sent(sessions: &[SessionState]) -> BTreeMap<String, Option<usize>> {
+    let mut sent: BTreeMap<String, Option<usize>> = BTreeMap::new();
+    for session in sessions {
+        let count = sent.entry(session.neighbor.clone()).or_default();
+        if let Ok(prefixes) = &session.exported {
+            let family = prefixes
+                .iter()
+                .filter(|prefix| Family::of(prefix.addr()) == session.family);
+            *count = Some(count.unwrap_or_default() + family.count());
+        }
+    }
+    sent
+}
+
+/// Why no route to an address is advertised.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UnadvertisedCause {
+    /// The daemon does not answer, for this reason.
+    NoAnswer(String),
+    /// No session for the address's family is established. Holds the state of each neighbor.
+    NoSession(BTreeMap<String, String>),
+    /// There are sessions to these neighbours, and none sends a prefix with the address.
+    NotExported(BTreeSet<String>),
+}
+
+impl UnadvertisedCause {
+    /// The label values, from the daemon to the route.
+    pub const NAMES: [&str; 3] = ["no-answer", "no-session", "not-exported"];
+
+    /// As a label's value.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::NoAnswer(_) => "no-answer",
+            Self::NoSession(_) => "no-session",
+            Self::NotExported(_) => "not-exported",
+        }
+    }
+
+    /// Explains to users why an address is unreachable.
+    pub fn message(&self, daemon: &DaemonSocket, ip: IpAddr) -> String {
+        let (kind, family) = (daemon.kind, Family::of(ip));
+        match self {
+            Self::NoAnswer(error) => format!("{kind} does not answer at {}: {error}", daemon.socket.display()),
+            Self::NoSession(sessions) if sessions.is_empty() => format!("{kind} has no BGP neighbor for {family}"),
+            Self::NoSession(sessions) => {
+                let states = sessions.iter().map(|(neighbor, state)| format!("{neighbor}: {state}"));
+                format!(
+                    "no BGP session of {kind} for {family} is established ({})",
+                    join_truncated(states)
+                )
+            }
+            Self::NotExported(neighbors) => format!(
+                "{kind} does not send it to {}: does it read this interface, and do its filters let the address through?",
+                join_truncated(neighbors.iter().cloned())
+            ),
+        }
+    }
+}
+
+/// The first few, so that an event of a node with many neighbours stays readable.
+fn join_truncated(items: impl Iterator<Item = String>) -> String {
+    const MAX_LISTED: usize = 4;
+    let items: Vec<String> = items.collect();
+    let listed = items.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
+    match items.len().checked_sub(MAX_LISTED) {
+        Some(more) if more > 0 => format!("{listed} and {more} more"),
+        _ => listed,
+    }
+}
+
+/// Why each address is not advertised; `None` if an exported prefix covers it. A default route does not count.
+pub fn unadvertised_causes(
+    vips: &BTreeSet<IpAddr>,
+    state: &Result<Vec<SessionState>, String>,
+) -> BTreeMap<IpAddr, Option<UnadvertisedCause>> {
+    let causes = vips.iter().map(|ip| (*ip, unadvertised_cause(*ip, state)));
+    causes.collect()
+}
+
+fn unadvertised_cause(ip: IpAddr, state: &Result<Vec<SessionState>, String>) -> Option<UnadvertisedCause> {
+    let sessions = match state {
+        Ok(sessions) => sessions.iter().filter(|session| session.family == Family::of(ip)),
+        Err(error) => return Some(UnadvertisedCause::NoAnswer(error.clone())),
+    };
+
+    let mut down = BTreeMap::new();
+    let mut up = BTreeSet::new();
+    for session in sessions {
+        match &session.exported {
+            Ok(prefixes) if has_covering_prefix(prefixes, ip) => return None,
+            Ok(_) => _ = up.insert(session.neighbor.clone()),
+            Err(state) => _ = down.insert(session.neighbor.clone(), state.clone()),
+        }
+    }
+
+    Some(if up.is_empty() {
+        UnadvertisedCause::NoSession(down)
+    } else {
+        UnadvertisedCause::NotExported(up)
+    })
+}
+
+fn has_covering_prefix(prefixes: &BTreeSet<IpNet>, ip: IpAddr) -> bool {
+    // A lookup per length, not one per prefix: there may be ten thousand of each.
+    let lengths = (1..=Family::of(ip).bits()).rev();
+    let mut supernets = lengths.filter_map(|length| IpNet::new(ip, length).ok());
+    supernets.any(|net| prefixes.contains(&net.trunc()))
+}
+
+/// Causes that have lasted for [`REPORT_DELAY`].
+#[derive(Debug, Default)]
+pub struct CauseDebouncer {
+    causes: BTreeMap<IpAddr, UnadvertisedCause>,
+    /// Changed findings, each with the time of the change.
+    pending: BTreeMap<IpAddr, (Option<&'static str>, Duration)>,
+}
+
+impl CauseDebouncer {
+    /// Records the current causes, and returns the reported ones if they have changed. A cause keeps the details of its
+    /// first report, since sessions that are down cycle through their states.
+    pub fn update(
+        &mut self,
+        now: Duration,
+        current: BTreeMap<IpAddr, Option<UnadvertisedCause>>,
+    ) -> Option<&BTreeMap<IpAddr, UnadvertisedCause>> {
+        let previous_count = self.causes.len();
+        self.causes.retain(|ip, _| current.contains_key(ip));
+        self.pending.retain(|ip, _| current.contains_key(ip));
+        let mut has_changed = self.causes.len() != previous_count;
+
+        for (ip, cause) in current {
+            let name = cause.as_ref().map(UnadvertisedCause::name);
+            if name == self.causes.get(&ip).map(UnadvertisedCause::name) {
+                self.pending.remove(&ip);
+                continue;
+            }
+
+            let pending = self.pending.entry(ip).or_insert((name, now));
+            if pending.0 != name {
+                *pending = (name, now);
+            }
+            if now.saturating_sub(pending.1) >= REPORT_DELAY {
+                has_changed = true;
+                self.pending.remove(&ip);
+                match cause {
+                    Some(cause) => _ = self.causes.insert(ip, cause),
+                    None => _ = self.causes.remove(&ip),
+                }
+            }
+        }
+        has_changed.then_some(&self.causes)
+    }
+
+    /// How many addresses each cause keeps from being advertised.
+    pub fn counts(&self) -> BTreeMap<&'static str, usize> {
+        let mut counts: BTreeMap<_, _> = UnadvertisedCause::NAMES.iter().map(|name| (*name, 0)).collect();
+        for cause in self.causes.values() {
+            *counts.entry(cause.name()).or_default() += 1;
+        }
+        counts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ips(text: &str) -> BTreeSet<IpAddr> {
+        text.split_whitespace().map(|ip| ip.parse().unwrap()).collect()
+    }
+
+    fn session(neighbor: &str, family: Family, exported: Result<&str, &str>) -> SessionState {
+        let nets = |text: &str| text.split_whitespace().map(|net| net.parse().unwrap()).collect();
+        SessionState {
+            neighbor: neighbor.into(),
+            family,
+            exported: exported.map(nets).map_err(str::to_owned),
+            since: None,
+            error: None,
+        }
+    }
+
+    #[test]
+    fn down_session_keeps_first_reported_state() {
+        let (v4, v6) = (Family::V4, Family::V6);
+        let states = |status: &RoutingDaemon| {
+            let states = status
+                .sessions
+                .iter()
+                .map(|session| format!("{} {}", session.neighbor, session.state));
+            states.collect::<Vec<_>>()
+        };
+
+        let first = daemon_status(
+            DaemonKind::Bird,
+            &Ok(vec![session("r", v4, Err("Active")), session("s", v4, Ok(""))]),
+            None,
+        );
+        assert_eq!(states(&first), ["r Active", "s Established"]);
+
+        let later = Ok(vec![session("r", v4, Err("Connect")), session("s", v4, Err("Idle"))]);
+        assert_eq!(
+            states(&daemon_status(DaemonKind::Bird, &later, Some(&first))),
+            ["r Active", "s Idle"]
+        );
+        let up = Ok(vec![session("r", v4, Err("Connect")), session("r", v6, Ok(""))]);
+        assert_eq!(
+            states(&daemon_status(DaemonKind::Bird, &up, Some(&first))),
+            ["r Established"]
+        );
+        assert_eq!(
+            (
+                first.established.as_str(),
+                daemon_status(DaemonKind::Bird, &up, None).established.as_str()
+            ),
+            ("1/2", "1/1")
+        );
+
+        let unreachable = daemon_status(DaemonKind::Frr, &Err("connection refused".into()), None);
+        assert_eq!(unreachable.problem.as_deref(), Some("connection refused"));
+        assert_eq!(
+            daemon_status(DaemonKind::Frr, &Err("no such file".into()), Some(&unreachable)),
+            unreachable
+        );
+    }
+
+    #[test]
+    fn sessions_report_time_prefixes_and_error() {
+        let timestamp = |second| Some(Timestamp::from_second(second).unwrap());
+        let with_details = |session: SessionState, since, error: &str| SessionState {
+            since,
+            error: Some(error.to_owned()).filter(|error| !error.is_empty()),
+            ..session
+        };
+        let sessions = |second| {
+            Ok(vec![
+                with_details(
+                    session("r", Family::V4, Ok("10.0.0.1/32 10.0.0.2/32")),
+                    timestamp(second),
+                    "Hold timer expired",
+                ),
+                with_details(session("r", Family::V6, Ok("fd00::1/128")), timestamp(second + 5), ""),
+                with_details(
+                    session("s", Family::V4, Err("Active")),
+                    timestamp(second),
+                    "Socket: Connection refused",
+                ),
+            ])
+        };
+
+        let first = daemon_status(DaemonKind::Bird, &sessions(100), None);
+        let summarize = |daemon: &RoutingDaemon| {
+            let summaries = daemon.sessions.iter().map(|session| {
+                let since = session.since.as_ref().map(|since| since.0.as_second());
+                (since, session.prefixes, session.last_error.clone().unwrap_or_default())
+            });
+            summaries.collect::<Vec<_>>()
+        };
+
+        let up = |since| (Some(since), Some(3), "Hold timer expired".to_owned());
+        let down = (None, None, "Socket: Connection refused".to_owned());
+        assert_eq!(summarize(&first), [up(100), down.clone()]);
+        // A small error in reading the daemon's clock changes nothing.
+        assert_eq!(daemon_status(DaemonKind::Bird, &sessions(101), Some(&first)), first);
+        assert_eq!(
+            summarize(&daemon_status(DaemonKind::Bird, &sessions(110), Some(&first))),
+            [up(110), down]
+        );
+    }
+
+    #[test]
+    fn neighbors_are_counted_once_by_state() {
+        let (v4, v6) = (Family::V4, Family::V6);
+        let sessions = [
+            session("r", v4, Ok("")),
+            session("r", v6, Err("Idle")),
+            session("s", v4, Err("Active, Socket: Connection refused")),
+            session("s", v6, Err("Active, Socket: Connection refused")),
+            session("t", v4, Err("OpenSent")),
+            session("u", v4, Err("Passive")),
+            session("w", v4, Err("")),
+        ];
+
+        let counts = count_peers_by_state(&sessions);
+        let nonzero: Vec<_> = counts.iter().filter(|(_, count)| **count > 0).collect();
+        assert_eq!(
+            nonzero,
+            [(&"active", &1), (&"established", &1), (&"opensent", &1), (&"other", &2)]
+        );
+        assert_eq!(counts.len(), BGP_STATE_LABELS.len());
+        assert!(count_peers_by_state(&[]).values().all(|count| *count == 0));
+    }
+
+    #[test]
+    fn vip_is_advertised_by_covering_prefix() {
+        let (v4, v6) = (Family::V4, Family::V6);
+        let daemon: DaemonSocket = "bird=/run/bird.ctl".parse().unwrap();
+        for (name, ip, sessions, expected) in [
+            ("itself", "10.0.0.1", vec![session("r", v4, Ok("10.0.0.1/32"))], ""),
+            (
+                "an aggregate",
+                "10.0.0.1",
+                vec![session("r", v4, Ok("10.0.0.0/24"))],
+                "",
+            ),
+            (
+                "IPv6",
+                "fd00::1",
+                vec![session("r", v6, Ok("fd00::/64 fd01::1/128"))],
+                "",
+            ),
+            (
+                "one of two sessions",
+                "10.0.0.1",
+                vec![session("r", v4, Err("Idle")), session("s", v4, Ok("10.0.0.1/32"))],
+                "",
+            ),
+            (
+                "a neighbour of it, and a default route",
+                "10.0.0.1",
+                vec![session("r", v4, Ok("10.0.0.2/32 0.0.0.0/0"))],
+                "BIRD does not send it to r: does it read this interface, and do its filters let the address through?",
+            ),
+            (
+                "a session that sends nothing, another that is down",
+                "10.0.0.1",
+                vec![session("r", v4, Ok("")), session("s", v4, Err("Idle"))],
+                "BIRD does not send it to r: does it read this interface, and do its filters let the address through?",
+            ),
+            (
+                "sessions that are down",
+                "fd00::1",
+                vec![session("r", v6, Err("Active")), session("s", v6, Err("Idle"))],
+                "no BGP session of BIRD for IPv6 is established (r: Active, s: Idle)",
+            ),
+            (
+                "sessions of the other family only",
+                "fd00::1",
+                vec![session("r", v4, Ok("10.0.0.1/32"))],
+                "BIRD has no BGP neighbor for IPv6",
+            ),
+        ] {
+            let causes = unadvertised_causes(&ips(ip), &Ok(sessions));
+            let ip = ip.parse().unwrap();
+            let message = causes[&ip].as_ref().map(|cause| cause.message(&daemon, ip));
+            assert_eq!(message.unwrap_or_default(), expected, "{name}");
+        }
+
+        let causes = unadvertised_causes(&ips("10.0.0.1"), &Err("connection refused".into()));
+        let ip = "10.0.0.1".parse().unwrap();
+        assert_eq!(
+            causes[&ip].as_ref().unwrap().message(&daemon, ip),
+            "BIRD does not answer at /run/bird.ctl: connection refused"
+        );
+    }
+
+    #[test]
+    fn long_neighbor_list_is_truncated() {
+        let neighbors = (1..=9).map(|number| format!("r{number}"));
+        assert_eq!(join_truncated(neighbors), "r1, r2, r3, r4 and 5 more");
+        assert_eq!(join_truncated(["r1".to_owned()].into_iter()), "r1");
+    }
+
+    #[test]
+    fn cause_is_reported_and_cleared_after_delay() {
+        let silent = || Some(UnadvertisedCause::NoAnswer("connection refused".into()));
+        let idle = |state: &str| {
+            Some(UnadvertisedCause::NoSession(
+                [("r".to_owned(), state.to_owned())].into(),
+            ))
+        };
+        let ip: IpAddr = "10.0.0.1".parse().unwrap();
+        let mut debouncer = CauseDebouncer::default();
+
+        for (second, current, expected) in [
+            (0, None, None),
+            (1, silent(), None),
+            // The daemon is back, its sessions are not: another cause, which has to last, too.
+            (5, idle("Idle"), None),
+            (10, None, None),
+            (20, idle("Idle"), None),
+            (25, idle("Active"), None),
+            (30, idle("Connect"), Some("no-session")),
+            (35, idle("Idle"), None),
+            (36, None, None),
+            (40, idle("Idle"), None),
+            (41, None, None),
+            (51, None, Some("")),
+            (90, None, None),
+        ] {
+            let current = [(ip, current)].into();
+            let reported = debouncer.update(Duration::from_secs(second), current);
+            let reported = reported.map(|causes| causes.get(&ip).map_or("", UnadvertisedCause::name));
+            assert_eq!(reported, expected, "after {second} s");
+        }
+    }
+
+    #[test]
+    fn removed_vip_loses_its_cause() {
+        let mut debouncer = CauseDebouncer::default();
+        let current = || unadvertised_causes(&ips("10.0.0.1 10.0.0.2"), &Err("no such file".into()));
+        assert!(debouncer.update(Duration::ZERO, current()).is_none());
+        assert_eq!(debouncer.update(REPORT_DELAY, current()).unwrap().len(), 2);
+        assert_eq!(debouncer.counts()["no-answer"], 2);
+        assert!(debouncer.update(REPORT_DELAY, current()).is_none());
+        let single = unadvertised_causes(&ips("10.0.0.2"), &Err("no such file".into()));
+        assert_eq!(debouncer.update(REPORT_DELAY, single).unwrap().len(), 1);
+        assert!(debouncer.update(REPORT_DELAY, BTreeMap::new()).unwrap().is_empty());
+        assert_eq!(debouncer.counts()["no-answer"], 0);
+    }
+
+    #[test]
+    fn daemon_flag_needs_kind_and_absolute_path() {
+        for text in [
+            "bird",
+            "bird=",
+            "bird=run/bird.ctl",
+            "gobgp=/run/gobgp",
+            "=/run/bird.ctl",
+        ] {
+            let error = text.parse::<DaemonSocket>().unwrap_err().to_string();
+            assert!(error.contains(text) && error.contains("bird=PATH"), "{error}");
+        }
+
+        let daemon: DaemonSocket = "frr=/run/frr/bgpd.vty".parse().unwrap();
+        assert_eq!(
+            (daemon.kind, daemon.socket.to_str()),
+            (DaemonKind::Frr, Some("/run/frr/bgpd.vty"))
+        );
+    }
+}

@@ -1,0 +1,210 @@
+//! Replies of BIRD's control socket (BIRD 2.0 user's guide, "Remote control"; the replies' codes are in its `doc/reply_codes`).
+//!
+//! A line begins with a code of four digits and `-`, or with a space if it has the code of the previous line. The last
+//! line of a reply has a space after its code. Codes from 8000 on are errors.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crds::Family;
+use ipnet::IpNet;
+use k8s_openapi::jiff::ToSpan;
+use k8s_openapi::jiff::civil::{DateTime, Time};
+
+/// Makes BIRD reject all further commands of this connection that could change it.
+pub(crate) const RESTRICT_COMMAND: &str = "restrict";
+
+/// All protocols with their channels.
+pub(crate) const SHOW_PROTOCOLS: &str = "show protocols all";
+
+/// Command that lists the routes sent over a session.
+pub(crate) fn show_export_command(protocol: &str) -> String {
+    format!("show route export '{protocol}'")
+}
+
+/// Whether a line is the last one of a reply, and if so what the reply's error is.
+pub(crate) fn parse_reply_end(line: &str) -> Option<Result<(), String>> {
+    let (code, text) = (line.get(..4)?, line.get(4..)?);
+    let is_last = code.bytes().all(|byte| byte.is_ascii_digit()) && text.starts_with(' ');
+    let is_error = code.starts_with(['8', '9']);
+    is_last.then(|| if is_error { Err(text.trim().to_owned()) } else { Ok(()) })
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BgpProtocol {
+    pub(crate) name: String,
+    pub(crate) neighbor: String,
+    /// The state of BGP's state machine, with the last error if it is not established.
+    pub(crate) state: String,
+    /// Its address families, and whether each channel is up.
+    pub(crate) channels: Vec<(Family, bool)>,
+    /// When its state changed last, as BIRD writes it.
+    pub(crate) since: String,
+    pub(crate) error: Option<String>,
+}
+
+/// Shows BIRD's clock, among other things.
+pub(crate) const SHOW_STATUS: &str = "show status";
+
+/// The time on BIRD's clock in a reply to [`SHOW_STATUS`].
+pub(crate) fn parse_server_time(reply: &str) -> Option<DateTime> {
+    let mut lines = reply.lines();
+    lines.find_map(|line| line.split_once("Current server time is ")?.1.trim().parse().ok())
+}
+
+/// The age of a time that BIRD shows: with or without a date, or a date alone. The formats are those of its option `timeformat`.
+pub(crate) fn parse_age(clock: DateTime, since: &str) -> Option<Duration> {
+    let time: DateTime = if let Ok(time) = since.parse() {
+        time
+    } else {
+        let today = clock.date().to_datetime(since.parse::<Time>().ok()?);
+        let is_past = today <= clock;
+        if is_past {
+            today
+        } else {
+            today.checked_sub(1.day()).ok()?
+        }
+    };
+    Duration::try_from(clock.duration_since(time)).ok()
+}
+
+/// The BGP protocols in a reply to [`SHOW_PROTOCOLS`].
+pub(crate) fn parse_protocols(reply: &str) -> Vec<BgpProtocol> {
+    let mut protocols: Vec<BgpProtocol> = Vec::new();
+    let mut is_bgp = false;
+    for line in reply.lines() {
+        if let Some(summary) = line.strip_prefix("1002-") {
+            let mut words = summary.split_whitespace();
+            let (name, kind) = (words.next(), words.next());
+            is_bgp = kind == Some("BGP");
+            // The table and the state are followed by a time of one or two words.
+            let is_time = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit());
+            let since: Vec<&str> = words.skip(2).take_while(is_time).collect();
+            if let Some(name) = name.filter(|_| is_bgp) {
+                protocols.push(BgpProtocol {
+                    name: name.to_owned(),
+                    since: since.join(" "),
+                    ..BgpProtocol::default()
+                });
+            }
+            continue;
+        }
+
+        let Some(protocol) = protocols.last_mut().filter(|_| is_bgp) else {
+            continue;
+        };
+        let text = line.strip_prefix("1006-").unwrap_or(line).trim();
+        match (text.split_once(':'), text.strip_prefix("Channel ")) {
+            (_, Some("ipv4")) => protocol.channels.push((Family::V4, false)),
+            (_, Some("ipv6")) => protocol.channels.push((Family::V6, false)),
+            // A channel of another table, such as flow4. Its state does not matter here.
+            (_, Some(_)) => is_bgp = false,
+            (Some(("Neighbor address", address)), None) => address.trim().clone_into(&mut protocol.neighbor),
+            (Some(("BGP state", state)), None) => state.trim().clone_into(&mut protocol.state),
+            (Some(("Last error", error)), None) => {
+                protocol.state += ", ";
+                protocol.state += error.trim();
+                protocol.error = Some(error.trim().to_owned());
+            }
+            (Some(("State", state)), None) => {
+                if let Some((_, is_up)) = protocol.channels.last_mut() {
+                    *is_up = state.trim() == "UP";
+                }
+            }
+            _ => {}
+        }
+    }
+    protocols
+}
+
+/// The prefixes in a reply to [`show_export_command`].
+pub(crate) fn parse_prefixes(reply: &str) -> BTreeSet<IpNet> {
+    let leading_prefix = |line: &str| line.split_whitespace().next().and_then(|word| word.parse().ok());
+    reply.lines().filter_map(leading_prefix).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ESTABLISHED_REPLY: &str = include_str!("recorded/bird-established.txt");
+    const ACTIVE_REPLY: &str = include_str!("recorded/bird-active.txt");
+    const EXPORT_REPLY: &str = include_str!("recorded/bird-exported.txt");
+
+    #[test]
+    fn bird_protocols_are_parsed() {
+        let refused = Some("Socket: Connection refused".to_owned());
+        for (name, reply, state, is_up, times, error) in [
+            (
+                "established",
+                ESTABLISHED_REPLY,
+                "Established",
+                true,
+                ["12:47:51.411", "12:47:51.378"],
+                None,
+            ),
+            (
+                "down",
+                ACTIVE_REPLY,
+                "Active, Socket: Connection refused",
+                false,
+                ["12:48:11.955"; 2],
+                refused,
+            ),
+        ] {
+            let expected = |protocol: &str, neighbor: &str, family, since: &str| BgpProtocol {
+                name: protocol.into(),
+                neighbor: neighbor.into(),
+                state: state.into(),
+                channels: vec![(family, is_up)],
+                since: since.into(),
+                error: error.clone(),
+            };
+            let expected = [
+                expected("router_4", "10.31.254.251", Family::V4, times[0]),
+                expected("router_6", "fd00:10:31::254:251", Family::V6, times[1]),
+            ];
+            assert_eq!(parse_protocols(reply), expected, "{name}");
+        }
+        assert!(parse_protocols("").is_empty());
+    }
+
+    #[test]
+    fn bird_times_are_parsed_in_each_format() {
+        let reply = "1000-BIRD 2.0.12\n1011-Router ID is 10.0.0.1\n Current server time is 2026-12-21 10:00:00.500\n0013 Daemon is up and running\n";
+        let clock = parse_server_time(reply).unwrap();
+
+        for (since, seconds) in [
+            ("09:59:50.500", Some(10)),
+            ("10:00:01.500", Some(24 * 3600 - 1)),
+            ("2026-12-20 10:00:00.500", Some(24 * 3600)),
+            ("2026-12-21", Some(10 * 3600)),
+            ("soon", None),
+        ] {
+            assert_eq!(parse_age(clock, since).map(|age| age.as_secs()), seconds, "{since}");
+        }
+    }
+
+    #[test]
+    fn bird_exported_prefixes_are_parsed() {
+        let expected = ["10.200.0.1/32", "10.200.16.0/20"].map(|net| net.parse().unwrap());
+        assert_eq!(parse_prefixes(EXPORT_REPLY), expected.into());
+        assert!(parse_prefixes("0000 \n").is_empty(), "all was filtered");
+    }
+
+    #[test]
+    fn reply_ends_at_code_followed_by_space() {
+        for (line, expected) in [
+            ("0001 BIRD 2.0.12 ready.", Some(Ok(()))),
+            ("0000 ", Some(Ok(()))),
+            ("1007-Table master4:", None),
+            (" 10.200.0.1/32        unicast", None),
+            ("\tdev kube-lb0", None),
+            ("", None),
+            ("9001 No valid tables", Some(Err("No valid tables".to_owned()))),
+            ("8007 Access denied", Some(Err("Access denied".to_owned()))),
+        ] {
+            assert_eq!(parse_reply_end(line), expected, "{line:?}");
+        }
+    }
+}

@@ -1,0 +1,444 @@
+//! Whether forwarding works on this network, from probes and from real connections. Time is a parameter.
+//!
+//! The kernel protects single connections by itself, as `rules` describes. This module decides when the whole node stops forwarding, and
+//! when it tries again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crds::Family;
+
+use super::nft::{CounterValues, FlowCounter};
+use super::peers::ForwardingPeer;
+
+/// Time between probes of hops that work, and how many of them are probed each time.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+const PROBES_PER_ROUND: usize = 4;
+/// Failed probes in a row after which a hop has failed. A peer may need a moment to write its table.
+const MAX_MISSED_PROBES: u32 = 3;
+/// The longest time between probes of a hop that has failed.
+const MAX_PROBE_BACKOFF: Duration = Duration::from_mins(1);
+/// How long addresses with the policy Local still follow their Pods after a probe has failed.
+const PROBE_HOLD_DOWN: Duration = Duration::from_secs(30);
+/// The same after real connections have failed, counted from the next attempt to forward.
+const CONNECTION_HOLD_DOWN: Duration = Duration::from_mins(10);
+/// Pause of forwarding after real connections have failed. It doubles with each failure.
+const MIN_FORWARDING_PAUSE: Duration = Duration::from_mins(5);
+const MAX_FORWARDING_PAUSE: Duration = Duration::from_hours(6);
+/// Completed connections that outweigh one failed connection.
+const FAILURE_WEIGHT: i64 = 8;
+/// The limits of a [`FailureScore`]: earlier successes excuse five failures, and three more end forwarding.
+const MIN_FAILURE_SCORE: i64 = -5 * FAILURE_WEIGHT;
+const MAX_FAILURE_SCORE: i64 = 3 * FAILURE_WEIGHT;
+/// Sampled connections that should have completed before the samples count.
+const MIN_EXPECTED_SAMPLES: u64 = 5;
+/// Time after which samples are discarded.
+const SAMPLE_WINDOW: Duration = Duration::from_mins(10);
+
+/// The path to a peer over one link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PeerHop {
+    /// The index of the link.
+    pub link: u32,
+    /// The peer's number.
+    pub peer: u32,
+    /// The family of the packets.
+    pub family: Family,
+}
+
+impl PeerHop {
+    pub const fn new(link: u32, peer: &ForwardingPeer, family: Family) -> Self {
+        let peer = peer.number;
+        Self { link, peer, family }
+    }
+}
+
+/// A probe of a hop with packets for a port of a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HopProbe {
+    pub hop: PeerHop,
+    /// The port of the VIP.
+    pub target: SocketAddr,
+}
+
+/// Why a probe has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeFault {
+    /// No packet came back.
+    Dropped,
+    /// The first packet of a connection came back, and the second did not.
+    StatefulFirewall,
+    /// The packets came back with another DSCP.
+    DscpRewritten,
+}
+
+/// Why a node does not forward new connections in mode Auto.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForwardingFailure {
+    /// Probes fail.
+    HopProbe(HopProbe, ProbeFault),
+    /// Forwarded connections complete clearly less often than those that this node serves.
+    Connections,
+}
+
+#[derive(Debug, Default)]
+struct HopState {
+    /// Failed probes in a row, and the last of them.
+    misses: u32,
+    last_miss: Option<(SocketAddr, ProbeFault)>,
+    /// When it was last probed. None if it is to be probed at once.
+    probed_at: Option<Duration>,
+    has_passed: bool,
+}
+
+impl HopState {
+    fn fault(&self) -> Option<(SocketAddr, ProbeFault)> {
+        self.last_miss.filter(|_| self.misses >= MAX_MISSED_PROBES)
+    }
+
+    /// Whether a hop that is new or has missed a probe is due.
+    fn is_urgent(&self, now: Duration) -> bool {
+        let backoff = match self.misses.checked_sub(MAX_MISSED_PROBES) {
+            Some(failures) => Duration::from_secs(2 << failures.min(8)).min(MAX_PROBE_BACKOFF),
+            None => Duration::ZERO,
+        };
+        self.probed_at
+            .is_none_or(|probed_at| !self.has_passed && now >= probed_at + backoff)
+    }
+}
+
+/// A cumulative sum of failures against successes. It detects a sustained rise of the failure ratio at any rate of
+/// connections.
+#[derive(Debug, Default)]
+struct FailureScore(i64);
+
+impl FailureScore {
+    /// Returns whether there are too many failures, and then starts anew.
+    fn record(&mut self, failures: u64, successes: u64) -> bool {
+        let to_score = |to_score: u64| i64::from(u32::try_from(to_score).unwrap_or(u32::MAX));
+        self.0 = (self.0 + FAILURE_WEIGHT * to_score(failures) - to_score(successes)).max(MIN_FAILURE_SCORE);
+
+        let is_exceeded = self.0 >= MAX_FAILURE_SCORE;
+        if is_exceeded {
+            self.0 = 0;
+        }
+        is_exceeded
+    }
+}
+
+/// Connections for hops without a recent success. The kernel forwards a random sample of them, and holds the others back. A SYN flood
+/// lowers the share of completed ones in both groups alike.
+#[derive(Debug, Default)]
+struct ConnectionSamples {
+    since: Duration,
+    sampled: u64,
+    sampled_completed: u64,
+    held: u64,
+    held_completed: u64,
+}
+
+impl ConnectionSamples {
+    /// Returns whether the forwarded ones complete clearly less often, and then starts anew.
+    fn record(&mut self, now: Duration, counts: &CounterValues) -> bool {
+        // Connections of the last interval may still complete, so they are evaluated with the next one.
+        let expected = self.sampled.saturating_mul(self.held_completed) / self.held.max(1);
+        self.sampled += counts.get(FlowCounter::Sampled);
+        self.sampled_completed += counts.get(FlowCounter::SampledCompleted);
+        self.held += counts.get(FlowCounter::Held);
+        self.held_completed += counts.get(FlowCounter::HeldCompleted);
+
+        let is_failing = expected >= MIN_EXPECTED_SAMPLES && self.sampled_completed <= expected / 4;
+        let is_working = expected >= MIN_EXPECTED_SAMPLES && self.sampled_completed >= expected / 2;
+        if is_failing || is_working || now >= self.since + SAMPLE_WINDOW {
+            *self = Self {
+                since: now,
+                ..Self::default()
+            };
+        }
+        is_failing
+    }
+}
+
+/// Evidence from probes and connections on whether forwarding works on this node.
+#[derive(Debug, Default)]
+pub struct ForwardingHealth {
+    hops: BTreeMap<PeerHop, HopState>,
+    next_round: Duration,
+    /// Connections that completed on this node after their forwarded SYN got no answer.
+    rescued: FailureScore,
+    /// Repeated SYNs that this node cannot serve. A client can cause them at will, so they only move the address to its Pods.
+    unanswered: FailureScore,
+    samples: ConnectionSamples,
+    /// The last pause after failed connections: its length, and its end while it lasts.
+    pause: Duration,
+    paused_until: Option<Duration>,
+    /// Until when addresses with the policy Local follow their Pods.
+    held_down_until: Option<Duration>,
+}
+
+impl ForwardingHealth {
+    pub(super) fn retain_hops(&mut self, hops: &BTreeSet<PeerHop>) {
+        self.hops.retain(|hop, _| hops.contains(hop));
+    }
+
+    /// The hops among `candidates` to probe now. A hop that has failed comes with the target of that probe: the fault may concern it alone.
+    pub(super) fn due_probes(
+        &mut self,
+        now: Duration,
+        candidates: &BTreeSet<PeerHop>,
+    ) -> Vec<(PeerHop, Option<SocketAddr>)> {
+        for hop in candidates {
+            self.hops.entry(*hop).or_default();
+        }
+        let candidate_states = || self.hops.iter().filter(|(hop, _)| candidates.contains(hop));
+        let (mut due, mut others): (Vec<_>, Vec<_>) = candidate_states().partition(|(_, state)| state.is_urgent(now));
+
+        if now >= self.next_round {
+            self.next_round = now + PROBE_INTERVAL;
+            others.retain(|(_, state)| state.has_passed);
+            others.sort_by_key(|(_, state)| state.probed_at);
+            due.extend(others.into_iter().take(PROBES_PER_ROUND));
+        }
+
+        let with_target = |(hop, state): (&PeerHop, &HopState)| (*hop, state.last_miss.map(|(target, _)| target));
+        due.into_iter().map(with_target).collect()
+    }
+
+    pub(super) fn record_probe(&mut self, now: Duration, probe: HopProbe, result: Result<(), ProbeFault>) {
+        let Some(state) = self.hops.get_mut(&probe.hop) else {
+            return;
+        };
+        let (had_passed, had_failed) = (state.has_passed, state.fault().is_some());
+        *state = HopState {
+            misses: result.map_or(state.misses.saturating_add(1), |()| 0),
+            last_miss: result.err().map(|fault| (probe.target, fault)),
+            probed_at: Some(now),
+            has_passed: result.is_ok(),
+        };
+
+        if had_failed && result.is_ok() {
+            // The fault explains connections that failed before the probes found it.
+            self.paused_until = None;
+            self.hold_down(now + PROBE_HOLD_DOWN);
+        }
+        // The cause of a change usually concerns all hops.
+        if (had_passed && result.is_err()) || (had_failed && result.is_ok()) {
+            let unchanged = self
+                .hops
+                .values_mut()
+                .filter(|state| state.has_passed != result.is_ok());
+            unchanged.for_each(|state| state.probed_at = None);
+        }
+    }
+
+    /// Records what the kernel has counted since the last call, and ends pauses that are over.
+    pub(super) fn record_counts(&mut self, now: Duration, counts: &CounterValues) {
+        self.paused_until.take_if(|until| *until <= now);
+        if self.held_down_until.take_if(|until| *until <= now).is_some() {
+            self.pause = Duration::ZERO;
+        }
+
+        if counts.get(FlowCounter::Rescued) + counts.get(FlowCounter::Unanswered) > 0 {
+            self.next_round = now;
+        }
+
+        let completed = counts.get(FlowCounter::Completed);
+        if self.unanswered.record(counts.get(FlowCounter::Unanswered), completed) {
+            self.hold_down(now + CONNECTION_HOLD_DOWN);
+        }
+
+        let are_rescued = self.rescued.record(counts.get(FlowCounter::Rescued), completed);
+        let do_samples_fail = self.samples.record(now, counts);
+        if (are_rescued || do_samples_fail) && self.paused_until.is_none() {
+            self.pause = (2 * self.pause).clamp(MIN_FORWARDING_PAUSE, MAX_FORWARDING_PAUSE);
+            self.paused_until = Some(now + self.pause);
+            self.hold_down(now + self.pause + CONNECTION_HOLD_DOWN);
+        }
+    }
+
+    fn hold_down(&mut self, until: Duration) {
+        self.held_down_until = self.held_down_until.max(Some(until));
+    }
+
+    /// Why this node does not forward in mode Auto. Ignores hops that are not relevant.
+    pub(super) fn failure(&self, is_relevant: impl Fn(&PeerHop) -> bool) -> Option<ForwardingFailure> {
+        let mut faults = self.faults().filter(|(probe, _)| is_relevant(&probe.hop));
+        let probe_failure = faults
+            .next()
+            .map(|(probe, fault)| ForwardingFailure::HopProbe(probe, fault));
+        probe_failure.or(self.paused_until.map(|_| ForwardingFailure::Connections))
+    }
+
+    /// Whether addresses with the policy Local follow their Pods, because forwarding has failed not long ago.
+    pub(super) const fn is_held_down(&self) -> bool {
+        self.held_down_until.is_some()
+    }
+
+    /// The hops that have passed their last probe.
+    pub(super) fn verified_hops(&self) -> impl Iterator<Item = PeerHop> {
+        self.hops
+            .iter()
+            .filter(|(_, state)| state.has_passed)
+            .map(|(hop, _)| *hop)
+    }
+
+    /// The last probes of the hops that have failed.
+    pub(super) fn faults(&self) -> impl Iterator<Item = (HopProbe, ProbeFault)> {
+        self.hops.iter().filter_map(|(hop, state)| {
+            let (target, fault) = state.fault()?;
+            Some((HopProbe { hop: *hop, target }, fault))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn hops(count: u32) -> BTreeSet<PeerHop> {
+        let family = Family::V4;
+        (1..=count).map(|peer| PeerHop { link: 2, peer, family }).collect()
+    }
+
+    /// [`ForwardingHealth`] in virtual time, with one check a second.
+    #[derive(Default)]
+    struct HealthFixture {
+        evidence: ForwardingHealth,
+        now: Duration,
+        probes: usize,
+    }
+
+    impl HealthFixture {
+        fn run_probes(&mut self, seconds: u32, hops: &BTreeSet<PeerHop>, result: Result<(), ProbeFault>) {
+            for _ in 0..seconds {
+                for (hop, _) in self.evidence.due_probes(self.now, hops) {
+                    let target = ([10, 0, 0, 9], 80).into();
+                    self.evidence.record_probe(self.now, HopProbe { hop, target }, result);
+                    self.probes += 1;
+                }
+                self.advance(1, &[]);
+            }
+        }
+
+        fn advance(&mut self, seconds: u32, each_second: &[(FlowCounter, u64)]) {
+            for _ in 0..seconds {
+                self.now += SECOND;
+                self.evidence
+                    .record_counts(self.now, &each_second.iter().copied().collect());
+            }
+        }
+
+        fn is_forwarding(&self) -> bool {
+            self.evidence.failure(|_| true).is_none()
+        }
+    }
+
+    #[test]
+    fn hundred_hops_fail_fast_with_few_probes() {
+        let (mut fixture, hops) = (HealthFixture::default(), hops(100));
+        fixture.run_probes(1, &hops, Ok(()));
+        assert_eq!(fixture.evidence.verified_hops().count(), 100);
+        fixture.run_probes(60, &hops, Ok(()));
+        assert!(fixture.probes <= 100 + 20 * PROBES_PER_ROUND, "{}", fixture.probes);
+
+        fixture.run_probes(6, &hops, Err(ProbeFault::Dropped));
+        assert!(!fixture.is_forwarding() && fixture.evidence.verified_hops().count() == 0);
+
+        fixture.run_probes(600, &hops, Err(ProbeFault::Dropped));
+        fixture.probes = 0;
+        fixture.run_probes(600, &hops, Err(ProbeFault::Dropped));
+        assert!(fixture.probes <= 100 * 11, "{}", fixture.probes);
+
+        fixture.run_probes(62, &hops, Ok(()));
+        assert!(fixture.is_forwarding() && fixture.evidence.verified_hops().count() == 100);
+    }
+
+    #[test]
+    fn probe_recovery_ends_forwarding_pause() {
+        let (mut fixture, hops) = (HealthFixture::default(), hops(2));
+        fixture.run_probes(1, &hops, Ok(()));
+        fixture.advance(1, &[(FlowCounter::Rescued, 10)]);
+        fixture.run_probes(3, &hops, Err(ProbeFault::Dropped));
+        assert!(matches!(
+            fixture.evidence.failure(|_| true),
+            Some(ForwardingFailure::HopProbe(..))
+        ));
+
+        fixture.run_probes(3, &hops, Ok(()));
+        assert!(fixture.is_forwarding());
+    }
+
+    #[test]
+    fn single_lost_probe_pauses_only_its_hop() {
+        let (mut fixture, hops) = (HealthFixture::default(), hops(1));
+        fixture.run_probes(3, &hops, Ok(()));
+        fixture.run_probes(1, &hops, Err(ProbeFault::Dropped));
+        assert!(fixture.is_forwarding() && fixture.evidence.verified_hops().count() == 0);
+
+        fixture.run_probes(1, &hops, Ok(()));
+        assert!(fixture.evidence.verified_hops().count() == 1 && !fixture.evidence.is_held_down());
+    }
+
+    #[test]
+    fn only_real_failures_stop_forwarding() {
+        use FlowCounter::{Completed, Held, HeldCompleted, Rescued, Sampled, SampledCompleted, Unanswered};
+
+        let rows: [(&str, &[_], bool); 7] = [
+            (
+                "clients lose 5 % of their packets",
+                &[(Completed, 95), (Rescued, 5)],
+                true,
+            ),
+            ("a SYN flood", &[(Held, 70_000), (Sampled, 10_000)], true),
+            (
+                "a SYN flood beside real clients",
+                &[
+                    (Held, 70_000),
+                    (HeldCompleted, 7),
+                    (Sampled, 10_000),
+                    (SampledCompleted, 1),
+                ],
+                true,
+            ),
+            ("a flood of repeated SYNs", &[(Unanswered, 10_000)], true),
+            (
+                "one of three peers gets no SYN",
+                &[(Completed, 20), (Rescued, 10)],
+                false,
+            ),
+            ("a quiet Service whose peers get no SYN", &[(Rescued, 1)], false),
+            (
+                "a firewall drops the client's ACK",
+                &[(Held, 14), (HeldCompleted, 14), (Sampled, 2)],
+                false,
+            ),
+        ];
+
+        for (name, each_second, expected) in rows {
+            let mut fixture = HealthFixture::default();
+            fixture.advance(60, &[(Completed, 100)]);
+            fixture.advance(if expected { 3_600 } else { 9 }, each_second);
+            assert_eq!(fixture.is_forwarding(), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn pauses_double_until_forwarding_works() {
+        let mut fixture = HealthFixture::default();
+        for minutes in [5, 10, 20] {
+            fixture.advance(1, &[(FlowCounter::Rescued, 10)]);
+            fixture.advance(minutes * 60 - 1, &[]);
+            assert!(!fixture.is_forwarding());
+            fixture.advance(1, &[]);
+            assert!(fixture.is_forwarding() && fixture.evidence.is_held_down());
+        }
+
+        fixture.advance(600, &[(FlowCounter::Completed, 1)]);
+        assert!(!fixture.evidence.is_held_down());
+        fixture.advance(1, &[(FlowCounter::Unanswered, 10)]);
+        assert!(fixture.is_forwarding() && fixture.evidence.is_held_down());
+    }
+}

@@ -1,0 +1,472 @@
+//! Whether kube-proxy or its replacement works on this node. Without it, an address that the node announces leads
+//! nowhere.
+//!
+//! The agent probes the health port (`healthzBindAddress` of kube-proxy, `kubeProxyReplacementHealthzBindAddr` of
+//! Cilium). kube-proxy's rules outlive it in the kernel, and show that the node should have one. A node has no problem
+//! if it has no rules and the port has never answered. [`ProxyHealth`] decides this, with time as a parameter.
+//!
+//! The same rules show whether the node can pass connections on at all: after a reboot there are none until kube-proxy
+//! has started. [`ProxyRulesTracker`] follows them, and the agent takes part in elections accordingly.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use crds::Family;
+pub use decisions::placement::problem::KubeProxyFault;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::dataplane::netfilter::{NFT_MSG_GETRULE, attribute, dump, is_ipvs_mode, protocol};
+use crate::vips::kernel::KernelSnapshot;
+
+pub const DEFAULT_HEALTH_PORT: u16 = 10256;
+
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long kube-proxy must fail before that is reported. A restart takes only seconds.
+pub const FAULT_REPORT_DELAY: Duration = Duration::from_secs(30);
+/// Time between two readings of the rules while there are none, and otherwise.
+const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RULES_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long rules must be missing after they were there: kube-proxy removes those of another mode before it writes its own.
+const RULES_LOSS_DELAY: Duration = Duration::from_secs(15);
+/// Time after the agent's start in which a proxy that has never worked is probed often.
+const STARTUP_PERIOD: Duration = Duration::from_mins(2);
+/// An interface that Cilium creates on each of its nodes.
+const CILIUM_INTERFACE: &str = "cilium_host";
+const MAX_STATUS_LINE_BYTES: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProxyProbeResult {
+    Healthy,
+    /// A replacement of kube-proxy works, such as Cilium.
+    Replacement,
+    /// kube-proxy reports that it does not work.
+    Unhealthy,
+    NoResponse,
+    /// Another program listens on the port.
+    OtherProgram,
+}
+
+impl ProxyProbeResult {
+    /// Whether kube-proxy or its replacement works.
+    pub const fn is_healthy(self) -> bool {
+        matches!(self, Self::Healthy | Self::Replacement)
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct ProxyHealth {
+    /// Its rules were in the kernel when the agent started.
+    had_rules_at_start: bool,
+    has_answered: bool,
+    was_healthy: bool,
+    failing_since: Option<Duration>,
+}
+
+impl ProxyHealth {
+    pub fn new(had_rules_at_start: bool) -> Self {
+        Self {
+            had_rules_at_start,
+            ..Self::default()
+        }
+    }
+
+    /// Time until the next probe. After a boot the node waits for the first healthy answer, so it is short until then.
+    pub fn probe_interval(&self, now: Duration) -> Duration {
+        if !self.was_healthy && now < STARTUP_PERIOD {
+            FAST_POLL_INTERVAL
+        } else {
+            PROBE_INTERVAL
+        }
+    }
+
+    /// Returns kube-proxy's fault, if there is one to report.
+    pub fn record_probe(&mut self, now: Duration, result: ProxyProbeResult) -> Option<KubeProxyFault> {
+        let fault = match result {
+            ProxyProbeResult::Healthy | ProxyProbeResult::Replacement => None,
+            ProxyProbeResult::Unhealthy => Some(KubeProxyFault::Unhealthy),
+            ProxyProbeResult::NoResponse if self.has_answered => Some(KubeProxyFault::StoppedAnswering),
+            ProxyProbeResult::NoResponse => self.had_rules_at_start.then_some(KubeProxyFault::NeverAnswered),
+            ProxyProbeResult::OtherProgram => {
+                *self = Self::default();
+                return None;
+            }
+        };
+
+        self.has_answered |= result != ProxyProbeResult::NoResponse;
+        self.was_healthy |= result.is_healthy();
+        if fault.is_none() {
+            self.failing_since = None;
+        }
+
+        // A restarted agent reports an absent kube-proxy at once, so that the report of the previous process has no
+        // gap.
+        fault.filter(|fault| {
+            let failing_for = now.saturating_sub(*self.failing_since.get_or_insert(now));
+            *fault == KubeProxyFault::NeverAnswered || failing_for >= FAULT_REPORT_DELAY
+        })
+    }
+}
+
+/// Whether kube-proxy's rules are in the kernel, from one reading to the next.
+#[derive(Debug, Default)]
+pub struct ProxyRulesTracker {
+    has_rules: Option<bool>,
+    /// Since when they are missing after they were there.
+    missing_since: Option<Duration>,
+}
+
+impl ProxyRulesTracker {
+    pub fn poll_interval(&self) -> Duration {
+        if self.has_rules == Some(false) {
+            FAST_POLL_INTERVAL
+        } else {
+            RULES_POLL_INTERVAL
+        }
+    }
+
+    /// Returns whether the rules count as present. A reading of `None` is inconclusive and changes nothing.
+    pub fn record_reading(&mut self, now: Duration, reading: Option<bool>) -> Option<bool> {
+        match reading {
+            None => {}
+            Some(false) if self.has_rules == Some(true) => {
+                let since = *self.missing_since.get_or_insert(now);
+                if now.saturating_sub(since) >= RULES_LOSS_DELAY {
+                    self.has_rules = reading;
+                }
+            }
+            Some(_) => (self.has_rules, self.missing_since) = (reading, None),
+        }
+        self.has_rules
+    }
+}
+
+/// Whether kube-proxy's rules are leftovers, because another proxy has replaced it. `result` is that of the last probe.
+pub fn is_replaced(result: Option<ProxyProbeResult>, kernel: &KernelSnapshot) -> bool {
+    match result {
+        Some(ProxyProbeResult::Replacement) => true,
+        Some(ProxyProbeResult::Healthy | ProxyProbeResult::Unhealthy) => false,
+        // Cilium's health port is off by default.
+        Some(ProxyProbeResult::NoResponse | ProxyProbeResult::OtherProgram) | None => {
+            kernel.link_by_name(CILIUM_INTERFACE).is_some()
+        }
+    }
+}
+
+/// Whether kube-proxy's rules are in the kernel; `None` if that is unknown.
+///
+/// `host` is the node's address. kube-proxy always has rules of its family. IPv6 rules alone are leftovers: Cilium's
+/// guide removes only the IPv4 rules.
+pub async fn has_kernel_rules(host: IpAddr) -> Option<bool> {
+    let read = move || read_rules(Family::of(host));
+    tokio::task::spawn_blocking(read).await.ok().flatten()
+}
+
+fn read_rules(family: Family) -> Option<bool> {
+    // By nf_tables, and by the iptables that write into it. In IPVS mode kube-proxy has the second, too.
+    let chains = [
+        (&b"kube-proxy\0"[..], &b"masquerading\0"[..]),
+        (b"nat\0", b"KUBE-MARK-MASQ\0"),
+    ];
+    let mut is_conclusive = true;
+    for (table, chain) in chains {
+        let mut has_rules = false;
+        let of = [attribute(1, table), attribute(2, chain)];
+        match dump(NFT_MSG_GETRULE, protocol(family), &of, |_| has_rules = true) {
+            Ok(()) if has_rules => return Some(true),
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(_) => is_conclusive = false,
+        }
+    }
+
+    if is_ipvs_mode() {
+        return Some(true);
+    }
+    // Legacy iptables cannot be listed here: their table `nat` may be kube-proxy's, or Docker's.
+    let is_legacy = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"]
+        .iter()
+        .any(|names| std::fs::read_to_string(names).is_ok_and(|names| names.lines().any(|name| name == "nat")));
+    (is_conclusive && !is_legacy).then_some(false)
+}
+
+pub async fn probe_health(port: u16) -> ProxyProbeResult {
+    match http_status(port, "/healthz").await {
+        None => ProxyProbeResult::NoResponse,
+        // kube-proxy has `/livez` too, and Cilium has not.
+        Some(200) if http_status(port, "/livez").await == Some(404) => ProxyProbeResult::Replacement,
+        Some(200) => ProxyProbeResult::Healthy,
+        // kube-proxy also returns 503 on a node that is being deleted (KEP-3836), although it works.
+        Some(503) if http_status(port, "/livez").await == Some(200) => ProxyProbeResult::Healthy,
+        Some(503) => ProxyProbeResult::Unhealthy,
+        Some(_) => ProxyProbeResult::OtherProgram,
+    }
+}
+
+/// The status code of a GET request over loopback.
+async fn http_status(port: u16, path: &str) -> Option<u16> {
+    for host in [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()] {
+        if let Ok(Ok(line)) = timeout(PROBE_TIMEOUT, fetch_status_line(host, port, path)).await {
+            return Some(parse_status_code(&line).unwrap_or_default());
+        }
+    }
+    None
+}
+
+/// The first bytes of the response.
+async fn fetch_status_line(host: IpAddr, port: u16, path: &str) -> io::Result<Vec<u8>> {
+    let mut socket = TcpStream::connect((host, port)).await?;
+    let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
+    socket.write_all(request.as_bytes()).await?;
+
+    let mut line = Vec::new();
+    let mut bytes = [0; MAX_STATUS_LINE_BYTES];
+    while line.len() < MAX_STATUS_LINE_BYTES && !line.contains(&b'\n') {
+        let count = socket.read(&mut bytes).await?;
+        if count == 0 {
+            break;
+        }
+        line.extend_from_slice(bytes.get(..count).unwrap_or_default());
+    }
+
+    if line.is_empty() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(line)
+}
+
+/// See RFC 9112 section 4.
+fn parse_status_code(line: &[u8]) -> Option<u16> {
+    let line = line.strip_prefix(b"HTTP/1.")?;
+    let digits = line.get(2..5)?;
+    str::from_utf8(digits).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// The seconds at which the reported fault changes, if the probe results change at these seconds.
+    fn reported_faults(
+        had_rules_at_start: bool,
+        changes: &[(u64, ProxyProbeResult)],
+    ) -> Vec<(u64, Option<KubeProxyFault>)> {
+        let mut health = ProxyHealth {
+            had_rules_at_start,
+            ..ProxyHealth::default()
+        };
+        let (mut result, mut previous) = (ProxyProbeResult::NoResponse, None);
+        let mut reported = Vec::new();
+
+        for now in (0..200).step_by(10) {
+            result = changes
+                .iter()
+                .rfind(|(second, _)| *second <= now)
+                .map_or(result, |change| change.1);
+            let fault = health.record_probe(Duration::from_secs(now), result);
+            if fault != previous {
+                reported.push((now, fault));
+            }
+            previous = fault;
+        }
+        reported
+    }
+
+    #[test]
+    fn proxy_fault_is_reported_after_delay() {
+        use ProxyProbeResult::{Healthy, NoResponse, OtherProgram, Unhealthy};
+        let (silent, unhealthy) = (Some(KubeProxyFault::StoppedAnswering), Some(KubeProxyFault::Unhealthy));
+        for (name, changes, expected) in [
+            ("nobody ever answered", vec![], vec![]),
+            ("well all the time", vec![(0, Healthy)], vec![]),
+            (
+                "it dies, and is back",
+                vec![(0, Healthy), (20, NoResponse), (100, Healthy)],
+                vec![(50, silent), (100, None)],
+            ),
+            (
+                "it is restarted",
+                vec![(0, Healthy), (20, NoResponse), (40, Healthy)],
+                vec![],
+            ),
+            (
+                "it works no more, and dies",
+                vec![(0, Healthy), (20, Unhealthy), (80, NoResponse)],
+                vec![(50, unhealthy), (80, silent)],
+            ),
+            (
+                "it does not work from the start",
+                vec![(0, Unhealthy)],
+                vec![(30, unhealthy)],
+            ),
+            (
+                "it starts, and says so",
+                vec![(20, Unhealthy), (40, Healthy), (60, Unhealthy), (80, Healthy)],
+                vec![],
+            ),
+            (
+                "something else listens there",
+                vec![(0, OtherProgram), (40, NoResponse)],
+                vec![],
+            ),
+            (
+                "something else has its port now",
+                vec![(0, Healthy), (20, NoResponse), (100, OtherProgram)],
+                vec![(50, silent), (100, None)],
+            ),
+        ] {
+            assert_eq!(reported_faults(false, &changes), expected, "{name}");
+        }
+
+        let absent = Some(KubeProxyFault::NeverAnswered);
+        for (name, changes, expected) in [
+            ("it died before the agent started", vec![], vec![(0, absent)]),
+            ("and is back", vec![(100, Healthy)], vec![(0, absent), (100, None)]),
+            (
+                "it starts with the agent",
+                vec![(20, Healthy), (60, NoResponse)],
+                vec![(0, absent), (20, None), (90, silent)],
+            ),
+            (
+                "something else listens there",
+                vec![(0, OtherProgram), (40, NoResponse)],
+                vec![],
+            ),
+        ] {
+            assert_eq!(reported_faults(true, &changes), expected, "{name}");
+        }
+    }
+
+    /// The result of probing a server with these answers.
+    async fn probe_mock_server(responses: &[(&'static str, &'static [u8])]) -> ProxyProbeResult {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+
+        let serve = async {
+            loop {
+                let (mut socket, _) = listener.accept().await.unwrap();
+                let mut request = [0; 512];
+                let count = socket.read(&mut request).await.unwrap();
+                let request = str::from_utf8(&request[..count]).unwrap();
+                let response = responses
+                    .iter()
+                    .find(|(path, _)| request.starts_with(&format!("GET {path} HTTP/1.")));
+                socket
+                    .write_all(response.map_or(b"", |(_, bytes)| bytes))
+                    .await
+                    .unwrap();
+            }
+        };
+
+        tokio::select! {
+            result = probe_health(port) => result,
+            () = serve => unreachable!(),
+        }
+    }
+
+    #[tokio::test]
+    async fn probe_classifies_http_responses() {
+        let (ok, unavailable) = (
+            b"HTTP/1.0 200 OK\r\n\r\n{}".as_slice(),
+            b"HTTP/1.1 503 Service Unavailable\r\n".as_slice(),
+        );
+
+        for (name, responses, expected) in [
+            ("well", vec![("/healthz", ok)], ProxyProbeResult::Healthy),
+            (
+                "Cilium",
+                vec![("/healthz", ok), ("/livez", b"HTTP/1.1 404 Not Found\r\n".as_slice())],
+                ProxyProbeResult::Replacement,
+            ),
+            (
+                "ill",
+                vec![("/healthz", unavailable), ("/livez", unavailable)],
+                ProxyProbeResult::Unhealthy,
+            ),
+            (
+                "ill, and without livez",
+                vec![("/healthz", unavailable)],
+                ProxyProbeResult::Unhealthy,
+            ),
+            (
+                "well on a node that is about to go",
+                vec![("/healthz", unavailable), ("/livez", ok)],
+                ProxyProbeResult::Healthy,
+            ),
+            (
+                "another program",
+                vec![("/healthz", b"HTTP/1.1 404 Not Found\r\n".as_slice())],
+                ProxyProbeResult::OtherProgram,
+            ),
+            (
+                "no HTTP",
+                vec![("/healthz", b"SSH-2.0-OpenSSH_9.9\r\n".as_slice())],
+                ProxyProbeResult::OtherProgram,
+            ),
+            ("closes at once", vec![], ProxyProbeResult::NoResponse),
+        ] {
+            assert_eq!(probe_mock_server(&responses).await, expected, "{name}");
+        }
+
+        assert_eq!(probe_health(1).await, ProxyProbeResult::NoResponse, "nobody listens");
+    }
+
+    #[test]
+    fn rules_appear_at_once_and_expire_late() {
+        let (present, absent) = (Some(true), Some(false));
+        for (name, readings, expected) in [
+            (
+                "a node that has just booted",
+                vec![(0, absent), (1, absent), (2, present)],
+                present,
+            ),
+            (
+                "kube-proxy changes its mode",
+                vec![(0, present), (5, absent), (10, absent), (15, present)],
+                present,
+            ),
+            (
+                "and takes its time a second time",
+                vec![(0, present), (5, absent), (15, present), (20, absent), (30, absent)],
+                present,
+            ),
+            (
+                "somebody removed them",
+                vec![(0, present), (5, absent), (20, absent)],
+                absent,
+            ),
+            (
+                "the kernel does not tell",
+                vec![(0, present), (5, None), (60, None)],
+                present,
+            ),
+            ("nor from the start", vec![(0, None), (60, None)], None),
+        ] {
+            let mut rules = ProxyRulesTracker::default();
+            let mut last = None;
+            for (second, reading) in readings {
+                last = rules.record_reading(Duration::from_secs(second), reading);
+            }
+            assert_eq!(last, expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn fault_message_names_cause_and_command() {
+        assert_eq!(
+            KubeProxyFault::StoppedAnswering.message("w1", DEFAULT_HEALTH_PORT),
+            "kube-proxy of this node no longer answers on port 10256: connections to addresses that this node announces may fail. \
+             Check its Pod and its log: kubectl get pods -n kube-system -o wide --field-selector spec.nodeName=w1"
+        );
+        assert!(
+            KubeProxyFault::Unhealthy
+                .message("w1", 1)
+                .contains("reports on port 1 that it does not work (503)")
+        );
+    }
+}

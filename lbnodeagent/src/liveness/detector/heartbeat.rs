@@ -1,0 +1,164 @@
+//! Heartbeats that this node sends to nodes that probe it: one probe a second requests twenty answers.
+//!
+//! Each answer has its own number, which the probe has reserved, so a replayed answer is worthless.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::{HEARTBEAT_INTERVAL, packet};
+
+/// How long one probe is answered for.
+const HEARTBEAT_LEASE: Duration = Duration::from_secs(1);
+/// A probe that would get fewer answers than this asks for one only.
+const MIN_HEARTBEATS_PER_PROBE: u32 = 4;
+/// Several times the number of nodes that probe this one. Further probes are answered once.
+const MAX_SUBSCRIPTIONS: usize = 64;
+
+/// Number of answers to a probe with this interval, and of the sequence numbers that it reserves; one if it is answered once.
+pub(super) fn answer_count(answer_interval: Duration) -> u32 {
+    let answers = HEARTBEAT_LEASE.as_millis().checked_div(answer_interval.as_millis());
+    answers.map_or(1, |answers| u32::try_from(answers).unwrap_or(1).max(1))
+}
+
+/// The answer interval to request for this heartbeat interval. Zero requests one answer.
+pub(super) fn requested_interval(interval: Duration) -> Duration {
+    let answer_interval = packet::truncate_time(interval);
+    if answer_count(answer_interval) < MIN_HEARTBEATS_PER_PROBE {
+        Duration::ZERO
+    } else {
+        answer_interval
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IncomingProbe {
+    /// Source of the probe, to which answers go.
+    pub source: SocketAddr,
+    /// The process that sent it.
+    pub session: u64,
+    /// The number of the first answer.
+    pub sequence: u64,
+    /// Interval of the answers; zero: one answer.
+    pub answer_interval: Duration,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct HeartbeatSender(Vec<Subscription>);
+
+#[derive(Clone, Copy, Debug)]
+struct Subscription {
+    probe: IncomingProbe,
+    remaining: u32,
+    next_at: Duration,
+}
+
+impl HeartbeatSender {
+    pub(super) fn probe(&mut self, now: Duration, mut probe: IncomingProbe) {
+        // No agent requests a shorter interval.
+        if !probe.answer_interval.is_zero() {
+            probe.answer_interval = probe.answer_interval.max(HEARTBEAT_INTERVAL);
+        }
+        let remaining = if self.0.len() < MAX_SUBSCRIPTIONS {
+            answer_count(probe.answer_interval)
+        } else {
+            1
+        };
+        // All heartbeats are sent at the same time, since waking up costs more than an answer.
+        let next_at = if remaining > 1 {
+            next_tick(now, probe.answer_interval)
+        } else {
+            now
+        };
+        self.0.push(Subscription {
+            probe,
+            remaining,
+            next_at,
+        });
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        self.0.iter().map(|subscription| subscription.next_at).min()
+    }
+
+    /// Answers to send now: each probe with the sequence number of this answer.
+    pub(super) fn poll(&mut self, now: Duration) -> Vec<IncomingProbe> {
+        let mut answered = Vec::new();
+        self.0.retain_mut(
+            |Subscription {
+                 probe,
+                 remaining,
+                 next_at,
+             }| {
+                if *next_at > now {
+                    return true;
+                }
+
+                answered.push(*probe);
+                *remaining -= 1;
+                // The first sequence number may be `u64::MAX`.
+                probe.sequence = probe.sequence.wrapping_add(1);
+                *next_at = next_tick(now, probe.answer_interval);
+                *remaining > 0
+            },
+        );
+        answered
+    }
+}
+
+/// The next moment that is a multiple of an interval.
+fn next_tick(now: Duration, answer_interval: Duration) -> Duration {
+    let past = now
+        .as_nanos()
+        .checked_rem(answer_interval.as_nanos())
+        .unwrap_or_default();
+    now + answer_interval.saturating_sub(Duration::from_nanos(u64::try_from(past).unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn probe(sequence: u64, answer_interval: Duration) -> IncomingProbe {
+        IncomingProbe {
+            source: ([10, 0, 0, 1], 7935).into(),
+            session: 1,
+            sequence,
+            answer_interval,
+        }
+    }
+
+    /// Returns the time and the sequence number of all remaining answers.
+    fn drain(mut heartbeats: HeartbeatSender) -> Vec<(Duration, u64)> {
+        let mut answered = Vec::new();
+        while let Some(now) = heartbeats.next_deadline() {
+            answered.extend(heartbeats.poll(now).into_iter().map(|probe| (now, probe.sequence)));
+        }
+        answered
+    }
+
+    #[test]
+    fn heartbeats_are_aligned_and_last_a_second() {
+        let mut heartbeats = HeartbeatSender::default();
+        heartbeats.probe(3 * MS, probe(7, Duration::ZERO));
+        assert_eq!(drain(heartbeats), [(3 * MS, 7)]);
+
+        let mut heartbeats = HeartbeatSender::default();
+        heartbeats.probe(3 * MS, probe(100, 50 * MS));
+        heartbeats.probe(49 * MS, probe(200, 50 * MS));
+        let expected = (1..=20).flat_map(|tick| [100, 200].map(|first| (50 * MS * tick, first + u64::from(tick) - 1)));
+        assert_eq!(drain(heartbeats), expected.collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn probe_flood_is_not_amplified() {
+        let mut heartbeats = HeartbeatSender::default();
+        for sequence in 0..10_000 {
+            heartbeats.probe(Duration::ZERO, probe(u64::MAX - sequence, 10 * MS));
+        }
+
+        assert_eq!(heartbeats.poll(Duration::ZERO).len(), 10_000 - MAX_SUBSCRIPTIONS);
+        assert_eq!(drain(heartbeats).len(), MAX_SUBSCRIPTIONS * 20);
+    }
+}

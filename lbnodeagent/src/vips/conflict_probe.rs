@@ -1,0 +1,173 @@
+//! Probes whether another host on the segment uses an address, before it is announced for the first time.
+//!
+//! The probes are those of RFC 5227 for IPv4, and the duplicate address detection of RFC 4862 for IPv6. The agent sends
+//! them itself, since the kernel probes only for IPv6, and only after it has the address. Many addresses are probed at
+//! once. The agent's `conflicts` decides when to probe, and handles the result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::vips::neighbor::frame::{Mac, arp_probe, dad_solicitation, format_mac};
+use crate::vips::neighbor::listen::ClaimListener;
+use crate::vips::neighbor::{AnnounceTarget, NeighborAnnouncer};
+
+/// The wait after each probe of an address: a second in all. RFC 5227 waits up to seven, for rooms of computers that
+/// are switched on at once. Here one node probes, and hosts answer in milliseconds.
+const PROBE_WAITS: [Duration; 3] = [
+    Duration::from_millis(250),
+    Duration::from_millis(250),
+    Duration::from_millis(500),
+];
+/// The wait after each probe that tests whether an answering host is a node.
+const IDENTIFY_WAITS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(200)];
+/// With the pause after each burst, at most 6,400 frames are sent in a second.
+const MAX_BURST_FRAMES: usize = 64;
+const BURST_PAUSE: Duration = Duration::from_millis(10);
+/// Time between reads during a probe. The socket's buffer holds what arrives in between.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_FRAMES_PER_POLL: usize = 4096;
+
+/// Addresses to probe.
+#[derive(Clone, Debug, Default)]
+pub struct ConflictProbe {
+    /// The addresses, each with the link on whose segment it is to be and that link's Ethernet address.
+    pub targets: Vec<AnnounceTarget>,
+    /// Unsolicited claims to some of the targets. If there are any, only these hosts are identified.
+    pub claims: BTreeMap<IpAddr, Mac>,
+    /// Answers from these Ethernet addresses are not foreign.
+    pub local_macs: BTreeSet<Mac>,
+    /// Addresses of the other nodes. A host that has one of them is not foreign. It may still announce the VIP, or
+    /// answer for it as nodes with IPVS and without strict ARP do.
+    pub node_addresses: BTreeSet<IpAddr>,
+}
+
+/// Returns the addresses that hosts outside the cluster use, with the Ethernet addresses of those hosts.
+///
+/// # Errors
+/// Without `NET_RAW`. A probe that could not be sent, as while a link is down, counts as unanswered.
+pub async fn find_foreign_hosts(
+    announcer: &NeighborAnnouncer,
+    probe: &ConflictProbe,
+) -> io::Result<BTreeMap<IpAddr, Mac>> {
+    let mut collector = ClaimCollector::open(probe)?;
+    let claims = if probe.claims.is_empty() {
+        let sending = send_rounds(announcer, &PROBE_WAITS, &probe.targets, None);
+        collector.listen_during(sending).await;
+        collector.claims_for(&probe.targets)
+    } else {
+        probe.claims.clone()
+    };
+    if claims.is_empty() {
+        return Ok(claims);
+    }
+
+    // Probe each host for the addresses of the nodes, to identify it.
+    let hosts: BTreeSet<(u32, Mac)> = probe
+        .targets
+        .iter()
+        .filter_map(|target| Some((target.link, *claims.get(&target.ip)?)))
+        .collect();
+    for (link, host) in hosts {
+        let Some(from) = probe.targets.iter().find(|target| target.link == link) else {
+            continue;
+        };
+        let nodes = probe
+            .node_addresses
+            .iter()
+            .map(|ip| AnnounceTarget { ip: *ip, ..*from });
+        let nodes: Vec<AnnounceTarget> = nodes.collect();
+        let sending = send_rounds(announcer, &IDENTIFY_WAITS, &nodes, Some(host));
+        collector.listen_during(sending).await;
+    }
+
+    let foreign = claims.into_iter().filter(|(ip, host)| {
+        // A VIP that is a node's own address is as much of a conflict.
+        if probe.node_addresses.contains(ip) {
+            return true;
+        }
+        let mut nodes = probe.node_addresses.iter();
+        let node = nodes.find(|node| collector.received.contains(&(**node, *host)));
+        if let Some(node) = node {
+            tracing::debug!(vip = %ip, %node, mac = format_mac(*host), "a node has it already");
+        }
+        node.is_none()
+    });
+    Ok(foreign.collect())
+}
+
+async fn send_rounds(announcer: &NeighborAnnouncer, waits: &[Duration], targets: &[AnnounceTarget], to: Option<Mac>) {
+    for wait in waits {
+        for burst in targets.chunks(MAX_BURST_FRAMES) {
+            for target in burst {
+                let frame = match target.ip {
+                    IpAddr::V4(ip) => arp_probe(target.mac, ip, to).to_vec(),
+                    IpAddr::V6(ip) => dad_solicitation(target.mac, ip, to).to_vec(),
+                };
+                if let Err(error) = announcer.send(target.link, &frame).await {
+                    tracing::debug!(vip = %target.ip, link = target.link, %error, "conflict check not sent");
+                }
+            }
+            if burst.len() == MAX_BURST_FRAMES {
+                sleep(BURST_PAUSE).await;
+            }
+        }
+        sleep(*wait).await;
+    }
+}
+
+/// Collects the claims that arrive during a probe.
+struct ClaimCollector {
+    listeners: Vec<ClaimListener>,
+    received: BTreeSet<(IpAddr, Mac)>,
+    relevant_ips: BTreeSet<IpAddr>,
+    links: BTreeSet<u32>,
+    local_macs: BTreeSet<Mac>,
+}
+
+impl ClaimCollector {
+    fn open(probe: &ConflictProbe) -> io::Result<Self> {
+        let has_family = |is_v4: bool| probe.targets.iter().any(|target| target.ip.is_ipv4() == is_v4);
+        let families = [true, false].into_iter().filter(|is_v4| has_family(*is_v4));
+        let targets = probe.targets.iter();
+        Ok(Self {
+            listeners: families.map(ClaimListener::open).collect::<io::Result<_>>()?,
+            received: BTreeSet::new(),
+            relevant_ips: targets
+                .clone()
+                .map(|target| target.ip)
+                .chain(probe.node_addresses.iter().copied())
+                .collect(),
+            links: targets.map(|target| target.link).collect(),
+            local_macs: probe.local_macs.clone(),
+        })
+    }
+
+    async fn listen_during(&mut self, sending: impl Future<Output = ()>) {
+        let mut sending = std::pin::pin!(sending);
+        while timeout(POLL_INTERVAL, &mut sending).await.is_err() {
+            self.read_claims();
+        }
+        self.read_claims();
+    }
+
+    fn read_claims(&mut self) {
+        for listener in &self.listeners {
+            for _ in 0..MAX_FRAMES_PER_POLL {
+                let Ok(claim) = listener.read_claim() else { break };
+                let Some((link, ip, mac)) = claim else { continue };
+                if self.links.contains(&link) && self.relevant_ips.contains(&ip) && !self.local_macs.contains(&mac) {
+                    self.received.insert((ip, mac));
+                }
+            }
+        }
+    }
+
+    fn claims_for(&self, targets: &[AnnounceTarget]) -> BTreeMap<IpAddr, Mac> {
+        let is_target = |ip: &IpAddr| targets.iter().any(|target| target.ip == *ip);
+        self.received.iter().filter(|(ip, _)| is_target(ip)).copied().collect()
+    }
+}

@@ -1,0 +1,86 @@
+//! A cache of the managed addresses in the kernel, so that the agent's own changes cause no sync.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::KernelAddress;
+use super::VipAddress;
+
+#[derive(Debug, Default)]
+pub(super) struct AddressCache(Mutex<CacheState>);
+
+#[derive(Debug, Default)]
+struct CacheState {
+    /// By address and link.
+    addresses: BTreeMap<(IpAddr, u32), VipAddress>,
+    /// The number of notifications that matched the cache.
+    ignored_notifications: u64,
+}
+
+impl AddressCache {
+    fn lock(&self) -> MutexGuard<'_, CacheState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records an address before it is added. Returns the previous entry, for [`AddressCache::restore`] if that fails.
+    pub(super) fn add(&self, vip: &VipAddress) -> Option<VipAddress> {
+        self.lock().addresses.insert((vip.ip, vip.link), *vip)
+    }
+
+    /// Drops an address before it is removed. Returns its entry, for [`AddressCache::restore`] if that fails.
+    pub(super) fn remove(&self, link: u32, ip: IpAddr, prefix_len: u8) -> Option<VipAddress> {
+        let mut state = self.lock();
+        // The same one with another prefix stays.
+        let is_same_prefix = state
+            .addresses
+            .get(&(ip, link))
+            .is_some_and(|vip| vip.prefix_len == prefix_len);
+        is_same_prefix.then(|| state.addresses.remove(&(ip, link))).flatten()
+    }
+
+    pub(super) fn restore(&self, link: u32, ip: IpAddr, cached: Option<VipAddress>) {
+        let addresses = &mut self.lock().addresses;
+        match cached {
+            Some(vip) => _ = addresses.insert((ip, link), vip),
+            None => _ = addresses.remove(&(ip, link)),
+        }
+    }
+
+    /// Replaces the cache with a dump of the kernel.
+    pub(super) fn replace_all(&self, addresses: &[KernelAddress]) {
+        let managed = addresses.iter().filter(|address| address.is_managed);
+        let managed = managed.map(|address| ((address.ip, address.link), VipAddress::from_kernel(address)));
+        self.lock().addresses = managed.collect();
+    }
+
+    /// The entries of an address on all links.
+    pub(super) fn get(&self, ip: IpAddr) -> Vec<KernelAddress> {
+        let state = self.lock();
+        let range = state.addresses.range((ip, u32::MIN)..=(ip, u32::MAX));
+        range.map(|(_, vip)| vip.to_kernel_address()).collect()
+    }
+
+    pub(super) fn ignored_notifications(&self) -> u64 {
+        self.lock().ignored_notifications
+    }
+
+    /// Handles `RTM_NEWADDR`. Returns whether the change is unexpected.
+    pub(super) fn record_new_address(&self, address: &KernelAddress) -> bool {
+        let mut state = self.lock();
+        let cached = state.addresses.get(&(address.ip, address.link));
+        let is_unexpected =
+            address.is_dad_failed || !address.is_managed || cached.is_none_or(|vip| !vip.is_satisfied_by(address));
+        state.ignored_notifications += u64::from(!is_unexpected);
+        is_unexpected
+    }
+
+    /// Handles `RTM_DELADDR`. Returns whether the removal is unexpected.
+    pub(super) fn record_deleted_address(&self, address: &KernelAddress) -> bool {
+        let mut state = self.lock();
+        let cached = state.addresses.get(&(address.ip, address.link));
+        let is_unexpected = !address.is_managed || cached.is_some_and(|vip| vip.prefix_len == address.prefix_len);
+        state.ignored_notifications += u64::from(!is_unexpected);
+        is_unexpected
+    }
+}
