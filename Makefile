@@ -183,8 +183,8 @@ cgroups: ## Prepare the control groups of a forge's container for the labs
 	@.ci/cgroups
 
 # The selected targets decide the features of dependencies, so e2e/labs selects the same ones. The tests of labs are one program,
-# e2e/tests/labs.rs. Two programs contain tests.
-UNITS := --lib --bin crds --bin demo $(patsubst %,--test %,$(notdir $(basename $(filter-out e2e/%,$(wildcard */tests/*.rs)))))
+# e2e/tests/labs.rs. The demo contains tests, too.
+UNITS := --lib --bin demo $(patsubst %,--test %,$(notdir $(basename $(filter-out e2e/%,$(wildcard */tests/*.rs)))))
 
 unit: needs-unit ## Run unit and property tests, and test the node agent against the kernel
 	cargo test --quiet --locked --workspace $(UNITS) $(LABS) --bench decisions --no-run
@@ -200,7 +200,7 @@ chart: needs-chart ## Test the chart, and check that install.yaml matches it
 	charts/test
 
 # Labs that need the commit of the last release.
-RELEASE_TESTS := upgrade::a_rollout the_last_release
+RELEASE_TESTS := upgrade::upgrade_and_rollback subnets::last_release
 
 e2e: needs-test kubernetes ## Test on real clusters in network namespaces, as root (KUBERNETES=1.31: the oldest version)
 	@e2e/kubernetes/build --all >/dev/null
@@ -217,7 +217,7 @@ e2e: needs-test kubernetes ## Test on real clusters in network namespaces, as ro
 versions: needs-test kubernetes ## Test the API and the walkthrough on the oldest supported Kubernetes
 	for version in $(VERSIONS); do KUBERNETES=$$version e2e/kubernetes/build >/dev/null; done
 	for version in $(VERSIONS); do echo "Kubernetes $$version"; \
-	  KUBERNETES=$$version e2e/labs --test-threads $(THREADS) resources:: book:: walkthrough::; done
+	  KUBERNETES=$$version e2e/labs --test-threads $(THREADS) crd_validation:: docs_examples:: walkthrough::; done
 
 bench: kubernetes ## Measure the allocator's throughput and the time of one decision (SERVICES=2000)
 	cargo build --quiet --locked --release --workspace --bin allocator --bin bench-allocator --bin e2e-backend --bin kubectl-purelb
@@ -234,23 +234,23 @@ bench-scale: kubernetes ## Measure processor time and memory with many Services 
 
 bench-service: needs-test kubernetes ## Count failed connections when the node of a Pod or of the address dies (ROUNDS=10)
 	@e2e/released/build >/dev/null
-	ROUNDS=$(if $(filter command line,$(origin ROUNDS)),$(ROUNDS),10) e2e/labs --ignored --nocapture --test-threads 1 dead_nodes::measured forwarding::measured
+	ROUNDS=$(if $(filter command line,$(origin ROUNDS)),$(ROUNDS),10) e2e/labs --ignored --nocapture --test-threads 1 dead_nodes::benchmarks forwarding::benchmarks
 	cargo test --quiet --locked --workspace --test forwarding -- --ignored measured_tenfold
 
 bench-watch: needs-test kubernetes ## Measure monitoring cost and failover time with many nodes (NODES=60 VIPS=100 MINUTES=1)
 	cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent
-	PURELB_BIN_DIR=$(CURDIR)/target/release NODES=$(or $(NODES),60) VIPS=$(or $(VIPS),100) e2e/labs --ignored --nocapture many_nodes::measured
+	PURELB_BIN_DIR=$(CURDIR)/target/release NODES=$(or $(NODES),60) VIPS=$(or $(VIPS),100) e2e/labs --ignored --nocapture many_nodes::bench
 
 soak: kubernetes ## Check for false failovers while all processors are busy (MINUTES=30)
 	@cargo build --quiet --locked --workspace --bins
 	@target/debug/soak $(MINUTES)
 
 bench-routing: needs-test kubernetes ## Measure outages and broken connections when next hops fail, leave or join
-	e2e/labs --ignored --nocapture --test-threads 1 routing::measured
+	e2e/labs --ignored --nocapture --test-threads 1 routing::benchmarks
 	cargo test --quiet --locked --workspace --test forwarding -- --ignored --nocapture measured_a_packet
 
 calico: needs-test kubernetes ## Test moves and failures with Calico's routing: direct, VXLAN and IP-in-IP (needs an idle machine)
-	e2e/labs --ignored --nocapture --test-threads 1 routing::pods::
+	e2e/labs --ignored --nocapture --test-threads 1 routing::calico_pods::
 
 # The address of the repository's files for links from the book, such as https://github.com/OWNER/REPOSITORY/blob/main.
 SOURCES ?= ../..
@@ -265,8 +265,7 @@ vm: needs-vm kubernetes ## Test the dummy driver, IPVS, a bond and a VLAN on a v
 	e2e/labs --ignored --nocapture --test-threads 1 vm::
 
 crds: ## Generate crds/*.yaml, install.yaml and the reference pages of the manual from the Rust sources
-	cargo run --quiet --locked --package crds
-	cargo run --quiet --locked --package kubectl-purelb --example codes
+	cargo run --quiet --locked --package xtask
 	charts/render >install.yaml
 	charts/test --golden
 

@@ -21,29 +21,31 @@ pub const SERVICE_GROUP: &str = "purelb.io/service-group";
 pub const ADDRESSES: &str = "purelb.io/addresses";
 /// Sharing key: Services with the same key can share one address on different ports.
 pub const ALLOW_SHARED_IP: &str = "purelb.io/allow-shared-ip";
-/// Other namespaces, separated by commas, or `*` for all. Services there can share the address if they name this Service's
-/// namespace too.
+/// Other namespaces, separated by commas, or `*` for all. Services there can share the address if they name this
+/// Service's namespace too.
 pub const ALLOW_SHARED_IP_NAMESPACES: &str = "purelb.io/allow-shared-ip-namespaces";
 /// Accepted, and without effect: `externalTrafficPolicy: Local` works on local addresses, too.
 pub const ALLOW_LOCAL: &str = "purelb.io/allow-local";
-/// `true` requests one address of every range of the group, any other value a single one. Takes precedence over `multiPool` of the
-/// group.
+/// `true` requests one address of every range of the group, any other value a single one. Takes precedence over
+/// `multiPool` of the group.
 pub const MULTI_POOL: &str = "purelb.io/multi-pool";
-/// `true` requests a new decision, for example after a change of the group. The allocator removes the annotation when it is done.
+/// `true` requests a new decision, for example after a change of the group. The allocator removes the annotation when
+/// it is done.
 pub const RE_EVALUATE: &str = "purelb.io/re-evaluate";
 /// `true` if the ServiceGroup has `skipIPv6DAD`. For information only. Written by the allocator.
 pub const SKIP_IPV6_DAD: &str = "purelb.io/skip-ipv6-dad";
 
-/// Preferred nodes for local addresses: `service-endpoints` for those with a ready endpoint, or `LABEL=VALUE` for those with this label.
-/// Several labels are separated by commas: the nodes have all of them.
+/// Preferred nodes for local addresses: `service-endpoints` for those with a ready endpoint, or `LABEL=VALUE` for those
+/// with this label. Several labels are separated by commas: the nodes have all of them.
 pub const NODE_AFFINITY: &str = "purelb.io/node-affinity";
 /// `false` announces the addresses only while the Service has an endpoint.
 pub const ANNOUNCE_WITHOUT_ENDPOINTS: &str = "purelb.io/announce-without-endpoints";
-/// Addresses that a host outside the cluster has, as `<ip>,<mac>,<node>`, separated by spaces and sorted by address. They are not
-/// announced. Written by the allocator.
+/// Addresses that a host outside the cluster has, as `<ip>,<mac>,<node>`, separated by spaces and sorted by address.
+/// They are not announced. Written by the allocator.
 pub const ADDRESS_CONFLICT: &str = "purelb.io/address-conflict";
 
-/// Value of [`ALLOCATED_BY`]. As the environment variable `DEFAULT_ANNOUNCER`, it selects Services without a load-balancer class.
+/// Value of [`ALLOCATED_BY`]. As the environment variable `DEFAULT_ANNOUNCER`, it selects Services without a
+/// load-balancer class.
 pub const BRAND: &str = "PureLB";
 /// Load-balancer classes of Bellwether. `PureLB` renamed its class between v1 and v2, so both are served.
 pub const LOAD_BALANCER_CLASSES: [&str; 2] = ["purelb.io/purelb", "purelb.io/purelbv2"];
@@ -71,8 +73,8 @@ pub const WRITTEN_BY_AUTHORS: [&str; 9] = [
     NODE_AFFINITY,
     ANNOUNCE_WITHOUT_ENDPOINTS,
 ];
-/// Annotations that the programs write. Authors can forge them, so they only show that a Service without a record may have been served
-/// before.
+/// Annotations that the programs write. Authors can forge them, so they only show that a Service without a record may
+/// have been served before.
 pub const WRITTEN_BY_US: [&str; 7] = [
     ALLOCATED_BY,
     ALLOCATED_FROM,
@@ -156,13 +158,13 @@ pub enum Unread {
     },
 }
 
-/// Similarity from which a name with our prefix counts as misspelt. 1 means equal.
+/// Similarity from which a name with the prefix `purelb.io/` counts as misspelt. 1 means equal.
 const MIN_SIMILARITY: f64 = 0.8;
 /// Longest key that is compared.
 const MAX_COMPARED_KEY_BYTES: usize = 96;
 
-/// Finds the probable meaning of a key that no program reads. It matches [`FOREIGN`] and [`WRITTEN_BY_AUTHORS`] with another case,
-/// separator or prefix, or with up to two wrong letters, and all keys with our prefix.
+/// Finds the probable meaning of a key that no program reads. It matches [`FOREIGN`] and [`WRITTEN_BY_AUTHORS`] with
+/// another case, separator or prefix, or with up to two wrong letters, and all keys with the prefix `purelb.io/`.
 pub fn unread(key: &str) -> Option<Unread> {
     if known(key).is_some() {
         return None;
@@ -177,64 +179,62 @@ pub fn unread(key: &str) -> Option<Unread> {
         return has_purelb_prefix.then_some(Unread::Misspelt { meant: None });
     }
 
-    let matches_foreign = |(foreign, ..): &&(&str, &str, &str)| {
-        let parts = foreign.rsplit_once('/');
-        parts.is_some_and(|(foreign_prefix, foreign_name)| {
-            Some(foreign_prefix) == prefix.as_deref() && is_similar(name, foreign_name)
-        })
-    };
-    if let Some((_, whose, ours)) = FOREIGN.iter().find(matches_foreign) {
+    let foreign = similar_foreign_keys(name).find(|(foreign_prefix, ..)| Some(*foreign_prefix) == prefix.as_deref());
+    if let Some((_, whose, ours)) = foreign {
         return Some(Unread::Foreign { whose, ours });
     }
 
-    if has_purelb_prefix {
-        let meant = suggest_key(name);
-        return Some(Unread::Misspelt { meant });
-    }
-
-    let find_similar = |name: &str| {
-        let mut keys = WRITTEN_BY_AUTHORS.into_iter();
-        keys.find(|known| is_similar(name, strip_purelb_prefix(known)))
+    let meant = match prefix {
+        Some(_) if has_purelb_prefix => suggest_key(name),
+        Some(prefix) if resembles_purelb(&prefix) => similar_key(name),
+        Some(_) => None,
+        None => suggest_key_without_prefix(name),
     };
-    let meant = if let Some(prefix) = prefix {
-        let prefix = normalize(&prefix);
-        let resembles_purelb = prefix.contains("purelb") || strsim::osa_distance(&prefix, &normalize(OURS)) <= 2;
-        resembles_purelb.then(|| find_similar(name)).flatten()
-    } else {
-        let normalized = normalize(name);
-        match normalized
-            .strip_prefix("purelbio")
-            .or_else(|| normalized.strip_prefix("purelb"))
-        {
-            Some(name) => find_similar(name),
-            // A key without a prefix could belong to anyone, so only an exact match counts.
-            None => WRITTEN_BY_AUTHORS
-                .into_iter()
-                .find(|known| normalized == normalize(strip_purelb_prefix(known))),
-        }
-    }?;
-    Some(Unread::Misspelt { meant: Some(meant) })
+    (has_purelb_prefix || meant.is_some()).then_some(Unread::Misspelt { meant })
 }
 
-/// Finds the probable key for a name with our prefix. The name can be that of another load balancer.
-fn suggest_key(name: &str) -> Option<&'static str> {
-    let equivalent_of = |(foreign, _, equivalent): &(&'static str, &str, &'static str)| {
-        let (_, foreign) = foreign.rsplit_once('/')?;
-        (equivalent.starts_with(OURS) && is_similar(name, foreign)).then_some(*equivalent)
-    };
-    let similarity = |known: &'static str| {
-        (
-            strsim::jaro_winkler(&normalize(strip_purelb_prefix(known)), &normalize(name)),
-            known,
-        )
-    };
-    let nearest = WRITTEN_BY_AUTHORS.into_iter().map(similarity);
-    let nearest = nearest.max_by(|(a, _), (b, _)| a.total_cmp(b));
+/// Entries of [`FOREIGN`] with a similar name: the key's prefix, its owner, and the equivalent here.
+fn similar_foreign_keys(name: &str) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    FOREIGN.into_iter().filter_map(move |(key, owner, equivalent)| {
+        let (prefix, foreign_name) = key.rsplit_once('/')?;
+        is_similar(name, foreign_name).then_some((prefix, owner, equivalent))
+    })
+}
 
+fn similar_key(name: &str) -> Option<&'static str> {
     let mut keys = WRITTEN_BY_AUTHORS.into_iter();
-    keys.find(|known| is_similar(name, strip_purelb_prefix(known)))
-        .or_else(|| FOREIGN.iter().find_map(equivalent_of))
-        .or_else(|| Some(nearest.filter(|(similarity, _)| *similarity >= MIN_SIMILARITY)?.1))
+    keys.find(|key| is_similar(name, strip_purelb_prefix(key)))
+}
+
+fn resembles_purelb(prefix: &str) -> bool {
+    let prefix = normalize(prefix);
+    prefix.contains("purelb") || strsim::osa_distance(&prefix, &normalize(OURS)) <= 2
+}
+
+/// Finds the probable key for a name with the prefix `purelb.io/`. The name can be that of another load balancer.
+fn suggest_key(name: &str) -> Option<&'static str> {
+    let mut equivalents = similar_foreign_keys(name).map(|(.., equivalent)| equivalent);
+    similar_key(name)
+        .or_else(|| equivalents.find(|key| key.starts_with(OURS)))
+        .or_else(|| nearest_key(name))
+}
+
+fn nearest_key(name: &str) -> Option<&'static str> {
+    let name = normalize(name);
+    let scores = WRITTEN_BY_AUTHORS.map(|key| (strsim::jaro_winkler(&normalize(strip_purelb_prefix(key)), &name), key));
+    let (similarity, key) = scores.into_iter().max_by(|(a, _), (b, _)| a.total_cmp(b))?;
+    (similarity >= MIN_SIMILARITY).then_some(key)
+}
+
+fn suggest_key_without_prefix(name: &str) -> Option<&'static str> {
+    let name = normalize(name);
+    if let Some(rest) = name.strip_prefix("purelbio").or_else(|| name.strip_prefix("purelb")) {
+        return similar_key(rest);
+    }
+
+    // A key without a prefix could belong to anyone, so only an exact match counts.
+    let mut keys = WRITTEN_BY_AUTHORS.into_iter();
+    keys.find(|key| name == normalize(strip_purelb_prefix(key)))
 }
 
 /// Compares two names. Up to two letters may be wrong, or one in a short name.
@@ -254,8 +254,8 @@ fn strip_purelb_prefix(key: &str) -> &str {
     key.strip_prefix(OURS).unwrap_or(key)
 }
 
-/// Reads the value of an annotation as [one line](line). Values that are too long are cut and end with an ellipsis, so that
-/// [`is_too_long`] recognises them.
+/// Reads the value of an annotation as [one line](line). Values that are too long are cut and end with an ellipsis, so
+/// that [`is_too_long`] recognises them.
 pub fn cut(key: &str, value: &str) -> String {
     let limit = if WRITTEN_BY_US.contains(&key) {
         LONGEST_WRITTEN

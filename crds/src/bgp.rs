@@ -184,7 +184,8 @@ pub fn routed_prefixes(pool: &Pool) -> BTreeSet<RoutedPrefixes> {
 /// Two groups whose routes differ for one prefix: routers can learn only one of them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "ServiceGroups {one} and {other} have different routes for {prefix}, which contains addresses of both: give both the same spec.routes, or \
+    "ServiceGroups {one} and {other} have different routes for {prefix}, which contains addresses of both: \
+     give both the same spec.routes, or \
      set aggregation so that they share no prefix"
 )]
 pub struct RouteConflict {

@@ -1,8 +1,9 @@
 //! Load-balancer classes of Services: which ones an installation serves.
 //!
-//! The chart gives the names to the allocator alone. If a Service has another class than `PureLB`'s, the allocator writes the condition
-//! [`SERVED`] into its status, and the agents follow that. So both agree at any time, also while an upgrade changes the names. The condition
-//! names the namespace of the installation: allocators and agents of another one leave the Service alone.
+//! The chart gives the names to the allocator alone. If a Service has another class than `PureLB`'s, the allocator
+//! writes the condition [`SERVED`] into its status, and the agents follow that. So both agree at any time, also while
+//! an upgrade changes the names. The condition names the namespace of the installation: allocators and agents of
+//! another one leave the Service alone.
 
 use std::str::FromStr;
 
@@ -104,7 +105,8 @@ pub fn of(service: &Service) -> Option<&str> {
     service.spec.as_ref()?.load_balancer_class.as_deref()
 }
 
-/// The condition for a Service that the installation in `namespace` serves; `None` if it has no class, or one of `PureLB`'s.
+/// The condition for a Service that the installation in `namespace` serves; `None` if it has no class, or one of
+/// `PureLB`'s.
 pub fn condition(service: &Service, namespace: &str, now: Timestamp) -> Option<Condition> {
     let class = of(service).filter(|_| is_of_another_class(service))?;
     let message = format!("{class}{NAMESPACE_SEPARATOR}{namespace}");

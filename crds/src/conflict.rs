@@ -97,7 +97,8 @@ impl Conflict {
     pub fn sentence(&self, ip: IpAddr) -> String {
         let Self { mac, node } = self;
         format!(
-            "{ip} is not announced: node {node} finds that the host {mac} has it already. Take it off that host, or give \
+            "{ip} is not announced: node {node} finds that the host {mac} has it already. \
+             Take it off that host, or give \
              the Service another address"
         )
     }
@@ -123,7 +124,8 @@ mod tests {
         serde_json::from_value(json!({
             "metadata": {"annotations": {"purelb.io/address-conflict": "10.0.0.9,02:00:00:00:00:09,forged"}},
             "status": {"conditions": [
-                {"type": "other", "status": "True", "reason": "Is", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"},
+                {"type": "other", "status": "True", "reason": "Is", "message": "",
+                    "lastTransitionTime": "2026-01-01T00:00:00Z"},
                 {"type": CONDITION, "status": "True", "reason": "Was", "message": message,
                     "lastTransitionTime": "2026-01-02T00:00:00Z"},
             ]},

@@ -41,9 +41,9 @@ impl Kind {
 /// Declares the reasons with their names, which are those of the variants.
 macro_rules! reasons {
     ($($name:ident)*) => {
-        /// The reason of an event. [`crate::events`] has the meaning and the reporter of each.
+        /// The reason of an event. `docs/events.md` has the meaning and the reporter of each.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        #[expect(missing_docs, reason = "their sentences are in `events`, from where the book has them")]
+        #[expect(missing_docs, reason = "xtask/src/events.rs explains each")]
         pub enum Reason {
             $($name,)*
         }
@@ -153,7 +153,7 @@ impl Notice {
     /// `controller` is [`ALLOCATOR`] or [`LBNODEAGENT`]; `instance` the Pod or node it comes from.
     pub fn event(&self, regarding: ObjectReference, controller: &str, instance: &str) -> Event {
         // kube-runtime's recorder keys its cache without the message, so a second notice of the same
-        // reason would repeat the text of the first; we emit each fact once and need no cache.
+        // reason would repeat the text of the first; each fact is emitted once, so no cache is needed.
         let now = Timestamp::now();
         Event {
             metadata: ObjectMeta {

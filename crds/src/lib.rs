@@ -3,13 +3,13 @@
 //!
 //! This crate uses no clock, socket or runtime. It defines and parses everything that passes through the API server, so
 //! that the allocator and the node agents cannot disagree about it.
+#![warn(missing_docs)]
 
 pub mod annotations;
 pub mod bgp;
 pub mod class;
 pub mod conflict;
 pub mod event;
-pub mod events;
 pub mod lbnode;
 pub mod lbnodeagent;
 pub mod manifest;
@@ -23,6 +23,7 @@ pub mod service;
 pub mod servicegroup;
 pub mod slim;
 pub mod state;
+#[allow(missing_docs, reason = "shared code of the programs, not part of the API")]
 pub mod store;
 
 pub use class::Classes;

@@ -7,6 +7,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use kube::CustomResourceExt;
 use serde_json::json;
 
+use crate::lbnodeagent::DUMMY_INTERFACE;
 use crate::pool::AUTO;
 use crate::{LBNode, LBNodeAgent, ServiceGroup};
 
@@ -19,60 +20,54 @@ pub fn definitions() -> [(&'static str, CustomResourceDefinition); 3] {
     ]
 }
 
-/// The definition as the YAML that is kept in the repository.
-pub fn to_yaml(definition: &CustomResourceDefinition) -> Result<String, serde_saphyr::SerializeError> {
-    Ok(format!(
-        "# Generated from the Rust types by `make crds`: edit those.\n{}",
-        serde_saphyr::to_string(definition)?
-    ))
-}
-
 fn service_group_crd() -> CustomResourceDefinition {
-    serve_v1_and_v2(
-        ServiceGroup::crd(),
-        |schema| {
-            add_pool_rules(schema);
-            schema.x_kubernetes_validations = Some(validation_rules(&[NAME_LENGTH_RULE]));
-        },
-        |v1| {
-            if let Some(announce) = version_property(v1, &["spec", "announce"]) {
-                announce.default = Some(JSON(json!("Auto")));
-            }
-            if let Some(spec) = version_property(v1, &["spec"]) {
-                spec.x_kubernetes_validations = Some(validation_rules(&[
-                    POOL_NEEDS_SUBNET_RULE,
-                    ROUTES_NEED_REMOTE_RULE,
-                    (
-                        "has(self.local) || has(self.remote) || has(self.external) || has(self.netbox)",
-                        "one of local and netbox must be specified",
-                    ),
-                ]));
-            }
-        },
-        |v2| {
-            if let Some(spec) = version_property(v2, &["spec"]) {
-                spec.x_kubernetes_validations = Some(validation_rules(&[
-                    POOL_NEEDS_SUBNET_RULE,
-                    ROUTES_NEED_REMOTE_RULE,
-                    (
-                        "(has(self.netbox) && !has(self.local) && !has(self.remote) && !has(self.external)) || (has(self.local) ? 1 : 0) + (has(self.remote) ? 1 : 0) + (has(self.external) ? 1 : 0) == 1",
-                        "exactly one of local, remote, or external must be specified",
-                    ),
-                    (
-                        "!has(self.enforceNamespaces) || !self.enforceNamespaces || (has(self.namespaces) && size(self.namespaces) > 0)",
-                        "enforceNamespaces requires a non-empty namespaces list, otherwise it silently enforces nothing",
-                    ),
-                    (
-                        "!has(self.namespaceDefault) || !self.namespaceDefault || (has(self.namespaces) && size(self.namespaces) > 0)",
-                        "namespaceDefault requires a non-empty namespaces list, otherwise it defaults nothing",
-                    ),
-                ]));
-            }
-        },
-    )
+    let mut definition = ServiceGroup::crd();
+    for schema in version_schemas(&mut definition) {
+        normalize_schema(schema);
+        add_pool_rules(schema);
+        schema.x_kubernetes_validations = Some(validation_rules(&[NAME_LENGTH_RULE]));
+    }
+
+    add_v1(&mut definition);
+    for (schema, rules) in version_schemas(&mut definition).zip([V1_SPEC_RULES, V2_SPEC_RULES]) {
+        if let Some(spec) = schema_property(schema, &["spec"]) {
+            spec.x_kubernetes_validations = Some(validation_rules(rules));
+        }
+    }
+    set_v1_default(&mut definition, &["spec", "announce"], "Auto");
+    definition
 }
 
-const HAS_POOL_RULE: &str = "has(self.v4pool) || has(self.v6pool) || (has(self.v4pools) && size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)";
+const V1_SPEC_RULES: &[(&str, &str)] = &[
+    POOL_NEEDS_SUBNET_RULE,
+    ROUTES_NEED_REMOTE_RULE,
+    (
+        "has(self.local) || has(self.remote) || has(self.external) || has(self.netbox)",
+        "one of local and netbox must be specified",
+    ),
+];
+
+const V2_SPEC_RULES: &[(&str, &str)] = &[
+    POOL_NEEDS_SUBNET_RULE,
+    ROUTES_NEED_REMOTE_RULE,
+    (
+        "(has(self.netbox) && !has(self.local) && !has(self.remote) && !has(self.external)) || \
+         (has(self.local) ? 1 : 0) + (has(self.remote) ? 1 : 0) + (has(self.external) ? 1 : 0) == 1",
+        "exactly one of local, remote, or external must be specified",
+    ),
+    (
+        "!has(self.enforceNamespaces) || !self.enforceNamespaces || \
+         (has(self.namespaces) && size(self.namespaces) > 0)",
+        "enforceNamespaces requires a non-empty namespaces list, otherwise it silently enforces nothing",
+    ),
+    (
+        "!has(self.namespaceDefault) || !self.namespaceDefault || (has(self.namespaces) && size(self.namespaces) > 0)",
+        "namespaceDefault requires a non-empty namespaces list, otherwise it defaults nothing",
+    ),
+];
+
+const HAS_POOL_RULE: &str = "has(self.v4pool) || has(self.v6pool) || (has(self.v4pools) && size(self.v4pools) > 0) || \
+    (has(self.v6pools) && size(self.v6pools) > 0)";
 const HAS_POOL_MESSAGE: &str = "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools";
 
 /// Rules of pools for the flat form, which is in `local` itself.
@@ -116,36 +111,22 @@ const POOL_NEEDS_SUBNET_RULE: (&str, &str) = (
 );
 
 fn lb_node_agent_crd() -> CustomResourceDefinition {
-    serve_v1_and_v2(
-        LBNodeAgent::crd(),
-        |_| {},
-        |v1| {
-            for (name, value) in [
-                ("localint", "default"),
-                ("extlbint", crate::lbnodeagent::DUMMY_INTERFACE),
-            ] {
-                if let Some(field) = version_property(v1, &["spec", "local", name]) {
-                    field.default = Some(JSON(json!(value)));
-                }
-            }
-        },
-        |_| {},
-    )
+    let mut definition = LBNodeAgent::crd();
+    version_schemas(&mut definition).for_each(normalize_schema);
+
+    add_v1(&mut definition);
+    set_v1_default(&mut definition, &["spec", "local", "localint"], "default");
+    set_v1_default(&mut definition, &["spec", "local", "extlbint"], DUMMY_INTERFACE);
+    definition
 }
 
 /// Programs write it, so it needs no rules, and it has one version.
 fn lb_node_crd() -> CustomResourceDefinition {
     let mut definition = LBNode::crd();
-    for version in &mut definition.spec.versions {
-        if let Some(schema) = version
-            .schema
-            .as_mut()
-            .and_then(|validation| validation.open_api_v3_schema.as_mut())
-        {
-            normalize_schema(schema);
-            // An absent field stays absent.
-            remove_defaults(schema);
-        }
+    for schema in version_schemas(&mut definition) {
+        normalize_schema(schema);
+        // An absent field stays absent.
+        remove_defaults(schema);
     }
     definition
 }
@@ -164,37 +145,27 @@ fn remove_defaults(schema: &mut JSONSchemaProps) {
     }
 }
 
-/// The definition served as v1 and v2 with one structural schema, stored as v2. Each version keeps its
+/// Serves a copy of the stored version v2 as v1, in first place. Both have one structural schema. Each can then get its
 /// own defaults and rules, which are no part of the structure.
-fn serve_v1_and_v2(
-    mut definition: CustomResourceDefinition,
-    refine: impl FnOnce(&mut JSONSchemaProps),
-    edit_v1: impl FnOnce(&mut CustomResourceDefinitionVersion),
-    edit_v2: impl FnOnce(&mut CustomResourceDefinitionVersion),
-) -> CustomResourceDefinition {
-    if let Some(mut v2) = definition.spec.versions.pop() {
-        if let Some(schema) = v2
-            .schema
-            .as_mut()
-            .and_then(|validation| validation.open_api_v3_schema.as_mut())
-        {
-            normalize_schema(schema);
-            refine(schema);
-        }
+fn add_v1(definition: &mut CustomResourceDefinition) {
+    let Some(v2) = definition.spec.versions.last() else {
+        return;
+    };
+    let v1 = CustomResourceDefinitionVersion {
+        name: "v1".into(),
+        storage: false,
+        // v1 showed NAME and AGE only.
+        additional_printer_columns: None,
+        ..v2.clone()
+    };
+    definition.spec.versions.insert(0, v1);
+}
 
-        let mut v1 = CustomResourceDefinitionVersion {
-            name: "v1".into(),
-            storage: false,
-            // v1 showed NAME and AGE only.
-            additional_printer_columns: None,
-            ..v2.clone()
-        };
-        edit_v1(&mut v1);
-        edit_v2(&mut v2);
-
-        definition.spec.versions = vec![v1, v2];
+fn set_v1_default(definition: &mut CustomResourceDefinition, path: &[&str], value: &str) {
+    let v1 = version_schemas(definition).next();
+    if let Some(field) = v1.and_then(|schema| schema_property(schema, path)) {
+        field.default = Some(JSON(json!(value)));
     }
-    definition
 }
 
 /// Adds the rules of pools that depend on where a type is used, which the derive cannot state.
@@ -283,11 +254,9 @@ fn validation_rules(texts: &[(&str, &str)]) -> Vec<ValidationRule> {
         .collect()
 }
 
-fn version_property<'a>(
-    version: &'a mut CustomResourceDefinitionVersion,
-    path: &[&str],
-) -> Option<&'a mut JSONSchemaProps> {
-    schema_property(version.schema.as_mut()?.open_api_v3_schema.as_mut()?, path)
+fn version_schemas(definition: &mut CustomResourceDefinition) -> impl Iterator<Item = &mut JSONSchemaProps> {
+    let versions = definition.spec.versions.iter_mut();
+    versions.filter_map(|version| version.schema.as_mut()?.open_api_v3_schema.as_mut())
 }
 
 fn schema_property<'a>(schema: &'a mut JSONSchemaProps, path: &[&str]) -> Option<&'a mut JSONSchemaProps> {
@@ -308,37 +277,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn crd_files_are_up_to_date() {
-        for (file, definition) in definitions() {
-            let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
-            let committed = std::fs::read_to_string(&path).unwrap_or_default();
-            assert_eq!(
-                committed,
-                to_yaml(&definition).unwrap(),
-                "{file} is outdated: run `make crds`"
-            );
-            assert!(
-                !committed.contains(": []"),
-                "{file} has a list that the API server drops"
-            );
-        }
-    }
-
-    #[test]
     fn versions_differ_only_in_defaults_and_rules() {
         let mut definition = service_group_crd();
-        let mut versions = definition.spec.versions.iter_mut();
-        let (v1, v2) = (versions.next().unwrap(), versions.next().unwrap());
+        let mut schemas: Vec<_> = version_schemas(&mut definition).collect();
 
-        let take_default = |version: &mut CustomResourceDefinitionVersion| {
-            version_property(version, &["spec", "announce"]).unwrap().default.take()
-        };
-        assert_eq!(take_default(v1), Some(JSON(json!("Auto"))));
-        assert_eq!(take_default(v2), None);
-
-        for version in [&mut *v1, &mut *v2] {
-            version_property(version, &["spec"]).unwrap().x_kubernetes_validations = None;
+        let mut defaults = Vec::new();
+        for schema in &mut schemas {
+            defaults.push(schema_property(schema, &["spec", "announce"]).unwrap().default.take());
+            schema_property(schema, &["spec"]).unwrap().x_kubernetes_validations = None;
         }
-        assert_eq!(v1.schema, v2.schema);
+
+        assert_eq!(defaults, [Some(JSON(json!("Auto"))), None]);
+        assert_eq!(schemas[0], schemas[1]);
     }
 }

@@ -51,6 +51,22 @@ pub struct ParseFault {
     is_in_spec: bool,
 }
 
+impl ParseFault {
+    fn new(error: &serde_path_to_error::Error<serde_json::Error>, is_in_spec: bool) -> Self {
+        let message = error.inner().to_string();
+        let (cause, _position) = message.rsplit_once(" at line ").unwrap_or((&message, ""));
+        let field = match error.path().iter().next() {
+            Some(_) => error.path().to_string(),
+            None => "the object".to_owned(),
+        };
+        Self {
+            field: cut(&field, MAX_FAULT_TEXT_BYTES),
+            cause: cut(cause, MAX_FAULT_TEXT_BYTES),
+            is_in_spec,
+        }
+    }
+}
+
 impl fmt::Display for ParseFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let effect = if self.is_in_spec {
@@ -136,12 +152,12 @@ impl ObjectRepair {
             return Err(error.into_inner());
         }
 
-        let steps = error.path().iter().map_while(|segment| match segment {
+        let segments = error.path().iter().map_while(|segment| match segment {
             Segment::Map { key } => Some(PathSegment::Key(key.clone())),
             Segment::Seq { index } => Some(PathSegment::Index(*index)),
             Segment::Enum { .. } | Segment::Unknown => None,
         });
-        let mut path: Vec<PathSegment> = steps.collect();
+        let mut path: Vec<PathSegment> = segments.collect();
         if self.fields_left > 0 {
             self.fields_left -= 1;
         } else if self.parts_left > 0 {
@@ -159,21 +175,7 @@ impl ObjectRepair {
         };
         let is_in_spec = self.is_bare || path.first().is_some_and(|part| part.is_key("spec"));
         if self.fault.as_ref().is_none_or(|first| is_in_spec && !first.is_in_spec) {
-            let cause = error.inner().to_string();
-            let cause = cause
-                .rsplit_once(" at line ")
-                .map_or(cause.as_str(), |(cause, _)| cause);
-            let is_root = error.path().iter().next().is_none();
-            let field = if is_root {
-                "the object".to_owned()
-            } else {
-                error.path().to_string()
-            };
-            self.fault = Some(ParseFault {
-                field: cut(&field, MAX_FAULT_TEXT_BYTES),
-                cause: cut(cause, MAX_FAULT_TEXT_BYTES),
-                is_in_spec,
-            });
+            self.fault = Some(ParseFault::new(&error, is_in_spec));
         }
 
         self.json = if self.is_bare {
@@ -270,7 +272,11 @@ mod tests {
 
     #[test]
     fn unreadable_condition_leaves_address_and_other_conditions() {
-        let condition = |type_: &str, time: Value| json!({"type": type_, "status": "True", "reason": "R", "message": "", "lastTransitionTime": time});
+        let condition = |type_: &str, time: Value| {
+            json!({
+                "type": type_, "status": "True", "reason": "R", "message": "", "lastTransitionTime": time,
+            })
+        };
         let conditions = [
             condition("late", json!(LAST_SECOND)),
             condition("ours", json!("2026-01-01T00:00:00Z")),
@@ -294,9 +300,8 @@ mod tests {
     #[test]
     fn managed_fields_are_never_parsed() {
         let deep = format!("{}{{}}{}", r#"{"f:a":"#.repeat(1_000), "}".repeat(1_000));
-        let text = format!(
-            r#"{{"metadata": {{"name": "a", "managedFields": [{{"time": "{LAST_SECOND}", "fieldsV1": {deep}}}]}}, "spec": {{"order": 1}}}}"#
-        );
+        let entry = format!(r#"{{"time": "{LAST_SECOND}", "fieldsV1": {deep}}}"#);
+        let text = format!(r#"{{"metadata": {{"name": "a", "managedFields": [{entry}]}}, "spec": {{"order": 1}}}}"#);
         let group: Parsed<ServiceGroup> = serde_json::from_str(&text).unwrap();
         assert_eq!((group.fault, group.object.spec.order), (None, Some(1)));
     }

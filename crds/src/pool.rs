@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 
-/// The `subnet` of a local pool that names none. The API server fills it in, because older releases cannot list groups without the field.
+/// The `subnet` of a local pool that names none. The API server fills it in, because older releases cannot list groups
+/// without the field.
 pub const AUTO: &str = "auto";
 
 /// An IP address family.

@@ -1,15 +1,16 @@
 //! The record: what the allocator decided about a Service, kept where the Service's author cannot write.
 //!
-//! Annotations of a Service belong to its author, so nothing that the programs decided is read back from them. The record is
-//! conditions in the Service's status, which only the holder of a right on `services/status` can write:
+//! Annotations of a Service belong to its author, so nothing that the programs decided is read back from them. The
+//! record is conditions in the Service's status, which only the holder of a right on `services/status` can write:
 //!
 //! | type | status | message |
 //! |---|---|---|
 //! | [`GRANTED`] | `True`, reason `Local`, `Remote` or `Auto` | `10.0.0.1 from default, fd00::1 from default` |
-//! | [`ANNOUNCED`] | `True` or `False` | `10.0.0.1 by node1 (eth0); 10.9.0.1 routed; fd00::1 by nobody: no node has its subnet` |
+//! | [`ANNOUNCED`] | `True` or `False` | `10.0.0.1 by node1 (eth0); 10.9.0.1 routed; fd00::1 by nobody: CAUSE` |
 //! | [`NODE_SELECTOR`] | `True`, if a group has a `nodeSelector` | `{"default":{"matchLabels":{"edge":"true"}}}` |
 //!
-//! All are written by the allocator alone and read by both programs. A reader takes what it can parse and drops the rest.
+//! All are written by the allocator alone and read by both programs. A reader takes what it can parse and drops the
+//! rest.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

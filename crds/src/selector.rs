@@ -11,7 +11,8 @@ const MAX_LABEL_KEY_BYTES: usize = 253 + 1 + 63;
 const MAX_LABEL_PART_BYTES: usize = 63;
 
 /// Rule of the API server for selectors that must not select everything.
-const NOT_EMPTY_RULE: &str = "(has(self.matchLabels) && size(self.matchLabels) > 0) || (has(self.matchExpressions) && size(self.matchExpressions) > 0)";
+const NOT_EMPTY_RULE: &str = "(has(self.matchLabels) && size(self.matchLabels) > 0) || (has(self.matchExpressions) && \
+    size(self.matchExpressions) > 0)";
 
 /// Error of a selector, with the field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,7 +22,8 @@ pub enum SelectorError {
     Empty(&'static str),
     /// A name that no label can have.
     #[error(
-        "spec.{field}: {name:?} cannot be the name of a label: write letters, digits, -, _ and ., such as app or example.org/app"
+        "spec.{field}: {name:?} cannot be the name of a label: \
+         write letters, digits, -, _ and ., such as app or example.org/app"
     )]
     Name {
         /// The field.
@@ -111,13 +113,15 @@ pub(crate) fn of_preferred_nodes(_: &mut SchemaGenerator) -> Schema {
 
 /// Schema of a selector of Services that has to name a label.
 pub(crate) fn of_services(_: &mut SchemaGenerator) -> Schema {
-    let message = "serviceSelector must name a label in matchLabels or matchExpressions; to open the group to all Services, set order instead";
+    let message = "serviceSelector must name a label in matchLabels or matchExpressions; \
+        to open the group to all Services, set order instead";
     selector_schema("a Service", &json!([{"rule": NOT_EMPTY_RULE, "message": message}]))
 }
 
 fn selector_schema(object: &str, rules: &Value) -> Schema {
     let value_pattern = "^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$";
-    let has_values = "self.operator in ['In', 'NotIn'] ? has(self.values) && size(self.values) > 0 : !has(self.values) || size(self.values) == 0";
+    let has_values = "self.operator in ['In', 'NotIn'] ? has(self.values) && size(self.values) > 0 : \
+        !has(self.values) || size(self.values) == 0";
 
     json_schema!({
         "type": "object",
@@ -135,7 +139,12 @@ fn selector_schema(object: &str, rules: &Value) -> Schema {
                 "items": {
                     "type": "object",
                     "properties": {
-                        "key": {"description": "Name of the label.", "type": "string", "minLength": 1, "maxLength": MAX_LABEL_KEY_BYTES},
+                        "key": {
+                            "description": "Name of the label.",
+                            "type": "string",
+                            "minLength": 1,
+                            "maxLength": MAX_LABEL_KEY_BYTES,
+                        },
                         "operator": {
                             "description": "`In`, `NotIn`, `Exists` or `DoesNotExist`.",
                             "type": "string",

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use kube::ResourceExt;
 use smol_str::SmolStr;
 
@@ -58,32 +58,28 @@ pub fn is_of_another_class(service: &Service) -> bool {
 
 /// The addresses in `status.loadBalancer.ingress`, in order; entries without a valid IP are skipped.
 pub fn ingress(service: &Service) -> Vec<IpAddr> {
-    service
-        .status
-        .iter()
-        .filter_map(|status| status.load_balancer.as_ref()?.ingress.as_ref())
-        .flatten()
-        .filter_map(|entry| entry.ip.as_deref()?.parse().ok())
-        .collect()
+    ingress_entries(service).filter_map(ingress_ip).collect()
 }
 
 /// The addresses in `status.loadBalancer.ingress` that kube-proxy does not serve, since their `ipMode` is not `VIP`.
 pub fn unserved(service: &Service) -> Vec<IpAddr> {
-    let status = service.status.iter();
-    let entries = status.filter_map(|status| status.load_balancer.as_ref()?.ingress.as_ref());
-    let unserved = entries
-        .flatten()
-        .filter(|entry| entry.ip_mode.as_deref().is_some_and(|mode| mode != "VIP"));
-    unserved.filter_map(|entry| entry.ip.as_deref()?.parse().ok()).collect()
+    let unserved = ingress_entries(service).filter(|entry| entry.ip_mode.as_deref().is_some_and(|mode| mode != "VIP"));
+    unserved.filter_map(ingress_ip).collect()
+}
+
+fn ingress_entries(service: &Service) -> impl Iterator<Item = &LoadBalancerIngress> {
+    let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    status.into_iter().flat_map(|status| status.ingress.iter().flatten())
+}
+
+fn ingress_ip(entry: &LoadBalancerIngress) -> Option<IpAddr> {
+    entry.ip.as_deref()?.parse().ok()
 }
 
 /// Whether `spec.externalTrafficPolicy` is `Local`.
 pub fn is_traffic_local(service: &Service) -> bool {
-    service
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.external_traffic_policy.as_deref())
-        == Some("Local")
+    let spec = service.spec.as_ref();
+    spec.and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local")
 }
 
 /// Prefix of the finalizers that keep a Service until a group's provider has released its addresses. The group's name

@@ -2,7 +2,7 @@
 //!
 //! `purelb.io/v1` and `v2` share one structural schema, so that one stored object can be read as either
 //! without a conversion webhook. Only v1's schema defaults [`ServiceGroupSpec::announce`], and it is
-//! stored with the object: that is how a v1 group, which has no word for local or routed, is told from a
+//! stored with the object: that is how a v1 group, which has no word for local or routed, differs from a
 //! v2 group that chose `local`.
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
@@ -214,28 +214,40 @@ pub struct Pools {
 #[x_kube(
     validation = ("isCIDR(self.subnet)", "subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64"),
     validation = (
-        "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))",
+        "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && \
+         self.pool.split('-').all(a, isIP(a.trim())))",
         "pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR"
     ),
-    // Not containsCIDR: older patches of Kubernetes 1.31 and 1.32 find only those inside that begin where the subnet does.
+    // Not containsCIDR: older patches of Kubernetes 1.31 and 1.32 find only those inside that begin where the subnet
+    // does.
     validation = (
-        "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))",
+        "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || \
+         (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && \
+         cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : \
+         self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))",
         "pool must lie inside subnet"
     ),
     validation = (
-        "self.pool.contains('/') || self.pool.contains(':') || !self.pool.split('-').all(a, isIP(a.trim())) || self.pool.split('-').map(a, a.trim().split('.')).map(o, int(o[0]) * 16777216 + int(o[1]) * 65536 + int(o[2]) * 256 + int(o[3])).isSorted()",
+        "self.pool.contains('/') || self.pool.contains(':') || !self.pool.split('-').all(a, isIP(a.trim())) || \
+         self.pool.split('-').map(a, a.trim().split('.')).map(o, int(o[0]) * 16777216 + int(o[1]) * 65536 + int(o[2]) \
+         * 256 + int(o[3])).isSorted()",
         "pool must not end before it starts: swap its addresses"
     ),
     validation = (
-        "self.pool.contains('/') ? (!isCIDR(self.pool) || cidr(self.pool).ip().isGlobalUnicast()) : self.pool.split('-').all(a, !isIP(a.trim()) || ip(a.trim()).isGlobalUnicast())",
+        "self.pool.contains('/') ? (!isCIDR(self.pool) || cidr(self.pool).ip().isGlobalUnicast()) : \
+         self.pool.split('-').all(a, !isIP(a.trim()) || ip(a.trim()).isGlobalUnicast())",
         "pool must not begin or end with an unspecified, loopback, link-local or multicast address"
     ),
     validation = (
-        "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))",
+        "self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || \
+         !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || \
+         cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || \
+         !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim()))))",
         "pool must not begin or end in 0.0.0.0/8 or 240.0.0.0/4"
     ),
     validation = (
-        "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32",
+        "!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || \
+         int(self.aggregation.substring(1)) <= 32",
         "aggregation of an IPv4 pool must be default or a length from /8 to /32"
     )
 )]
@@ -542,12 +554,14 @@ pub enum GroupError {
     NoNetboxToken,
     /// A Netbox whose authority cannot be read.
     #[error(
-        "the certificates for Netbox cannot be read: put those of its authority, in PEM, into the Secret netbox-client, key ca.crt"
+        "the certificates for Netbox cannot be read: put those of its authority, in PEM, into the Secret \
+         netbox-client, key ca.crt"
     )]
     NetboxAuthority,
     /// A Netbox that does not get the token.
     #[error(
-        "the Netbox at \"{0}\" is not the one that the Secret netbox-client names under the key url: correct one of the two. Only that one gets the token"
+        "the Netbox at \"{0}\" is not the one that the Secret netbox-client names under the key url: \
+         correct one of the two. Only that one gets the token"
     )]
     OtherNetbox(String),
     /// A Netbox that cannot be found.
@@ -712,7 +726,8 @@ impl Group {
         !self.following.pools.is_empty() || self.pools().iter().any(|pool| pool.is_subnet_detected)
     }
 
-    /// Completes the pools that name no subnet. A prefix is not used if pools would overlap one of the `fixed` ranges in it.
+    /// Completes the pools that name no subnet. A prefix is not used if pools would overlap one of the `fixed` ranges
+    /// in it.
     pub fn resolve(&mut self, detected: &Detected, fixed: &[AddressRange]) {
         let Source::Pools(pools) = &mut self.source else { return };
         for pool in pools.iter_mut().filter(|pool| pool.is_subnet_detected) {
@@ -748,10 +763,12 @@ impl Group {
         Some(
             match detected.and_then(|detected| prefix::parse(detected.prefix.as_ref()?)) {
                 Some(prefix) => format!(
-                    "its pools of host parts overlap another pool in {prefix}, the prefix of the nodes: change {pool} or the other pool"
+                    "its pools of host parts overlap another pool in {prefix}, the prefix of the nodes: \
+                     change {pool} or the other pool"
                 ),
                 None => format!(
-                    "its pool {pool} has no prefix: no IPv6 /64 is on more than half of the nodes. kubectl purelb nodes lists their subnets; \
+                    "its pool {pool} has no prefix: no IPv6 /64 is on more than half of the nodes. \
+                     kubectl purelb nodes lists their subnets; \
                  select the nodes of one network with nodeSelector"
                 ),
             },

@@ -35,12 +35,12 @@ const MAX_LABEL_BYTES: usize = 512;
 /// A Service with only the fields that decisions need. Never write it back: patches name the fields that they change,
 /// so the others are not lost.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(from = "Wire")]
+#[serde(from = "WireService")]
 pub struct SlimService(pub Service);
 
 /// The needed fields of the response. The managed fields alone would be ten times as large.
 #[derive(Deserialize)]
-struct Wire {
+struct WireService {
     #[serde(default)]
     metadata: WireMetadata,
     spec: Option<WireSpec>,
@@ -56,16 +56,16 @@ struct WireMetadata {
     resource_version: Option<String>,
     creation_timestamp: Option<Time>,
     deletion_timestamp: Option<Time>,
-    #[serde(default, deserialize_with = "finalizers")]
+    #[serde(default, deserialize_with = "parse_finalizers")]
     finalizers: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "labels")]
+    #[serde(default, deserialize_with = "parse_labels")]
     labels: Option<BTreeMap<String, String>>,
-    #[serde(deserialize_with = "read_annotations")]
+    #[serde(deserialize_with = "parse_annotations")]
     annotations: BTreeMap<String, String>,
 }
 
-impl From<Wire> for SlimService {
-    fn from(wire: Wire) -> Self {
+impl From<WireService> for SlimService {
+    fn from(wire: WireService) -> Self {
         let mut service = Service {
             metadata: ObjectMeta {
                 name: wire.metadata.name,
@@ -168,14 +168,14 @@ impl<'de> Visitor<'de> for BoundedLabels {
 }
 
 /// Parses the allocator's finalizers. One more than the limit shows that a user added some.
-fn finalizers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+fn parse_finalizers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     deserializer.deserialize_any(BoundedList {
         limit: MOST_RESERVED + 1,
         filter: |name: &String| name.starts_with(RESERVED),
     })
 }
 
-fn external_ips<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+fn parse_external_ips<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     deserializer.deserialize_any(BoundedList {
         limit: MAX_EXTERNAL_IPS,
         filter: |text: &String| text.parse::<IpAddr>().is_ok(),
@@ -183,20 +183,20 @@ fn external_ips<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec
 }
 
 /// Parses up to one more than [`MAX_PORTS`], which shows that the Service has too many.
-fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<WirePort>>, D::Error> {
+fn parse_ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<WirePort>>, D::Error> {
     deserializer.deserialize_any(BoundedList {
         limit: MAX_PORTS + 1,
         filter: |_| true,
     })
 }
 
-/// Reads the first labels of a Service, by which ServiceGroups select it.
-fn labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
+/// Parses the first labels of a Service, by which ServiceGroups select it.
+fn parse_labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
     deserializer.deserialize_any(BoundedLabels(MAX_LABELS))
 }
 
 /// Parses a selector. With more than [`MAX_SELECTOR_LABELS`] it is empty and selects nothing.
-fn selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
+fn parse_selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
     let labels = deserializer.deserialize_any(BoundedLabels(MAX_SELECTOR_LABELS + 1))?;
     Ok(labels.map(|labels| {
         if labels.len() > MAX_SELECTOR_LABELS {
@@ -217,9 +217,9 @@ struct WireSpec {
     #[serde(rename = "clusterIPs")]
     cluster_ips: Option<Vec<String>>,
     #[serde(rename = "externalIPs")]
-    #[serde(default, deserialize_with = "external_ips")]
+    #[serde(default, deserialize_with = "parse_external_ips")]
     external_ips: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "selector")]
+    #[serde(default, deserialize_with = "parse_selector")]
     selector: Option<BTreeMap<String, String>>,
     external_traffic_policy: Option<String>,
     ip_families: Option<Vec<String>>,
@@ -227,7 +227,7 @@ struct WireSpec {
     load_balancer_class: Option<String>,
     #[serde(rename = "loadBalancerIP")]
     load_balancer_ip: Option<LoadBalancerIp>,
-    #[serde(default, deserialize_with = "ports")]
+    #[serde(default, deserialize_with = "parse_ports")]
     ports: Option<Vec<WirePort>>,
     session_affinity: Option<String>,
     /// Only counted: the elements take no memory.
@@ -258,15 +258,19 @@ impl From<Cow<'_, str>> for LoadBalancerIp {
     }
 }
 
+impl From<WirePort> for ServicePort {
+    fn from(port: WirePort) -> Self {
+        Self {
+            name: port.name.filter(|name| name.len() <= MAX_PORT_NAME_BYTES),
+            port: port.number,
+            protocol: port.protocol,
+            ..Self::default()
+        }
+    }
+}
+
 impl From<WireSpec> for ServiceSpec {
     fn from(spec: WireSpec) -> Self {
-        let to_service_port = |to_service_port: WirePort| ServicePort {
-            name: to_service_port.name.filter(|name| name.len() <= MAX_PORT_NAME_BYTES),
-            port: to_service_port.number,
-            protocol: to_service_port.protocol,
-            ..ServicePort::default()
-        };
-
         Self {
             type_: spec.r#type,
             cluster_ip: spec.cluster_ip,
@@ -281,7 +285,9 @@ impl From<WireSpec> for ServiceSpec {
             ip_family_policy: spec.ip_family_policy,
             load_balancer_class: spec.load_balancer_class,
             load_balancer_ip: spec.load_balancer_ip.map(|LoadBalancerIp(text)| text),
-            ports: spec.ports.map(|ports| ports.into_iter().map(to_service_port).collect()),
+            ports: spec
+                .ports
+                .map(|ports| ports.into_iter().map(ServicePort::from).collect()),
             session_affinity: spec.session_affinity.filter(|affinity| affinity == "ClientIP"),
             load_balancer_source_ranges: spec
                 .load_balancer_source_ranges
@@ -322,7 +328,7 @@ impl Resource for SlimService {
 
 /// Parses the [known](annotations::known) annotations, each [truncated](annotations::cut) to its limit. Of unsupported
 /// annotations, it stores some keys for a warning.
-fn read_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
+fn parse_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
     struct AnnotationsVisitor;
 
     impl<'de> Visitor<'de> for AnnotationsVisitor {

@@ -1,8 +1,8 @@
 //! State of a program, as JSON: `GET /state` on the port of the metrics.
 //!
 //! The program builds it for each request. Its size is limited: a node agent lists at most
-//! [`MOST_VIPS`](crate::lbnode::MOST_VIPS) addresses, every other list has at most [`MOST`] entries, and every text is cut at
-//! [`MOST_TEXT`](crate::lbnode::MOST_TEXT) bytes.
+//! [`MOST_VIPS`](crate::lbnode::MOST_VIPS) addresses, every other list has at most [`MOST`] entries, and every text is
+//! cut at [`MOST_TEXT`](crate::lbnode::MOST_TEXT) bytes.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;

@@ -14,7 +14,8 @@ use crate::parsed;
 /// Namespace and name of an object; the namespace is empty for kinds without.
 pub type ObjectKey = (SmolStr, SmolStr);
 
-/// The stored form of an object of kind `K`: the object itself, or a smaller type with the fields that are needed. Cloning it is cheap.
+/// The stored form of an object of kind `K`: the object itself, or a smaller type with the fields that are needed.
+/// Cloning it is cheap.
 pub trait StoredObject<K>: From<K> + Clone {
     /// The object's [`resource_version`].
     fn resource_version(&self) -> u64;
@@ -59,7 +60,8 @@ pub struct Store<K, Stored = Arc<K>> {
     objects: BTreeMap<ObjectKey, Stored>,
     /// Keys in a listing under way. Objects that are not in it are gone when it is complete.
     listed_keys: Option<BTreeSet<ObjectKey>>,
-    /// Objects that this process wrote and that the watch has not reported since: it may still report older versions of these.
+    /// Objects that this process wrote and that the watch has not reported since: it may still report older versions of
+    /// these.
     unconfirmed_writes: BTreeSet<ObjectKey>,
     spec_faults: BTreeMap<ObjectKey, SpecFault>,
     is_synced: bool,
@@ -133,8 +135,9 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
         }
     }
 
-    /// Stores an object as the watch reports it. An object of the same name may have been deleted and created again while the watch was
-    /// interrupted. The version may also be lower than the known one: versions start again from a snapshot when etcd is restored.
+    /// Stores an object as the watch reports it. An object of the same name may have been deleted and created again
+    /// while the watch was interrupted. The version may also be lower than the known one: versions start again from a
+    /// snapshot when etcd is restored.
     fn upsert(&mut self, object: K) -> Vec<StoreChange<Stored>> {
         let key = object_key(&object);
         let mut changes = Vec::new();

@@ -102,7 +102,7 @@ impl SharedApiServer {
         let namespaces = self.sandbox.namespaces(ROOT)?;
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                if let Ok(upstream) = connect(&namespaces) {
+                if let Ok(upstream) = connect_upstream(&namespaces) {
                     tokio::spawn(relay(client, upstream));
                 }
             }
@@ -209,11 +209,6 @@ impl SharedApiServer {
             }
         }
 
-        let is_self_managed = |key: &[u8]| {
-            SELF_MANAGED_PREFIXES
-                .iter()
-                .any(|prefix| key.starts_with(prefix.as_bytes()))
-        };
         let added = current
             .keys()
             .filter(|key| !self.baseline.contains_key(*key) && !kept_crds.contains(*key) && !is_self_managed(key));
@@ -256,6 +251,12 @@ impl SharedApiServer {
     }
 }
 
+fn is_self_managed(key: &[u8]) -> bool {
+    SELF_MANAGED_PREFIXES
+        .iter()
+        .any(|prefix| key.starts_with(prefix.as_bytes()))
+}
+
 fn range_request((first, end): (&str, &str), keys_only: bool) -> Value {
     let [first, end] = [first, end].map(|key| ByteString(key.into()));
     json!({"key": first, "range_end": end, "keys_only": keys_only})
@@ -270,7 +271,7 @@ fn parse_entries(response: &Value) -> Result<BTreeMap<Vec<u8>, (Value, Value)>> 
     entries.collect()
 }
 
-fn connect(namespaces: &NamespaceHandles) -> Result<tokio::net::TcpStream> {
+fn connect_upstream(namespaces: &NamespaceHandles) -> Result<tokio::net::TcpStream> {
     let address: SocketAddr = LISTEN_ADDRESS.parse()?;
     let connection = namespaces.in_netns(|| TcpStream::connect(address))??;
     connection.set_nonblocking(true)?;

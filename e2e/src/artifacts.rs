@@ -13,8 +13,8 @@ use anyhow::{Context, Result, ensure};
 ///
 /// When one of them is missing.
 pub fn kubernetes_dir() -> Result<PathBuf> {
-    static DIRECTORY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    DIRECTORY
+    static CACHED_DIR: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+    CACHED_DIR
         .get_or_init(|| {
             cached_path("kubernetes/build", &[])
                 .map(PathBuf::from)
@@ -37,7 +37,8 @@ pub(crate) fn helm4_path() -> Result<String> {
     cached_path("../charts/helm/build4", &[])
 }
 
-/// The directory of a release's programs and its install.yaml; `None` in a clone without history. Without a commit: the last release.
+/// The directory of a release's programs and its install.yaml; `None` in a clone without history. Without a commit: the
+/// last release.
 pub(crate) fn release_dir(commit: Option<&str>) -> Result<Option<PathBuf>> {
     let directory = cached_path("released/build", commit.as_slice())?;
     Ok(Some(PathBuf::from(directory)).filter(|directory| directory.is_absolute()))
@@ -85,11 +86,11 @@ pub(crate) fn workspace_binary(name: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// The archives of the images that labs with kubelets run. The lab's own are packed from [`workspace_bin_dir`]; so are the product's two,
-/// unless `PURELB_IMAGES` names a directory of others, such as `target/images`.
+/// The archives of the images that labs with kubelets run. The lab's own are packed from [`workspace_bin_dir`]; so are
+/// the product's two, unless `PURELB_IMAGES` names a directory of others, such as `target/images`.
 pub(crate) fn image_archives() -> Result<Vec<PathBuf>> {
-    static DIRECTORY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let lab_dir = DIRECTORY
+    static CACHED_DIR: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+    let lab_dir = CACHED_DIR
         .get_or_init(|| build_images().map_err(|error| format!("{error:#}")))
         .clone()
         .map_err(anyhow::Error::msg)?;

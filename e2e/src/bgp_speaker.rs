@@ -1,7 +1,7 @@
 //! Routing daemons with a test's own configuration, on any host of the lab.
 //!
-//! The configurations are the files under `topologies/`, in the daemons' own languages, so that they can be read and copied.
-//! Two things are filled in: `$NAME` becomes a value, and lines with `$PEER` are repeated for each peer.
+//! The configurations are the files under `topologies/`, in the daemons' own languages, so that they can be read and
+//! copied. Two things are filled in: `$NAME` becomes a value, and lines with `$PEER` are repeated for each peer.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -160,18 +160,18 @@ impl Lab {
 impl BgpSpeaker {
     /// Runs a command of the daemon's own shell: `birdc`, `vtysh` or `gobgp`.
     pub async fn run_cli(&self, command: &str) -> Result<String> {
-        let args = command.split_whitespace();
+        let words = command.split_whitespace();
         match self.daemon {
             SpeakerKind::Bird => {
                 let socket = self.bird_socket();
-                let argv = ["birdc", "-s", &socket].into_iter().chain(args);
+                let argv = ["birdc", "-s", &socket].into_iter().chain(words);
                 self.lab.exec(&self.ns, argv).await
             }
             SpeakerKind::Frr => {
                 let argv = ["vtysh", "--vty_socket", &self.frr_directory(), "-c", command].map(ToOwned::to_owned);
                 self.lab.exec(&self.ns, argv).await
             }
-            SpeakerKind::GoBgp => self.lab.exec(&self.ns, ["gobgp"].into_iter().chain(args)).await,
+            SpeakerKind::GoBgp => self.lab.exec(&self.ns, ["gobgp"].into_iter().chain(words)).await,
         }
     }
 

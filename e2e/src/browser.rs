@@ -222,7 +222,8 @@ impl Browser {
             "(() => {{ const it = document.querySelector({selector:?}); if (!it) return null;
                it.scrollIntoView({{block: 'center', inline: 'center'}}); const box = it.getBoundingClientRect();
                const [x, y] = [box.left + box.width / 2, box.top + box.height / 2];
-               const hit = document.elementFromPoint(x, y); return {{x, y, isHit: it.contains(hit) || hit?.contains(it) === true}}; }})()"
+               const hit = document.elementFromPoint(x, y);
+              return {{x, y, isHit: it.contains(hit) || hit?.contains(it) === true}}; }})()"
         );
 
         let position = self.evaluate(&script).await?;

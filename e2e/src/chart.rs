@@ -1,7 +1,7 @@
 //! The chart's routing daemons: rendered, applied, and their Pods run as a kubelet would.
 //!
-//! The real controller makes Pods of `DaemonSet`s. Their containers run here with the machine's own programs: the command, environment and
-//! files of each, in a mount namespace of its own on the Pod's node.
+//! The real controller makes Pods of `DaemonSet`s. Their containers run here with the machine's own programs: the
+//! command, environment and files of each, in a mount namespace of its own on the Pod's node.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,8 +20,8 @@ use crate::process::Process;
 use crate::product::NAMESPACE;
 use crate::wait::wait_until;
 
-/// Mounts a container's files over the machine's, in a private namespace: `/etc` gets an overlay. Arguments: pairs of a directory and its
-/// mount point, `--`, and the program.
+/// Mounts a container's files over the machine's, in a private namespace: `/etc` gets an overlay. Arguments: pairs of a
+/// directory and its mount point, `--`, and the program.
 const MOUNT_SCRIPT: &str = r#"set -e
 mount -t tmpfs tmpfs /mnt
 mkdir /mnt/upper /mnt/work
@@ -60,8 +60,8 @@ pub fn render(templates: &[&str], values: &[&Path]) -> Result<String> {
 }
 
 impl Lab {
-    /// Runs the Pods that a `DaemonSet` of the product's namespace has now, and returns the processes of their first containers by node, and
-    /// those of others by node and container: `w11 bgp`.
+    /// Runs the Pods that a `DaemonSet` of the product's namespace has now, and returns the processes of their first
+    /// containers by node, and those of others by node and container: `w11 bgp`.
     pub async fn run_daemon_set(&self, name: &str) -> Result<BTreeMap<String, Process>> {
         let pods = wait_until(&format!("{name} has its Pods"), Duration::from_secs(20), async || {
             self.daemon_set_pods(name).await

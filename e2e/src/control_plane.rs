@@ -222,7 +222,10 @@ fn kubeconfig(ca_certificate: &str, user: &str, credentials: &Value) -> Value {
     json!({
         "apiVersion": "v1",
         "kind": "Config",
-        "clusters": [{"name": "lab", "cluster": {"server": API_SERVER_URL, "certificate-authority-data": base64(ca_certificate)}}],
+        "clusters": [{
+            "name": "lab",
+            "cluster": {"server": API_SERVER_URL, "certificate-authority-data": base64(ca_certificate)},
+        }],
         "users": [{"name": user, "user": credentials}],
         "contexts": [{"name": "lab", "context": {"cluster": "lab", "user": user}}],
         "current-context": "lab",
@@ -274,7 +277,8 @@ pub(crate) fn api_server_program(lab: &Lab, audit_log: &Path) -> Program {
         format!("--audit-policy-file={LAB_DIR}/audit.json"),
         format!("--audit-log-path={}", audit_log.display()),
     ])
-    // The API server keeps all objects, and some tests have large ones: at its limit a Go program does little but collect garbage.
+    // The API server keeps all objects, and some tests have large ones: at its limit a Go program does little but
+    // collect garbage.
     .env("GOMEMLIMIT", "2GiB")
 }
 

@@ -31,7 +31,7 @@ impl Lab {
 
         let lab = self.clone();
         tokio::task::spawn_blocking(move || {
-            let sandbox = lab.anchor();
+            let sandbox = lab.sandbox();
             set_sysctls(sandbox, ROUTER_NS, &FORWARDING_SYSCTLS)?;
             set_sysctls(sandbox, ROUTER_NS, &ROUTER_SYSCTLS)?;
 
@@ -108,7 +108,7 @@ impl Lab {
 }
 
 fn add_host(lab: &Lab, ns: &str, ipv4: Ipv4Addr, ipv6: Ipv6Addr) -> Result<()> {
-    let (sandbox, mac) = (lab.anchor(), mac_for(ipv4));
+    let (sandbox, mac) = (lab.sandbox(), mac_for(ipv4));
     run_ip_batch(sandbox, ROOT, [format!("netns add {ns}")])?;
     set_sysctls(sandbox, ns, &[("ipv6/conf/default/accept_dad", "0")])?;
 

@@ -1,7 +1,8 @@
-//! A node that is a virtual machine, on the lab's switch beside the others, for what needs another kernel than this machine's.
+//! A node that is a virtual machine, on the lab's switch beside the others, for what needs another kernel than this
+//! machine's.
 //!
-//! QEMU emulates it without KVM, and it boots in some seconds. Its kernel is Debian's, with the dummy driver, IPVS, bonds and
-//! VLANs; its file system is in memory. See `vm/build`.
+//! QEMU emulates it without KVM, and it boots in some seconds. Its kernel is Debian's, with the dummy driver, IPVS,
+//! bonds and VLANs; its file system is in memory. See `vm/build`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -39,7 +40,8 @@ pub enum Uplink {
     /// `eth0`.
     Nic,
     /// `bond0`, an active-backup bond of `eth0` and `eth1`. On it is the VLAN interface `bond0.7`, 10.32.0.12/16 and
-    /// `fd00:10:32::12/64`; in that VLAN there is one other host, the guest's namespace `far`, on a third port of the switch.
+    /// `fd00:10:32::12/64`; in that VLAN there is one other host, the guest's namespace `far`, on a third port of the
+    /// switch.
     Bond,
 }
 
@@ -76,7 +78,8 @@ impl Uplink {
             script += "ip netns add far\nip link set eth2 netns far\nip -n far link set eth2 up\n";
             let ends = [("", "bond0", 12), ("-n far", "eth2", 200)].map(|(netns_flag, parent, number)| {
                 format!(
-                    "ip {netns_flag} link add link {parent} name {parent}.{VLAN_ID} type vlan id {VLAN_ID}\nip {netns_flag} link set {parent}.{VLAN_ID} up\n\
+                    "ip {netns_flag} link add link {parent} name {parent}.{VLAN_ID} type vlan id {VLAN_ID}\n\
+                     ip {netns_flag} link set {parent}.{VLAN_ID} up\n\
                      ip {netns_flag} addr add 10.32.0.{number}/16 brd + dev {parent}.{VLAN_ID}\n\
                      ip {netns_flag} addr add fd00:10:32::{number}/64 dev {parent}.{VLAN_ID} nodad\n"
                 )
@@ -136,7 +139,7 @@ impl Lab {
                 format!("tuntap add dev {port} mode tap"),
                 format!("link set dev {port} master lan up"),
             ];
-            run_ip_batch(self.anchor(), ROOT, tap_commands)?;
+            run_ip_batch(self.sandbox(), ROOT, tap_commands)?;
             argv.extend([
                 "-netdev".to_owned(),
                 format!("tap,id={port},ifname={port},script=no,downscript=no"),
@@ -206,7 +209,8 @@ impl Lab {
 
         // Archives may follow one another, each at a multiple of four bytes (the kernel's initramfs buffer format).
         let pack = format!(
-            "cp {directory}/initrd {0} && truncate -s %4 {0} && cd {1} && find . | busybox cpio -o -H newc 2>/dev/null >>{0}",
+            "cp {directory}/initrd {0} && truncate -s %4 {0} && cd {1} && find . \
+             | busybox cpio -o -H newc 2>/dev/null >>{0}",
             initrd.display(),
             opt_dir.parent().context("a parent")?.display()
         );

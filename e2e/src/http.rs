@@ -101,20 +101,21 @@ impl HttpConnection {
         let headers = response.headers().clone();
         let body = response.into_body().collect().await?.to_bytes();
 
-        let header_text = |name: &str| {
-            headers
-                .get(name)
-                .and_then(|value| value.to_str().ok())
-                .unwrap_or_default()
-                .to_owned()
-        };
         Ok(HttpResponse {
             status,
             body: String::from_utf8_lossy(&body).into_owned(),
-            client: header_text("x-client").parse().ok(),
-            pod: header_text("x-pod"),
-            node: header_text("x-node"),
+            client: header_text(&headers, "x-client").parse().ok(),
+            pod: header_text(&headers, "x-pod"),
+            node: header_text(&headers, "x-node"),
             elapsed: started.elapsed(),
         })
     }
+}
+
+fn header_text(headers: &hyper::HeaderMap, name: &str) -> String {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
+        .to_owned()
 }

@@ -86,7 +86,8 @@ async fn isolate_host(lab: &Lab) -> Result<()> {
         let layer = format!("{LAB_DIR}/layers/{directory}");
         format!(
             "mkdir -p {layer}/upper {layer}/work /{directory}\n\
-             mount -t overlay -o lowerdir=/{directory},upperdir={layer}/upper,workdir={layer}/work overlay /{directory}\n"
+             mount -t overlay -o lowerdir=/{directory},upperdir={layer}/upper,workdir={layer}/work overlay \
+             /{directory}\n"
         )
     });
 
@@ -98,7 +99,8 @@ async fn isolate_host(lab: &Lab) -> Result<()> {
     let group = cgroup_name(lab);
     // Mounts of a kubelet below /run are seen by its container runtime, though it has a view of its own.
     let script = format!(
-        "set -e\n{}{}mkdir -p {KUBELET_DIR}\nmount --make-shared /run\necho {group} >{LAB_DIR}/cgroup\n: >{LAB_DIR}/resolv.conf\n{CPU_WEIGHT_SCRIPT}",
+        "set -e\n{}{}mkdir -p {KUBELET_DIR}\nmount --make-shared /run\necho {group} >{LAB_DIR}/cgroup\n: \
+         >{LAB_DIR}/resolv.conf\n{CPU_WEIGHT_SCRIPT}",
         layers.concat(),
         settings.concat()
     );
@@ -118,7 +120,7 @@ fi
 
 /// The control group of all containers of this lab.
 fn cgroup_name(lab: &Lab) -> String {
-    format!("purelb-lab-{}", lab.anchor().pid())
+    format!("purelb-lab-{}", lab.sandbox().pid())
 }
 
 fn node_dir(node: &LabNode) -> String {

@@ -103,7 +103,7 @@ impl LabOptions {
 pub struct Lab(Arc<LabState>);
 
 struct LabState {
-    anchor: Sandbox,
+    sandbox: Sandbox,
     options: LabOptions,
     nodes: Vec<LabNode>,
     kubernetes_dir: PathBuf,
@@ -126,7 +126,7 @@ impl Lab {
     ///
     /// ```no_run
     /// # fn main() -> anyhow::Result<()> {
-    /// e2e::Lab::run(e2e::Options::default(), async |lab| {
+    /// e2e::Lab::run(e2e::LabOptions::default(), async |lab| {
     ///     println!("{}", lab.kubectl(["get", "nodes", "-o", "wide"]).await?);
     ///     Ok(())
     /// })
@@ -154,49 +154,7 @@ impl Lab {
 
         let thread = std::thread::Builder::new().name(name);
         std::thread::scope(|scope| {
-            let body = || {
-                let lab = Lab::prepare(options, kubernetes_dir, logs.path.clone())?;
-                lab.namespaces(ROOT)?.enter_netns()?;
-
-                // Created inside the lab's namespace, so that its threads are there too.
-                let runtime = tokio::runtime::Builder::new_multi_thread()
-                    .worker_threads(2)
-                    .enable_all()
-                    .build()?;
-                let outcome = catch_unwind(AssertUnwindSafe(|| {
-                    runtime.block_on(async {
-                        lab.bring_up().await.context("bringing up the lab")?;
-                        test(lab.clone()).await
-                    })
-                }));
-
-                let has_failed = !matches!(outcome, Ok(Ok(_)));
-                let mut api_server = lab.0.api_server.lock().unwrap_or_else(PoisonError::into_inner).take();
-                if let Some(Err(error)) = api_server
-                    .as_mut()
-                    .map(|server| server.export_logs(&lab.audit_log(), has_failed))
-                {
-                    eprintln!("the API server's logs are not among the lab's: {error:#}");
-                }
-                if let Err(error) = rbac::save_requests(&directory_name(&logs.path), &lab.audit_log()) {
-                    eprintln!("what the product asked of the API server is not kept: {error:#}");
-                }
-
-                if has_failed {
-                    runtime.block_on(lab.dump_state());
-                    eprintln!("the lab's logs are in {}", logs.path.display());
-                } else if std::env::var_os("E2E_KEEP_LOGS").is_none() {
-                    let _ = std::fs::remove_dir_all(&logs.path);
-                }
-
-                // Stop the tasks first, so that they log no errors when the lab disappears.
-                runtime.shutdown_background();
-                lab.0.anchor.shut_down();
-                if let Some(Err(error)) = api_server.filter(|_| !has_failed).map(SharedApiServer::release) {
-                    eprintln!("an API server is used no more: {error:#}");
-                }
-                outcome.unwrap_or_else(|panic| resume_unwind(panic))
-            };
+            let body = || Self::prepare(options, kubernetes_dir, logs.path.clone())?.run_test(test);
             match thread.spawn_scoped(scope, body).context("starting a thread")?.join() {
                 Ok(result) => result,
                 Err(panic) => resume_unwind(panic),
@@ -204,12 +162,58 @@ impl Lab {
         })
     }
 
+    /// Moves this thread into the lab, runs the test and shuts the lab down.
+    fn run_test<T>(&self, test: impl AsyncFnOnce(Lab) -> Result<T>) -> Result<T> {
+        self.namespaces(ROOT)?.enter_netns()?;
+
+        // Created inside the lab's namespace, so that its threads are there too.
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()?;
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            runtime.block_on(async {
+                self.bring_up().await.context("bringing up the lab")?;
+                test(self.clone()).await
+            })
+        }));
+
+        self.shut_down(runtime, !matches!(outcome, Ok(Ok(_))));
+        outcome.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    fn shut_down(&self, runtime: tokio::runtime::Runtime, has_failed: bool) {
+        let mut api_server = self.0.api_server.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(server) = &mut api_server
+            && let Err(error) = server.export_logs(&self.audit_log(), has_failed)
+        {
+            eprintln!("the API server's logs are not among the lab's: {error:#}");
+        }
+        if let Err(error) = rbac::save_requests(&directory_name(self.log_dir()), &self.audit_log()) {
+            eprintln!("what the product asked of the API server is not kept: {error:#}");
+        }
+
+        if has_failed {
+            runtime.block_on(self.dump_state());
+            eprintln!("the lab's logs are in {}", self.log_dir().display());
+        } else if std::env::var_os("E2E_KEEP_LOGS").is_none() {
+            let _ = std::fs::remove_dir_all(self.log_dir());
+        }
+
+        // Stop the tasks first, so that they log no errors when the lab disappears.
+        runtime.shutdown_background();
+        self.0.sandbox.shut_down();
+        if let Some(Err(error)) = api_server.filter(|_| !has_failed).map(SharedApiServer::release) {
+            eprintln!("an API server is used no more: {error:#}");
+        }
+    }
+
     fn prepare(options: LabOptions, kubernetes_dir: PathBuf, log_dir: PathBuf) -> Result<Self> {
         let started = Instant::now();
-        let anchor = Sandbox::start()?;
+        let sandbox = Sandbox::start()?;
         let nodes = net::lab_nodes(options.topology, options.nodes);
         Ok(Self(Arc::new(LabState {
-            anchor,
+            sandbox,
             options,
             nodes,
             kubernetes_dir,
@@ -226,7 +230,7 @@ impl Lab {
         self.record_phase("namespaces");
 
         let LabOptions { topology, pods, .. } = self.0.options;
-        net::build(&self.0.anchor, topology, pods, &self.0.nodes).context("wiring up")?;
+        net::build(&self.0.sandbox, topology, pods, &self.0.nodes).context("wiring up")?;
         if pods == PodNetwork::Calico(Encapsulation::IpIp) {
             for node in self.nodes() {
                 let name = format!("ipip-{}", node.ns);
@@ -255,18 +259,11 @@ impl Lab {
 
     /// The node with this namespace (`w11`) or name.
     pub fn node(&self, node: &str) -> Result<&LabNode> {
-        let node_names = || {
-            self.0
-                .nodes
-                .iter()
-                .map(|node| node.ns.as_str())
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
+        let node_names: Vec<_> = self.nodes().iter().map(|node| node.ns.as_str()).collect();
         self.nodes()
             .iter()
             .find(|candidate| candidate.ns == node || candidate.name == node)
-            .ok_or_else(|| anyhow!("no node {node:?} among {}", node_names()))
+            .ok_or_else(|| anyhow!("no node {node:?} among {}", node_names.join(", ")))
     }
 
     /// A client of the API server with the administrator's rights.
@@ -281,7 +278,7 @@ impl Lab {
 
     /// The path at which this process sees a path of the lab's private `/run`.
     pub fn host_path(&self, path: &str) -> PathBuf {
-        self.0.anchor.host_path(path)
+        self.0.sandbox.host_path(path)
     }
 
     pub fn log_dir(&self) -> &Path {
@@ -295,7 +292,7 @@ impl Lab {
 
     /// A command that gives another terminal a shell in a namespace of the lab: `root`, `client`, `w11` …
     pub fn shell_command(&self, ns: &str) -> String {
-        let pid = self.0.anchor.pid();
+        let pid = self.0.sandbox.pid();
         let net = if ns == ROOT {
             "-n".to_owned()
         } else {
@@ -519,12 +516,12 @@ impl Lab {
         &self.0.options
     }
 
-    pub(crate) fn anchor(&self) -> &Sandbox {
-        &self.0.anchor
+    pub(crate) fn sandbox(&self) -> &Sandbox {
+        &self.0.sandbox
     }
 
     pub(crate) fn namespaces(&self, ns: &str) -> Result<NamespaceHandles> {
-        self.0.anchor.namespaces(ns)
+        self.0.sandbox.namespaces(ns)
     }
 
     /// The API server's log of the product's requests.

@@ -6,7 +6,8 @@
 //!   m 10.31.188.1, w11 10.31.188.11, w12 … ─────┼─ bridge `lan`, in the root namespace, 10.31.188.250
 //! ```
 //!
-//! Every host's `eth0` is one end of a veth pair; the other end, named after the host's namespace, is its port on the switch.
+//! Every host's `eth0` is one end of a veth pair; the other end, named after the host's namespace, is its port on the
+//! switch.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -173,20 +174,20 @@ pub(crate) fn lab_nodes(topology: Topology, count: u8) -> Vec<LabNode> {
 }
 
 /// Wires up all hosts.
-pub(crate) fn build(anchor: &Sandbox, topology: Topology, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
+pub(crate) fn build(sandbox: &Sandbox, topology: Topology, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
     match topology {
-        Topology::Lan => build_lan(anchor, pods, nodes),
-        Topology::Racks => racks::build(anchor, pods, nodes),
+        Topology::Lan => build_lan(sandbox, pods, nodes),
+        Topology::Racks => racks::build(sandbox, pods, nodes),
     }?;
 
     if let PodNetwork::Calico(encapsulation) = pods {
-        calico::build(anchor, encapsulation, topology, nodes).context("wiring up as Calico does")?;
+        calico::build(sandbox, encapsulation, topology, nodes).context("wiring up as Calico does")?;
     }
 
     // Restore the kernel's default, so that the product is tested with duplicate address detection.
     for node in nodes {
         set_sysctls(
-            anchor,
+            sandbox,
             &node.ns,
             &[
                 ("ipv6/conf/default/accept_dad", "1"),
@@ -198,7 +199,7 @@ pub(crate) fn build(anchor: &Sandbox, topology: Topology, pods: PodNetwork, node
 }
 
 /// Wires up the switch, the nodes, the client, the router and the outside.
-fn build_lan(anchor: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
+fn build_lan(sandbox: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
     let mut hosts: Vec<_> = nodes
         .iter()
         .map(|node| LanHost {
@@ -218,7 +219,7 @@ fn build_lan(anchor: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Result<()
         ipv6: ROUTER_IPV6,
     });
 
-    create_namespaces(anchor, nodes, &hosts, &["router"])?;
+    create_namespaces(sandbox, nodes, &hosts, &["router"])?;
     let ports = hosts.iter().flat_map(|LanHost { ns, ipv4, .. }| {
         let mac = mac_for(*ipv4);
         [
@@ -226,7 +227,7 @@ fn build_lan(anchor: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Result<()
             format!("link set dev {ns} master lan up"),
         ]
     });
-    run_ip_batch(anchor, ROOT, switch_commands().into_iter().chain(ports))?;
+    run_ip_batch(sandbox, ROOT, switch_commands().into_iter().chain(ports))?;
 
     for host in &hosts {
         let is_node = nodes.iter().any(|node| node.ns == host.ns);
@@ -241,19 +242,19 @@ fn build_lan(anchor: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Result<()
             commands.push(format!("route add {ipv4} via {}", node.ipv4));
             commands.push(format!("route add {ipv6} via {}", node.ipv6));
         }
-        run_ip_batch(anchor, host.ns, commands)?;
+        run_ip_batch(sandbox, host.ns, commands)?;
     }
 
-    connect_outside(anchor, "router")?;
+    connect_outside(sandbox, "router")?;
     run_ip_batch(
-        anchor,
+        sandbox,
         ROOT,
         default_route_commands(ROUTER_IPV4.into(), ROUTER_IPV6.into()),
     )
 }
 
 /// The link between a router and the outside.
-fn connect_outside(anchor: &Sandbox, router: &str) -> Result<()> {
+fn connect_outside(sandbox: &Sandbox, router: &str) -> Result<()> {
     let mac = mac_for(OUTSIDE_IPV4);
     let mut commands = vec![format!(
         "link add name outside type veth peer name eth0 address {mac} netns outside"
@@ -263,35 +264,35 @@ fn connect_outside(anchor: &Sandbox, router: &str) -> Result<()> {
         (OUTSIDE_GATEWAY_IPV4, 24),
         OUTSIDE_GATEWAY_IPV6,
     ));
-    run_ip_batch(anchor, router, commands)?;
+    run_ip_batch(sandbox, router, commands)?;
     let gateways = default_route_commands(OUTSIDE_GATEWAY_IPV4.into(), OUTSIDE_GATEWAY_IPV6.into());
     let host_addresses = address_commands("eth0", (OUTSIDE_IPV4, 24), OUTSIDE_IPV6);
-    run_ip_batch(anchor, "outside", host_addresses.into_iter().chain(gateways))
+    run_ip_batch(sandbox, "outside", host_addresses.into_iter().chain(gateways))
 }
 
 /// Makes the namespaces and sets what has to be set before they have links.
 fn create_namespaces<'a>(
-    anchor: &Sandbox,
+    sandbox: &Sandbox,
     nodes: &[LabNode],
     hosts: impl IntoIterator<Item = &'a LanHost<'a>>,
     routers: &[&str],
 ) -> Result<()> {
     let namespaces: Vec<_> = hosts.into_iter().map(|host| host.ns).chain(["outside"]).collect();
-    run_ip_batch(anchor, ROOT, namespaces.iter().map(|ns| format!("netns add {ns}")))?;
+    run_ip_batch(sandbox, ROOT, namespaces.iter().map(|ns| format!("netns add {ns}")))?;
 
     for ns in namespaces.into_iter().chain([ROOT]) {
         // Duplicate address detection would hold every address up for a second or two; there are no duplicates yet.
-        set_sysctls(anchor, ns, &[("ipv6/conf/default/accept_dad", "0")])?;
+        set_sysctls(sandbox, ns, &[("ipv6/conf/default/accept_dad", "0")])?;
         if ns != ROOT {
-            run_ip_batch(anchor, ns, ["link set dev lo up"])?;
+            run_ip_batch(sandbox, ns, ["link set dev lo up"])?;
         }
     }
 
     for ns in nodes.iter().map(|node| node.ns.as_str()).chain(routers.iter().copied()) {
-        set_sysctls(anchor, ns, &FORWARDING_SYSCTLS)?;
+        set_sysctls(sandbox, ns, &FORWARDING_SYSCTLS)?;
     }
     for router in routers {
-        set_sysctls(anchor, router, &ROUTER_SYSCTLS)?;
+        set_sysctls(sandbox, router, &ROUTER_SYSCTLS)?;
     }
     Ok(())
 }
@@ -343,7 +344,7 @@ pub(crate) fn mac_for(address: Ipv4Addr) -> String {
 
 /// Runs commands of `ip`, in one process.
 pub(crate) fn run_ip_batch<S: AsRef<str>>(
-    anchor: &Sandbox,
+    sandbox: &Sandbox,
     ns: &str,
     commands: impl IntoIterator<Item = S>,
 ) -> Result<()> {
@@ -356,15 +357,15 @@ pub(crate) fn run_ip_batch<S: AsRef<str>>(
     let mut program = Program::new(["ip", "-batch", "-"]);
     program.stdin = Some(batch.clone());
     program
-        .output(&anchor.namespaces(ns)?)?
+        .output(&sandbox.namespaces(ns)?)?
         .into_stdout()
         .with_context(|| format!("in namespace {ns}, of the commands\n{batch}"))?;
     Ok(())
 }
 
 /// Sets values under `/proc/sys/net` of a namespace.
-pub(crate) fn set_sysctls(anchor: &Sandbox, ns: &str, values: &[(&str, &str)]) -> Result<()> {
-    anchor.namespaces(ns)?.in_netns(|| {
+pub(crate) fn set_sysctls(sandbox: &Sandbox, ns: &str, values: &[(&str, &str)]) -> Result<()> {
+    sandbox.namespaces(ns)?.in_netns(|| {
         for (name, value) in values {
             let path = format!("/proc/sys/net/{name}");
             std::fs::write(&path, value).with_context(|| format!("writing {value} to {path} in namespace {ns}"))?;

@@ -228,7 +228,7 @@ impl PodRunner {
         };
         tokio::task::spawn_blocking(move || {
             run_ip_batch(
-                lab.anchor(),
+                lab.sandbox(),
                 &slot.node.ns,
                 [format!("link del dev {device}"), format!("netns del {}", slot.ns)],
             )
@@ -342,12 +342,12 @@ async fn connect_pod(lab: &Lab, slot: &PodSlot) -> Result<()> {
     let mac = crate::net::mac_for(ipv4);
     tokio::task::spawn_blocking(move || {
         if let PodNetwork::Calico(encapsulation) = lab.options().pods {
-            run_ip_batch(lab.anchor(), &node.ns, [format!("netns add {ns}")])?;
-            return calico::connect_pod(lab.anchor(), encapsulation, &node, &ns, number);
+            run_ip_batch(lab.sandbox(), &node.ns, [format!("netns add {ns}")])?;
+            return calico::connect_pod(lab.sandbox(), encapsulation, &node, &ns, number);
         }
 
         run_ip_batch(
-            lab.anchor(),
+            lab.sandbox(),
             &node.ns,
             [
                 format!("netns add {ns}"),
@@ -362,7 +362,7 @@ async fn connect_pod(lab: &Lab, slot: &PodSlot) -> Result<()> {
         )?;
 
         run_ip_batch(
-            lab.anchor(),
+            lab.sandbox(),
             &ns,
             [
                 "link set dev lo up".to_owned(),

@@ -135,7 +135,7 @@ impl TrafficProbe {
 
     /// The result so far; requests under way count as lost.
     pub fn report(&self) -> ProbeReport {
-        lock(&self.log).report()
+        lock_log(&self.log).report()
     }
 
     /// Stops sending, waits for the answers under way, at most a second, and reports.
@@ -187,7 +187,7 @@ impl ProbeLog {
     }
 }
 
-fn lock(log: &Mutex<ProbeLog>) -> std::sync::MutexGuard<'_, ProbeLog> {
+fn lock_log(log: &Mutex<ProbeLog>) -> std::sync::MutexGuard<'_, ProbeLog> {
     log.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -230,33 +230,35 @@ async fn send_udp_flow(
 
     loop {
         let is_draining = drain_deadline.is_some();
+        let deadline = drain_deadline.unwrap_or_else(tokio::time::Instant::now);
         tokio::select! {
             _ = &mut stopped, if !is_draining => {
-                lock(log).stopped = Some(Instant::now());
+                lock_log(log).stopped = Some(Instant::now());
                 drain_deadline = Some(tokio::time::Instant::now() + REQUEST_TIMEOUT);
             }
             // Ignore errors: the next datagram may pass.
             Ok(length) = socket.recv(&mut buffer) => {
                 let text = String::from_utf8_lossy(buffer.get(..length).unwrap_or_default());
                 let mut words = text.split_whitespace().skip(2);
-                let (node, number) = (words.next().unwrap_or_default(), words.next().and_then(|word| word.parse().ok()));
+                let node = words.next().unwrap_or_default();
+                let number = words.next().and_then(|word| word.parse().ok());
                 if number.and_then(|number: usize| in_flight.get_mut(number)).and_then(Option::take).is_some() {
-                    lock(log).answers.push((Instant::now(), node.to_owned()));
+                    lock_log(log).answers.push((Instant::now(), node.to_owned()));
                 }
             }
             _ = ticks.tick(), if !is_draining => {
-                lock(log).sent += 1;
+                lock_log(log).sent += 1;
                 let _ = socket.try_send(in_flight.len().to_string().as_bytes());
                 in_flight.push(Some(Instant::now()));
             }
-            () = tokio::time::sleep_until(drain_deadline.unwrap_or_else(tokio::time::Instant::now)), if is_draining => break,
+            () = tokio::time::sleep_until(deadline), if is_draining => break,
         }
         if drain_deadline.is_some() && in_flight.iter().all(Option::is_none) {
             break;
         }
     }
 
-    lock(log).losses.extend(in_flight.into_iter().flatten());
+    lock_log(log).losses.extend(in_flight.into_iter().flatten());
     Ok(())
 }
 
@@ -301,7 +303,7 @@ async fn send_requests(target: ProbeTarget, log: &Arc<Mutex<ProbeLog>>, mut stop
             _ = &mut stopped => break,
             Some(_) = requests.join_next() => {}
             _ = ticks.tick() => {
-                lock(log).sent += 1;
+                lock_log(log).sent += 1;
                 let log = Arc::clone(log);
                 let sent = Instant::now();
                 let session = next_sessions.next().cloned();
@@ -313,15 +315,15 @@ async fn send_requests(target: ProbeTarget, log: &Arc<Mutex<ProbeLog>>, mut stop
                         }
                     };
                     match tokio::time::timeout(REQUEST_TIMEOUT, answer).await {
-                        Ok(Ok(node)) => lock(&log).answers.push((Instant::now(), node)),
-                        _ => lock(&log).losses.push(sent),
+                        Ok(Ok(node)) => lock_log(&log).answers.push((Instant::now(), node)),
+                        _ => lock_log(&log).losses.push(sent),
                     }
                 });
             }
         }
     }
 
-    lock(log).stopped = Some(Instant::now());
+    lock_log(log).stopped = Some(Instant::now());
     requests.join_all().await;
 }
 

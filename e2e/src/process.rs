@@ -200,11 +200,6 @@ impl Process {
         self.pid.as_raw()
     }
 
-    /// The file that has what it printed.
-    pub fn log_path(&self) -> &Path {
-        &self.log
-    }
-
     /// Everything that it has printed so far.
     pub fn log(&self) -> String {
         std::fs::read(&self.log)
@@ -218,7 +213,8 @@ impl Process {
         Ok(user + system)
     }
 
-    /// The processor time in its own code, and in the kernel for it, to a hundredth of a second each (`proc_pid_stat(5)`).
+    /// The processor time in its own code, and in the kernel for it, to a hundredth of a second each
+    /// (`proc_pid_stat(5)`).
     pub fn user_and_system_time(&self) -> Result<(Duration, Duration)> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()))?;
         let (_, fields) = stat.rsplit_once(')').context("no name in stat")?;

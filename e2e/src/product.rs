@@ -58,8 +58,8 @@ impl ProductVersion {
         })
     }
 
-    /// The release of a commit, which `e2e/released/build COMMIT` builds, or the last one, which `make fetch` builds; `None` in a clone
-    /// without history.
+    /// The release of a commit, which `e2e/released/build COMMIT` builds, or the last one, which `make fetch` builds;
+    /// `None` in a clone without history.
     pub fn released(commit: Option<&str>) -> Result<Option<Self>> {
         Ok(artifacts::release_dir(commit)?.map(|bin_dir| {
             let manifest = bin_dir.join("install.yaml");
@@ -71,7 +71,8 @@ impl ProductVersion {
 impl Lab {
     /// Applies the repository's install manifest.
     ///
-    /// Its Pods stay pending, as the lab leaves their namespace alone; [`Lab::start_product`] runs what would be in them.
+    /// Its Pods stay pending, as the lab leaves their namespace alone; [`Lab::start_product`] runs what would be in
+    /// them.
     pub async fn install(&self) -> Result<()> {
         let manifest = std::fs::read_to_string(install_manifest()).context("reading install.yaml")?;
         self.apply(&manifest).await.map(drop)
@@ -204,8 +205,8 @@ impl Lab {
         self.start_allocator_replica("allocator", &[]).await
     }
 
-    /// Starts an allocator as the Pod `name` of several, in the one network namespace they share here: only the one named
-    /// `allocator` serves metrics, on port 7472, and health, on 7936.
+    /// Starts an allocator as the Pod `name` of several, in the one network namespace they share here: only the one
+    /// named `allocator` serves metrics, on port 7472, and health, on 7936.
     pub async fn start_allocator_replica(&self, name: &str, environment: &[(&str, &str)]) -> Result<Process> {
         self.launch_allocator(name, environment, None, &workspace_binary("allocator")?)
             .await

@@ -33,7 +33,7 @@ pub struct NodeBird {
 }
 
 impl Lab {
-    /// Starts FRR on the router as AS 64512, with these nodes as its neighbours in AS 64515, by IPv4 and IPv6.
+    /// Starts FRR on the router as AS 64512, with these nodes as its neighbors in AS 64515, by IPv4 and IPv6.
     ///
     /// Returns when bgpd answers; sessions come up when BIRD runs on the nodes.
     pub async fn start_frr(&self, neighbors: &[&str]) -> Result<FrrRouter> {
@@ -88,8 +88,8 @@ impl Lab {
         })
     }
 
-    /// Starts BIRD on a node as AS 64515, with the router as its neighbour: it exports the addresses of kube-lb0 and imports
-    /// nothing.
+    /// Starts BIRD on a node as AS 64515, with the router as its neighbor: it exports the addresses of kube-lb0 and
+    /// imports nothing.
     pub async fn start_bird(&self, node: &str) -> Result<NodeBird> {
         let node = self.node(node)?.clone();
         let name = format!("bird-{}", node.ns);
@@ -110,7 +110,8 @@ impl Lab {
         Ok(bird)
     }
 
-    /// The next hops of exactly this destination in the kernel's table of a namespace, in order; none where it has no route.
+    /// The next hops of exactly this destination in the kernel's table of a namespace, in order; none where it has no
+    /// route.
     pub async fn next_hops(&self, ns: &str, destination: &str) -> Result<Vec<IpAddr>> {
         let family = if destination.contains(':') { "-6" } else { "-4" };
         let argv = ["ip", "-json", family, "route", "show", "exact", destination];
@@ -206,11 +207,13 @@ fn bird_config(node: &LabNode) -> String {
          protocol device {{ scan time 1; }}\n\
          protocol direct {{ ipv4; ipv6; interface \"kube-lb0\"; }}\n\
          protocol bgp uplink1 {{\n  \
-           local {ipv4} as {CLUSTER_AS};\n  neighbor {ROUTER_IPV4} external as {ROUTER_AS};\n  connect delay time 1;\n  \
+           local {ipv4} as {CLUSTER_AS};\n  neighbor {ROUTER_IPV4} external as {ROUTER_AS};\n  connect delay time \
+           1;\n  \
            ipv4 {{ {export} }};\n\
          }}\n\
          protocol bgp uplink1_v6 {{\n  \
-           local {ipv6} as {CLUSTER_AS};\n  neighbor {ROUTER_IPV6} external as {ROUTER_AS};\n  connect delay time 1;\n  \
+           local {ipv6} as {CLUSTER_AS};\n  neighbor {ROUTER_IPV6} external as {ROUTER_AS};\n  connect delay time \
+           1;\n  \
            ipv6 {{ {export} }};\n\
          }}\n"
     )

@@ -5,10 +5,11 @@
 //! pipe closes and the sandbox process exits. The kernel then kills its pid namespace, and removes the mounts, the
 //! network namespaces and the private `/run`. Nothing needs to be cleaned up.
 //!
-//! Because `/run` is private, `ip netns` names are private too: any number of labs use the same names and addresses at once.
+//! Because `/run` is private, `ip netns` names are private too: any number of labs use the same names and addresses at
+//! once.
 //!
-//! Namespaces are entered on threads of their own (`setns` moves a thread, not a process), so that sockets can be opened
-//! and programs started anywhere in the lab, as direct children of the test process.
+//! Namespaces are entered on threads of their own (`setns` moves a thread, not a process), so that sockets can be
+//! opened and programs started anywhere in the lab, as direct children of the test process.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -23,9 +24,9 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 /// Mounts a private `/run`, waits for the end of its standard input, and kills all other processes.
 ///
-/// As the first process of its pid namespace it becomes the parent of orphans; the shell reaps them while it waits for `cat`.
-/// Control groups outlive namespaces. If the lab has containers, `/run/lab/cgroup` names their parent group, which can
-/// be removed once its last process is gone.
+/// As the first process of its pid namespace it becomes the parent of orphans; the shell reaps them while it waits for
+/// `cat`. Control groups outlive namespaces. If the lab has containers, `/run/lab/cgroup` names their parent group,
+/// which can be removed once its last process is gone.
 const INIT_SCRIPT: &str = r#"set -e
 mount -t tmpfs -o mode=755 tmpfs /run
 mkdir -p /run/netns /run/lock /run/lab
@@ -84,7 +85,8 @@ impl Sandbox {
         if ready.is_empty() {
             let status = unshare.wait()?;
             bail!(
-                "the lab's namespaces could not be made ({status}): this needs root, with CAP_SYS_ADMIN and CAP_NET_ADMIN"
+                "the lab's namespaces could not be made ({status}): \
+                 this needs root, with CAP_SYS_ADMIN and CAP_NET_ADMIN"
             );
         }
 

@@ -28,12 +28,7 @@ impl HttpSession {
         session.send_request()?;
         let response = session.read_response()?;
 
-        let header = |name: &str| {
-            let mut lines = response.lines();
-            let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-            value.unwrap_or_default().trim().to_owned()
-        };
-        (session.pod, session.node) = (header("x-pod"), header("x-node"));
+        (session.pod, session.node) = (header_value(&response, "x-pod"), header_value(&response, "x-node"));
         Ok(session)
     }
 
@@ -67,4 +62,10 @@ impl HttpSession {
         self.send_request()?;
         self.read_response().map(drop)
     }
+}
+
+fn header_value(response: &str, name: &str) -> String {
+    let mut lines = response.lines();
+    let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    value.unwrap_or_default().trim().to_owned()
 }

@@ -47,8 +47,8 @@ where
             );
         }
 
-        // An expensive check, such as a run of kubectl, must leave the processor to the program that it waits for. Pauses stay short at the
-        // start and near the deadline.
+        // An expensive check, such as a run of kubectl, must leave the processor to the program that it waits for.
+        // Pauses stay short at the start and near the deadline.
         let waited = started.elapsed();
         let pause = (check_started.elapsed() * 3)
             .min(waited / 4)

@@ -259,25 +259,27 @@ pub(crate) fn fuzz_endpoint_slice(bytes: &[u8]) {
     let Ok(full) = serde_json::from_slice::<EndpointSlice>(bytes) else {
         return;
     };
-    let nodes = |predicate: fn(bool, bool) -> bool| -> BTreeSet<NodeId> {
-        let endpoints = full.endpoints.iter().filter(|endpoint| {
-            let conditions = endpoint.conditions.as_ref();
-            let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
-            let serving = conditions.and_then(|conditions| conditions.serving).unwrap_or(false);
-            predicate(ready, serving)
-        });
-        endpoints
-            .filter_map(|endpoint| endpoint.node_name.as_deref().map(NodeId::from_name))
-            .collect()
-    };
 
     let ready: BTreeSet<NodeId> = usable.ready.iter().copied().collect();
     let serving: BTreeSet<NodeId> = usable.serving.iter().copied().collect();
-    assert_eq!(ready, nodes(|ready, _| ready));
-    assert_eq!(serving, nodes(|ready, serving| !ready && serving));
+    assert_eq!(ready, endpoint_nodes(&full, |ready, _| ready));
+    assert_eq!(serving, endpoint_nodes(&full, |ready, serving| !ready && serving));
     let labels = full.metadata.labels.as_ref();
     let service = labels.and_then(|labels| labels.get("kubernetes.io/service-name"));
     assert_eq!(cached.service.as_deref(), service.map(String::as_str));
+}
+
+/// The nodes of the endpoints whose conditions `ready` and `serving` satisfy `predicate`.
+fn endpoint_nodes(full: &EndpointSlice, predicate: fn(bool, bool) -> bool) -> BTreeSet<NodeId> {
+    let endpoints = full.endpoints.iter().filter(|endpoint| {
+        let conditions = endpoint.conditions.as_ref();
+        let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
+        let serving = conditions.and_then(|conditions| conditions.serving).unwrap_or(false);
+        predicate(ready, serving)
+    });
+    endpoints
+        .filter_map(|endpoint| endpoint.node_name.as_deref().map(NodeId::from_name))
+        .collect()
 }
 
 /// A Node in JSON.

@@ -140,7 +140,8 @@ fn schema_from_example(example: &Value) -> Value {
 /// The kinds of Kubernetes that the programs read, each with an example.
 fn kubernetes_examples() -> Vec<(&'static str, Value)> {
     let conditions = json!([{
-        "type": "Ready", "status": "True", "reason": "A", "message": "a", "lastTransitionTime": TIME, "observedGeneration": 1,
+        "type": "Ready", "status": "True", "reason": "A", "message": "a", "lastTransitionTime": TIME,
+        "observedGeneration": 1,
     }]);
     let pod = json!({"nodeName": "a", "containers": [{"name": "a", "image": "a", "ports": [{"containerPort": 80}]}]});
     let workload = json!({"spec": {"replicas": 1, "template": {"spec": pod}}, "status": {"conditions": conditions}});
@@ -149,14 +150,20 @@ fn kubernetes_examples() -> Vec<(&'static str, Value)> {
         "spec": {
             "type": "LoadBalancer", "clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"],
             "externalIPs": ["10.0.0.7"], "loadBalancerIP": "10.0.0.8",
-            "ipFamilies": ["IPv4"], "externalTrafficPolicy": "Local", "ports": [{"name": "a", "port": 80, "protocol": "TCP"}],
+            "ipFamilies": ["IPv4"], "externalTrafficPolicy": "Local",
+            "ports": [{"name": "a", "port": 80, "protocol": "TCP"}],
         },
-        "status": {"conditions": conditions, "loadBalancer": {"ingress": [{"ip": "10.0.0.1", "ports": [{"port": 80}]}]}},
+        "status": {
+            "conditions": conditions,
+            "loadBalancer": {"ingress": [{"ip": "10.0.0.1", "ports": [{"port": 80}]}]},
+        },
     });
 
     let slice = json!({
         "addressType": "IPv4", "ports": [{"name": "a", "port": 80, "protocol": "TCP"}],
-        "endpoints": [{"addresses": ["10.244.0.2"], "nodeName": "a", "conditions": {"ready": true, "terminating": true}}],
+        "endpoints": [{
+            "addresses": ["10.244.0.2"], "nodeName": "a", "conditions": {"ready": true, "terminating": true},
+        }],
     });
 
     let node = json!({
@@ -168,7 +175,8 @@ fn kubernetes_examples() -> Vec<(&'static str, Value)> {
     });
 
     let event = json!({
-        "eventTime": TIME, "deprecatedLastTimestamp": TIME, "series": {"count": 2, "lastObservedTime": TIME}, "note": "a",
+        "eventTime": TIME, "deprecatedLastTimestamp": TIME, "series": {"count": 2, "lastObservedTime": TIME},
+        "note": "a",
         "reportingController": "purelb-allocator", "regarding": {"kind": "Service", "namespace": "team", "name": "old"},
     });
     let lease = json!({"spec": {"holderIdentity": "a", "leaseDurationSeconds": 10, "renewTime": TIME}});
@@ -332,7 +340,8 @@ fn check_allocator(stored: &StoredObjects) {
 
     let gets_address = |effect: &Effect| {
         matches!(effect, Effect::WriteService { service, patch, .. }
-            if service.name == "new" && patch.pointer("/status/loadBalancer/ingress/0/ip") == Some(&json!("198.51.100.2")))
+            if service.name == "new"
+                && patch.pointer("/status/loadBalancer/ingress/0/ip") == Some(&json!("198.51.100.2")))
     };
     assert!(effects.iter().any(gets_address), "{effects:#?}");
 }

@@ -1,5 +1,6 @@
 //! The protocol of external IPAM providers: client, server and messages. They are generated from
 //! `proto/purelb/ipam/v1/ipam.proto`, which states what each side may rely on.
+#![warn(missing_docs)]
 
 // Checked in, since the generator takes longer to compile than the allocator.
 #[allow(

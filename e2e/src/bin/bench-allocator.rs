@@ -26,8 +26,8 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 /// The benchmark runs no agents, and the allocator must not warn about that.
-const WITHOUT_AGENTS: (&str, &str) = ("PURELB_AGENTS", "false");
-const POOL: &str = "10.200.0.0-10.203.255.255";
+const NO_AGENTS_ENV: (&str, &str) = ("PURELB_AGENTS", "false");
+const POOL_RANGE: &str = "10.200.0.0-10.203.255.255";
 const MANIFESTS: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
@@ -43,6 +43,9 @@ metadata: {name: bench}
 const LBNODE_COUNT: u32 = 50;
 /// Concurrent requests of the baseline client, the same as the allocator's.
 const CONCURRENCY: usize = 64;
+
+/// The name of each Service that gets an address, and the time.
+type Assignments = mpsc::UnboundedReceiver<(String, Instant)>;
 
 #[derive(Parser)]
 struct Flags {
@@ -65,11 +68,10 @@ fn main() -> Result<()> {
 }
 
 #[allow(clippy::cast_precision_loss, reason = "rates for people")]
-fn rate(count: usize, elapsed: Duration) -> f64 {
+fn per_second(count: usize, elapsed: Duration) -> f64 {
     count as f64 / elapsed.as_secs_f64()
 }
 
-#[allow(clippy::too_many_lines, reason = "one run from the first line to the last")]
 async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
     let count = flags.services;
     lab.install().await?;
@@ -86,17 +88,20 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
     let patch_time = run_baseline(&baseline_client, BaselineWrite::Patch).await?;
     let patch_and_event_time = run_baseline(&baseline_client, BaselineWrite::PatchAndEvent).await?;
     println!("a plain client, {CONCURRENCY} requests at once:");
-    println!("  PATCH services/status          {:8.0} /s", rate(count, patch_time));
+    println!(
+        "  PATCH services/status          {:8.0} /s",
+        per_second(count, patch_time)
+    );
     println!(
         "  the same and an event each     {:8.0} /s",
-        rate(count, patch_and_event_time)
+        per_second(count, patch_and_event_time)
     );
     run_baseline(&baseline_client, BaselineWrite::Clear).await?;
 
     let requests_before = request_counts(lab).await?;
     let mut arrivals = watch_assignments(lab);
     let started = Instant::now();
-    let allocator = lab.start_allocator_replica("allocator", &[WITHOUT_AGENTS]).await?;
+    let allocator = lab.start_allocator_replica("allocator", &[NO_AGENTS_ENV]).await?;
     let mut arrival_times = Vec::new();
     while arrival_times.len() < count {
         let next = tokio::time::timeout(Duration::from_mins(5), arrivals.recv()).await;
@@ -111,7 +116,7 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
         arrival_times.first().context("none")?,
         arrival_times.last().context("none")?,
     );
-    let steady_rate = rate(count, *last - *first);
+    let steady_rate = per_second(count, *last - *first);
     println!("the allocator, {count} Services waiting:");
     println!(
         "  first address after            {:8.0} ms",
@@ -120,15 +125,41 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
     println!("  from the first to the last     {steady_rate:8.0} /s");
     println!(
         "  with its start                 {:8.0} /s",
-        rate(count, *last - started)
+        per_second(count, *last - started)
     );
     println!(
         "  of the plain client's rate     {:8.2} (with events), {:.2} (without)",
-        steady_rate / rate(count, patch_and_event_time),
-        steady_rate / rate(count, patch_time)
+        steady_rate / per_second(count, patch_and_event_time),
+        steady_rate / per_second(count, patch_time)
     );
 
     wait_for_writes(lab, count).await?;
+    print_requests_per_service(lab, &requests_before, count).await?;
+    println!(
+        "  peak resident memory           {:8.1} MiB",
+        allocator.peak_memory_mib()?
+    );
+
+    bench_latency(lab, &mut arrivals, flags.singles).await?;
+
+    allocator.kill().await?;
+    bench_restart(lab, &mut arrivals, count + flags.singles).await?;
+
+    bench_plugin(lab).await?;
+    let services = Api::<Service>::namespaced(lab.client(), "bench")
+        .list(&ListParams::default())
+        .await?;
+    let used = check_allocations(&services.items, &[POOL_RANGE])?;
+    ensure!(
+        used.len() == services.items.len(),
+        "{} addresses for {} Services",
+        used.len(),
+        services.items.len()
+    );
+    Ok(())
+}
+
+async fn print_requests_per_service(lab: &Lab, requests_before: &BTreeMap<String, f64>, count: usize) -> Result<()> {
     println!("  requests per Service:");
     for (request_kind, request_count) in request_counts(lab).await? {
         let request_count = request_count - requests_before.get(&request_kind).copied().unwrap_or_default();
@@ -141,17 +172,17 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
         if request_count > 0.0 && is_write && is_relevant {
             println!(
                 "    {request_kind:45} {:8.3}",
-                request_count / rate(count, Duration::from_secs(1))
+                request_count / per_second(count, Duration::from_secs(1))
             );
         }
     }
-    println!(
-        "  peak resident memory           {:8.1} MiB",
-        allocator.peak_memory_mib()?
-    );
+    Ok(())
+}
 
+/// Creates Services one by one, and measures the time until each has an address.
+async fn bench_latency(lab: &Lab, arrivals: &mut Assignments, count: usize) -> Result<()> {
     let mut latencies = Vec::new();
-    for i in 0..flags.singles {
+    for i in 0..count {
         let name = format!("single-{i}");
         let created_at = Instant::now();
         create_service(lab.client(), &name).await?;
@@ -175,23 +206,26 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
             worst.as_secs_f64() * 1e3
         );
     }
+    Ok(())
+}
 
-    allocator.kill().await?;
+/// Starts an allocator in place of a killed one, and measures the time until it assigns addresses.
+async fn bench_restart(lab: &Lab, arrivals: &mut Assignments, count: usize) -> Result<()> {
     let restarted = Instant::now();
-    let restarted_allocator = lab
-        .start_allocator_replica("allocator-again", &[("PURELB_POD_NAME", "allocator"), WITHOUT_AGENTS])
+    let allocator = lab
+        .start_allocator_replica("allocator-again", &[("PURELB_POD_NAME", "allocator"), NO_AGENTS_ENV])
         .await?;
-    while !restarted_allocator.log().contains("ready") {
-        restarted_allocator.ensure_running()?;
+    while !allocator.log().contains("ready") {
+        allocator.ensure_running()?;
         ensure!(
             restarted.elapsed() < Duration::from_mins(1),
             "not ready again:\n{}",
-            restarted_allocator.log()
+            allocator.log()
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 
-    println!("killed and started again with {} Services:", count + flags.singles);
+    println!("killed and started again with {count} Services:");
     println!(
         "  ready after                    {:8.0} ms",
         restarted.elapsed().as_secs_f64() * 1e3
@@ -205,19 +239,7 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
     );
     println!(
         "  peak resident memory           {:8.1} MiB",
-        restarted_allocator.peak_memory_mib()?
-    );
-
-    bench_plugin(lab).await?;
-    let services = Api::<Service>::namespaced(lab.client(), "bench")
-        .list(&ListParams::default())
-        .await?;
-    let used = check_allocations(&services.items, &[POOL])?;
-    ensure!(
-        used.len() == services.items.len(),
-        "{} addresses for {} Services",
-        used.len(),
-        services.items.len()
+        allocator.peak_memory_mib()?
     );
     Ok(())
 }
@@ -262,8 +284,8 @@ async fn bench_plugin(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Creates a Service. It has no selector: the controllers that write endpoints would be busy with it for longer than both
-/// clients.
+/// Creates a Service. It has no selector: the controllers that write endpoints would be busy with it for longer than
+/// both clients.
 async fn create_service(client: Client, name: &str) -> Result<()> {
     let object = json!({
         "metadata": {"name": name},
@@ -358,7 +380,7 @@ fn baseline_patch(service: &Service, ip: &str, mode: BaselineWrite) -> Value {
 }
 
 /// When a watch of the namespace `bench` first shows a Service's address.
-fn watch_assignments(lab: &Lab) -> mpsc::UnboundedReceiver<(String, Instant)> {
+fn watch_assignments(lab: &Lab) -> Assignments {
     let (sender, receiver) = mpsc::unbounded_channel();
     let api: Api<Service> = Api::namespaced(lab.client(), "bench");
     tokio::spawn(async move {
@@ -385,7 +407,10 @@ async fn wait_for_writes(lab: &Lab, count: usize) -> Result<()> {
             .map(|(_, value)| value)
             .sum();
         // The plain client's, and as many again.
-        ensure!(posted >= rate(2 * count, Duration::from_secs(1)), "{posted} events");
+        ensure!(
+            posted >= per_second(2 * count, Duration::from_secs(1)),
+            "{posted} events"
+        );
         Ok(())
     })
     .await?;

@@ -9,7 +9,9 @@
 //! it also prints the lost requests over new and over open TCP connections. `full` measures the time from an agent's
 //! start until it has all of 2,000 addresses.
 //!
-//!     bench-failover [rounds] [what…]     20 rounds of: cut keepalived-0.1 keepalived-1 stop upgrade kill exclude many full
+//!     bench-failover [rounds] [scenario…]
+//!
+//! The default is 20 rounds of: cut keepalived-0.1 keepalived-1 stop upgrade kill exclude many full
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
@@ -27,8 +29,8 @@ use serde_json::json;
 
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long the client measures before and after a scenario.
-const LEAD_TIME: Duration = Duration::from_millis(200);
-const TRAIL_TIME: Duration = Duration::from_millis(700);
+const WARM_UP_TIME: Duration = Duration::from_millis(200);
+const COOL_DOWN_TIME: Duration = Duration::from_millis(700);
 const DATAGRAM_INTERVAL: Duration = Duration::from_millis(1);
 /// A new connection this often.
 const CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
@@ -40,7 +42,7 @@ const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balan
 const MANY_VIP_COUNT: usize = 200;
 const MANY_PROBE_INTERVAL: Duration = Duration::from_millis(20);
 /// Addresses of a node whose agent starts, for `full`.
-const FULL_VIP_COUNT: usize = 2000;
+const STARTUP_VIP_COUNT: usize = 2000;
 /// The group of these addresses. Every node wins about the same number.
 const LARGE_GROUP: &str = "
 apiVersion: purelb.io/v1
@@ -109,17 +111,6 @@ impl ResultTable {
             let (min, max) = (outages.first().context("none")?, outages.last().context("none")?);
             let median_outage = median(scenario).context("none")?;
 
-            let loss_ratio = |select: fn(&RoundResult) -> Option<&ProbeReport>| {
-                let reports = || rounds.iter().filter_map(select);
-                let lost: usize = reports().map(|report| report.lost).sum();
-                let sent: usize = reports().map(|report| report.sent).sum();
-                if sent == 0 {
-                    String::new()
-                } else {
-                    format!("{lost}/{sent}")
-                }
-            };
-
             write!(
                 out,
                 "{scenario:34} {:6} {:6} {:6} {:6}  {:>14}  {:>20}  {:>21}",
@@ -127,9 +118,9 @@ impl ResultTable {
                 min.as_millis(),
                 median_outage.as_millis(),
                 max.as_millis(),
-                loss_ratio(|round| Some(&round.datagrams)),
-                loss_ratio(|round| round.connections.as_ref().map(|[new, _]| new)),
-                loss_ratio(|round| round.connections.as_ref().map(|[_, open]| open)),
+                loss_ratio(rounds, |round| Some(&round.datagrams)),
+                loss_ratio(rounds, |round| round.connections.as_ref().map(|[new, _]| new)),
+                loss_ratio(rounds, |round| round.connections.as_ref().map(|[_, open]| open)),
             )?;
             if let Some(reference) = reference.filter(|_| scenario.contains("cut") && scenario != UNPLUG_SCENARIO) {
                 write!(out, "  {:6.1}", median_outage.as_secs_f64() / reference.as_secs_f64())?;
@@ -137,6 +128,18 @@ impl ResultTable {
             out.push('\n');
         }
         Ok(out)
+    }
+}
+
+/// Lost and sent requests of the selected reports, or nothing if none were sent.
+fn loss_ratio(rounds: &[RoundResult], select: fn(&RoundResult) -> Option<&ProbeReport>) -> String {
+    let reports = || rounds.iter().filter_map(select);
+    let lost: usize = reports().map(|report| report.lost).sum();
+    let sent: usize = reports().map(|report| report.sent).sum();
+    if sent == 0 {
+        String::new()
+    } else {
+        format!("{lost}/{sent}")
     }
 }
 
@@ -266,7 +269,7 @@ impl FailoverBench<'_> {
     async fn measure_kill(&mut self, table: &mut ResultTable) -> Result<()> {
         let probes = ProbeSet::start(self.lab, VIP, true).await?;
         self.agents[0].kill().await?;
-        tokio::time::sleep(TRAIL_TIME).await;
+        tokio::time::sleep(COOL_DOWN_TIME).await;
         self.agents[0] = self.lab.start_agent("w11").await?;
 
         wait_until("the agent is ready again", SETTLE_TIMEOUT, async || {
@@ -299,13 +302,27 @@ impl FailoverBench<'_> {
         Ok(())
     }
 
+    async fn wait_for_keepalived_owner(&self, owner: &str) -> Result<()> {
+        let description = format!("{owner} alone holds {KEEPALIVED_VIP}");
+        wait_until(&description, SETTLE_TIMEOUT, async || {
+            for node in self.lab.nodes() {
+                self.fixture
+                    .check_address(&node.ns, KEEPALIVED_VIP, node.ns == owner)
+                    .await?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
     async fn measure_keepalived(&self, interval: &str, rounds: usize, table: &mut ResultTable) -> Result<()> {
         let mut processes = Vec::new();
         for (node, priority) in [("w11", 200), ("w12", 150), ("m", 100)] {
             let file = format!("/run/lab/keepalived-{node}-{interval}.conf");
             // VRRP version 2 knows whole seconds only.
             let text = format!(
-                "vrrp_instance V {{ version 3\n interface eth0\n state BACKUP\n virtual_router_id 51\n priority {priority}
+                "vrrp_instance V {{ version 3\n interface eth0\n state BACKUP\n virtual_router_id 51\n priority \
+                 {priority}
                 advert_int {interval}\n virtual_ipaddress {{ {KEEPALIVED_VIP}/16\n }} }}\n"
             );
             std::fs::write(self.lab.host_path(&file), text)?;
@@ -330,19 +347,7 @@ impl FailoverBench<'_> {
             );
         }
 
-        let wait_for_owner = async |owner: &str| {
-            let description = format!("{owner} alone holds {KEEPALIVED_VIP}");
-            wait_until(&description, SETTLE_TIMEOUT, async || {
-                for node in self.lab.nodes() {
-                    self.fixture
-                        .check_address(&node.ns, KEEPALIVED_VIP, node.ns == owner)
-                        .await?;
-                }
-                Ok(())
-            })
-            .await
-        };
-        wait_for_owner("w11").await?;
+        self.wait_for_keepalived_owner("w11").await?;
 
         for _ in 0..rounds {
             let probes = ProbeSet::start(self.lab, KEEPALIVED_VIP, false).await?;
@@ -353,7 +358,7 @@ impl FailoverBench<'_> {
 
             let probes = ProbeSet::start(self.lab, KEEPALIVED_VIP, true).await?;
             self.lab.plug_in("w11").await?;
-            wait_for_owner("w11").await?;
+            self.wait_for_keepalived_owner("w11").await?;
             table.add(&format!("keepalived {interval} s: node back"), probes.stop().await?);
         }
 
@@ -395,28 +400,7 @@ spec:
     }
     lab.apply(&objects).await?;
 
-    let wait_for_owner = async |owner: &str, nodes: &[&str]| {
-        wait_until(
-            &format!("{owner} holds {MANY_VIP_COUNT} addresses"),
-            SETTLE_TIMEOUT,
-            async || {
-                for node in nodes {
-                    let output = lab.exec(node, ["ip", "-4", "address", "show"]).await?;
-                    let count = addresses
-                        .iter()
-                        .filter(|address| output.contains(&format!("inet {address}/")))
-                        .count();
-                    ensure!(
-                        count == if *node == owner { MANY_VIP_COUNT } else { 0 },
-                        "{node} holds {count}"
-                    );
-                }
-                Ok(())
-            },
-        )
-        .await
-    };
-    wait_for_owner("w11", &["m", "w11", "w12"]).await?;
+    wait_for_many_vips(lab, "w11", &addresses).await?;
 
     for _ in 0..rounds {
         let probes: Vec<TrafficProbe> = addresses
@@ -441,7 +425,7 @@ spec:
 
         let started = Instant::now();
         lab.unplug("w11").await?;
-        tokio::time::sleep(3 * TRAIL_TIME).await;
+        tokio::time::sleep(3 * COOL_DOWN_TIME).await;
         let reports = try_join_all(probes.into_iter().map(TrafficProbe::stop)).await?;
 
         let worst = reports
@@ -458,9 +442,24 @@ spec:
         );
 
         lab.plug_in("w11").await?;
-        wait_for_owner("w11", &["m", "w11", "w12"]).await?;
+        wait_for_many_vips(lab, "w11", &addresses).await?;
     }
     fixture.wait_for_owner("w11").await
+}
+
+/// Waits until `owner` has all of the addresses, and no other node has any.
+async fn wait_for_many_vips(lab: &Lab, owner: &str, addresses: &[Ipv4Addr]) -> Result<()> {
+    let description = format!("{owner} holds {MANY_VIP_COUNT} addresses");
+    wait_until(&description, SETTLE_TIMEOUT, async || {
+        for node in e2e::NODES {
+            let output = lab.exec(node, ["ip", "-4", "address", "show"]).await?;
+            let present = addresses.iter().filter(|ip| output.contains(&format!("inet {ip}/")));
+            let (count, expected) = (present.count(), if node == owner { MANY_VIP_COUNT } else { 0 });
+            ensure!(count == expected, "{node} holds {count}");
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// Addresses of [`LARGE_GROUP`] that w11 wins.
@@ -476,8 +475,8 @@ fn vips_owned_by_w11(lab: &Lab, count: usize) -> Vec<Ipv4Addr> {
         .collect()
 }
 
-/// Measures how long a starting agent takes to get its [`FULL_VIP_COUNT`] addresses back from another node. The lab has
-/// no kube-proxy and no endpoints.
+/// Measures how long a starting agent takes to get its [`STARTUP_VIP_COUNT`] addresses back from another node. The lab
+/// has no kube-proxy and no endpoints.
 fn measure_agent_start(rounds: usize) -> Result<()> {
     let options = LabOptions {
         name: Some("bench-failover-full".into()),
@@ -493,78 +492,38 @@ fn measure_agent_start(rounds: usize) -> Result<()> {
         lab.apply(LARGE_GROUP).await?;
 
         let api: Api<Service> = Api::default_namespaced(lab.client());
-        let create = async |(index, address): (usize, Ipv4Addr)| {
-            let annotations = json!({"purelb.io/service-group": "many", "purelb.io/addresses": address});
-            let service = json!({
-                "metadata": {"name": format!("full-{index}"), "annotations": annotations},
-                "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 80}]},
-            });
-            api.create(&PostParams::default(), &serde_json::from_value(service)?)
-                .await?;
-            anyhow::Ok(())
-        };
-        let addresses = vips_owned_by_w11(&lab, FULL_VIP_COUNT).into_iter().enumerate();
+        let addresses = vips_owned_by_w11(&lab, STARTUP_VIP_COUNT).into_iter().enumerate();
         stream::iter(addresses)
-            .map(create)
+            .map(|(index, address)| create_pinned_service(&api, index, address))
             .buffer_unordered(16)
             .try_collect::<Vec<()>>()
             .await?;
 
-        let wait_for_owner = async |owner: &str| {
-            wait_until(
-                &format!("{owner} alone holds {FULL_VIP_COUNT} addresses"),
-                2 * SETTLE_TIMEOUT,
-                async || {
-                    for node in ["m", "w11"] {
-                        let output = lab
-                            .exec(node, ["ip", "-4", "-o", "address", "show", "dev", "eth0"])
-                            .await?;
-                        // Its own is there too.
-                        let count = output.lines().count() - 1;
-                        ensure!(
-                            count == if node == owner { FULL_VIP_COUNT } else { 0 },
-                            "{node} holds {count}"
-                        );
-                    }
-                    Ok(Instant::now())
-                },
-            )
-            .await
-        };
-        wait_for_owner("w11").await?;
+        wait_for_startup_vips(&lab, "w11").await?;
 
         let mut durations = Vec::new();
         for _ in 0..rounds {
             agent.stop().await?;
-            wait_for_owner("m").await?;
+            wait_for_startup_vips(&lab, "m").await?;
             // The move leads to annotations and events.
-            tokio::time::sleep(10 * TRAIL_TIME).await;
+            tokio::time::sleep(10 * COOL_DOWN_TIME).await;
 
             let started = Instant::now();
             agent = lab.start_agent("w11").await?;
-            let finished = wait_until(
-                &format!("w11 has {FULL_VIP_COUNT} addresses"),
-                SETTLE_TIMEOUT,
-                async || {
-                    let output = lab
-                        .exec("w11", ["ip", "-4", "-o", "address", "show", "dev", "eth0"])
-                        .await?;
-                    ensure!(
-                        output.lines().count() == FULL_VIP_COUNT + 1,
-                        "{}",
-                        output.lines().count()
-                    );
-                    Ok(Instant::now())
-                },
-            )
+            let description = format!("w11 has {STARTUP_VIP_COUNT} addresses");
+            let finished = wait_until(&description, SETTLE_TIMEOUT, async || {
+                let count = count_eth0_addresses(&lab, "w11").await?;
+                ensure!(count == STARTUP_VIP_COUNT + 1, "{count}");
+                Ok(Instant::now())
+            })
             .await?;
 
             eprintln!(
-                "agent started: {FULL_VIP_COUNT} addresses after {:?}",
+                "agent started: {STARTUP_VIP_COUNT} addresses after {:?}",
                 finished - started
             );
             durations.push(finished - started);
-            wait_for_owner("w11").await?;
+            wait_for_startup_vips(&lab, "w11").await?;
         }
         Ok(durations)
     })?;
@@ -574,7 +533,8 @@ fn measure_agent_start(rounds: usize) -> Result<()> {
         (durations.first(), durations.get(durations.len() / 2), durations.last())
     {
         println!(
-            "from an agent's start until the last of {FULL_VIP_COUNT} addresses is there, {} times: {} / {} / {} ms (min, median, max)",
+            "from an agent's start until the last of {STARTUP_VIP_COUNT} addresses is there, {} times: \
+             {} / {} / {} ms (min, median, max)",
             durations.len(),
             min.as_millis(),
             median.as_millis(),
@@ -582,6 +542,37 @@ fn measure_agent_start(rounds: usize) -> Result<()> {
         );
     }
     Ok(())
+}
+
+async fn create_pinned_service(api: &Api<Service>, index: usize, address: Ipv4Addr) -> Result<()> {
+    let annotations = json!({"purelb.io/service-group": "many", "purelb.io/addresses": address});
+    let service = json!({
+        "metadata": {"name": format!("full-{index}"), "annotations": annotations},
+        "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 80}]},
+    });
+    api.create(&PostParams::default(), &serde_json::from_value(service)?)
+        .await?;
+    Ok(())
+}
+
+/// Waits until `owner` has [`STARTUP_VIP_COUNT`] VIPs, and the other node has none.
+async fn wait_for_startup_vips(lab: &Lab, owner: &str) -> Result<()> {
+    let description = format!("{owner} alone holds {STARTUP_VIP_COUNT} addresses");
+    wait_until(&description, 2 * SETTLE_TIMEOUT, async || {
+        for node in ["m", "w11"] {
+            // One address is the node's own.
+            let count = count_eth0_addresses(lab, node).await? - 1;
+            let expected = if node == owner { STARTUP_VIP_COUNT } else { 0 };
+            ensure!(count == expected, "{node} holds {count}");
+        }
+        Ok(())
+    })
+    .await
+}
+
+async fn count_eth0_addresses(lab: &Lab, node: &str) -> Result<usize> {
+    let argv = ["ip", "-4", "-o", "address", "show", "dev", "eth0"];
+    Ok(lab.exec(node, argv).await?.lines().count())
 }
 
 struct ProbeSet {
@@ -592,7 +583,7 @@ struct ProbeSet {
 impl ProbeSet {
     async fn start(lab: &Lab, vip: Ipv4Addr, has_connections: bool) -> Result<Self> {
         // Wait until the client's neighbor entry is fresh and all nodes are idle.
-        tokio::time::sleep(TRAIL_TIME).await;
+        tokio::time::sleep(COOL_DOWN_TIME).await;
         let start = |protocol, interval| TrafficProbe::start(lab, "client", protocol, IpAddr::V4(vip), 80, interval);
         let probes = Self {
             datagrams: start(ProbeProtocol::Flow, DATAGRAM_INTERVAL)?,
@@ -603,12 +594,12 @@ impl ProbeSet {
                 None
             },
         };
-        tokio::time::sleep(LEAD_TIME).await;
+        tokio::time::sleep(WARM_UP_TIME).await;
         Ok(probes)
     }
 
     async fn stop(self) -> Result<RoundResult> {
-        tokio::time::sleep(TRAIL_TIME).await;
+        tokio::time::sleep(COOL_DOWN_TIME).await;
         let connections = match self.connections {
             Some([new, open]) => Some([new.stop().await?, open.stop().await?]),
             None => None,

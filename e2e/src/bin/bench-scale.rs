@@ -5,11 +5,13 @@
 //! how the cost per Service grows. An agent's idle cost, for monitoring other nodes, is subtracted. `make bench-scale`
 //! builds optimised programs and runs it.
 //!
-//! The kernel's work for an agent is shown beside the agent's own: to add an address to an interface Linux goes through all that the
-//! interface has, three times (`inet_rtm_newaddr`, `__inet_insert_ifa` and `fib_sync_up`), whoever adds it. The last of these goes through next
-//! hops: there is one per address with `--aggregation /32`, and one for all with `--aggregation default`.
+//! The kernel's work for an agent is shown beside the agent's own: to add an address to an interface Linux goes through
+//! all that the interface has, three times (`inet_rtm_newaddr`, `__inet_insert_ifa` and `fib_sync_up`), whoever adds
+//! it. The last of these goes through next hops: there is one per address with `--aggregation /32`, and one for all
+//! with `--aggregation default`.
 //!
-//! With 50,000 take `KUBERNETES=1.31`: a newer API server goes through all cluster IPs in use for each Service that is created.
+//! With 50,000 take `KUBERNETES=1.31`: a newer API server goes through all cluster IPs in use for each Service that is
+//! created.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -40,7 +42,8 @@ const CONCURRENT_CLIENTS: usize = 12;
 /// Numbers of Services that are measured before the requested one.
 const CHECKPOINT_SIZES: [usize; 2] = [1_000, 10_000];
 /// Turns on connection tracking, as kube-proxy does. Without it, the agent adds no address to `nf_tables`.
-const CONNTRACK_RULESET: &str = "add table inet tracking; add chain inet tracking seen { type filter hook prerouting priority 0; }; \
+const CONNTRACK_RULESET: &str = "add table inet tracking; add chain inet tracking seen { type filter hook prerouting \
+    priority 0; }; \
                         add rule inet tracking seen ct state new counter";
 /// How long an idle agent is measured.
 const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(20);
@@ -104,7 +107,8 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
 
     if let [(few, first), .., (many, last)] = costs.as_slice() {
         println!(
-            "a Service among {many} costs an agent {:.2} times what one among {few} costs: {:.2} times in its own code, {:.2} times in the kernel",
+            "a Service among {many} costs an agent {:.2} times what one among {few} costs: \
+             {:.2} times in its own code, {:.2} times in the kernel",
             last.total() / first.total(),
             last.user / first.user,
             last.kernel / first.kernel,
@@ -199,7 +203,8 @@ async fn measure_growth(
     let idle_cost = measure_idle(agent).await?;
 
     println!(
-        "{size:>8} {:>9.0} {:>10.3} + {:>5.3} {:>10.1} {allocator_cost:>11.3} {:>10.1} {median:>10.1} {worst:>9.1} {:>12.2}",
+        "{size:>8} {:>9.0} {:>10.3} + {:>5.3} {:>10.1} {allocator_cost:>11.3} {:>10.1} {median:>10.1} {worst:>9.1} \
+         {:>12.2}",
         to_f64(size - existing) / created.as_secs_f64(),
         agent_cost.user,
         agent_cost.kernel,
@@ -216,7 +221,8 @@ async fn measure_growth(
         "kubectl purelb status: {status:?}"
     );
     println!(
-        "         the agent looked {:.0} times at everything, {:.0} times at single addresses; `kubectl purelb status` took {} ms",
+        "         the agent looked {:.0} times at everything, {:.0} times at single addresses; \
+         `kubectl purelb status` took {} ms",
         after.0 - before.2.0,
         after.1 - before.2.1,
         status_time.as_millis(),
@@ -259,7 +265,8 @@ async fn wait_for_addresses(lab: &Lab, expected: usize, timeout: Duration) -> Re
     Ok(())
 }
 
-/// Milliseconds from before the creation of one Service until all nodes' kernels have its address: the median and the worst.
+/// Milliseconds from before the creation of one Service until all nodes' kernels have its address: the median and the
+/// worst.
 async fn measure_latency(lab: &Lab, existing: usize, singles: usize) -> Result<(f64, f64)> {
     let mut monitors = Vec::new();
     for node in lab.nodes() {
@@ -329,7 +336,8 @@ async fn measure_restart(lab: &Lab, product: &mut Product, existing: usize) -> R
     wait_for_addresses(lab, existing + 1, Duration::from_mins(2)).await?;
 
     println!(
-        "an agent that is killed among {existing} Services is ready again after {:.1} s, and has a new address after {:.1} s; {:.1} MiB, {:.1} s of processor",
+        "an agent that is killed among {existing} Services is ready again after {:.1} s, and has a new address after \
+         {:.1} s; {:.1} MiB, {:.1} s of processor",
         ready.as_secs_f64(),
         started.elapsed().as_secs_f64(),
         restarted.peak_memory_mib()?,
@@ -342,10 +350,11 @@ async fn measure_restart(lab: &Lab, product: &mut Product, existing: usize) -> R
 async fn reconcile_counts(lab: &Lab, node: &str) -> Result<(f64, f64)> {
     let url = format!("http://{}:7472/metrics", lab.node(node)?.ipv4);
     let metrics = lab.curl(node, &url).await?;
-    let count = |kind: &str| {
-        let name = format!("purelb_lbnodeagent_looks_total{{kind=\"{kind}\"}} ");
-        let line = metrics.lines().find_map(|line| line.strip_prefix(&name));
-        line.map_or(Ok(0.0), str::parse::<f64>)
-    };
-    Ok((count("all")?, count("some")?))
+    Ok((reconcile_count(&metrics, "all")?, reconcile_count(&metrics, "some")?))
+}
+
+fn reconcile_count(metrics: &str, kind: &str) -> Result<f64, std::num::ParseFloatError> {
+    let name = format!("purelb_lbnodeagent_looks_total{{kind=\"{kind}\"}} ");
+    let line = metrics.lines().find_map(|line| line.strip_prefix(&name));
+    line.map_or(Ok(0.0), str::parse::<f64>)
 }

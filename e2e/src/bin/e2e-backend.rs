@@ -1,4 +1,4 @@
-//! Program in a Pod of the lab: a web server that tells its clients who they are, and an echo for datagrams.
+//! Program in a Pod of the lab: a web server that returns the client's address, and an echo for datagrams.
 //!
 //! `e2e-backend NAMESPACE/POD NODE PORT…` answers on every port, by IPv4 and IPv6:
 //! - HTTP/1.1 with keep-alive: the body is the client's `address:port` and a newline; the headers `x-client`, `x-pod`,

@@ -25,8 +25,8 @@ struct Permission {
     name: String,
 }
 
-/// Account, verb and resource of rights that no test uses. The allocator reads a Service anew only after a race with another writer, and only
-/// allocators before 0.2 list Leases.
+/// Account, verb and resource of rights that no test uses. The allocator reads a Service anew only after a race with
+/// another writer, and only allocators before 0.2 list Leases.
 const ALLOWED_UNUSED: [(&str, &str, &str); 2] = [("allocator", "get", "services"), ("allocator", "list", "leases")];
 
 fn main() -> Result<ExitCode> {
@@ -80,17 +80,13 @@ impl std::fmt::Display for Permission {
 
 impl Permission {
     fn covers(&self, request: &ApiRequest) -> bool {
-        let is_same_action = |permission: &Self| {
-            (
-                &permission.account,
-                &permission.verb,
-                &permission.group,
-                &permission.resource,
-            ) == (&request.account, &request.verb, &request.group, &request.resource)
-        };
+        let is_same_action = self.account == request.account
+            && self.verb == request.verb
+            && self.group == request.group
+            && self.resource == request.resource;
         // Numbered objects count as one: the amount of data decides which of them are written.
         let unnumbered = |name: &str| name.trim_end_matches(|letter: char| letter.is_ascii_digit()).to_owned();
-        is_same_action(self)
+        is_same_action
             && (self.name.is_empty() || unnumbered(&self.name) == unnumbered(&request.name))
             && (!self.is_namespaced || !request.namespace.is_empty())
     }
@@ -131,23 +127,15 @@ fn granted_permissions(objects: &[Value]) -> Vec<Permission> {
 
 /// One permission for each combination of a rule's groups, resources, verbs and names.
 fn expand_rule(rule: &Value, (kind, role_name): (&str, &str), account: &str) -> Vec<Permission> {
-    let list = |key: &str| {
-        rule[key]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .map(str_or_empty)
-            .collect::<Vec<_>>()
-    };
-    let mut names = list("resourceNames");
+    let mut names = string_list(rule, "resourceNames");
     if names.is_empty() {
         names.push("");
     }
 
     let mut permissions = Vec::new();
-    for group in list("apiGroups") {
-        for resource in list("resources") {
-            for verb in list("verbs") {
+    for group in string_list(rule, "apiGroups") {
+        for resource in string_list(rule, "resources") {
+            for verb in string_list(rule, "verbs") {
                 for name in &names {
                     permissions.push(Permission {
                         account: account.to_owned(),
@@ -163,6 +151,10 @@ fn expand_rule(rule: &Value, (kind, role_name): (&str, &str), account: &str) -> 
         }
     }
     permissions
+}
+
+fn string_list<'a>(rule: &'a Value, key: &str) -> Vec<&'a str> {
+    rule[key].as_array().into_iter().flatten().map(str_or_empty).collect()
 }
 
 fn is_kind(object: &Value, kinds: &[&str]) -> bool {

@@ -1,6 +1,7 @@
 //! Watches for false take-overs: a healthy cluster, with every processor of the machine busy.
 //!
-//! Nothing fails, so nothing may move. Prints what the agents count, and fails if one took an address over or forwarding is off.
+//! Nothing fails, so nothing may move. Prints what the agents count, and fails if one took an address over or
+//! forwarding is off.
 //!
 //!     soak [minutes]     30 of them
 

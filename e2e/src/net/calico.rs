@@ -73,22 +73,22 @@ pub(crate) fn ipip_tunnel(node: &LabNode, nodes: &[LabNode]) -> Program {
 
 /// Makes everything that precedes the Pods.
 pub(super) fn build(
-    anchor: &Sandbox,
+    sandbox: &Sandbox,
     encapsulation: Encapsulation,
     topology: Topology,
     nodes: &[LabNode],
 ) -> Result<()> {
     for node in nodes {
-        add_masquerade_rule(anchor, node)?;
+        add_masquerade_rule(sandbox, node)?;
         let peers = nodes.iter().filter(|peer| peer.ns != node.ns);
         match encapsulation {
             Encapsulation::Direct => {}
             Encapsulation::VxlanCrossSubnet => {
                 let (same_subnet, other_subnets) =
                     peers.partition::<Vec<_>, _>(|peer| topology.share_subnet(node, peer));
-                create_vxlan_devices(anchor, node, &other_subnets)?;
+                create_vxlan_devices(sandbox, node, &other_subnets)?;
                 run_ip_batch(
-                    anchor,
+                    sandbox,
                     &node.ns,
                     same_subnet
                         .iter()
@@ -118,7 +118,7 @@ pub(super) fn build(
 
                 let [_, block] = node.pod_blocks();
                 commands.push(format!("route add blackhole {block} proto {FELIX_PROTO}"));
-                run_ip_batch(anchor, &node.ns, commands)?;
+                run_ip_batch(sandbox, &node.ns, commands)?;
             }
         }
     }
@@ -133,18 +133,18 @@ fn direct_route(peer: &LabNode, family: usize) -> String {
 }
 
 /// `natOutgoing`, as Calico's pools of IPv4 have it: what Pods send elsewhere carries their node's address.
-fn add_masquerade_rule(anchor: &Sandbox, node: &LabNode) -> Result<()> {
+fn add_masquerade_rule(sandbox: &Sandbox, node: &LabNode) -> Result<()> {
     let [pool, _] = POD_POOLS;
     let rule = format!("ip saddr {pool} ip daddr != {pool} masquerade");
     let mut program = Program::new(["nft", "-f", "-"]);
     program.stdin = Some(format!(
         "table ip cali-nat {{ chain outgoing {{ type nat hook postrouting priority srcnat + 1; {rule}; }}; }}"
     ));
-    program.output(&anchor.namespaces(&node.ns)?)?.into_stdout().map(drop)
+    program.output(&sandbox.namespaces(&node.ns)?)?.into_stdout().map(drop)
 }
 
 /// Creates a VXLAN device for each family, with static entries for the given nodes.
-fn create_vxlan_devices(anchor: &Sandbox, node: &LabNode, other_subnets: &[&LabNode]) -> Result<()> {
+fn create_vxlan_devices(sandbox: &Sandbox, node: &LabNode, other_subnets: &[&LabNode]) -> Result<()> {
     let (mut commands, mut fdb_commands) = (Vec::new(), Vec::new());
     for (family, device) in ["vxlan.calico", "vxlan-v6.calico"].into_iter().enumerate() {
         let underlay = |node: &LabNode| [node.ipv4.to_string(), node.ipv6.to_string()][family].clone();
@@ -184,10 +184,10 @@ fn create_vxlan_devices(anchor: &Sandbox, node: &LabNode, other_subnets: &[&LabN
         }
     }
 
-    run_ip_batch(anchor, &node.ns, commands)?;
+    run_ip_batch(sandbox, &node.ns, commands)?;
     let mut program = Program::new(["bridge", "-batch", "-"]);
     program.stdin = Some(fdb_commands.concat());
-    program.output(&anchor.namespaces(&node.ns)?)?.into_stdout().map(drop)
+    program.output(&sandbox.namespaces(&node.ns)?)?.into_stdout().map(drop)
 }
 
 /// The MAC address of a node's tunnel for a family.
@@ -202,7 +202,7 @@ const GATEWAY_IPV6: &str = "fe80::ecee:eeff:feee:eeee";
 
 /// Creates a Pod's veth pair, with one end in the existing namespace `ns`.
 pub(crate) fn connect_pod(
-    anchor: &Sandbox,
+    sandbox: &Sandbox,
     encapsulation: Encapsulation,
     node: &LabNode,
     ns: &str,
@@ -213,10 +213,11 @@ pub(crate) fn connect_pod(
     let mac = mac_for(ipv4);
 
     run_ip_batch(
-        anchor,
+        sandbox,
         &node.ns,
         [format!(
-            "link add name {device} mtu {mtu} address {GATEWAY_MAC} type veth peer name eth0 mtu {mtu} address {mac} netns {ns}"
+            "link add name {device} mtu {mtu} address {GATEWAY_MAC} type veth peer name eth0 mtu {mtu} address {mac} \
+             netns {ns}"
         )],
     )?;
 
@@ -233,13 +234,13 @@ pub(crate) fn connect_pod(
         (sysctl_path("ipv6", "accept_dad"), "0"),
     ];
     set_sysctls(
-        anchor,
+        sandbox,
         &node.ns,
         &values.each_ref().map(|(name, value)| (name.as_str(), *value)),
     )?;
 
     run_ip_batch(
-        anchor,
+        sandbox,
         &node.ns,
         [
             format!("link set dev {device} up"),
@@ -249,7 +250,7 @@ pub(crate) fn connect_pod(
     )?;
 
     run_ip_batch(
-        anchor,
+        sandbox,
         ns,
         [
             "link set dev lo up".to_owned(),

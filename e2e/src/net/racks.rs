@@ -45,7 +45,8 @@ pub struct Rack {
     pub autonomous_system: u32,
 }
 
-/// Source, destination, protocol, source port and destination port, for `fib_multipath_hash_fields` (the kernel's ip-sysctl).
+/// Source, destination, protocol, source port and destination port, for `fib_multipath_hash_fields` (the kernel's
+/// ip-sysctl).
 const FIVE_TUPLE_HASH_FIELDS: &str = "0x37";
 
 /// The two racks.
@@ -87,15 +88,6 @@ impl Rack {
 
 /// `m` and `w11` in the first rack, `w21` and `w22` in the second.
 pub(crate) fn nodes() -> Vec<LabNode> {
-    let second_rack_node = |number: u8| {
-        let digits = u16::from_str_radix(&number.to_string(), 16).unwrap_or_default();
-        LabNode {
-            name: format!("tiny-cilium-worker-189-{number}.k8s.tcinternal"),
-            ipv4: Ipv4Addr::new(10, 31, 189, number),
-            ipv6: Ipv6Addr::new(0xfd00, 0x10, 0x31, 1, 0, 0, 0x189, digits),
-            ..LabNode::from_number(number)
-        }
-    };
     vec![
         LabNode::from_number(1),
         LabNode::from_number(11),
@@ -104,7 +96,17 @@ pub(crate) fn nodes() -> Vec<LabNode> {
     ]
 }
 
-pub(super) fn build(anchor: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
+fn second_rack_node(number: u8) -> LabNode {
+    let digits = u16::from_str_radix(&number.to_string(), 16).unwrap_or_default();
+    LabNode {
+        name: format!("tiny-cilium-worker-189-{number}.k8s.tcinternal"),
+        ipv4: Ipv4Addr::new(10, 31, 189, number),
+        ipv6: Ipv6Addr::new(0xfd00, 0x10, 0x31, 1, 0, 0, 0x189, digits),
+        ..LabNode::from_number(number)
+    }
+}
+
+pub(super) fn build(sandbox: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
     let node_addresses =
         |node_addresses: &'_ LabNode| -> (Ipv4Addr, Ipv6Addr) { (node_addresses.ipv4, node_addresses.ipv6) };
     let mut hosts: Vec<LanHost<'_>> = Vec::new();
@@ -128,7 +130,7 @@ pub(super) fn build(anchor: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Re
     };
 
     let routers = ["tor1", "tor2", "router"];
-    create_namespaces(anchor, nodes, hosts.iter().chain([&spine]), &routers)?;
+    create_namespaces(sandbox, nodes, hosts.iter().chain([&spine]), &routers)?;
 
     for (number, router) in (1..).zip(routers) {
         // If all switches hashed alike, the traffic of one spine link would all reach one node of a rack. A seed per
@@ -144,7 +146,7 @@ pub(super) fn build(anchor: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Re
             values.push((fields, FIVE_TUPLE_HASH_FIELDS.to_owned()));
         }
         let values: Vec<_> = values.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        set_sysctls(anchor, router, &values)?;
+        set_sysctls(sandbox, router, &values)?;
     }
 
     let mut commands = Vec::new();
@@ -164,24 +166,24 @@ pub(super) fn build(anchor: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Re
         commands.push(format!("link set dev {ns} master {lan} up"));
     }
     commands.extend(default_route_commands(RACKS[0].ipv4.into(), RACKS[0].ipv6.into()));
-    run_ip_batch(anchor, ROOT, commands)?;
+    run_ip_batch(sandbox, ROOT, commands)?;
 
-    connect_outside(anchor, "router")?;
+    connect_outside(sandbox, "router")?;
     for rack in &RACKS {
-        connect_rack(anchor, rack, pods, nodes)?;
+        connect_rack(sandbox, rack, pods, nodes)?;
     }
 
     for host in hosts.iter().filter(|host| !routers.contains(&host.ns)) {
         let rack = &RACKS[usize::from(bridge_for(host.ipv4) == "lan2")];
         let mut commands = address_commands("eth0", (host.ipv4, 24), host.ipv6).to_vec();
         commands.extend(default_route_commands(rack.ipv4.into(), rack.ipv6.into()));
-        run_ip_batch(anchor, host.ns, commands)?;
+        run_ip_batch(sandbox, host.ns, commands)?;
     }
     Ok(())
 }
 
 /// Configures both sides of a rack's switch, and the routes through it.
-fn connect_rack(anchor: &Sandbox, rack: &Rack, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
+fn connect_rack(sandbox: &Sandbox, rack: &Rack, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
     let tor = rack.tor;
     let (ipv4, ipv6) = rack.uplink_addresses();
     let mut spine_commands = vec![format!(
@@ -206,8 +208,8 @@ fn connect_rack(anchor: &Sandbox, rack: &Rack, pods: PodNetwork, nodes: &[LabNod
         tor_commands.push(format!("route add {pods_ipv6} via {}", node.ipv6));
     }
 
-    run_ip_batch(anchor, "router", spine_commands)?;
-    run_ip_batch(anchor, tor, tor_commands)
+    run_ip_batch(sandbox, "router", spine_commands)?;
+    run_ip_batch(sandbox, tor, tor_commands)
 }
 
 fn bridge_for(address: Ipv4Addr) -> &'static str {

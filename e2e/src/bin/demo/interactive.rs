@@ -54,7 +54,8 @@ lab() {
 TEXT
 }
 
-if [[ -z ${NO_COLOR:-} && ${TERM:-dumb} != dumb ]]; then PS1='\[\e[1;36m\]lab\[\e[0m\] \[\e[33m\]${LAB_HOST:-root}\[\e[0m\] \w \$ '
+if [[ -z ${NO_COLOR:-} && ${TERM:-dumb} != dumb ]]
+then PS1='\[\e[1;36m\]lab\[\e[0m\] \[\e[33m\]${LAB_HOST:-root}\[\e[0m\] \w \$ '
 else PS1='lab ${LAB_HOST:-root} \w \$ '
 fi
 if [[ $- == *i* && -z ${LAB_HOST:-} ]]; then lab; fi

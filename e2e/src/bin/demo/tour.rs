@@ -52,7 +52,8 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
     screen
         .run_step(
             "Installed",
-            "One kubectl apply on the empty cluster, then the allocator on m and a node agent on every node, each with the \
+            "One kubectl apply on the empty cluster, then the allocator on m and a node agent on every node, each with \
+             the \
              rights of its ServiceAccount only.",
             async |screen| show_install(lab, screen).await,
         )
@@ -61,7 +62,8 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
     screen
         .run_step(
             "Two ServiceGroups, six Services",
-            "Look at EXTERNAL-IP: layer2-ippool gave its first three addresses and one that was asked for, bgp-ippool its \
+            "Look at EXTERNAL-IP: layer2-ippool gave its first three addresses and one that was asked for, bgp-ippool \
+             its \
              first and one that was asked for. There are no node ports.",
             async |screen| show_services(lab, screen).await,
         )
@@ -80,7 +82,8 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
     screen
         .run_step(
             "Every VIP answers",
-            "The web servers answer with the address they saw, which is that of the node that serves the request. Local \
+            "The web servers answer with the address they saw, which is that of the node that serves the request. \
+             Local \
              VIPs are asked from the LAN, routed ones from behind the router.",
             async |screen| show_responses(lab, screen).await,
         )
@@ -97,7 +100,8 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
     screen
         .run_step(
             "VIPs in the kernel",
-            "Local VIPs are on the owner's eth0 with the interface's own mask; routed VIPs are on kube-lb0 of every node.",
+            "Local VIPs are on the owner's eth0 with the interface's own mask; \
+             routed VIPs are on kube-lb0 of every node.",
             async |screen| show_addresses(lab, screen).await,
         )
         .await?;
@@ -258,7 +262,8 @@ async fn show_routing(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
     screen
         .run_step(
             "Routed VIPs: the router's next hops",
-            "BIRD on w11 and w12 tells the router (FRR) what kube-lb0 holds: each routed VIP has both as next hops, and \
+            "BIRD on w11 and w12 tells the router (FRR) what kube-lb0 holds: \
+             each routed VIP has both as next hops, and \
              no local VIP is among the routes.",
             async |screen| {
                 for node in ["w11", "w12"] {

@@ -103,7 +103,8 @@ impl ServiceDescription {
             .map(str::to_owned);
 
         let events = events.lines().filter_map(|line| {
-            // Type, reason, age, reporter and message are two spaces apart or more; an age such as `3s (x2 over 4s)` is not.
+            // Type, reason, age, reporter and message are two spaces apart or more; an age such as `3s (x2 over 4s)` is
+            // not.
             let mut columns = line.splitn(2, "purelb-");
             let reason = columns.next()?.split_whitespace().nth(1)?;
             let message = columns.next()?.split_once(' ')?.1.trim();
@@ -204,12 +205,12 @@ pub(crate) async fn neighbor_table(lab: &Lab) -> Result<Vec<(String, String)>> {
     Ok(table)
 }
 
-/// A neighbour entry, and the node it leads to.
+/// A neighbor entry, and the node it leads to.
 pub(crate) fn format_neighbor((entry, node): &(String, String)) -> String {
     format!("{entry:<58}  → {node}")
 }
 
-/// The client's neighbour entry of an address, as `ip neigh` shows it.
+/// The client's neighbor entry of an address, as `ip neigh` shows it.
 pub(crate) async fn neighbor_entry(lab: &Lab, address: &str) -> Result<String> {
     let output = lab
         .exec("client", ["ip", "neigh", "show", "dev", "eth0", address])

@@ -1,5 +1,5 @@
 //! Modules of a crate do not import each other in a circle, nor do the parts of the node agent.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests may panic")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -26,11 +26,6 @@ fn imported_modules(file: &Path, path: &str) -> BTreeSet<String> {
     let code = code.lines().filter(|line| !line.trim_start().starts_with("//"));
     let paths = code.flat_map(|line| line.split(path).skip(1));
 
-    let leading_identifier = |rest: &str| {
-        rest.chars()
-            .take_while(|c| c.is_alphanumeric() || *c == '_')
-            .collect::<String>()
-    };
     // `use crate::{a, b};`
     paths
         .flat_map(|rest| match rest.strip_prefix('{') {
@@ -44,44 +39,35 @@ fn imported_modules(file: &Path, path: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// The crates, each with a module that imports another one.
-const CRATES: [(&str, &str, &str); 5] = [
-    ("allocator", "controller", "ipam"),
-    ("crds", "conflict", "record"),
-    ("daemon", "report", "pace"),
-    ("kubectl-purelb", "view", "cluster"),
-    ("lbnodeagent", "agent", "vips"),
+fn leading_identifier(text: &str) -> String {
+    text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
+}
+
+/// Directories of modules, each with the path by which these import each other.
+const MODULE_DIRECTORIES: [(&str, &str); 12] = [
+    ("allocator/src", "crate::"),
+    ("crds/src", "crate::"),
+    ("daemon/src", "crate::"),
+    ("decisions/src/allocation", "crate::allocation::"),
+    ("decisions/src/placement", "crate::placement::"),
+    ("kubectl-purelb/src", "crate::"),
+    ("lbnodeagent/src", "crate::"),
+    ("lbnodeagent/src/agent", "super::"),
+    ("lbnodeagent/src/dataplane", "crate::dataplane::"),
+    ("lbnodeagent/src/liveness", "crate::liveness::"),
+    ("lbnodeagent/src/report", "crate::report::"),
+    ("lbnodeagent/src/vips", "crate::vips::"),
 ];
 
 #[test]
 fn module_imports_have_no_cycles() {
-    for (name, module, imported) in CRATES {
-        let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src");
-        assert_acyclic(&sources, "crate::", (module, imported));
-    }
+    for (directory, path) in MODULE_DIRECTORIES {
+        let modules = import_graph(&xtask::repo_root().join(directory), path);
+        let has_imports = modules.values().flatten().any(|name| modules.contains_key(name));
+        assert!(has_imports, "no module in {directory} imports another by {path}");
 
-    for (directory, path, known_import) in [
-        ("decisions/src/allocation", "crate::allocation::", ("decide", "ledger")),
-        ("decisions/src/placement", "crate::placement::", ("plan", "election")),
-        ("lbnodeagent/src/agent", "super::", ("report", "vips")),
-        (
-            "lbnodeagent/src/dataplane",
-            "crate::dataplane::",
-            ("bypass", "netfilter"),
-        ),
-        (
-            "lbnodeagent/src/liveness",
-            "crate::liveness::",
-            ("candidates", "members"),
-        ),
-        ("lbnodeagent/src/report", "crate::report::", ("lbnode", "routing")),
-        ("lbnodeagent/src/vips", "crate::vips::", ("probe", "neighbor")),
-    ] {
-        assert_acyclic(
-            &Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(directory),
-            path,
-            known_import,
-        );
+        let cycles = find_cycles(modules);
+        assert!(cycles.is_empty(), "in {directory} these import each other: {cycles:?}");
     }
 }
 
@@ -98,19 +84,6 @@ fn plugin_does_not_depend_on_daemons() {
     for name in ["allocator", "lbnodeagent", "memberlist", "rtnetlink", "tonic"] {
         assert!(!crates.contains(name), "the plugin depends on {name}");
     }
-}
-
-/// Checks the modules in a directory, which import each other by `path`. `known` is one of them and another one that it imports.
-fn assert_acyclic(sources: &Path, path: &str, known_import: (&str, &str)) {
-    let modules = import_graph(sources, path);
-    assert!(
-        modules[known_import.0].contains(known_import.1),
-        "{}: {modules:?}",
-        sources.display()
-    );
-    let cycles = find_cycles(modules);
-    let directory = sources.display();
-    assert!(cycles.is_empty(), "in {directory} these import each other: {cycles:?}");
 }
 
 /// Each module in a directory, and which others it imports by `path`.

@@ -1,5 +1,5 @@
-//! Scripts of the repository: tools are fetched before the tests start, dependencies are checked, images name their source, and forges
-//! run targets of the Makefile.
+//! Scripts of the repository: tools are fetched before the tests start, dependencies are checked, images name their
+//! source, and forges run targets of the Makefile.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
 use std::collections::BTreeSet;
@@ -9,10 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::Value;
-
-fn repo_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
-}
+use xtask::repo_root;
 
 /// Creates an empty directory for a test.
 fn temp_dir(name: &str) -> PathBuf {
@@ -66,8 +63,8 @@ fn tools_are_fetched_before_tests() {
             .unwrap();
         let before = commands[..first_test].join("\n");
 
-        // The virtual node is `make vm`'s alone, and all that this needs besides is Kubernetes and Helm. Compilers for other
-        // processors are for releases, and mdBook for the book.
+        // The virtual node is `make vm`'s alone, and all that this needs besides is Kubernetes and Helm. Compilers for
+        // other processors are for releases, and mdBook for the book.
         let needed = scripts.iter().filter(|script| match target {
             "test" => !["e2e/vm/build", "images/cross", "docs/mdbook"].contains(&script.as_str()),
             _ => ["e2e/vm/build", "e2e/kubernetes/build", "charts/helm/build"].contains(&script.as_str()),
@@ -116,7 +113,8 @@ fn ci_uses_a_temporary_empty_cache() {
     );
 }
 
-/// Runs the script that fetches the lab's Kubernetes, with an empty cache, the given files in place of the internet, and no Go that works.
+/// Runs the script that fetches the lab's Kubernetes, with an empty cache, the given files in place of the internet,
+/// and no Go that works.
 fn fetch_kubernetes(name: &str, corrupt_file: &str) -> (Vec<String>, Output) {
     let work = temp_dir(name);
     let (bin, cache) = (work.join("bin"), work.join("cache"));
@@ -220,33 +218,29 @@ fn advisory_or_forbidden_license_fails() {
     assert!(passed && text.contains("check advisories"), "{text}");
 }
 
+fn read_json_entry(archive: &Path, entry: &str) -> Value {
+    let mut tar = Command::new("tar");
+    tar.args(["--extract", "--to-stdout", "--file"]).arg(archive).arg(entry);
+    serde_json::from_slice(&tar.output().unwrap().stdout).unwrap()
+}
+
 /// Packs an image of one file and returns its archive's index, its manifest and the directory it is in.
 fn pack_image(name: &str, variables: &[(&str, &str)]) -> (Value, Value, PathBuf) {
     let work = temp_dir(name);
     fs::create_dir(work.join("root")).unwrap();
     fs::write(work.join("root/daemon"), "x").unwrap();
 
+    let archive = work.join("daemon.tar");
     let mut pack = Command::new(repo_root().join("images/pack"));
     pack.arg("registry.example:5000/purelb/daemon:1")
         .arg(work.join("root"))
-        .arg(work.join("daemon.tar"));
+        .arg(&archive);
     let output = pack.envs(variables.iter().copied()).output().unwrap();
     assert!(output.status.success(), "{}", combined_output(&output));
 
-    let read_entry = |path: &str| -> Value {
-        let tar = ["--extract", "--to-stdout", "--file"];
-        let output = Command::new("tar")
-            .args(tar)
-            .arg(work.join("daemon.tar"))
-            .arg(path)
-            .output()
-            .unwrap();
-        serde_json::from_slice(&output.stdout).unwrap()
-    };
-
-    let index = read_entry("./index.json");
+    let index = read_json_entry(&archive, "./index.json");
     let digest = index["manifests"][0]["digest"].as_str().unwrap();
-    let manifest = read_entry(&format!("./blobs/{}", digest.replace(':', "/")));
+    let manifest = read_json_entry(&archive, &format!("./blobs/{}", digest.replace(':', "/")));
     (index, manifest, work)
 }
 
@@ -294,7 +288,7 @@ fn dirty_image_claims_no_commit() {
 }
 
 /// Commands that a forge runs: after `run:` in GitHub's files, and in the list `script:` of GitLab's.
-fn forge_commands(text: &str) -> Vec<String> {
+fn ci_commands(text: &str) -> Vec<String> {
     let mut commands = Vec::new();
     let mut in_script = None;
     for line in text.lines() {
@@ -325,7 +319,7 @@ fn ci_workflows_run_only_make_targets() {
         ".gitlab-ci.yml",
     ] {
         let text = fs::read_to_string(repo_root().join(file)).unwrap();
-        let commands = forge_commands(&text);
+        let commands = ci_commands(&text);
         assert!(!commands.is_empty() && !text.contains("before_script"), "{file}");
         for command in commands {
             let target = command.strip_prefix("make ").and_then(|rest| rest.split(' ').next());

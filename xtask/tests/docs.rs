@@ -6,10 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
-
-fn repo_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
-}
+use xtask::repo_root;
 
 /// Markdown files of the documentation.
 fn markdown_files() -> Vec<PathBuf> {
@@ -129,6 +126,7 @@ fn mentioned_paths_exist() {
         "images/",
         "kubectl-purelb/",
         "lbnodeagent/",
+        "xtask/",
     ];
 
     let mut missing = BTreeSet::new();
@@ -183,13 +181,13 @@ fn emitted_events_are_documented() {
     }
     assert!(emitted.len() > 12, "only {emitted:?}");
 
-    let listed: BTreeSet<(String, String)> = crds::events::ALL
+    let listed: BTreeSet<(String, String)> = xtask::events::EVENT_SECTIONS
         .iter()
         .flat_map(|section| section.events)
         .map(|event| (event.kind.name().to_lowercase(), event.reason.to_string()))
         .collect();
     let missing: Vec<_> = emitted.difference(&listed).collect();
-    assert!(missing.is_empty(), "not in crds/src/events.rs: {missing:?}");
+    assert!(missing.is_empty(), "not in xtask/src/events.rs: {missing:?}");
 }
 
 /// A file of the repository.

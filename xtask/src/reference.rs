@@ -8,14 +8,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSONSchemaProps, JSONSchemaPropsOrArray,
 };
 
-/// Path of the page, from this crate's directory.
-pub(crate) const REFERENCE_PATH: &str = "../docs/reference.md";
-
-/// Path of the schema of `GET /state`, from this crate's directory.
-pub(crate) const STATE_SCHEMA_PATH: &str = "../docs/state.schema.json";
-
 /// Source that names the annotations. Its comments become the page's texts.
-const ANNOTATIONS_SOURCE: &str = include_str!("annotations.rs");
+const ANNOTATIONS_SOURCE: &str = include_str!("../../crds/src/annotations.rs");
 
 /// Object types that several fields have, recognised by their properties. The page has one table for each.
 const SHARED_TYPES: [(&str, &[&str]); 3] = [
@@ -39,8 +33,10 @@ pub(crate) fn render_page() -> String {
         text: String::from(
             "# Fields and annotations\n\n\
              <!-- Generated from the Rust types by `make crds`: edit those. -->\n\n\
-             `kubectl explain servicegroup.spec` prints the same texts. For the fields that the programs write, run `kubectl explain` with\n\
-             `servicegroup.status`, `lbnodeagent.status` or `lbnode.status`. The [definitions](../crds) also contain the validation rules.\n",
+             `kubectl explain servicegroup.spec` prints the same texts. \
+             For the fields that the programs write, run `kubectl explain` with\n\
+             `servicegroup.status`, `lbnodeagent.status` or `lbnode.status`. \
+             The [definitions](../crds) also contain the validation rules.\n",
         ),
         shared_types: BTreeMap::new(),
     };
@@ -60,12 +56,19 @@ pub(crate) fn render_page() -> String {
 /// JSON Schema of the state that the programs return.
 pub(crate) fn render_state_schema() -> String {
     let mut generator = schemars::SchemaGenerator::default();
-    let schema = schemars::json_schema!({
+    let mut schema = schemars::json_schema!({
         "$schema": generator.settings().meta_schema,
         "title": format!("GET {}, version {}", crds::state::PATH, crds::state::VERSION),
         "anyOf": [generator.subschema_for::<AgentState>(), generator.subschema_for::<AllocatorState>()],
         "$defs": generator.definitions(),
     });
+
+    // Dependencies can turn on `preserve_order` of serde_json. The file must not depend on that.
+    schema.ensure_object().sort_keys();
+    schema
+        .ensure_object()
+        .values_mut()
+        .for_each(serde_json::Value::sort_all_objects);
     serde_json::to_string_pretty(&schema).unwrap_or_default() + "\n"
 }
 
@@ -262,29 +265,6 @@ fn escape_cell(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn reference_page_is_up_to_date() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(REFERENCE_PATH);
-        let committed = std::fs::read_to_string(path).unwrap_or_default();
-        assert_eq!(
-            committed,
-            render_page(),
-            "docs/reference.md is outdated: run `make crds`"
-        );
-    }
-
-    #[test]
-    fn state_schema_is_up_to_date() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(STATE_SCHEMA_PATH);
-        let parse = |text: String| serde_json::from_str::<serde_json::Value>(&text).unwrap();
-        let committed = parse(std::fs::read_to_string(path).unwrap());
-        assert_eq!(
-            committed,
-            parse(render_state_schema()),
-            "docs/state.schema.json is outdated: run `make crds`"
-        );
-    }
 
     /// Schema of a type, in the form that definitions use.
     fn inline_schema<T: schemars::JsonSchema>() -> JSONSchemaProps {

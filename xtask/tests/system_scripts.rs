@@ -32,14 +32,13 @@ impl FakeTools {
 
     /// Runs a script of the repository. Returns whether it succeeded, its output, and the log of the fakes.
     fn run(&self, script: &str, arguments: &[&str], variables: &[(&str, &str)]) -> (bool, String, String) {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let path = format!(
             "{}:{}",
             self.directory.join("bin").display(),
             std::env::var("PATH").unwrap()
         );
 
-        let mut command = Command::new(root.join(script));
+        let mut command = Command::new(xtask::repo_root().join(script));
         command
             .args(arguments)
             .env("PATH", path)
