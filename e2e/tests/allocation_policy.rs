@@ -1,27 +1,19 @@
 //! Allocation rules and the conditions of Services, on a real API server.
-#![allow(clippy::indexing_slicing, reason = "tests may panic")]
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use crds::{annotations, service};
 use e2e::{Lab, assert_stays, wait_until};
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use kube::api::{Api, Patch, PatchParams, PostParams};
-use serde_json::{Value, json};
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::fixtures::{
+    DUAL_STACK_GROUP, SHORT_TIMEOUT, ServiceClient, get_field, in_group, ingress_ips, join_manifests,
+};
 
-const GROUPS: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: default, namespace: purelb}
-spec:
-  local:
-    v4pool: {pool: 10.31.200.1-10.31.200.30, subnet: 10.31.0.0/16}
-    v6pool: {pool: 'fd00:10:31::c8:1-fd00:10:31::c8:1e', subnet: 'fd00:10:31::/64'}
----
+const POLICY_OBJECTS: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: team, namespace: purelb}
@@ -45,67 +37,8 @@ kind: Namespace
 metadata: {name: team}
 ";
 
-fn service_api(lab: &Lab, namespace: &str) -> Api<Service> {
-    Api::namespaced(lab.client(), namespace)
-}
-
-/// A Service of type `LoadBalancer` with one port. `extra` is merged into it.
-fn service_object(name: &str, extra: &Value) -> Result<Service> {
-    let mut object = json!({
-        "metadata": {"name": name},
-        "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 80}]},
-    });
-    for part in ["metadata", "spec"] {
-        for (key, value) in extra[part].as_object().into_iter().flatten() {
-            object[part][key] = value.clone();
-        }
-    }
-    Ok(serde_json::from_value(object)?)
-}
-
-async fn create_service(lab: &Lab, namespace: &str, name: &str, extra: Value) -> Result<Service> {
-    Ok(service_api(lab, namespace)
-        .create(&PostParams::default(), &service_object(name, &extra)?)
-        .await?)
-}
-
-async fn patch_service(lab: &Lab, name: &str, patch_service: Value) -> Result<()> {
-    service_api(lab, "default")
-        .patch(name, &PatchParams::default(), &Patch::Merge(patch_service))
-        .await?;
-    Ok(())
-}
-
-/// Waits until a Service has exactly these addresses.
-async fn wait_for_ingress(lab: &Lab, namespace: &str, name: &str, expected: &[&str]) -> Result<Service> {
-    wait_until(&format!("{name} has {expected:?}"), WAIT_TIMEOUT, async || {
-        let stored = service_api(lab, namespace).get(name).await?;
-        let addresses: Vec<String> = service::ingress(&stored).iter().map(ToString::to_string).collect();
-        ensure!(addresses == expected, "{addresses:?}");
-        Ok(stored)
-    })
-    .await
-}
-
-fn allocated_condition(service: &Service) -> Result<&Condition> {
-    let mut conditions = service.status.iter().flat_map(|s| s.conditions.iter().flatten());
-    conditions
-        .find(|condition| condition.type_ == "purelb.io/Allocated")
-        .context("no condition purelb.io/Allocated")
-}
-
-/// Waits until a Service's condition has this status and reason, and a message with `text`.
-async fn wait_for_condition(lab: &Lab, namespace: &str, name: &str, expected: (&str, &str, &str)) -> Result<Service> {
-    wait_until(&format!("{name} says {expected:?}"), WAIT_TIMEOUT, async || {
-        let stored = service_api(lab, namespace).get(name).await?;
-        let actual = allocated_condition(&stored)?;
-        ensure!(
-            actual.status == expected.0 && actual.reason == expected.1 && actual.message.contains(expected.2),
-            "{actual:?}"
-        );
-        Ok(stored)
-    })
-    .await
+fn groups_yaml() -> String {
+    join_manifests(&[DUAL_STACK_GROUP, POLICY_OBJECTS])
 }
 
 async fn list_events(lab: &Lab, namespace: &str, name: &str) -> Result<String> {
@@ -115,45 +48,42 @@ async fn list_events(lab: &Lab, namespace: &str, name: &str) -> Result<String> {
 }
 
 async fn wait_for_event(lab: &Lab, namespace: &str, name: &str, text: &str) -> Result<()> {
-    wait_until(&format!("an event of {name} says {text:?}"), WAIT_TIMEOUT, async || {
-        let output = list_events(lab, namespace, name).await?;
-        ensure!(output.contains(text), "{output}");
-        Ok(())
-    })
+    wait_until(
+        &format!("an event of {name} says {text:?}"),
+        SHORT_TIMEOUT,
+        async || {
+            let output = list_events(lab, namespace, name).await?;
+            ensure!(output.contains(text), "{output}");
+            Ok(())
+        },
+    )
     .await
-}
-
-fn in_group(name: &str) -> Value {
-    json!({"metadata": {"annotations": {annotations::SERVICE_GROUP: name}}})
 }
 
 #[test]
 fn namespace_bound_group_is_enforced() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, _| {
-        create_service(lab, "team", "own", json!({})).await?;
-        wait_for_ingress(lab, "team", "own", &["10.201.0.1"]).await?;
+    Lab::with_allocator(&groups_yaml(), async |lab, _| {
+        let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
+        let team_services = ServiceClient::new(lab, "team", SHORT_TIMEOUT);
+        team_services.create("own", &[], json!({})).await?;
+        team_services.wait_for_ingress("own", &["10.201.0.1"]).await?;
 
-        create_service(lab, "team", "stray", in_group("default")).await?;
+        team_services.create("stray", &in_group("default"), json!({})).await?;
         let confined_message = "namespace denied: namespace \"team\" may only use [team], not ServiceGroup \"default\"";
-        wait_for_condition(lab, "team", "stray", ("False", "NamespaceDenied", confined_message)).await?;
+        team_services
+            .wait_for_condition("stray", ("False", "NamespaceDenied", confined_message))
+            .await?;
         wait_for_event(lab, "team", "stray", confined_message).await?;
 
-        create_service(lab, "default", "guest", in_group("team")).await?;
+        services.create("guest", &in_group("team"), json!({})).await?;
         let closed_message =
             "namespace denied: ServiceGroup \"team\" serves a confined namespace and does not serve \"default\"";
-        wait_for_condition(lab, "default", "guest", ("False", "NamespaceDenied", closed_message)).await?;
+        services
+            .wait_for_condition("guest", ("False", "NamespaceDenied", closed_message))
+            .await?;
 
-        let get_bound = [
-            "get",
-            "sg",
-            "team",
-            "-n",
-            "purelb",
-            "-o",
-            "jsonpath={.status.boundNamespaces}",
-        ];
-        wait_until("the group says whom it serves", WAIT_TIMEOUT, async || {
-            let bound = lab.kubectl(get_bound).await?;
+        wait_until("the group says whom it serves", SHORT_TIMEOUT, async || {
+            let bound = get_field(lab, "purelb", "sg/team", "{.status.boundNamespaces}").await?;
             ensure!(bound == "[\"team\"]", "{bound}");
             Ok(())
         })
@@ -163,24 +93,19 @@ fn namespace_bound_group_is_enforced() -> Result<()> {
 
 #[test]
 fn multi_pool_service_gets_each_range() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, _| {
-        create_service(lab, "default", "wide", in_group("many")).await?;
-        wait_for_ingress(lab, "default", "wide", &["10.202.0.1", "10.203.0.1"]).await?;
+    Lab::with_allocator(&groups_yaml(), async |lab, _| {
+        let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
+        services.create("wide", &in_group("many"), json!({})).await?;
+        services.wait_for_ingress("wide", &["10.202.0.1", "10.203.0.1"]).await?;
         wait_for_event(lab, "default", "wide", "Multi-pool: assigned 2 IPs from pool many").await?;
 
-        let range = json!([{"op": "add", "path": "/spec/remote/v4pools/-", "value": {"pool": "10.204.0.1-10.204.0.9", "subnet": "10.204.0.0/24"}}]);
-        lab.kubectl([
-            "patch",
-            "sg",
-            "many",
-            "-n",
-            "purelb",
-            "--type=json",
-            "-p",
-            &range.to_string(),
-        ])
-        .await?;
-        wait_for_ingress(lab, "default", "wide", &["10.202.0.1", "10.203.0.1", "10.204.0.1"]).await?;
+        let range = json!({"pool": "10.204.0.1-10.204.0.9", "subnet": "10.204.0.0/24"});
+        let patch = json!([{"op": "add", "path": "/spec/remote/v4pools/-", "value": range}]).to_string();
+        lab.kubectl(["patch", "sg", "many", "-n", "purelb", "--type=json", "-p", &patch])
+            .await?;
+        services
+            .wait_for_ingress("wide", &["10.202.0.1", "10.203.0.1", "10.204.0.1"])
+            .await?;
         wait_for_event(
             lab,
             "default",
@@ -193,23 +118,22 @@ fn multi_pool_service_gets_each_range() -> Result<()> {
 
 #[test]
 fn family_change_and_re_evaluate_reallocate() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, _| {
-        create_service(
-            lab,
-            "default",
-            "web",
-            json!({"spec": {"ipFamilyPolicy": "RequireDualStack"}}),
-        )
-        .await?;
-        wait_for_ingress(lab, "default", "web", &["10.31.200.1", "fd00:10:31::c8:1"]).await?;
+    Lab::with_allocator(&groups_yaml(), async |lab, _| {
+        let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
+        services
+            .create("web", &[], json!({"ipFamilyPolicy": "RequireDualStack"}))
+            .await?;
+        services
+            .wait_for_ingress("web", &["10.31.200.1", "fd00:10:31::c8:1"])
+            .await?;
 
-        patch_service(
-            lab,
-            "web",
-            json!({"spec": {"ipFamilyPolicy": "SingleStack", "ipFamilies": ["IPv4"], "clusterIPs": null}}),
-        )
-        .await?;
-        wait_for_ingress(lab, "default", "web", &["10.31.200.1"]).await?;
+        services
+            .patch(
+                "web",
+                json!({"spec": {"ipFamilyPolicy": "SingleStack", "ipFamilies": ["IPv4"], "clusterIPs": null}}),
+            )
+            .await?;
+        services.wait_for_ingress("web", &["10.31.200.1"]).await?;
         wait_for_event(
             lab,
             "default",
@@ -218,14 +142,24 @@ fn family_change_and_re_evaluate_reallocate() -> Result<()> {
         )
         .await?;
 
-        patch_service(lab, "web", in_group("many")).await?;
-        patch_service(
-            lab,
-            "web",
-            json!({"metadata": {"annotations": {annotations::RE_EVALUATE: "true"}}}),
-        )
-        .await?;
-        let moved = wait_for_ingress(lab, "default", "web", &["10.202.0.1", "10.203.0.1"]).await?;
+        services
+            .patch(
+                "web",
+                json!({"metadata": {"annotations": {annotations::SERVICE_GROUP: "many"}}}),
+            )
+            .await?;
+        services
+            .patch(
+                "web",
+                json!({"metadata": {"annotations": {annotations::RE_EVALUATE: "true"}}}),
+            )
+            .await?;
+        let has_moved = |service: &Service| {
+            let ips = ingress_ips(service);
+            ensure!(ips == ["10.202.0.1", "10.203.0.1"], "{ips:?}");
+            Ok(())
+        };
+        let moved = services.wait_for("web", "has moved", has_moved).await?;
         ensure!(
             service::annotation(&moved, annotations::RE_EVALUATE).is_none(),
             "{moved:?}"
@@ -240,20 +174,19 @@ fn family_change_and_re_evaluate_reallocate() -> Result<()> {
 
 #[test]
 fn traffic_policy_local_is_preserved() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, _| {
-        let local = json!({"spec": {"externalTrafficPolicy": "Local"}});
-        create_service(lab, "default", "plain", local).await?;
-        let routed = json!({
-            "metadata": {"annotations": {annotations::SERVICE_GROUP: "many"}}, "spec": {"externalTrafficPolicy": "Local"},
-        });
-
-        create_service(lab, "default", "routed", routed).await?;
-        wait_for_ingress(lab, "default", "routed", &["10.202.0.1", "10.203.0.1"]).await?;
-        wait_for_condition(lab, "default", "plain", ("True", "Assigned", "")).await?;
+    Lab::with_allocator(&groups_yaml(), async |lab, _| {
+        let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
+        let local = json!({"externalTrafficPolicy": "Local"});
+        services.create("plain", &[], local.clone()).await?;
+        services.create("routed", &in_group("many"), local).await?;
+        services
+            .wait_for_ingress("routed", &["10.202.0.1", "10.203.0.1"])
+            .await?;
+        services.wait_for_condition("plain", ("True", "Assigned", "")).await?;
 
         assert_stays("both policies stay Local", Duration::from_secs(2), async || {
             for name in ["plain", "routed"] {
-                let service = service_api(lab, "default").get(name).await?;
+                let service = services.api.get(name).await?;
                 ensure!(!service::ingress(&service).is_empty(), "{name} has no address");
                 let policy = service.spec.unwrap_or_default().external_traffic_policy;
                 ensure!(policy.as_deref() == Some("Local"), "{name} is {policy:?}");
@@ -266,73 +199,78 @@ fn traffic_policy_local_is_preserved() -> Result<()> {
 
 #[test]
 fn pending_reason_is_reported_once() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, allocator| {
+    Lab::with_allocator(&groups_yaml(), async |lab, allocator| {
+        let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
+        let team_services = ServiceClient::new(lab, "team", SHORT_TIMEOUT);
         for name in ["a", "b"] {
-            create_service(lab, "team", name, json!({})).await?;
+            team_services.create(name, &[], json!({})).await?;
         }
-        create_service(lab, "team", "late", json!({})).await?;
+        team_services.create("late", &[], json!({})).await?;
 
-        let full = (
+        let exhausted = (
             "False",
             "PoolExhausted",
             "pool \"team\" exhausted: no available addresses for team/late",
         );
-        let waiting = wait_for_condition(lab, "team", "late", full).await?;
-        wait_for_condition(
-            lab,
-            "team",
-            "late",
-            ("False", "PoolExhausted", "in use, by team/a, team/b; add a range"),
-        )
-        .await?;
-        wait_for_event(lab, "team", "late", full.2).await?;
+        let pending = team_services.wait_for_condition("late", exhausted).await?;
+        team_services
+            .wait_for_condition(
+                "late",
+                ("False", "PoolExhausted", "in use, by team/a, team/b; add a range"),
+            )
+            .await?;
+        wait_for_event(lab, "team", "late", exhausted.2).await?;
 
         allocator.stop().await?;
         let _restarted = lab.start_allocator().await?;
-        create_service(lab, "default", "other", json!({})).await?;
-        wait_for_ingress(lab, "default", "other", &["10.31.200.1"]).await?;
+        services.create("other", &[], json!({})).await?;
+        services.wait_for_ingress("other", &["10.31.200.1"]).await?;
 
-        let current = service_api(lab, "team").get("late").await?;
+        let current = team_services.api.get("late").await?;
         ensure!(
-            current.metadata.resource_version == waiting.metadata.resource_version,
+            current.metadata.resource_version == pending.metadata.resource_version,
             "{current:?}"
         );
         let late_events = list_events(lab, "team", "late").await?;
         ensure!(late_events.matches("AllocationFailed").count() == 1, "{late_events}");
 
-        service_api(lab, "team")
-            .delete("a", &kube::api::DeleteParams::default())
+        team_services.delete("a").await?;
+        team_services.wait_for_ingress("late", &["10.201.0.1"]).await?;
+        team_services
+            .wait_for_condition("late", ("True", "Assigned", "from pool team"))
             .await?;
-        wait_for_ingress(lab, "team", "late", &["10.201.0.1"]).await?;
-        wait_for_condition(lab, "team", "late", ("True", "Assigned", "from pool team")).await?;
         Ok(())
     })
 }
 
 #[test]
 fn older_service_keeps_duplicate_address() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, allocator| {
-        create_service(lab, "default", "older", json!({})).await?;
-        wait_for_ingress(lab, "default", "older", &["10.31.200.1"]).await?;
+    Lab::with_allocator(&groups_yaml(), async |lab, allocator| {
+        let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
+        services.create("older", &[], json!({})).await?;
+        services.wait_for_ingress("older", &["10.31.200.1"]).await?;
 
         // Times of creation have whole seconds.
         tokio::time::sleep(Duration::from_millis(1100)).await;
         allocator.kill().await?;
+        let managed_annotations =
+            json!({annotations::ALLOCATED_BY: annotations::BRAND, annotations::ALLOCATED_FROM: "default"});
         let claim = json!({
-            "metadata": {"annotations": {annotations::ALLOCATED_BY: annotations::BRAND, annotations::ALLOCATED_FROM: "default"}},
+            "metadata": {"annotations": managed_annotations},
             "status": {"loadBalancer": {"ingress": [{"ip": "10.31.200.1"}]}},
         });
         for name in ["another", "younger"] {
-            create_service(lab, "default", name, json!({})).await?;
-            service_api(lab, "default")
+            services.create(name, &[], json!({})).await?;
+            services
+                .api
                 .patch_status(name, &PatchParams::default(), &Patch::Merge(claim.clone()))
                 .await?;
         }
 
         let _restarted = lab.start_allocator().await?;
-        wait_for_ingress(lab, "default", "another", &["10.31.200.2"]).await?;
-        wait_for_ingress(lab, "default", "younger", &["10.31.200.3"]).await?;
-        wait_for_ingress(lab, "default", "older", &["10.31.200.1"]).await?;
+        services.wait_for_ingress("another", &["10.31.200.2"]).await?;
+        services.wait_for_ingress("younger", &["10.31.200.3"]).await?;
+        services.wait_for_ingress("older", &["10.31.200.1"]).await?;
         wait_for_event(
             lab,
             "default",
@@ -360,15 +298,17 @@ spec: {policyName: refusing, validationActions: [Deny]}
 
 #[test]
 fn denied_write_is_reported_and_retried() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, _| {
+    Lab::with_allocator(&groups_yaml(), async |lab, _| {
+        let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
         lab.apply(DENY_STATUS_POLICY).await?;
         lab.apply("{apiVersion: v1, kind: Service, metadata: {name: refused}, spec: {ports: [{port: 80}]}}")
             .await?;
 
         let attempts = std::cell::Cell::new(0);
-        wait_until("the policy is in force", WAIT_TIMEOUT, async || {
+        wait_until("the policy is in force", SHORT_TIMEOUT, async || {
             attempts.set(attempts.get() + 1);
-            let condition = json!({"type": "test", "status": "True", "reason": "Test", "message": attempts.get().to_string(),
+            let condition = json!({"type": "test", "status": "True", "reason": "Test",
+                "message": attempts.get().to_string(),
                 "lastTransitionTime": "2026-01-01T00:00:00Z"});
             let status = json!({"conditions": [condition]});
             let written = lab.patch_status("service", "default", "refused", status).await;
@@ -378,18 +318,18 @@ fn denied_write_is_reported_and_retried() -> Result<()> {
         .await?;
 
         lab.kubectl(["delete", "service", "refused"]).await?;
-        create_service(lab, "default", "refused", json!({})).await?;
+        services.create("refused", &[], json!({})).await?;
         wait_for_event(lab, "default", "refused", "NotWritten").await?;
         wait_for_event(lab, "default", "refused", "no status for this one").await?;
 
-        create_service(lab, "default", "let", json!({})).await?;
-        wait_for_ingress(lab, "default", "let", &["10.31.200.2"]).await?;
+        services.create("let", &[], json!({})).await?;
+        services.wait_for_ingress("let", &["10.31.200.2"]).await?;
 
         lab.kubectl(["delete", "validatingadmissionpolicybinding", "refusing"])
             .await?;
         let retry_timeout = Duration::from_secs(90);
         wait_until("it has its address", retry_timeout, async || {
-            let ips = service::ingress(&service_api(lab, "default").get("refused").await?);
+            let ips = service::ingress(&services.api.get("refused").await?);
             ensure!(ips.len() == 1, "{ips:?}");
             Ok(())
         })
@@ -399,32 +339,28 @@ fn denied_write_is_reported_and_retried() -> Result<()> {
 
 #[test]
 fn both_programs_serve_metrics_and_health() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, allocator| {
-        create_service(
-            lab,
-            "default",
-            "web",
-            json!({"spec": {"ipFamilyPolicy": "RequireDualStack"}}),
-        )
-        .await?;
-        create_service(lab, "default", "lost", in_group("nowhere")).await?;
-        wait_for_ingress(lab, "default", "web", &["10.31.200.1", "fd00:10:31::c8:1"]).await?;
+    Lab::with_allocator(&groups_yaml(), async |lab, allocator| {
+        let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
+        services
+            .create("web", &[], json!({"ipFamilyPolicy": "RequireDualStack"}))
+            .await?;
+        services.create("lost", &in_group("nowhere"), json!({})).await?;
+        services
+            .wait_for_ingress("web", &["10.31.200.1", "fd00:10:31::c8:1"])
+            .await?;
 
         // A Service that only prefers a second family is not pending, so it must not trigger an alert.
-        let mut prefers_dual_stack = in_group("many");
-        prefers_dual_stack["spec"] = json!({"ipFamilyPolicy": "PreferDualStack"});
-        create_service(lab, "default", "half", prefers_dual_stack).await?;
-        wait_for_condition(lab, "default", "half", ("True", "Incomplete", "no IPv6 range")).await?;
-        wait_for_condition(
-            lab,
-            "default",
-            "lost",
-            ("False", "UnknownPool", "unknown pool \"nowhere\""),
-        )
-        .await?;
+        let prefers_dual_stack = json!({"ipFamilyPolicy": "PreferDualStack"});
+        services.create("half", &in_group("many"), prefers_dual_stack).await?;
+        services
+            .wait_for_condition("half", ("True", "Incomplete", "no IPv6 range"))
+            .await?;
+        services
+            .wait_for_condition("lost", ("False", "UnknownPool", "unknown pool \"nowhere\""))
+            .await?;
 
         let metrics_url = "http://127.0.0.1:7472";
-        wait_until("the allocator tells all of it", WAIT_TIMEOUT, async || {
+        wait_until("the allocator tells all of it", SHORT_TIMEOUT, async || {
             let scraped = lab.curl("allocator", &format!("{metrics_url}/metrics")).await?;
             for line in [
                 "purelb_address_pool_size{pool=\"default\"} 60.0",
@@ -449,7 +385,7 @@ fn both_programs_serve_metrics_and_health() -> Result<()> {
         ensure!(lab.curl("allocator", &format!("{health_url}/healthz")).await? == "ok\n");
 
         let _agent = lab.start_agent("m").await?;
-        wait_until("the agent is ready", WAIT_TIMEOUT, async || {
+        wait_until("the agent is ready", SHORT_TIMEOUT, async || {
             let state = lab.curl("m", &format!("{health_url}/readyz")).await?;
             ensure!(state == "ready\n", "{state}");
             Ok(())
@@ -463,39 +399,42 @@ fn both_programs_serve_metrics_and_health() -> Result<()> {
 
 #[test]
 fn overlapping_group_is_rejected() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, _| {
-        create_service(lab, "default", "web", in_group("team2")).await?;
-        wait_for_condition(
-            lab,
-            "default",
-            "web",
-            (
-                "False",
-                "UnknownPool",
-                "unknown pool \"team2\": the ServiceGroups are default, many, team",
-            ),
-        )
-        .await?;
+    Lab::with_allocator(&groups_yaml(), async |lab, _| {
+        let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
+        services.create("web", &in_group("team2"), json!({})).await?;
+        services
+            .wait_for_condition(
+                "web",
+                (
+                    "False",
+                    "UnknownPool",
+                    "unknown pool \"team2\": the ServiceGroups are default, many, team",
+                ),
+            )
+            .await?;
 
         // Times of creation have whole seconds: the younger one is refused.
         tokio::time::sleep(Duration::from_millis(1100)).await;
         let group = |range: &str| {
             let pool = format!("{{pool: {range}, subnet: 10.201.0.0/24}}");
             format!(
-                "{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: team2, namespace: purelb}}, spec: {{remote: {{v4pool: {pool}}}}}}}"
+                "{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: team2, namespace: purelb}}, \
+                 spec: {{remote: {{v4pool: {pool}}}}}}}"
             )
         };
         lab.apply(&group("10.201.0.2-10.201.0.9")).await?;
         let fault = "Pool overlaps with already defined pool \"team\"";
         wait_for_event(lab, "purelb", "team2", fault).await?;
-        wait_for_condition(lab, "default", "web", ("False", "NoUsablePool", fault)).await?;
+        services
+            .wait_for_condition("web", ("False", "NoUsablePool", fault))
+            .await?;
 
         lab.apply(&group("10.201.0.3-10.201.0.9")).await?;
-        wait_for_ingress(lab, "default", "web", &["10.201.0.3"]).await?;
+        services.wait_for_ingress("web", &["10.201.0.3"]).await?;
         wait_for_event(lab, "purelb", "team2", "ServiceGroup parsed successfully").await?;
 
         let columns = ["get", "sg", "team2", "-n", "purelb", "-o", "wide"];
-        wait_until("the group shows how full it is", WAIT_TIMEOUT, async || {
+        wait_until("the group shows how full it is", SHORT_TIMEOUT, async || {
             let output = lab.kubectl(columns).await?;
             let words: Vec<&str> = output.lines().nth(1).unwrap_or_default().split_whitespace().collect();
             let expected = [
@@ -516,12 +455,11 @@ fn overlapping_group_is_rejected() -> Result<()> {
 
 #[test]
 fn load_balancer_ip_works_with_warnings() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, _| {
-        let request = json!({
-            "metadata": {"annotations": {annotations::SERVICE_GROUP: "many"}}, "spec": {"loadBalancerIP": "10.31.200.20"},
-        });
-        create_service(lab, "default", "old", request).await?;
-        wait_for_ingress(lab, "default", "old", &["10.31.200.20"]).await?;
+    Lab::with_allocator(&groups_yaml(), async |lab, _| {
+        let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
+        let request = json!({"loadBalancerIP": "10.31.200.20"});
+        services.create("old", &in_group("many"), request).await?;
+        services.wait_for_ingress("old", &["10.31.200.20"]).await?;
         wait_for_event(
             lab,
             "default",
@@ -546,14 +484,20 @@ fn load_balancer_ip_works_with_warnings() -> Result<()> {
                 ("InvalidAddresses", "invalid spec.loadBalancerIP \"10.99.0\""),
             ),
         ] {
-            create_service(lab, "default", name, json!({"spec": {"loadBalancerIP": ip}})).await?;
-            wait_for_condition(lab, "default", name, ("False", expected.0, expected.1)).await?;
+            services.create(name, &[], json!({"loadBalancerIP": ip})).await?;
+            services
+                .wait_for_condition(name, ("False", expected.0, expected.1))
+                .await?;
         }
 
         // A request that cannot be met removes no address.
-        patch_service(lab, "old", json!({"spec": {"loadBalancerIP": "10.99.0.1"}})).await?;
-        wait_for_condition(lab, "default", "old", ("False", "AddressNotInPool", "\"10.99.0.1\"")).await?;
-        wait_for_ingress(lab, "default", "old", &["10.31.200.20"]).await?;
+        services
+            .patch("old", json!({"spec": {"loadBalancerIP": "10.99.0.1"}}))
+            .await?;
+        services
+            .wait_for_condition("old", ("False", "AddressNotInPool", "\"10.99.0.1\""))
+            .await?;
+        services.wait_for_ingress("old", &["10.31.200.20"]).await?;
         Ok(())
     })
 }

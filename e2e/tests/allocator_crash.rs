@@ -1,20 +1,20 @@
 //! The allocator is killed at every point of its work. No address is allocated twice or leaked.
-#![allow(clippy::indexing_slicing, reason = "tests may panic")]
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use crds::service::{self, ingress};
 use crds::{ServiceKey, annotations};
-use e2e::{CutPoint, FaultProxy, Lab, LabOptions, Process, check_allocations, wait_until};
+use e2e::{CutPoint, Lab, LabOptions, Process, check_allocations, wait_until};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use serde_json::json;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{ServiceClient, WAIT_TIMEOUT, start_api_proxy};
+
 /// Fewer than there are Services, so that some always wait.
 const POOL: &str = "10.210.0.1-10.210.0.12";
 const GROUP: &str = "
@@ -126,34 +126,14 @@ impl ServiceChurn {
     }
 }
 
-/// A proxy on the first node, which the allocator's Pod reaches.
-fn start_cutter(lab: &Lab) -> Result<FaultProxy> {
-    let listener = lab.in_netns("m", || std::net::TcpListener::bind("10.31.188.1:0"))??;
-    FaultProxy::start(listener, "10.31.188.1:6443".parse()?)
-}
-
-/// A kubeconfig that leads through the proxy.
-fn proxied_kubeconfig(lab: &Lab, kubeconfig: &str, proxy: SocketAddr) -> Result<String> {
-    let text = std::fs::read_to_string(lab.host_path(kubeconfig))?;
-    let mut config: serde_json::Value = serde_json::from_str(&text)?;
-    let cluster = &mut config["clusters"][0]["cluster"];
-    cluster["server"] = format!("https://{proxy}").into();
-    cluster["tls-server-name"] = "10.31.188.1".into();
-    let path = "/run/lab/detour.kubeconfig";
-    std::fs::write(lab.host_path(path), config.to_string())?;
-    Ok(path.to_owned())
-}
-
 #[test]
 fn kill_at_any_request_keeps_ledger_consistent() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
         lab.install().await?;
         lab.apply(GROUP).await?;
 
-        let cutter = start_cutter(&lab)?;
-        let kubeconfig = lab.service_account_kubeconfig("purelb", "allocator").await?;
-        let kubeconfig = proxied_kubeconfig(&lab, &kubeconfig, cutter.address())?;
-        let start = async || {
+        let (proxy, kubeconfig) = start_api_proxy(&lab).await?;
+        let start_allocator = async || {
             lab.start_allocator_replica("allocator", &[("KUBECONFIG", &kubeconfig)])
                 .await
         };
@@ -161,52 +141,46 @@ fn kill_at_any_request_keeps_ledger_consistent() -> Result<()> {
 
         // By default, cuts alternate between before and after the API server. CUTS=60 does both at each of 60 points.
         let cut_count: Option<usize> = std::env::var("CUTS").ok().and_then(|n| n.parse().ok());
-        for cut_point in 1..=cut_count.unwrap_or(40) {
-            let sides = match (cut_count, cut_point % 2) {
+        for record in 1..=cut_count.unwrap_or(40) {
+            let cut_points = match (cut_count, record % 2) {
                 (Some(_), _) => &[CutPoint::Before, CutPoint::After][..],
                 (None, 0) => &[CutPoint::Before],
                 (None, _) => &[CutPoint::After],
             };
-            for side in sides.iter().copied() {
+            for cut_point in cut_points.iter().copied() {
                 churn.step().await?;
-                cutter.arm(Some((cut_point, side)));
-                let allocator = start().await?;
+                proxy.arm(Some((record, cut_point)));
+                let allocator = start_allocator().await?;
                 // Services keep changing. If the allocator finishes before the cut point, it is killed while idle.
                 churn.step().await?;
-                let _ = tokio::time::timeout(Duration::from_secs(2), cutter.wait_for_cut()).await;
+                let _ = tokio::time::timeout(Duration::from_secs(2), proxy.wait_for_cut()).await;
                 allocator.kill().await?;
                 churn
                     .audit()
                     .await
-                    .with_context(|| format!("cut {side:?} record {cut_point}"))?;
+                    .with_context(|| format!("cut {cut_point:?} record {record}"))?;
 
-                cutter.arm(None);
-                let allocator = start().await?;
+                proxy.arm(None);
+                let allocator = start_allocator().await?;
                 churn
-                    .wait_until_settled(&format!("after a cut {side:?} record {cut_point}"))
+                    .wait_until_settled(&format!("after a cut {cut_point:?} record {record}"))
                     .await?;
                 println!(
-                    "cut {side:?} record {cut_point}: settled after {} records",
-                    cutter.records_sent()
+                    "cut {cut_point:?} record {record}: settled after {} records",
+                    proxy.records_sent()
                 );
                 allocator.kill().await?;
             }
         }
 
         // No address leaked: the whole pool can be allocated.
-        let _allocator = start().await?;
+        let _allocator = start_allocator().await?;
         while !churn.live_names.is_empty() {
             churn.delete().await?;
         }
+        let services = ServiceClient::new(&lab, "default", WAIT_TIMEOUT);
         for n in 0..12 {
-            let object = json!({
-                "metadata": {"name": format!("rest-{n}")},
-                "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 80}]},
-            });
-            churn
-                .api
-                .create(&PostParams::default(), &serde_json::from_value(object)?)
-                .await?;
+            services.create(&format!("rest-{n}"), &[], json!({})).await?;
         }
 
         wait_until("the whole pool is in use", WAIT_TIMEOUT, async || {
@@ -264,13 +238,16 @@ fn leader_change_never_duplicates_addresses() -> Result<()> {
             .await?;
 
             let elapsed = stopped_at.elapsed();
-            let how = if round % 2 == 0 { "killed" } else { "stopped" };
-            println!("{name} {how}, {new} leads after {} ms", elapsed.as_millis());
+            let ending = if round % 2 == 0 { "killed" } else { "stopped" };
+            println!("{name} {ending}, {new} leads after {} ms", elapsed.as_millis());
             // A Lease of 3 s, plus time for a busy machine. A released Lease is taken over in about 0.1 s.
             let limit = Duration::from_secs(if round % 2 == 0 { 12 } else { 2 });
-            ensure!(elapsed < limit, "{name} {how}: {new} took over only after {elapsed:?}");
+            ensure!(
+                elapsed < limit,
+                "{name} {ending}: {new} took over only after {elapsed:?}"
+            );
 
-            churn.wait_until_settled(&format!("after {name} was {how}")).await?;
+            churn.wait_until_settled(&format!("after {name} was {ending}")).await?;
             replicas.push(lab.start_allocator_replica(&name, &[LEASE]).await?);
         }
         Ok(())
@@ -285,9 +262,7 @@ fn isolated_leader_stops_before_successor_starts() -> Result<()> {
         lab.apply(GROUP).await?;
         let mut churn = ServiceChurn::new(&lab);
 
-        let cutter = start_cutter(&lab)?;
-        let kubeconfig = lab.service_account_kubeconfig("purelb", "allocator").await?;
-        let kubeconfig = proxied_kubeconfig(&lab, &kubeconfig, cutter.address())?;
+        let (proxy, kubeconfig) = start_api_proxy(&lab).await?;
         let old = lab
             .start_allocator_replica("old", &[LEASE, ("KUBECONFIG", &kubeconfig)])
             .await?;
@@ -295,7 +270,7 @@ fn isolated_leader_stops_before_successor_starts() -> Result<()> {
         churn.wait_until_settled("the first serves").await?;
 
         let new = lab.start_allocator_replica("new", &[LEASE]).await?;
-        cutter.arm(Some((1, CutPoint::Before)));
+        proxy.arm(Some((1, CutPoint::Before)));
         wait_until("the other leads", WAIT_TIMEOUT, async || {
             let holder = current_leader(&lab).await?;
             ensure!(holder == "new", "{holder} leads");
@@ -308,7 +283,7 @@ fn isolated_leader_stops_before_successor_starts() -> Result<()> {
         churn.wait_until_settled("the second serves").await?;
 
         // The first comes back and waits.
-        cutter.arm(None);
+        proxy.arm(None);
         churn.step().await?;
         churn.wait_until_settled("both are there").await?;
         ensure!(current_leader(&lab).await? == "new", "the first took over again");

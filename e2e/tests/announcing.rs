@@ -8,30 +8,17 @@ use e2e::{HttpSession, Lab, LabOptions, NODES, ProbeProtocol, Product, TrafficPr
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{
+    DUAL_STACK_GROUP, ROUTED_DUAL_STACK_GROUP, WAIT_TIMEOUT, exclude_node, get_field, join_manifests, merge_patch,
+    open_sessions, wait_for_http,
+};
 
 const VIP_V4: &str = "10.31.200.1";
 const VIP_V6: &str = "fd00:10:31::c8:1";
 const ROUTED_V4: &str = "10.200.0.1";
 const ROUTED_V6: &str = "fd00:200::1";
 
-const OBJECTS: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: default, namespace: purelb}
-spec:
-  local:
-    v4pool: {pool: 10.31.200.1-10.31.200.30, subnet: 10.31.0.0/16}
-    v6pool: {pool: 'fd00:10:31::c8:1-fd00:10:31::c8:1e', subnet: 'fd00:10:31::/64'}
----
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: routed, namespace: purelb}
-spec:
-  remote:
-    v4pool: {pool: 10.200.0.1-10.200.0.9, subnet: 10.200.0.0/24, aggregation: /32}
-    v6pool: {pool: 'fd00:200::1-fd00:200::9', subnet: 'fd00:200::/64', aggregation: /128}
----
+const WEB_OBJECTS: &str = "
 apiVersion: v1
 kind: Namespace
 metadata: {name: web}
@@ -72,15 +59,19 @@ spec:
   - {port: 80}
 ";
 
+fn objects_yaml() -> String {
+    join_manifests(&[DUAL_STACK_GROUP, ROUTED_DUAL_STACK_GROUP, WEB_OBJECTS])
+}
+
 /// Runs a test on a cluster with one local and one routed dual-stack Service. The local one has answered once.
 fn with_services(test: impl AsyncFnOnce(&Lab, Product) -> Result<()> + Send) -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
-        lab.apply(OBJECTS).await?;
+        lab.apply(&objects_yaml()).await?;
         lab.wait_for_ready_pods("web", "app=web", 3).await?;
         for vip in [VIP_V4, VIP_V6] {
-            wait_for_http(&lab, "client", vip).await?;
+            wait_for_http(&lab, "client", vip, WAIT_TIMEOUT).await?;
         }
 
         // The API server may be cut off together with the owner, so every node must have all endpoints by then.
@@ -107,20 +98,6 @@ fn with_services(test: impl AsyncFnOnce(&Lab, Product) -> Result<()> + Send) -> 
 
         test(&lab, product).await
     })
-}
-
-async fn wait_for_http(lab: &Lab, ns: &str, vip: &str) -> Result<()> {
-    let url = if vip.contains(':') {
-        format!("http://[{vip}]/")
-    } else {
-        format!("http://{vip}/")
-    };
-    wait_until(&format!("{vip} answers {ns}"), WAIT_TIMEOUT, async || {
-        let response = lab.http_get(ns, &url).await?;
-        ensure!(response.status == 200, "status {}", response.status);
-        Ok(())
-    })
-    .await
 }
 
 async fn interface_addresses(lab: &Lab, ns: &str, interface: &str) -> Result<String> {
@@ -193,7 +170,7 @@ fn both_families_are_local_and_routed() -> Result<()> {
                 },
             )
             .await?;
-            wait_for_http(lab, "outside", vip).await?;
+            wait_for_http(lab, "outside", vip, WAIT_TIMEOUT).await?;
         }
 
         let described = lab.kubectl(["describe", "service", "local", "-n", "web"]).await?;
@@ -224,7 +201,7 @@ fn restarted_agent_keeps_vips_and_removes_stale() -> Result<()> {
             interface_addresses(lab, holder, "eth0").await?.contains(VIP_V4),
             "a killed agent takes nothing with it"
         );
-        wait_for_http(lab, "client", VIP_V4).await?;
+        wait_for_http(lab, "client", VIP_V4, WAIT_TIMEOUT).await?;
 
         lab.kubectl(["delete", "service", "routed", "-n", "web"]).await?;
         let probe = start_udp_probe(lab)?;
@@ -256,7 +233,7 @@ fn vip_survives_owner_death() -> Result<()> {
         let probe = start_udp_probe(lab)?;
 
         lab.unplug(before).await?;
-        wait_for_http(lab, "client", VIP_V4).await?;
+        wait_for_http(lab, "client", VIP_V4, WAIT_TIMEOUT).await?;
         let report = probe.stop().await?;
         println!("the VIP was silent for {} ms", report.longest_outage.as_millis());
         // Failover usually takes a tenth of this.
@@ -273,7 +250,7 @@ fn vip_survives_owner_death() -> Result<()> {
             Ok(current)
         })
         .await?;
-        wait_for_http(lab, "client", VIP_V4).await?;
+        wait_for_http(lab, "client", VIP_V4, WAIT_TIMEOUT).await?;
         ensure!(after == before);
         Ok(())
     })
@@ -281,31 +258,25 @@ fn vip_survives_owner_death() -> Result<()> {
 
 /// Waits until a node alone has the VIP.
 async fn wait_until_owned_by(lab: &Lab, ns: &str) -> Result<()> {
-    wait_until(&format!("{ns} alone has {VIP_V4}"), WAIT_TIMEOUT, async || {
-        let holders = lab.nodes_with_address(VIP_V4, Some("eth0")).await?;
-        ensure!(holders == [ns], "{holders:?}");
-        Ok(())
-    })
-    .await
+    lab.wait_for_holders(VIP_V4, Some("eth0"), &[ns], WAIT_TIMEOUT).await
+}
+
+async fn label_node(lab: &Lab, ns: &str, label: &str) -> Result<()> {
+    let node = &lab.node(ns)?.name;
+    lab.kubectl(["label", "--overwrite", "node", node, label])
+        .await
+        .map(drop)
+}
+
+async fn patch_group(lab: &Lab, name: &str, spec: &str) -> Result<()> {
+    merge_patch(lab, &format!("sg/{name}"), &format!(r#"{{"spec": {spec}}}"#)).await
 }
 
 #[test]
 fn node_labels_select_and_rank_owners() -> Result<()> {
     with_services(async |lab, _| {
-        let patch_group = async |name: &str, spec: &str| {
-            let spec = format!("{{\"spec\": {spec}}}");
-            let patch = ["patch", "sg", name, "-n", "purelb", "--type=merge", "-p", &spec];
-            lab.kubectl(patch).await.map(drop)
-        };
-        let label = async |ns: &str, label: &str| {
-            let node = &lab.node(ns)?.name;
-            lab.kubectl(["label", "--overwrite", "node", node, label])
-                .await
-                .map(drop)
-        };
-
         for (ns, zone) in [("m", "a"), ("w11", "b"), ("w12", "c")] {
-            label(ns, &format!("zone={zone}")).await?;
+            label_node(lab, ns, &format!("zone={zone}")).await?;
         }
 
         let probe = start_udp_probe(lab)?;
@@ -313,7 +284,7 @@ fn node_labels_select_and_rank_owners() -> Result<()> {
             let preferred = format!(
                 r#"{{"preferredNodes": [{{"weight": 10, "preference": {{"matchLabels": {{"zone": "{zone}"}}}}}}]}}"#
             );
-            patch_group("default", &preferred).await?;
+            patch_group(lab, "default", &preferred).await?;
             wait_until_owned_by(lab, ns).await?;
         }
 
@@ -322,16 +293,17 @@ fn node_labels_select_and_rank_owners() -> Result<()> {
         lab.kubectl(["annotate", "service", "local", "-n", "web", affinity])
             .await?;
         wait_until_owned_by(lab, "m").await?;
-        patch_group("default", r#"{"nodeSelector": {"matchLabels": {"zone": "b"}}}"#).await?;
+        patch_group(lab, "default", r#"{"nodeSelector": {"matchLabels": {"zone": "b"}}}"#).await?;
         wait_until_owned_by(lab, "w11").await?;
 
         // A node that gets the label is preferred at once.
-        label("w12", "zone=b").await?;
+        label_node(lab, "w12", "zone=b").await?;
         lab.kubectl(["annotate", "service", "local", "-n", "web", "purelb.io/node-affinity-"])
             .await?;
-        let fast = r#"{"preferredNodes": [{"weight": 1, "preference": {"matchExpressions": [{"key": "fast", "operator": "Exists"}]}}]}"#;
-        patch_group("default", fast).await?;
-        label("w12", "fast=").await?;
+        let fast = r#"{"preferredNodes": [{"weight": 1,
+            "preference": {"matchExpressions": [{"key": "fast", "operator": "Exists"}]}}]}"#;
+        patch_group(lab, "default", fast).await?;
+        label_node(lab, "w12", "fast=").await?;
         wait_until_owned_by(lab, "w12").await?;
 
         let report = probe.stop().await?;
@@ -342,15 +314,16 @@ fn node_labels_select_and_rank_owners() -> Result<()> {
             report.sent
         );
 
-        patch_group("routed", r#"{"nodeSelector": {"matchLabels": {"zone": "b"}}}"#).await?;
-        wait_until("selected nodes route", WAIT_TIMEOUT, async || {
-            let holders = lab.nodes_with_address(ROUTED_V4, Some("kube-lb0")).await?;
-            ensure!(holders == ["w11", "w12"], "{holders:?}");
-            Ok(())
-        })
-        .await?;
+        patch_group(lab, "routed", r#"{"nodeSelector": {"matchLabels": {"zone": "b"}}}"#).await?;
+        lab.wait_for_holders(ROUTED_V4, Some("kube-lb0"), &["w11", "w12"], WAIT_TIMEOUT)
+            .await?;
 
-        patch_group("default", r#"{"nodeSelector": {"matchLabels": {"zone": "nowhere"}}}"#).await?;
+        patch_group(
+            lab,
+            "default",
+            r#"{"nodeSelector": {"matchLabels": {"zone": "nowhere"}}}"#,
+        )
+        .await?;
         wait_until(
             "nobody announces it, and the Service says why",
             WAIT_TIMEOUT,
@@ -359,10 +332,8 @@ fn node_labels_select_and_rank_owners() -> Result<()> {
                 ensure!(holders.is_empty(), "{holders:?}");
                 let described = lab.kubectl(["describe", "service", "local", "-n", "web"]).await?;
                 ensure!(described.contains("selects no running node"), "{described}");
-                let path = "jsonpath={.status.conditions[?(@.type==\"NoNodeSelected\")].message}";
-                let message = lab
-                    .kubectl(["get", "sg", "default", "-n", "purelb", "-o", path])
-                    .await?;
+                let path = "{.status.conditions[?(@.type==\"NoNodeSelected\")].message}";
+                let message = get_field(lab, "purelb", "sg/default", path).await?;
                 ensure!(message.contains("zone=nowhere"), "{message}");
                 Ok(())
             },
@@ -371,41 +342,31 @@ fn node_labels_select_and_rank_owners() -> Result<()> {
     })
 }
 
+async fn wait_for_holder_count(lab: &Lab, expected: usize) -> Result<()> {
+    wait_until(
+        &format!("{expected} nodes have the address"),
+        WAIT_TIMEOUT,
+        async || {
+            let holders = lab.nodes_with_address(VIP_V4, Some("eth0")).await?;
+            ensure!(holders.len() == expected, "{holders:?}");
+            Ok(())
+        },
+    )
+    .await
+}
+
 #[test]
 fn ignore_exclude_label_lets_nodes_announce() -> Result<()> {
     with_services(async |lab, _| {
-        let label = "node.kubernetes.io/exclude-from-external-load-balancers=";
-        lab.kubectl(["label", "node", "--all", label]).await?;
-        let wait_for_holder_count = async |expected: usize| {
-            wait_until(
-                &format!("{expected} nodes have the address"),
-                WAIT_TIMEOUT,
-                async || {
-                    let holders = lab.nodes_with_address(VIP_V4, Some("eth0")).await?;
-                    ensure!(holders.len() == expected, "{holders:?}");
-                    Ok(())
-                },
-            )
-            .await
-        };
+        exclude_node(lab, "--all").await?;
 
-        wait_for_holder_count(0).await?;
+        wait_for_holder_count(lab, 0).await?;
         for version in ["v1", "v2"] {
-            let resource = format!("lbnodeagents.{version}.purelb.io");
+            let object = format!("lbnodeagents.{version}.purelb.io/default");
             for (ignores, expected) in [("true", 1), ("false", 0)] {
                 let patch = format!("{{\"spec\": {{\"ignoreExcludeLabel\": {ignores}}}}}");
-                let arguments = [
-                    "patch",
-                    &resource,
-                    "default",
-                    "-n",
-                    "purelb",
-                    "--type=merge",
-                    "-p",
-                    &patch,
-                ];
-                lab.kubectl(arguments).await?;
-                wait_for_holder_count(expected).await?;
+                merge_patch(lab, &object, &patch).await?;
+                wait_for_holder_count(lab, expected).await?;
             }
         }
         Ok(())
@@ -436,12 +397,7 @@ fn policy_local_pod_move_keeps_vip_and_connections() -> Result<()> {
             }
 
             let opened = wait_until(&format!("new connections go to {ns}"), WAIT_TIMEOUT, async || {
-                let open = || {
-                    (0..9)
-                        .map(|_| HttpSession::open(server, WAIT_TIMEOUT))
-                        .collect::<Result<Vec<_>, _>>()
-                };
-                let opened = lab.in_netns("client", open)??;
+                let opened = open_sessions(lab, "client", server, 9, WAIT_TIMEOUT)?;
                 let misrouted = opened.iter().find(|session| session.node != *node);
                 ensure!(
                     misrouted.is_none(),
@@ -456,8 +412,8 @@ fn policy_local_pod_move_keeps_vip_and_connections() -> Result<()> {
             tokio::task::block_in_place(|| {
                 sessions.iter_mut().try_for_each(|session| {
                     session.send_request()?;
-                    let answer = session.read_response().map(drop);
-                    answer.with_context(|| format!("a connection to {} when the Pods are on {ns}", session.node))
+                    let response = session.read_response().map(drop);
+                    response.with_context(|| format!("a connection to {} when the Pods are on {ns}", session.node))
                 })
             })?;
 

@@ -1,17 +1,18 @@
 //! BFD and ports of the neighbors that `bgp` in the chart's values names, with BIRD and with FRR.
 //!
-//! Neighbors in the node's subnet expect BFD on port 3784, also those of the node's own AS. Neighbors that are further away expect it on
-//! port 4784.
+//! Neighbors in the node's subnet expect BFD on port 3784, also those of the node's own AS. Neighbors that are further
+//! away expect it on port 4784.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use e2e::product::NAMESPACE;
 use e2e::{BgpSpeaker, Lab, LabOptions, Process, SpeakerConfig, SpeakerKind, chart, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
+use crate::fixtures::VERY_LONG_TIMEOUT;
+
 const PASSWORD: &str = "correct-horse";
 
 #[test]
@@ -22,6 +23,28 @@ fn bird_runs_bfd_with_every_neighbor_kind() -> Result<()> {
 #[test]
 fn frr_runs_bfd_with_every_neighbor_kind() -> Result<()> {
     check_bfd_sessions("frr")
+}
+
+/// Waits until a router's command prints a word this many times. Fails while a process of the node has ended.
+async fn wait_for_word_count(
+    processes: &BTreeMap<String, Process>,
+    router: &BgpSpeaker,
+    command: &str,
+    expected: &str,
+    count: usize,
+) -> Result<()> {
+    wait_until(
+        &format!("`{command}` shows {count} times {expected}"),
+        VERY_LONG_TIMEOUT,
+        async || {
+            processes.values().try_for_each(Process::ensure_running)?;
+            let output = router.run_cli(command).await?;
+            let found = output.split_whitespace().filter(|word| *word == expected).count();
+            ensure!(found == count, "{output}");
+            Ok(())
+        },
+    )
+    .await
 }
 
 fn check_bfd_sessions(daemon: &str) -> Result<()> {
@@ -46,31 +69,17 @@ fn check_bfd_sessions(daemon: &str) -> Result<()> {
         lab.apply(&manifest).await?;
         let processes = lab.run_daemon_set(daemon).await?;
 
-        let wait_for_count = async |router: &BgpSpeaker, command: &str, expected: &str, count: usize| {
-            wait_until(
-                &format!("`{command}` shows {count} times {expected}"),
-                WAIT_TIMEOUT,
-                async || {
-                    processes.values().try_for_each(Process::ensure_running)?;
-                    let output = router.run_cli(command).await?;
-                    let found = output.split_whitespace().filter(|word| *word == expected).count();
-                    ensure!(found == count, "{output}");
-                    Ok(())
-                },
-            )
-            .await
-        };
-
         for router in &routers.frr {
-            wait_for_count(router, "show bfd peers brief", "up", 2).await?;
+            wait_for_word_count(&processes, router, "show bfd peers brief", "up", 2).await?;
         }
-        wait_for_count(&routers.bird, "show protocols", "Established", 2).await?;
-        wait_for_count(&routers.bird, "show bfd sessions", "Up", 1).await
+        wait_for_word_count(&processes, &routers.bird, "show protocols", "Established", 2).await?;
+        wait_for_word_count(&processes, &routers.bird, "show bfd sessions", "Up", 1).await
     })
 }
 
 struct Routers {
-    /// A router of another AS, a switch of the node's AS, and a route reflector that is two hops away. Each has BFD by IPv4 and IPv6.
+    /// A router of another AS, a switch of the node's AS, and a route reflector that is two hops away. Each has BFD by
+    /// IPv4 and IPv6.
     frr: Vec<BgpSpeaker>,
     /// A router on port 1179, with BFD by IPv6 as for several hops.
     bird: BgpSpeaker,

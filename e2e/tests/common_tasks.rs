@@ -1,37 +1,15 @@
-//! Common tasks of users: a fixed address, another address, sharing, source ranges, access from inside the cluster, and misspelt
-//! annotations.
-
-use std::time::Duration;
+//! Common tasks of users: a fixed address, another address, sharing, source ranges, access from inside the cluster, and
+//! misspelt annotations.
 
 use anyhow::{Result, ensure};
 use e2e::{Lab, LabOptions, wait_until};
 
-/// Far more than anything here takes: the machine may be busy.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{
+    LOCAL_GROUP, ROUTED_GROUP, SHARED_DNS_SERVICES, WAIT_TIMEOUT, WEB_POD_ON_W12, join_manifests, wait_for_field,
+    wait_for_http,
+};
 
-const OBJECTS: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: default, namespace: purelb}
-spec: {local: {v4pool: {pool: 10.31.200.1-10.31.200.30, subnet: 10.31.0.0/16}}}
----
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: routed, namespace: purelb}
-spec: {remote: {v4pool: {pool: 10.200.0.1-10.200.0.9, subnet: 10.200.0.0/24, aggregation: /32}}}
----
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: web}
-spec:
-  replicas: 1
-  selector: {matchLabels: {app: web}}
-  template:
-    metadata: {labels: {app: web}}
-    spec:
-      nodeSelector: {kubernetes.io/hostname: tiny-cilium-worker-188-12.k8s.tcinternal}
-      containers: [{name: web, image: web, ports: [{containerPort: 80}]}]
----
+const SERVICES: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: web, annotations: {purelb.io/addresses: 10.31.200.7}}
@@ -46,18 +24,11 @@ apiVersion: v1
 kind: Service
 metadata: {name: routed, annotations: {purelb.io/service-group: routed}}
 spec:
-  {type: LoadBalancer, allocateLoadBalancerNodePorts: false, externalTrafficPolicy: Local, selector: {app: web}, ports: [{port: 80}]}
----
-apiVersion: v1
-kind: Service
-metadata: {name: dns-tcp, annotations: {purelb.io/allow-shared-ip: dns}}
-spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 53, protocol: TCP}]}
----
-apiVersion: v1
-kind: Service
-metadata: {name: dns-udp, annotations: {purelb.io/allow-shared-ip: dns}}
-spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 53, protocol: UDP}]}
----
+  {type: LoadBalancer, allocateLoadBalancerNodePorts: false, externalTrafficPolicy: Local, selector: {app: web},
+      ports: [{port: 80}]}
+";
+
+const MIXED_PROTOCOL_SERVICE: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: dns, annotations: {purelb.io/addresses: 10.31.200.9}}
@@ -66,6 +37,17 @@ spec:
   selector: {app: web}
   ports: [{name: tcp, port: 53, protocol: TCP}, {name: udp, port: 53, protocol: UDP}]
 ";
+
+fn objects_yaml() -> String {
+    join_manifests(&[
+        LOCAL_GROUP,
+        ROUTED_GROUP,
+        WEB_POD_ON_W12,
+        SERVICES,
+        SHARED_DNS_SERVICES,
+        MIXED_PROTOCOL_SERVICE,
+    ])
+}
 
 #[test]
 fn documented_tasks_work() -> Result<()> {
@@ -76,11 +58,11 @@ fn documented_tasks_work() -> Result<()> {
         })
         .await?;
         let product = lab.start_product().await?;
-        lab.apply(OBJECTS).await?;
+        lab.apply(&objects_yaml()).await?;
         lab.wait_for_ready_pods("default", "app=web", 1).await?;
 
         let web = wait_for_address(&lab, "web", |ip| ip == "10.31.200.7").await?;
-        wait_for_http(&lab, "client", &web).await?;
+        wait_for_http(&lab, "client", &web, WAIT_TIMEOUT).await?;
         lab.exec("client", ["ping", "-c", "1", "-W", "5", &web]).await?;
 
         let shared = wait_for_address(&lab, "dns-tcp", |ip| !ip.is_empty()).await?;
@@ -101,7 +83,7 @@ fn documented_tasks_work() -> Result<()> {
 async fn check_address_change(lab: &Lab) -> Result<()> {
     annotate(lab, "web", "purelb.io/addresses=10.31.200.8").await?;
     wait_for_address(lab, "web", |ip| ip == "10.31.200.8").await?;
-    wait_for_http(lab, "client", "10.31.200.8").await?;
+    wait_for_http(lab, "client", "10.31.200.8", WAIT_TIMEOUT).await?;
 
     let before = wait_for_address(lab, "anyone", |ip| ip.starts_with("10.31.")).await?;
     annotate(lab, "anyone", "purelb.io/service-group=routed").await?;
@@ -118,8 +100,8 @@ async fn check_address_change(lab: &Lab) -> Result<()> {
 async fn check_access_from_nodes(lab: &Lab) -> Result<()> {
     let routed = wait_for_address(lab, "routed", |ip| ip.starts_with("10.200.0.")).await?;
     for ns in ["m", "w11", "w12"] {
-        wait_for_http(lab, ns, &routed).await?;
-        wait_for_http(lab, ns, "10.31.200.7").await?;
+        wait_for_http(lab, ns, &routed, WAIT_TIMEOUT).await?;
+        wait_for_http(lab, ns, "10.31.200.7", WAIT_TIMEOUT).await?;
     }
     Ok(())
 }
@@ -142,7 +124,7 @@ async fn check_source_ranges(lab: &Lab) -> Result<()> {
     .await?;
 
     allow("10.31.188.200/32").await?;
-    wait_for_http(lab, "client", "10.31.200.7").await
+    wait_for_http(lab, "client", "10.31.200.7", WAIT_TIMEOUT).await
 }
 
 /// A Service that is deleted and created again gets the same address.
@@ -150,34 +132,35 @@ async fn check_recreated_service(lab: &Lab) -> Result<()> {
     lab.kubectl(["delete", "service", "web"]).await?;
     lab.wait_for_holders("10.31.200.7", Some("eth0"), &[], WAIT_TIMEOUT)
         .await?;
-    lab.apply(OBJECTS).await?;
+    lab.apply(&objects_yaml()).await?;
     wait_for_address(lab, "web", |ip| ip == "10.31.200.7").await?;
-    wait_for_http(lab, "client", "10.31.200.7").await
+    wait_for_http(lab, "client", "10.31.200.7", WAIT_TIMEOUT).await
+}
+
+async fn wait_for_ignored_events(lab: &Lab, service: &str, message: &str, times: usize) -> Result<()> {
+    wait_until(&format!("{service} is told: {message}"), WAIT_TIMEOUT, async || {
+        let selector = format!("regarding.name={service},reason=AnnotationIgnored");
+        let path = "jsonpath={range .items[*]}{.note}{\"\\n\"}{end}";
+        let notes = lab
+            .kubectl(["get", "events.events.k8s.io", "--field-selector", &selector, "-o", path])
+            .await?;
+        let count = notes.lines().filter(|note| note.contains(message)).count();
+        ensure!(count == times, "{count} times: {notes}");
+        Ok(())
+    })
+    .await
 }
 
 /// A misspelt annotation causes an event, and another one if it comes back.
 async fn check_misspelled_annotations(lab: &Lab) -> Result<()> {
-    let wait_for_events = async |service: &str, message: &str, times: usize| {
-        wait_until(&format!("{service} is told: {message}"), WAIT_TIMEOUT, async || {
-            let selector = format!("regarding.name={service},reason=AnnotationIgnored");
-            let path = "jsonpath={range .items[*]}{.note}{\"\\n\"}{end}";
-            let notes = lab
-                .kubectl(["get", "events.events.k8s.io", "--field-selector", &selector, "-o", path])
-                .await?;
-            let count = notes.lines().filter(|note| note.contains(message)).count();
-            ensure!(count == times, "{count} times: {notes}");
-            Ok(())
-        })
-        .await
-    };
-
     let misspelled = "unknown annotation purelb.io/service-groups: did you mean purelb.io/service-group?";
     annotate(lab, "dns", "purelb.io/service-groups=routed").await?;
-    wait_for_events("dns", misspelled, 1).await?;
+    wait_for_ignored_events(lab, "dns", misspelled, 1).await?;
 
     annotate(lab, "dns", "purelb.io/service-groups-").await?;
     annotate(lab, "dns", "metallb.universe.tf/address-pool=routed").await?;
-    wait_for_events(
+    wait_for_ignored_events(
+        lab,
         "dns",
         "is MetalLB's and is not read here: use purelb.io/service-group",
         1,
@@ -185,9 +168,9 @@ async fn check_misspelled_annotations(lab: &Lab) -> Result<()> {
     .await?;
 
     annotate(lab, "dns", "purelb.io/service-groups=routed").await?;
-    wait_for_events("dns", misspelled, 2).await?;
+    wait_for_ignored_events(lab, "dns", misspelled, 2).await?;
     annotate(lab, "dns-tcp", "purelb.io/multi-pool=yes").await?;
-    wait_for_events("dns-tcp", "it has to be \"true\" or \"false\"", 1).await?;
+    wait_for_ignored_events(lab, "dns-tcp", "it has to be \"true\" or \"false\"", 1).await?;
 
     let similar_class = "
 apiVersion: v1
@@ -196,7 +179,7 @@ metadata: {name: almost}
 spec: {type: LoadBalancer, loadBalancerClass: purelb.io/purelbv3, ports: [{port: 80}]}
 ";
     lab.apply(similar_class).await?;
-    wait_for_events("almost", "\"purelb.io/purelbv3\" is not served", 1).await
+    wait_for_ignored_events(lab, "almost", "\"purelb.io/purelbv3\" is not served", 1).await
 }
 
 async fn annotate(lab: &Lab, service: &str, annotation: &str) -> Result<String> {
@@ -205,21 +188,6 @@ async fn annotate(lab: &Lab, service: &str, annotation: &str) -> Result<String> 
 }
 
 async fn wait_for_address(lab: &Lab, service: &str, predicate: impl Fn(&str) -> bool) -> Result<String> {
-    let path = "jsonpath={.status.loadBalancer.ingress[*].ip}";
-    wait_until(&format!("{service} has the right address"), WAIT_TIMEOUT, async || {
-        let ips = lab.kubectl(["get", "service", service, "-o", path]).await?;
-        ensure!(predicate(&ips), "it has {ips:?}");
-        Ok(ips)
-    })
-    .await
-}
-
-async fn wait_for_http(lab: &Lab, ns: &str, address: &str) -> Result<()> {
-    let url = format!("http://{address}/");
-    wait_until(&format!("{address} answers {ns}"), WAIT_TIMEOUT, async || {
-        let answer = lab.http_get(ns, &url).await?;
-        ensure!(answer.status == 200, "status {}", answer.status);
-        Ok(())
-    })
-    .await
+    let (object, path) = (format!("service/{service}"), "{.status.loadBalancer.ingress[*].ip}");
+    wait_for_field(lab, ("default", &object), path, WAIT_TIMEOUT, predicate).await
 }

@@ -5,18 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, assert_stays, wait_until};
 use lbnodeagent::vips::neighbor::NeighborAnnouncer;
+use serde_json::json;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-
-const GROUP: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: default, namespace: purelb}
-spec:
-  local:
-    v4pool: {pool: 10.31.200.1-10.31.200.30, subnet: 10.31.0.0/16}
-    v6pool: {pool: 'fd00:10:31::c8:1-fd00:10:31::c8:1e', subnet: 'fd00:10:31::/64'}
-";
+use crate::fixtures::{DUAL_STACK_GROUP, WAIT_TIMEOUT, get_field, mac_address};
 
 fn service_yaml(name: &str, annotations: &str) -> String {
     format!(
@@ -31,8 +22,17 @@ spec: {{type: LoadBalancer, ipFamilyPolicy: RequireDualStack, ports: [{{port: 80
 }
 
 async fn service_field(lab: &Lab, name: &str, path: &str) -> Result<String> {
-    lab.kubectl(["get", "service", name, "-o", &format!("jsonpath={path}")])
-        .await
+    get_field(lab, "default", &format!("service/{name}"), path).await
+}
+
+async fn conflict_messages(lab: &Lab) -> Result<String> {
+    let path = r#"{.items[?(@.reason=="AddressConflict")].message}"#;
+    get_field(lab, "default", "events", path).await
+}
+
+/// The nodes that have an address on `eth0`.
+async fn eth0_holders(lab: &Lab, vip: &str) -> Result<Vec<String>> {
+    lab.nodes_with_address(vip, Some("eth0")).await
 }
 
 /// No annotation on a Service makes a node announce a foreign host's address.
@@ -57,15 +57,28 @@ async fn check_annotation_cannot_skip_probe(lab: &Lab, mac: &str) -> Result<()> 
             "purelb.io/skip-ipv6-dad=true",
         ])
         .await?;
-        ensure!(
-            lab.nodes_with_address("fd00:10:31::c8:a", Some("eth0"))
-                .await?
-                .is_empty(),
-            "it does not"
-        );
+        ensure!(eth0_holders(lab, "fd00:10:31::c8:a").await?.is_empty(), "it does not");
         Ok(())
     })
     .await
+}
+
+/// Checks that the current Service `pinned`, and not an earlier one of that name, has an event about a conflict.
+async fn check_conflict_event(lab: &Lab) -> Result<()> {
+    let uid = service_field(lab, "pinned", "{.metadata.uid}").await?;
+    let selector = format!("regarding.uid={uid},reason=AddressConflict");
+    let events = lab
+        .kubectl([
+            "get",
+            "events.v1.events.k8s.io",
+            "-o",
+            "name",
+            "--field-selector",
+            &selector,
+        ])
+        .await?;
+    ensure!(!events.trim().is_empty(), "no event");
+    Ok(())
 }
 
 #[test]
@@ -84,16 +97,11 @@ fn conflicting_address_is_replaced_unannounced() -> Result<()> {
             lab.exec("client", ["ip", "address", "add", address, "dev", "eth0", "nodad"])
                 .await?;
         }
-        let link = lab.exec("client", ["ip", "-brief", "link", "show", "eth0"]).await?;
-        let mac = link
-            .split_whitespace()
-            .nth(2)
-            .context("no Ethernet address")?
-            .to_owned();
+        let mac = mac_address(&lab, "client", "eth0").await?;
 
         let pinned = "purelb.io/addresses: '10.31.200.9,fd00:10:31::c8:9'";
         lab.apply(&format!(
-            "{GROUP}{}{}",
+            "{DUAL_STACK_GROUP}{}{}",
             service_yaml("web", ""),
             service_yaml("pinned", pinned)
         ))
@@ -107,10 +115,7 @@ fn conflicting_address_is_replaced_unannounced() -> Result<()> {
                 let ingress = service_field(&lab, "web", "{.status.loadBalancer.ingress[*].ip}").await?;
                 ensure!(ingress == "10.31.200.2 fd00:10:31::c8:2", "{ingress}");
                 for vip in ingress.split(' ') {
-                    ensure!(
-                        lab.nodes_with_address(vip, Some("eth0")).await?.len() == 1,
-                        "{vip} is announced once"
-                    );
+                    ensure!(eth0_holders(&lab, vip).await?.len() == 1, "{vip} is announced once");
                 }
                 let annotations = service_field(&lab, "web", "{.metadata.annotations}").await?;
                 ensure!(!annotations.contains("address-conflict"), "{annotations}");
@@ -122,14 +127,9 @@ fn conflicting_address_is_replaced_unannounced() -> Result<()> {
         .await?;
 
         for vip in ["10.31.200.1", "fd00:10:31::c8:1", "10.31.200.9"] {
-            ensure!(
-                lab.nodes_with_address(vip, Some("eth0")).await?.is_empty(),
-                "{vip} was announced"
-            );
+            ensure!(eth0_holders(&lab, vip).await?.is_empty(), "{vip} was announced");
         }
-        let events = lab
-            .kubectl(["get", "events", "-o", "jsonpath={.items[*].message}"])
-            .await?;
+        let events = get_field(&lab, "default", "events", "{.items[*].message}").await?;
         ensure!(events.contains(&mac), "no event names {mac}: {events}");
 
         // A Service with a pinned address keeps it and gets an event. Its other family works.
@@ -145,7 +145,7 @@ fn conflicting_address_is_replaced_unannounced() -> Result<()> {
                 service_field(&lab, "pinned", "{.metadata.annotations.purelb\\.io/address-conflict}").await?;
             ensure!(annotation.starts_with(&format!("10.31.200.9,{mac},")), "{annotation}");
             ensure!(
-                lab.nodes_with_address("fd00:10:31::c8:9", Some("eth0")).await?.len() == 1,
+                eth0_holders(&lab, "fd00:10:31::c8:9").await?.len() == 1,
                 "the other family is announced"
             );
             Ok(())
@@ -153,10 +153,7 @@ fn conflicting_address_is_replaced_unannounced() -> Result<()> {
         .await?;
 
         assert_stays("it is not announced", Duration::from_secs(1), async || {
-            ensure!(
-                lab.nodes_with_address("10.31.200.9", Some("eth0")).await?.is_empty(),
-                "it is"
-            );
+            ensure!(eth0_holders(&lab, "10.31.200.9").await?.is_empty(), "it is");
             Ok(())
         })
         .await?;
@@ -164,36 +161,20 @@ fn conflicting_address_is_replaced_unannounced() -> Result<()> {
         check_annotation_cannot_skip_probe(&lab, &mac).await?;
 
         // A Service that is recreated with the same name gets the event again.
-        let check_conflict_event = async || {
-            let uid = service_field(&lab, "pinned", "{.metadata.uid}").await?;
-            let selector = format!("regarding.uid={uid},reason=AddressConflict");
-            let events = lab
-                .kubectl([
-                    "get",
-                    "events.v1.events.k8s.io",
-                    "-o",
-                    "name",
-                    "--field-selector",
-                    &selector,
-                ])
-                .await?;
-            ensure!(!events.trim().is_empty(), "no event");
-            Ok(())
-        };
-        wait_until("an event says so", WAIT_TIMEOUT, check_conflict_event).await?;
+        wait_until("an event says so", WAIT_TIMEOUT, || check_conflict_event(&lab)).await?;
         lab.kubectl(["delete", "service", "pinned"]).await?;
         lab.apply(&service_yaml("pinned", pinned)).await?;
-        wait_until("an event says so of the new one", WAIT_TIMEOUT, check_conflict_event).await?;
+        wait_until("an event says so of the new one", WAIT_TIMEOUT, || {
+            check_conflict_event(&lab)
+        })
+        .await?;
 
         // The foreign host releases the address.
         lab.exec("client", ["ip", "address", "del", "10.31.200.9/16", "dev", "eth0"])
             .await?;
 
         wait_until("it is announced", WAIT_TIMEOUT, async || {
-            ensure!(
-                lab.nodes_with_address("10.31.200.9", Some("eth0")).await?.len() == 1,
-                "it is not"
-            );
+            ensure!(eth0_holders(&lab, "10.31.200.9").await?.len() == 1, "it is not");
             let types = service_field(&lab, "pinned", "{.status.conditions[*].type}").await?;
             ensure!(
                 !types.contains("AddressConflict") && types.contains("Allocated"),
@@ -218,12 +199,10 @@ fn address_on_peer_node_is_no_conflict() -> Result<()> {
         }
 
         let product = lab.start_product().await?;
-        lab.apply(&format!("{GROUP}{}", service_yaml("web", ""))).await?;
+        lab.apply(&format!("{DUAL_STACK_GROUP}{}", service_yaml("web", "")))
+            .await?;
         wait_until("it is announced once", WAIT_TIMEOUT, async || {
-            ensure!(
-                lab.nodes_with_address("10.31.200.1", Some("eth0")).await?.len() == 1,
-                "it is not"
-            );
+            ensure!(eth0_holders(&lab, "10.31.200.1").await?.len() == 1, "it is not");
             Ok(())
         })
         .await?;
@@ -232,16 +211,12 @@ fn address_on_peer_node_is_no_conflict() -> Result<()> {
         ensure!(!types.contains("AddressConflict"), "{types}");
 
         // The address was announced before, so a takeover does not probe it.
-        let holder = lab
-            .nodes_with_address("10.31.200.1", Some("eth0"))
-            .await?
-            .pop()
-            .context("nobody")?;
+        let holder = eth0_holders(&lab, "10.31.200.1").await?.pop().context("nobody")?;
         lab.unplug(&holder).await?;
-        let start = std::time::Instant::now();
+        let started = std::time::Instant::now();
         wait_until("another node has it", WAIT_TIMEOUT, async || {
             ensure!(
-                lab.nodes_with_address("10.31.200.1", Some("eth0"))
+                eth0_holders(&lab, "10.31.200.1")
                     .await?
                     .iter()
                     .any(|node| *node != holder),
@@ -250,41 +225,29 @@ fn address_on_peer_node_is_no_conflict() -> Result<()> {
             Ok(())
         })
         .await?;
-        println!("taken over after {:?}", start.elapsed());
+        println!("taken over after {:?}", started.elapsed());
 
         // A foreign host takes the announced address. The restarted agent detects and reports it, and keeps the
         // address.
         lab.plug_in(&holder).await?;
-        wait_until("its owner has it again", WAIT_TIMEOUT, async || {
-            let holders = lab.nodes_with_address("10.31.200.1", Some("eth0")).await?;
-            ensure!(holders == [holder.as_str()], "{holders:?}");
-            Ok(())
-        })
-        .await?;
+        lab.wait_for_holders("10.31.200.1", Some("eth0"), &[holder.as_str()], WAIT_TIMEOUT)
+            .await?;
 
         product.agents.get(&holder).context("no agent there")?.kill().await?;
         lab.exec("client", ["ip", "address", "add", "10.31.200.1/16", "dev", "eth0"])
             .await?;
-        let link = lab.exec("client", ["ip", "-brief", "link", "show", "eth0"]).await?;
-        let mac = link.split_whitespace().nth(2).context("no Ethernet address")?;
+        let mac = mac_address(&lab, "client", "eth0").await?;
         lab.start_agent(&holder).await?;
 
         wait_until("an event names the stranger", WAIT_TIMEOUT, async || {
-            let events = lab
-                .kubectl([
-                    "get",
-                    "events",
-                    "-o",
-                    "jsonpath={.items[?(@.reason==\"AddressConflict\")].message}",
-                ])
-                .await?;
+            let events = conflict_messages(&lab).await?;
             let names_owner = events.contains(&format!("is announced by node {}", lab.node(&holder)?.name));
-            ensure!(names_owner && events.contains(mac), "{events}");
+            ensure!(names_owner && events.contains(&mac), "{events}");
             Ok(())
         })
         .await?;
 
-        let holders = lab.nodes_with_address("10.31.200.1", Some("eth0")).await?;
+        let holders = eth0_holders(&lab, "10.31.200.1").await?;
         ensure!(holders == [holder], "{holders:?}");
         let types = service_field(&lab, "web", "{.status.conditions[*].type}").await?;
         ensure!(!types.contains("AddressConflict"), "{types}");
@@ -324,7 +287,7 @@ fn node_address_is_never_announced() -> Result<()> {
             "the API server has its address alone",
             Duration::from_secs(4),
             async || {
-                let holders = lab.nodes_with_address("10.31.188.1", Some("eth0")).await?;
+                let holders = eth0_holders(&lab, "10.31.188.1").await?;
                 ensure!(holders == ["m"], "{holders:?}");
                 Ok(())
             },
@@ -384,18 +347,13 @@ fn vip_in_node_status_stays_and_fails_over() -> Result<()> {
         .await?;
 
         let node = lab.node("w11")?;
-        let node_status = |ips: &[&str]| {
-            let addresses = ips
-                .iter()
-                .map(|ip| serde_json::json!({"type": "InternalIP", "address": ip}));
-            serde_json::json!({"addresses": addresses.collect::<Vec<_>>()})
-        };
-        let (v4, v6) = (node.ipv4.to_string(), node.ipv6.to_string());
-        lab.patch_status("node", "", &node.name, node_status(&["10.31.188.64", &v4, &v6]))
+        let ips = ["10.31.188.64".to_owned(), node.ipv4.to_string(), node.ipv6.to_string()];
+        let addresses = ips.map(|ip| json!({"type": "InternalIP", "address": ip}));
+        lab.patch_status("node", "", &node.name, json!({"addresses": addresses}))
             .await?;
 
         assert_stays("w11 announces it", Duration::from_secs(4), async || {
-            let holders = lab.nodes_with_address("10.31.188.64", Some("eth0")).await?;
+            let holders = eth0_holders(&lab, "10.31.188.64").await?;
             ensure!(holders == ["w11"], "{holders:?}");
             Ok(())
         })
@@ -407,9 +365,7 @@ fn vip_in_node_status_stays_and_fails_over() -> Result<()> {
             if node == "w11" {
                 let moved = format!("by {}", lab.node("w12")?.name);
                 wait_until("the Service names w12", WAIT_TIMEOUT, async || {
-                    let status = lab
-                        .kubectl(["get", "service/honest", "-o", "jsonpath={.status}"])
-                        .await?;
+                    let status = get_field(&lab, "default", "service/honest", "{.status}").await?;
                     ensure!(status.contains(&moved), "{status}");
                     Ok(())
                 })
@@ -423,7 +379,7 @@ fn vip_in_node_status_stays_and_fails_over() -> Result<()> {
         lab.wait_for_holders("10.31.188.64", Some("eth0"), &["w11"], WAIT_TIMEOUT)
             .await?;
         assert_stays("w11 announces it again", Duration::from_secs(4), async || {
-            let holders = lab.nodes_with_address("10.31.188.64", Some("eth0")).await?;
+            let holders = eth0_holders(&lab, "10.31.188.64").await?;
             ensure!(holders == ["w11"], "{holders:?}");
             Ok(())
         })
@@ -431,7 +387,7 @@ fn vip_in_node_status_stays_and_fails_over() -> Result<()> {
 
         lab.unplug("w11").await?;
         wait_until("w12 takes over", WAIT_TIMEOUT, async || {
-            let holders = lab.nodes_with_address("10.31.188.64", Some("eth0")).await?;
+            let holders = eth0_holders(&lab, "10.31.188.64").await?;
             ensure!(holders.iter().any(|node| node == "w12"), "{holders:?}");
             Ok(())
         })
@@ -458,13 +414,9 @@ fn foreign_claim_is_reported_and_vip_defended() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
-        lab.apply(GROUP).await?;
+        lab.apply(DUAL_STACK_GROUP).await?;
         let vip = create_announced_service(&lab, "web", "purelb.io/addresses: 10.31.200.7").await?;
-        let owner = lab
-            .nodes_with_address(&vip, Some("eth0"))
-            .await?
-            .pop()
-            .context("nobody")?;
+        let owner = eth0_holders(&lab, &vip).await?.pop().context("nobody")?;
 
         // The first probes are over: the next one would come in ten minutes.
         tokio::time::sleep(Duration::from_secs(8)).await;
@@ -480,13 +432,7 @@ fn foreign_claim_is_reported_and_vip_defended() -> Result<()> {
 
         send_frame(&lab, "client", &claim)?;
         wait_until("an event names the host", WAIT_TIMEOUT, async || {
-            let arguments = [
-                "get",
-                "events",
-                "-o",
-                "jsonpath={.items[?(@.reason==\"AddressConflict\")].message}",
-            ];
-            let events = lab.kubectl(arguments).await?;
+            let events = conflict_messages(&lab).await?;
             ensure!(
                 events.contains(&vip) && events.contains("02:00:00:00:77:01"),
                 "{events}"
@@ -504,10 +450,7 @@ fn foreign_claim_is_reported_and_vip_defended() -> Result<()> {
         })
         .await?;
 
-        ensure!(
-            lab.nodes_with_address(&vip, Some("eth0")).await? == [owner.as_str()],
-            "it has moved"
-        );
+        ensure!(eth0_holders(&lab, &vip).await? == [owner.as_str()], "it has moved");
         ensure!(
             product.agents.values().all(e2e::Process::is_running),
             "an agent has ended"
@@ -530,13 +473,20 @@ spec: {{type: LoadBalancer, ports: [{{port: 80}}]}}
 
     wait_until("it is announced", WAIT_TIMEOUT, async || {
         let vip = service_field(lab, name, "{.status.loadBalancer.ingress[0].ip}").await?;
-        ensure!(
-            lab.nodes_with_address(&vip, Some("eth0")).await?.len() == 1,
-            "{vip} is announced"
-        );
+        ensure!(eth0_holders(lab, &vip).await?.len() == 1, "{vip} is announced");
         Ok(vip)
     })
     .await
+}
+
+/// Counts the probes that were captured before the first announcement.
+fn probes_before_announcement(tcpdump: &e2e::Process, vip: &str) -> usize {
+    let log = tcpdump.log();
+    let before = log
+        .split(&format!("who-has {vip} tell {vip}"))
+        .next()
+        .unwrap_or_default();
+    before.matches(&format!("who-has {vip} tell 0.0.0.0")).count()
 }
 
 /// The next free addresses of a pool are probed before a Service gets them. A host that appears later is detected when
@@ -545,7 +495,7 @@ spec: {{type: LoadBalancer, ports: [{{port: 80}}]}}
 fn next_free_addresses_are_probed_in_advance() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
-        lab.apply(GROUP).await?;
+        lab.apply(DUAL_STACK_GROUP).await?;
         let tcpdump = lab.start_process("client", "wire", ["tcpdump", "-lnni", "eth0", "arp"], &[])?;
         // RFC 5227: a probe has no sender address.
         let probe_count = |vip: &str| tcpdump.log().matches(&format!("who-has {vip} tell 0.0.0.0")).count();
@@ -562,16 +512,6 @@ fn next_free_addresses_are_probed_in_advance() -> Result<()> {
         ensure!(probe_count("10.31.200.20") == 0, "one that is not next is asked about");
         tokio::time::sleep(Duration::from_secs(1)).await;
 
-        // Counts the probes that were captured before the first announcement.
-        let probes_before_announcement = |vip: &str| {
-            let log = tcpdump.log();
-            let before = log
-                .split(&format!("who-has {vip} tell {vip}"))
-                .next()
-                .unwrap_or_default();
-            before.matches(&format!("who-has {vip} tell 0.0.0.0")).count()
-        };
-
         let first = create_announced_service(&lab, "first", "").await?;
         ensure!(first == "10.31.200.1", "{first}");
         wait_until("it is told", WAIT_TIMEOUT, async || {
@@ -580,7 +520,7 @@ fn next_free_addresses_are_probed_in_advance() -> Result<()> {
         })
         .await?;
         // The first probe of the second round goes out together with the announcement.
-        let probes = probes_before_announcement(&first);
+        let probes = probes_before_announcement(&tcpdump, &first);
         ensure!((3..6).contains(&probes), "asked {probes} times before it was announced");
         wait_until("it is asked about once more", WAIT_TIMEOUT, async || {
             ensure!(probe_count(&first) >= 6, "{} questions", probe_count(&first));
@@ -602,12 +542,9 @@ fn next_free_addresses_are_probed_in_advance() -> Result<()> {
         wait_until("it has another address", WAIT_TIMEOUT, async || {
             let vip = service_field(&lab, "second", "{.status.loadBalancer.ingress[0].ip}").await?;
             ensure!(vip == "10.31.200.3", "{vip}");
+            ensure!(eth0_holders(&lab, &vip).await?.len() == 1, "{vip} is announced");
             ensure!(
-                lab.nodes_with_address(&vip, Some("eth0")).await?.len() == 1,
-                "{vip} is announced"
-            );
-            ensure!(
-                lab.nodes_with_address("10.31.200.2", Some("eth0")).await?.is_empty(),
+                eth0_holders(&lab, "10.31.200.2").await?.is_empty(),
                 "the host's is announced"
             );
             Ok(())

@@ -1,15 +1,14 @@
 //! Objects that the API server accepts and refuses, and its messages: the CRDs as users meet them.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::fixtures::{SHORT_TIMEOUT, get_field};
 
 fn group_yaml(number: usize, version: &str, spec: &str) -> String {
     format!(
-        "apiVersion: purelb.io/{version}\nkind: ServiceGroup\nmetadata: {{name: g{number}, namespace: purelb}}\nspec: {spec}\n"
+        "apiVersion: purelb.io/{version}\nkind: ServiceGroup\nmetadata: {{name: g{number}, namespace: purelb}}\n\
+         spec: {spec}\n"
     )
 }
 
@@ -28,7 +27,8 @@ const VALIDATION_CASES: &[ValidationCase] = &[
     (
         "v1 pools of both families",
         "v1",
-        "{local: {v4pool: {pool: 10.0.0.0/24, subnet: 10.0.0.0/24, aggregation: default}, v6pool: {pool: 'fd00::/64', subnet: 'fd00::/64', aggregation: /128}}}",
+        "{local: {v4pool: {pool: 10.0.0.0/24, subnet: 10.0.0.0/24, aggregation: default}, \
+         v6pool: {pool: 'fd00::/64', subnet: 'fd00::/64', aggregation: /128}}}",
         None,
     ),
     (
@@ -40,7 +40,8 @@ const VALIDATION_CASES: &[ValidationCase] = &[
     (
         "one address, blanks around the dash, a CIDR",
         "v2",
-        "{remote: {v4pools: [{pool: 10.0.0.1, subnet: 10.0.0.0/24}, {pool: '10.0.0.5 - 10.0.0.9', subnet: 10.0.0.0/24}, {pool: 10.0.0.16/28, subnet: 10.0.0.0/24}]}}",
+        "{remote: {v4pools: [{pool: 10.0.0.1, subnet: 10.0.0.0/24}, \
+         {pool: '10.0.0.5 - 10.0.0.9', subnet: 10.0.0.0/24}, {pool: 10.0.0.16/28, subnet: 10.0.0.0/24}]}}",
         None,
     ),
     (
@@ -65,7 +66,8 @@ const VALIDATION_CASES: &[ValidationCase] = &[
     (
         "namespaces",
         "v2",
-        "{local: {v4pool: {pool: 10.0.0.0/24, subnet: 10.0.0.0/24}}, namespaces: [a], enforceNamespaces: true, namespaceDefault: true}",
+        "{local: {v4pool: {pool: 10.0.0.0/24, subnet: 10.0.0.0/24}}, namespaces: [a], enforceNamespaces: true, \
+         namespaceDefault: true}",
         None,
     ),
     (
@@ -174,7 +176,8 @@ const VALIDATION_CASES: &[ValidationCase] = &[
     (
         "local and remote",
         "v2",
-        "{local: {v4pool: {pool: 10.0.0.1, subnet: 10.0.0.0/24}}, remote: {v4pool: {pool: 10.1.0.1, subnet: 10.1.0.0/24}}}",
+        "{local: {v4pool: {pool: 10.0.0.1, subnet: 10.0.0.0/24}}, \
+         remote: {v4pool: {pool: 10.1.0.1, subnet: 10.1.0.0/24}}}",
         Some("exactly one of local, remote, or external must be specified"),
     ),
     (
@@ -202,7 +205,7 @@ fn invalid_groups_are_rejected_with_reason() -> Result<()> {
                 .all(|line| line.ends_with("unchanged") || line.ends_with("configured")),
             "a second apply changes nothing"
         );
-        wait_until("the definitions are served", WAIT_TIMEOUT, async || {
+        wait_until("the definitions are served", SHORT_TIMEOUT, async || {
             lab.kubectl(["get", "sg", "-A"]).await
         })
         .await?;
@@ -226,6 +229,11 @@ fn invalid_groups_are_rejected_with_reason() -> Result<()> {
     })
 }
 
+async fn group_field(lab: &Lab, version: &str, name: &str, path: &str) -> Result<String> {
+    let object = format!("servicegroups.{version}.purelb.io/{name}");
+    get_field(lab, "purelb", &object, &format!("{{{path}}}")).await
+}
+
 /// A default of v1 marks its groups. Both versions show every field.
 async fn check_both_api_versions(lab: &Lab) -> Result<()> {
     lab.apply(&group_yaml(100, "v1", &format!("{{local: {{v4pool: {V4_POOL}}}}}")))
@@ -237,36 +245,22 @@ async fn check_both_api_versions(lab: &Lab) -> Result<()> {
     ))
     .await?;
 
-    let field = async |version: &str, name: &str, path: &str| {
-        let kind = format!("servicegroups.{version}.purelb.io");
-        lab.kubectl([
-            "get",
-            &kind,
-            name,
-            "-n",
-            "purelb",
-            "-o",
-            &format!("jsonpath={{{path}}}"),
-        ])
-        .await
-    };
-
     for version in ["v1", "v2"] {
         ensure!(
-            field(version, "g100", ".spec.announce").await? == "Auto",
+            group_field(lab, version, "g100", ".spec.announce").await? == "Auto",
             "{version} of a v1 group"
         );
         ensure!(
-            field(version, "g100", ".spec.local.v4pool.subnet").await? == "10.0.0.0/24",
+            group_field(lab, version, "g100", ".spec.local.v4pool.subnet").await? == "10.0.0.0/24",
             "{version}"
         );
         ensure!(
-            field(version, "g101", ".spec.namespaces[0]").await? == "a",
+            group_field(lab, version, "g101", ".spec.namespaces[0]").await? == "a",
             "{version} of a v2 group"
         );
     }
     ensure!(
-        field("v2", "g101", ".spec.announce").await?.is_empty(),
+        group_field(lab, "v2", "g101", ".spec.announce").await?.is_empty(),
         "a v2 group chooses for itself"
     );
 
@@ -281,7 +275,8 @@ async fn check_both_api_versions(lab: &Lab) -> Result<()> {
 /// Columns, short names, the category, and an explanation of any field.
 async fn check_kubectl_output(lab: &Lab) -> Result<()> {
     lab.apply(
-        "apiVersion: purelb.io/v2\nkind: LBNodeAgent\nmetadata: {name: default, namespace: purelb}\nspec: {local: {}}\n",
+        "apiVersion: purelb.io/v2\nkind: LBNodeAgent\nmetadata: {name: default, namespace: purelb}\n\
+         spec: {local: {}}\n",
     )
     .await?;
 
@@ -294,7 +289,8 @@ async fn check_kubectl_output(lab: &Lab) -> Result<()> {
     }
 
     let default_columns = "NAME ANNOUNCE IPAM ALLOCATED-V4 ALLOCATED-V6 PROBLEM AGE";
-    let wide_columns = "NAME ANNOUNCE IPAM ALLOCATED-V4 ALLOCATED-V6 ADDRESSES AVAILABLE-V4 AVAILABLE-V6 NAMESPACES ENFORCED BOUND ORDER DISABLED PROBLEM AGE";
+    let wide_columns = "NAME ANNOUNCE IPAM ALLOCATED-V4 ALLOCATED-V6 ADDRESSES AVAILABLE-V4 AVAILABLE-V6 NAMESPACES \
+        ENFORCED BOUND ORDER DISABLED PROBLEM AGE";
     let agent_columns = "NAME INTERFACES NODES PROBLEM AGE";
     for (kind, output, expected) in [
         ("servicegroups", "", default_columns),
@@ -333,11 +329,14 @@ async fn check_kubectl_output(lab: &Lab) -> Result<()> {
 fn default_agent_is_created_beside_bgp_only_one() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
-        lab.apply("{apiVersion: purelb.io/v2, kind: LBNodeAgent, metadata: {name: bgp, namespace: purelb}, spec: {bgp: {neighbors: []}}}")
-            .await?;
+        lab.apply(
+            "{apiVersion: purelb.io/v2, kind: LBNodeAgent, metadata: {name: bgp, namespace: purelb}, \
+             spec: {bgp: {neighbors: []}}}",
+        )
+        .await?;
         let _allocator = lab.start_allocator().await?;
 
-        wait_until("the allocator creates the default", WAIT_TIMEOUT, async || {
+        wait_until("the allocator creates the default", SHORT_TIMEOUT, async || {
             let get = ["get", "lbnodeagent", "default", "-n", "purelb"];
             let local = get.into_iter().chain(["-o", "jsonpath={.spec.local}"]);
             ensure!(!lab.kubectl(local).await?.trim().is_empty(), "it has no spec.local");

@@ -1,4 +1,5 @@
-//! The chart's routing daemons: in the images of `images/routing` with the rights that the chart gives them, and their BGP settings.
+//! The chart's routing daemons: in the images of `images/routing` with the rights that the chart gives them, and their
+//! BGP settings.
 
 use std::path::Path;
 
@@ -6,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use e2e::product::{CHART_DIR, NAMESPACE};
 use e2e::{Lab, LabOptions, SpeakerConfig, SpeakerKind, chart, routing_images, wait_until};
 
-use crate::install::cluster::{WAIT_TIMEOUT, manifest_path, wait_for_address, wait_for_http, with_kubelets};
+use crate::fixtures::{VERY_LONG_TIMEOUT, wait_for_http};
+use crate::install::cluster::{manifest_path, wait_for_web_vip, with_kubelets};
 
 #[test]
 fn bird_and_frr_images_route_and_answer_agents() -> Result<()> {
@@ -28,8 +30,10 @@ fn bird_and_frr_images_route_and_answer_agents() -> Result<()> {
             let upstream = lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;
             install_with(&lab, daemon).await.context(daemon)?;
             lab.kubectl(["apply", "-f", &manifest_path("web.yaml")]).await?;
-            let routed = wait_for_address(&lab, "routed").await?;
-            wait_for_http(&lab, "outside", &routed).await.context(daemon)?;
+            let routed = wait_for_web_vip(&lab, "routed").await?;
+            wait_for_http(&lab, "outside", &routed, VERY_LONG_TIMEOUT)
+                .await
+                .context(daemon)?;
             let hops = lab.next_hops("router", &format!("{routed}/32")).await?;
             ensure!(hops == [worker.ipv4], "{daemon}: {routed} leads to {hops:?}");
 
@@ -37,9 +41,9 @@ fn bird_and_frr_images_route_and_answer_agents() -> Result<()> {
             crash_daemon(&lab, daemon).await.context(daemon)?;
 
             upstream.stop().await?;
-            // The agent queries the daemon through a shared socket. While the daemon restarts, the agent may report that nothing listens
-            // there.
-            wait_until(&format!("the agent asks {name}"), 2 * WAIT_TIMEOUT, async || {
+            // The agent queries the daemon through a shared socket. While the daemon restarts, the agent may report
+            // that nothing listens there.
+            wait_until(&format!("the agent asks {name}"), 2 * VERY_LONG_TIMEOUT, async || {
                 let events = lab
                     .kubectl(["get", "events", "-n", "web", "-o", "custom-columns=:message"])
                     .await?;
@@ -84,10 +88,11 @@ async fn crash_daemon(lab: &Lab, daemon: &str) -> Result<()> {
     let get_status = ["get", "pods", "-n", NAMESPACE, "-l", &component, "-o", &status];
 
     let program = if daemon == "frr" { "bgpd" } else { "bird" };
-    let kill = "for pid in $(pgrep -x \"$0\"); do readlink /proc/$pid/ns/net | grep -Fqx \"$(readlink /proc/self/ns/net)\" && kill -9 $pid; done";
+    let kill = "for pid in $(pgrep -x \"$0\"); do \
+        readlink /proc/$pid/ns/net | grep -Fqx \"$(readlink /proc/self/ns/net)\" && kill -9 $pid; done";
     lab.exec("w11", ["sh", "-c", kill, program]).await?;
 
-    wait_until(&format!("{daemon} is back"), WAIT_TIMEOUT, async || {
+    wait_until(&format!("{daemon} is back"), VERY_LONG_TIMEOUT, async || {
         let output = lab.kubectl(get_status).await?;
         ensure!(output == "1 true", "{output}");
         Ok(())
@@ -108,9 +113,15 @@ fn render_chart(lab: &Lab, daemon: &str) -> Result<String> {
 
 async fn set_password(lab: &Lab, password: &str) -> Result<()> {
     let secret = serde_json::json!({
-        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bgp", "namespace": NAMESPACE}, "stringData": {"router": password},
+        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bgp", "namespace": NAMESPACE},
+        "stringData": {"router": password},
     });
     lab.apply(&secret.to_string()).await.map(drop)
+}
+
+async fn show_bird_protocols(lab: &Lab) -> Result<String> {
+    let socket = chart::node_path(lab.node("m")?, "/run/purelb/bird/bird.ctl");
+    lab.exec("m", ["birdc", "-s", &socket, "show", "protocols"]).await
 }
 
 /// BIRD's configuration has no way to write a double quote in a text. The other neighbors are configured.
@@ -132,7 +143,7 @@ fn unsupported_bird_password_is_rejected() -> Result<()> {
             lab.write_secret("bgp", node).await?;
             let message =
                 format!("bgp.neighbors[0] (10.31.254.251): the password (key router of Secret bgp) has {cause}");
-            wait_until(&message, WAIT_TIMEOUT, async || {
+            wait_until(&message, VERY_LONG_TIMEOUT, async || {
                 ensure!(log("m bgp")?.contains(&message), "{}", log("m bgp")?);
                 Ok(())
             })
@@ -143,36 +154,14 @@ fn unsupported_bird_password_is_rejected() -> Result<()> {
             "a log has the password"
         );
 
-        let output = lab
-            .exec(
-                "m",
-                [
-                    "birdc",
-                    "-s",
-                    &chart::node_path(node, "/run/purelb/bird/bird.ctl"),
-                    "show",
-                    "protocols",
-                ],
-            )
-            .await?;
+        let output = show_bird_protocols(&lab).await?;
         ensure!(output.matches(" BGP ").count() == 7, "{output}");
 
         // With a supported password, there is one more session.
         set_password(&lab, "correct-horse").await?;
         lab.write_secret("bgp", node).await?;
-        wait_until("the neighbor is configured", WAIT_TIMEOUT, async || {
-            let output = lab
-                .exec(
-                    "m",
-                    [
-                        "birdc",
-                        "-s",
-                        &chart::node_path(node, "/run/purelb/bird/bird.ctl"),
-                        "show",
-                        "protocols",
-                    ],
-                )
-                .await?;
+        wait_until("the neighbor is configured", VERY_LONG_TIMEOUT, async || {
+            let output = show_bird_protocols(&lab).await?;
             ensure!(output.matches(" BGP ").count() == 8, "{output}");
             Ok(())
         })

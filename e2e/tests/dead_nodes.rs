@@ -16,7 +16,8 @@ use e2e::{
 use futures::future::join_all;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use crate::fixtures::{LONG_TIMEOUT, SEGMENT_GROUP, get_field, join_manifests, options_with_proxy};
+
 /// How long a node is cut off while a client opens connections.
 const CUT_DURATION: Duration = Duration::from_secs(10);
 const CONNECT_INTERVAL: Duration = Duration::from_millis(20);
@@ -25,15 +26,7 @@ const LATE_THRESHOLD: Duration = Duration::from_millis(900);
 const UDP_FLOWS: usize = 6;
 const BYPASS_TABLE: &str = "purelb-bypass";
 
-/// w11 announces the address; the lab puts a Pod on every node.
-const OBJECTS: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: segment, namespace: purelb}
-spec:
-  local:
-    v4pool: {subnet: 10.31.0.0/16, pool: 10.31.188.64-10.31.188.126}
----
+const WEB_SERVICE: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: web, namespace: default, annotations: {purelb.io/service-group: segment}}
@@ -45,6 +38,13 @@ spec:
   - {name: tcp, protocol: TCP, port: 80, targetPort: 80}
   - {name: udp, protocol: UDP, port: 80, targetPort: 80}
 ";
+
+/// w11 announces the address, and the lab puts a Pod on every node.
+async fn deploy_web_service(lab: &Lab) -> Result<()> {
+    let pods = fixture::web_deployment("default", 3);
+    lab.apply(&join_manifests(&[&pods, SEGMENT_GROUP, WEB_SERVICE])).await?;
+    lab.wait_for_ready_pods("default", "app=web", 3).await.map(drop)
+}
 
 #[test]
 fn dead_pods_are_bypassed_with_nftables() -> Result<()> {
@@ -86,20 +86,18 @@ fn agent_majority_marks_dead_pods_not_ready() -> Result<()> {
         let _allocator = lab.start_allocator_replica("allocator", &environment).await?;
         let agents = start_agents(&lab, "true").await?;
 
-        lab.apply(&format!("{}---{OBJECTS}", fixture::web_deployment("default", 3)))
-            .await?;
-        lab.wait_for_ready_pods("default", "app=web", 3).await?;
+        deploy_web_service(&lab).await?;
         wait_until_settled(&lab).await?;
         check_other_pod_patches_denied(&lab).await?;
 
         // The agent that is cut off suspects all peers. Only its own node's Pods are marked, since the majority reports
         // that node.
-        let (start, cut) = (Instant::now(), "w12");
-        lab.unplug(cut).await?;
-        let dead = lab.node(cut)?.name.clone();
+        let (started, cut_node) = (Instant::now(), "w12");
+        lab.unplug(cut_node).await?;
+        let dead = lab.node(cut_node)?.name.clone();
         wait_until(
             "its Pod is not ready, and those of the others are",
-            WAIT_TIMEOUT,
+            LONG_TIMEOUT,
             async || {
                 let ready = nodes_with_ready_pods(&lab).await?;
                 ensure!(ready.len() == 2 && !ready.contains(&dead), "{ready:?}");
@@ -107,9 +105,9 @@ fn agent_majority_marks_dead_pods_not_ready() -> Result<()> {
             },
         )
         .await?;
-        println!("marked {:?} after the cut", start.elapsed());
+        println!("marked {:?} after the cut", started.elapsed());
 
-        wait_until("it is told, and why", WAIT_TIMEOUT, async || {
+        wait_until("it is told, and why", LONG_TIMEOUT, async || {
             let columns = "custom-columns=:reason,:regarding.name,:note";
             let events = lab
                 .kubectl(["get", "events.events.k8s.io", "-n", "purelb", "-o", columns])
@@ -124,21 +122,19 @@ fn agent_majority_marks_dead_pods_not_ready() -> Result<()> {
         .await?;
 
         // From a live node, the cluster IP works as before.
-        let ip = lab
-            .kubectl(["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"])
-            .await?;
-        wait_until("nothing goes to the dead Pod", WAIT_TIMEOUT, async || {
+        let ip = get_field(&lab, "default", "service/web", "{.spec.clusterIP}").await?;
+        wait_until("nothing goes to the dead Pod", LONG_TIMEOUT, async || {
             for _ in 0..20 {
-                let answer = lab.http_get("w11", &format!("http://{ip}/")).await?;
-                ensure!(answer.elapsed < LATE_THRESHOLD, "{:?}", answer.elapsed);
+                let response = lab.http_get("w11", &format!("http://{ip}/")).await?;
+                ensure!(response.elapsed < LATE_THRESHOLD, "{:?}", response.elapsed);
             }
             Ok(())
         })
         .await?;
 
         // The kubelet, or its stand-in, marks the Pod ready again.
-        lab.plug_in(cut).await?;
-        wait_until("the agents hear each other again", WAIT_TIMEOUT, async || {
+        lab.plug_in(cut_node).await?;
+        wait_until("the agents hear each other again", LONG_TIMEOUT, async || {
             check_no_bypass_table(&lab).await
         })
         .await?;
@@ -181,19 +177,10 @@ async fn check_other_pod_patches_denied(lab: &Lab) -> Result<()> {
     lab.apply(POD_READER_RBAC).await?;
     let kubeconfig = lab.service_account_kubeconfig("purelb", "allocator").await?;
     let pod = pod_on_node(lab, &lab.node("m")?.name).await?;
+    let patch_as_allocator = ["--kubeconfig", &kubeconfig, "patch", "pod", &pod, "-n", "default", "-p"];
     let patch = async |resource: &[&str], patch: &str| {
-        let arguments = [
-            "--kubeconfig",
-            &kubeconfig,
-            "patch",
-            "pod",
-            &pod,
-            "-n",
-            "default",
-            "-p",
-            patch,
-        ];
-        lab.kubectl(arguments.iter().chain(resource)).await
+        lab.kubectl(patch_as_allocator.iter().chain([&patch]).chain(resource))
+            .await
     };
 
     let status = ["--subresource=status"];
@@ -220,7 +207,7 @@ async fn check_other_pod_patches_denied(lab: &Lab) -> Result<()> {
         ),
         (&[], r#"{"metadata":{"labels":{"app":"bank"}}}"#),
     ] {
-        wait_until(&format!("{change} is refused"), WAIT_TIMEOUT, async || {
+        wait_until(&format!("{change} is refused"), LONG_TIMEOUT, async || {
             match patch(resource, change).await {
                 Ok(output) => anyhow::bail!("{output}"),
                 Err(error) => {
@@ -269,7 +256,8 @@ impl std::fmt::Display for OutageStats {
         } = self;
         write!(
             f,
-            "{failed} of {opened} failed, the last one opened {last_failure:?} after the cut; {late} late; longest silence of UDP flows:"
+            "{failed} of {opened} failed, the last one opened {last_failure:?} after the cut; {late} late; \
+             longest silence of UDP flows:"
         )?;
         for flow in &self.flows {
             write!(f, " {:?}", flow.longest_outage)?;
@@ -279,18 +267,11 @@ impl std::fmt::Display for OutageStats {
 }
 
 fn check_bypass(proxy: ProxyMode) -> Result<()> {
-    let options = LabOptions {
-        proxy,
-        ..LabOptions::default()
-    };
-
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_proxy(proxy), async |lab| {
         lab.install().await?;
         let _allocator = lab.start_allocator().await?;
         let agents = start_agents(&lab, "false").await?;
-        lab.apply(&format!("{}---{OBJECTS}", fixture::web_deployment("default", 3)))
-            .await?;
-        lab.wait_for_ready_pods("default", "app=web", 3).await?;
+        deploy_web_service(&lab).await?;
         wait_until_settled(&lab).await?;
 
         let without = measure_outage(&lab, "without", false).await?;
@@ -340,11 +321,11 @@ async fn start_agents(lab: &Lab, enabled: &str) -> Result<BTreeMap<&'static str,
 }
 
 async fn wait_until_settled(lab: &Lab) -> Result<()> {
-    lab.wait_for_holders(&VIP.to_string(), None, &["w11"], WAIT_TIMEOUT)
+    lab.wait_for_holders(&VIP.to_string(), None, &["w11"], LONG_TIMEOUT)
         .await?;
     wait_until(
         "the agents know each other, and every Pod answers",
-        WAIT_TIMEOUT,
+        LONG_TIMEOUT,
         async || {
             for node in NODES {
                 let host = lab.node(node)?.ipv4;
@@ -394,7 +375,7 @@ async fn measure_outage(lab: &Lab, name: &str, is_bypassed: bool) -> Result<Outa
     println!("{name}: {stats}");
 
     lab.plug_in("w12").await?;
-    wait_until("nothing is left", WAIT_TIMEOUT, async || {
+    wait_until("nothing is left", LONG_TIMEOUT, async || {
         check_no_bypass_table(lab).await
     })
     .await?;
@@ -404,17 +385,17 @@ async fn measure_outage(lab: &Lab, name: &str, is_bypassed: bool) -> Result<Outa
 
 /// Opens one connection each `period` for the duration of the cut.
 async fn open_connections(lab: &Lab, duration: Duration, period: Duration) -> Result<OutageStats> {
-    let start = Instant::now();
+    let started = Instant::now();
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut opened = Vec::new();
 
-    while start.elapsed() < duration {
+    while started.elapsed() < duration {
         ticks.tick().await;
-        let (lab, opened_at) = (lab.clone(), start.elapsed());
+        let (lab, opened_at) = (lab.clone(), started.elapsed());
         opened.push(tokio::spawn(async move {
-            let answer = lab.http_get("client", &format!("http://{VIP}/")).await;
-            (opened_at, answer.map(|answer| answer.elapsed).ok())
+            let response = lab.http_get("client", &format!("http://{VIP}/")).await;
+            (opened_at, response.map(|response| response.elapsed).ok())
         }));
     }
 
@@ -427,7 +408,7 @@ async fn open_connections(lab: &Lab, duration: Duration, period: Duration) -> Re
     };
     for outcome in join_all(opened).await {
         match outcome? {
-            (_, Some(took)) => stats.late += usize::from(took > LATE_THRESHOLD),
+            (_, Some(elapsed)) => stats.late += usize::from(elapsed > LATE_THRESHOLD),
             (opened_at, None) => {
                 stats.failed += 1;
                 stats.last_failure = opened_at;

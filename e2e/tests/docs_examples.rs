@@ -1,13 +1,12 @@
 //! Manifests of the documentation are accepted by an API server, and its Helm commands by the chart.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::product::CHART_DIR;
 use e2e::{Lab, LabOptions, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::fixtures::SHORT_TIMEOUT;
 
 /// API groups that this cluster does not have.
 const UNSERVED_API_GROUPS: [&str; 2] = ["projectcalico.org/", "gateway.networking.k8s.io/"];
@@ -21,7 +20,7 @@ fn manifests_and_helm_commands_are_accepted() -> Result<()> {
         for namespace in ["purelb", "purelb-system"] {
             lab.kubectl(["create", "namespace", namespace]).await?;
         }
-        wait_until("the definitions are served", WAIT_TIMEOUT, async || {
+        wait_until("the definitions are served", SHORT_TIMEOUT, async || {
             lab.kubectl(["get", "sg,lbna", "-A"]).await
         })
         .await?;

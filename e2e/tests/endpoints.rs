@@ -6,40 +6,15 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use e2e::{Lab, LabOptions, assert_stays, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{LOCAL_GROUP, ROUTED_GROUP, WAIT_TIMEOUT, WEB_POD_ON_W12, join_manifests, merge_patch};
 
-const OBJECTS: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: default, namespace: purelb}
-spec:
-  local:
-    v4pool: {pool: 10.31.200.1-10.31.200.30, subnet: 10.31.0.0/16}
----
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: routed, namespace: purelb}
-spec:
-  remote:
-    v4pool: {pool: 10.200.0.1-10.200.0.9, subnet: 10.200.0.0/24, aggregation: /32}
----
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: web}
-spec:
-  replicas: 1
-  selector: {matchLabels: {app: web}}
-  template:
-    metadata: {labels: {app: web}}
-    spec:
-      nodeSelector: {kubernetes.io/hostname: tiny-cilium-worker-188-12.k8s.tcinternal}
-      containers: [{name: web, image: web, ports: [{containerPort: 80}]}]
----
+const SERVICES: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: local, annotations: {purelb.io/allow-local: 'true', purelb.io/addresses: 10.31.200.1}}
 spec:
-  {type: LoadBalancer, allocateLoadBalancerNodePorts: false, externalTrafficPolicy: Local, selector: {app: web}, ports: [{port: 80}]}
+  {type: LoadBalancer, allocateLoadBalancerNodePorts: false, externalTrafficPolicy: Local, selector: {app: web},
+      ports: [{port: 80}]}
 ---
 apiVersion: v1
 kind: Service
@@ -52,7 +27,8 @@ metadata:
   name: routed
   annotations: {purelb.io/service-group: routed, purelb.io/addresses: 10.200.0.1}
 spec:
-  {type: LoadBalancer, allocateLoadBalancerNodePorts: false, externalTrafficPolicy: Local, selector: {app: web}, ports: [{port: 80}]}
+  {type: LoadBalancer, allocateLoadBalancerNodePorts: false, externalTrafficPolicy: Local, selector: {app: web},
+      ports: [{port: 80}]}
 ---
 apiVersion: v1
 kind: Service
@@ -72,6 +48,10 @@ metadata: {name: needy, annotations: {purelb.io/announce-without-endpoints: 'fal
 spec: {type: LoadBalancer, allocateLoadBalancerNodePorts: false, selector: {app: web}, ports: [{port: 80}]}
 ";
 
+fn objects_yaml() -> String {
+    join_manifests(&[LOCAL_GROUP, ROUTED_GROUP, WEB_POD_ON_W12, SERVICES])
+}
+
 const POLICY_LOCAL_VIP: &str = "10.31.200.1";
 const AFFINITY_VIP: &str = "10.31.200.2";
 const NO_ENDPOINTS_VIP: &str = "10.31.200.3";
@@ -89,60 +69,48 @@ fn vips_follow_endpoints() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         lab.start_product().await?;
-        lab.apply(OBJECTS).await?;
+        lab.apply(&objects_yaml()).await?;
         lab.wait_for_ready_pods("default", "app=web", 1).await?;
 
-        // By the election alone m has .1 and w11 has .2 and .4. It decides about .1, since all nodes forward packets to the Pod.
+        // By the election alone m has .1 and w11 has .2 and .4. It decides about .1, since all nodes forward packets to
+        // the Pod.
         wait_until_only_on(&lab, POLICY_LOCAL_VIP, "m").await?;
 
         let no_forwarding = r#"{"spec":{"directServerReturn":false}}"#;
-        lab.kubectl([
-            "patch",
-            "sg",
-            "default",
-            "-n",
-            "purelb",
-            "--type=merge",
-            "-p",
-            no_forwarding,
-        ])
-        .await?;
+        merge_patch(&lab, "sg/default", no_forwarding).await?;
         for vip in [POLICY_LOCAL_VIP, AFFINITY_VIP, ROUTED_LOCAL_VIP] {
             wait_until_only_on(&lab, vip, "w12").await?;
         }
         wait_until_only_on(&lab, NEEDS_ENDPOINTS_VIP, "w11").await?;
 
-        let answer = wait_until("it answers", WAIT_TIMEOUT, async || {
+        let response = wait_until("it answers", WAIT_TIMEOUT, async || {
             lab.http_get("client", &format!("http://{POLICY_LOCAL_VIP}/")).await
         })
         .await?;
         let client: IpAddr = "10.31.188.200".parse()?;
         ensure!(
-            answer.client.map(|peer| peer.ip()) == Some(client),
-            "the Pod sees who asks: {answer:?}"
+            response.client.map(|peer| peer.ip()) == Some(client),
+            "the Pod sees who asks: {response:?}"
         );
 
         // The Pod moves to m, and the VIPs follow.
-        let move_patch = r#"{"spec":{"template":{"spec":{"nodeSelector":{"kubernetes.io/hostname":"tiny-cilium-master-188-1.k8s.tcinternal"}}}}}"#;
+        let move_patch = r#"{"spec":{"template":{"spec":{"nodeSelector":{
+            "kubernetes.io/hostname":"tiny-cilium-master-188-1.k8s.tcinternal"}}}}}"#;
         lab.kubectl(["patch", "deployment", "web", "-p", move_patch]).await?;
         for vip in [POLICY_LOCAL_VIP, AFFINITY_VIP, ROUTED_LOCAL_VIP] {
             wait_until_only_on(&lab, vip, "m").await?;
         }
         wait_until("it answers from there", WAIT_TIMEOUT, async || {
-            let answer = lab.http_get("client", &format!("http://{POLICY_LOCAL_VIP}/")).await?;
-            ensure!(answer.client.map(|peer| peer.ip()) == Some(client), "{answer:?}");
+            let response = lab.http_get("client", &format!("http://{POLICY_LOCAL_VIP}/")).await?;
+            ensure!(response.client.map(|peer| peer.ip()) == Some(client), "{response:?}");
             Ok(())
         })
         .await?;
 
         // No endpoint is left.
         lab.kubectl(["scale", "deployment", "web", "--replicas=0"]).await?;
-        wait_until("what needs endpoints is withdrawn", WAIT_TIMEOUT, async || {
-            let holders = lab.nodes_with_address(NEEDS_ENDPOINTS_VIP, None).await?;
-            ensure!(holders.is_empty(), "{holders:?}");
-            Ok(())
-        })
-        .await?;
+        lab.wait_for_holders(NEEDS_ENDPOINTS_VIP, None, &[], WAIT_TIMEOUT)
+            .await?;
         wait_until("the rest is announced all the same", WAIT_TIMEOUT, async || {
             for vip in [POLICY_LOCAL_VIP, AFFINITY_VIP, NO_ENDPOINTS_VIP] {
                 let holders = lab.nodes_with_address(vip, None).await?;
@@ -154,16 +122,7 @@ fn vips_follow_endpoints() -> Result<()> {
             Ok(())
         })
         .await?;
-        wait_until(
-            "a routed VIP of the traffic policy Local is withdrawn",
-            WAIT_TIMEOUT,
-            async || {
-                let holders = lab.nodes_with_address(ROUTED_LOCAL_VIP, None).await?;
-                ensure!(holders.is_empty(), "{holders:?}");
-                Ok(())
-            },
-        )
-        .await?;
+        lab.wait_for_holders(ROUTED_LOCAL_VIP, None, &[], WAIT_TIMEOUT).await?;
 
         lab.kubectl(["scale", "deployment", "web", "--replicas=1"]).await?;
         wait_until_only_on(&lab, ROUTED_LOCAL_VIP, "m").await?;

@@ -7,32 +7,26 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, assert_stays, fixture::VIP, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Many times what a take-over takes.
-const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
-const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+use crate::fixtures::{MAX_FAILOVER_TIME, PROBE_INTERVAL, SHORT_TIMEOUT, wait_for_takeover};
 
 #[test]
 fn standby_replaces_dead_owner() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let (mut cuts, mut returns) = (Vec::new(), Vec::new());
         for _ in 0..5 {
-            let cut_probe = scene.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+            let cut_probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
             tokio::time::sleep(Duration::from_millis(300)).await;
             lab.unplug("w11").await?;
-            wait_until("w12 announces", WAIT_TIMEOUT, async || {
-                scene.check_vip("w12", true).await
-            })
-            .await?;
+            wait_for_takeover(&fixture, SHORT_TIMEOUT).await?;
             tokio::time::sleep(Duration::from_millis(700)).await;
             let report = cut_probe.stop().await?;
             println!("cut: {report}");
             cuts.push(report.longest_outage);
 
-            let return_probe = scene.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+            let return_probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
             lab.plug_in("w11").await?;
-            scene.wait_for_owner("w11").await?;
+            fixture.wait_for_owner("w11").await?;
             tokio::time::sleep(Duration::from_millis(700)).await;
             let report = return_probe.stop().await?;
             println!("back: {report}");
@@ -40,11 +34,11 @@ fn standby_replaces_dead_owner() -> Result<()> {
         }
 
         // Metrics of the agents.
-        let takeovers = scene
+        let takeovers = fixture
             .metric("w12", "purelb_lbnodeagent_takeovers_total{cause=\"silent\"}")
             .await?;
         let seconds_metric = "purelb_lbnodeagent_takeover_seconds_sum{cause=\"silent\"}";
-        let seconds = scene.metric("w12", seconds_metric).await?;
+        let seconds = fixture.metric("w12", seconds_metric).await?;
         let elected_metric = "purelb_lbnodeagent_takeovers_total{cause=\"elected\"}";
         println!("w12 took over {takeovers} times in {seconds} s");
         ensure!(
@@ -52,7 +46,7 @@ fn standby_replaces_dead_owner() -> Result<()> {
             "{takeovers} {seconds}"
         );
         ensure!(
-            scene.metric("w11", elected_metric).await? > 4.0,
+            fixture.metric("w11", elected_metric).await? > 4.0,
             "w11 did not count its returns"
         );
 
@@ -72,16 +66,16 @@ fn standby_replaces_dead_owner() -> Result<()> {
 #[test]
 fn rejoining_node_moves_no_other_vip() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        let probe = scene.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        let fixture = FailoverFixture::start(&lab).await?;
+        let probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
 
         for _ in 0..3 {
             lab.unplug("w12").await?;
             tokio::time::sleep(Duration::from_secs(2)).await;
             lab.plug_in("w12").await?;
             assert_stays("w11 alone holds it", Duration::from_secs(3), async || {
-                scene.check_vip("w11", true).await?;
-                scene.check_vip("w12", false).await
+                fixture.check_vip("w11", true).await?;
+                fixture.check_vip("w12", false).await
             })
             .await?;
         }
@@ -95,19 +89,16 @@ fn rejoining_node_moves_no_other_vip() -> Result<()> {
 #[test]
 fn deleted_vip_returns_and_link_down_moves_it() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let entry = format!("{VIP}/16");
         lab.exec("w11", ["ip", "address", "del", &entry, "dev", "eth0"]).await?;
         wait_until("it is back", Duration::from_secs(1), async || {
-            scene.check_vip("w11", true).await
+            fixture.check_vip("w11", true).await
         })
         .await?;
 
         lab.exec("w11", ["ip", "link", "set", "eth0", "down"]).await?;
-        wait_until("w12 takes over", MAX_FAILOVER_TIME, async || {
-            scene.check_vip("w12", true).await
-        })
-        .await
+        wait_for_takeover(&fixture, MAX_FAILOVER_TIME).await
     })
 }
 
@@ -127,35 +118,32 @@ spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80}]}
 #[test]
 fn booting_node_waits_for_kube_proxy() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         lab.apply(ROUTED_OBJECTS).await?;
         let wait_for_routed_holders = async |nodes: &[&str]| {
-            lab.wait_for_holders("10.189.0.1", Some("kube-lb0"), nodes, WAIT_TIMEOUT)
+            lab.wait_for_holders("10.189.0.1", Some("kube-lb0"), nodes, SHORT_TIMEOUT)
                 .await
         };
         wait_for_routed_holders(&["m", "w11", "w12"]).await?;
 
         // A node after a reboot.
         lab.unplug("w11").await?;
-        scene.agent("w11")?.kill().await?;
+        fixture.agent("w11")?.kill().await?;
         lab.kill_proxy("w11").await?;
-        let flush_script = "nft delete table ip kube-proxy; nft delete table ip6 kube-proxy; ip address flush dev kube-lb0; \
-                      ip address flush dev eth0 to 10.31.188.64/32";
+        let flush_script = "nft delete table ip kube-proxy; nft delete table ip6 kube-proxy; \
+            ip address flush dev kube-lb0; ip address flush dev eth0 to 10.31.188.64/32";
         lab.exec("w11", ["sh", "-ec", flush_script]).await?;
-        wait_until("w12 takes over", WAIT_TIMEOUT, async || {
-            scene.check_vip("w12", true).await
-        })
-        .await?;
+        wait_for_takeover(&fixture, SHORT_TIMEOUT).await?;
         lab.plug_in("w11").await?;
 
         // Its agent is back, and kube-proxy takes its time.
-        let probe = scene.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        let probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
         let agent = lab.start_agent("w11").await?;
         assert_stays(
             "the addresses are where they are served",
             Duration::from_secs(6),
             async || {
-                scene.check_vip("w11", false).await?;
+                fixture.check_vip("w11", false).await?;
                 let holders = lab.nodes_with_address("10.189.0.1", Some("kube-lb0")).await?;
                 ensure!(holders == ["m", "w12"], "{holders:?}");
                 Ok(())
@@ -164,7 +152,7 @@ fn booting_node_waits_for_kube_proxy() -> Result<()> {
         .await?;
 
         lab.start_proxy("w11")?;
-        scene.wait_for_owner("w11").await?;
+        fixture.wait_for_owner("w11").await?;
         wait_for_routed_holders(&["m", "w11", "w12"]).await?;
 
         let report = probe.stop().await?;

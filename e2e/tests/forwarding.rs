@@ -2,11 +2,11 @@
 
 mod benchmarks;
 mod changes;
-mod fixture;
 mod networks;
+mod site;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -14,21 +14,17 @@ use e2e::fixture::{IPV6_SERVICE, VIP, VIP6, web_deployment};
 use e2e::{HttpSession, Lab, LabOptions, ProxyMode, wait_until};
 use tokio::time::sleep;
 
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use crate::fixtures::{
+    LONG_TIMEOUT, SEGMENT_GROUP, exclude_node, include_node, join_manifests, merge_patch, open_sessions,
+    options_with_proxy, wait_for_sole_holder,
+};
+
 const SESSIONS_PER_FAMILY: usize = 45;
 const MIN_SESSIONS_PER_NODE: usize = 4;
 /// Long, because TCP backs off its retransmissions while a node is cut off.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// w11 announces the address, and the lab puts a Pod on every node.
-const OBJECTS: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: segment, namespace: purelb}
-spec:
-  local:
-    v4pool: {subnet: 10.31.0.0/16, pool: 10.31.188.64-10.31.188.126}
----
+const WEB_SERVICE: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: web, namespace: default, annotations: {purelb.io/service-group: segment, purelb.io/allow-local: ''}}
@@ -39,7 +35,7 @@ spec:
   ports: [{port: 80}]
 ";
 
-/// Starts the product, and a Service with a Pod on every node.
+/// Starts the product, and a Service with a Pod on every node. w11 announces its IPv4 address.
 async fn start_cluster(lab: &Lab, policy: &str) -> Result<()> {
     lab.install().await?;
     lab.start_product().await?;
@@ -48,7 +44,7 @@ async fn start_cluster(lab: &Lab, policy: &str) -> Result<()> {
 }
 
 async fn wait_until_all_nodes_serve(lab: &Lab) -> Result<()> {
-    wait_until("every node serves", WAIT_TIMEOUT, async || {
+    wait_until("every node serves", LONG_TIMEOUT, async || {
         let clients = OpenSessions::open(lab)?;
         for (vip, sessions) in &clients.0 {
             for node in lab.nodes() {
@@ -68,7 +64,7 @@ async fn wait_until_all_nodes_serve(lab: &Lab) -> Result<()> {
 async fn deploy_services(lab: &Lab, policy: &str) -> Result<()> {
     let count = lab.nodes().len();
     let pods = web_deployment("default", u8::try_from(count)?);
-    let objects = format!("{pods}---{OBJECTS}---{IPV6_SERVICE}");
+    let objects = join_manifests(&[&pods, SEGMENT_GROUP, WEB_SERVICE, IPV6_SERVICE]);
     lab.apply(&objects).await?;
 
     let allow = ["annotate", "service", "six", "purelb.io/allow-local="];
@@ -79,12 +75,9 @@ async fn deploy_services(lab: &Lab, policy: &str) -> Result<()> {
     }
 
     lab.wait_for_ready_pods("default", "app=web", count).await?;
-    wait_until("a node announces the address", WAIT_TIMEOUT, async || {
-        let holders = lab.nodes_with_address(&VIP.to_string(), None).await?;
-        ensure!(holders.len() == 1, "{holders:?}");
-        Ok(())
-    })
-    .await
+    wait_for_sole_holder(lab, &VIP.to_string(), None, LONG_TIMEOUT)
+        .await
+        .map(drop)
 }
 
 /// Open connections to both addresses.
@@ -92,16 +85,7 @@ struct OpenSessions(BTreeMap<IpAddr, Vec<HttpSession>>);
 
 impl OpenSessions {
     fn open(lab: &Lab) -> Result<Self> {
-        let open = |vip: IpAddr| -> Result<Vec<HttpSession>> {
-            let server = SocketAddr::from((vip, 80));
-            let open_all = || {
-                (0..SESSIONS_PER_FAMILY)
-                    .map(|_| HttpSession::open(server, RESPONSE_TIMEOUT))
-                    .collect::<Result<_, _>>()
-            };
-            lab.in_netns("client", open_all)?
-                .with_context(|| format!("connections to {vip}"))
-        };
+        let open = |vip| open_sessions(lab, "client", (vip, 80).into(), SESSIONS_PER_FAMILY, RESPONSE_TIMEOUT);
 
         let vips = [IpAddr::from(VIP), VIP6.into()];
         Ok(Self(
@@ -131,7 +115,9 @@ impl OpenSessions {
                     .iter_mut()
                     .zip(sent)
                     .map(|(session, sent)| sent.and_then(|()| session.read_response()));
-                let broken: Vec<String> = answers.filter_map(|answer| Some(answer.err()?.to_string())).collect();
+                let broken: Vec<String> = answers
+                    .filter_map(|response| Some(response.err()?.to_string()))
+                    .collect();
 
                 println!(
                     "{stage}, {vip}: {} of {} connections broke",
@@ -147,12 +133,7 @@ impl OpenSessions {
 
 /// Cuts off the owner of the IPv4 address, and another node that may own the IPv6 address.
 fn check_owner_death(proxy: ProxyMode, policy: &str) -> Result<()> {
-    let options = LabOptions {
-        proxy,
-        ..LabOptions::default()
-    };
-
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_proxy(proxy), async |lab| {
         start_cluster(&lab, policy).await?;
         let mut clients = OpenSessions::open(&lab)?;
 
@@ -163,7 +144,7 @@ fn check_owner_death(proxy: ProxyMode, policy: &str) -> Result<()> {
             lab.plug_in(node).await?;
             clients.check_alive(&format!("{node} was cut off"))?;
         }
-        lab.wait_for_holders(&VIP.to_string(), None, &["w11"], WAIT_TIMEOUT)
+        lab.wait_for_holders(&VIP.to_string(), None, &["w11"], LONG_TIMEOUT)
             .await?;
         clients.check_alive("the address is where it was")?;
 
@@ -197,7 +178,7 @@ async fn set_ready(lab: &Lab, node: &str, is_ready: bool) -> Result<()> {
     lab.set_pod_ready("default", &pod, is_ready).await?;
 
     let expected = if is_ready { 3 } else { 2 };
-    wait_until("all nodes know it", WAIT_TIMEOUT, async || {
+    wait_until("all nodes know it", LONG_TIMEOUT, async || {
         let opened = OpenSessions::open(lab)?;
         let sessions = opened.0.values().flatten();
         let nodes: BTreeSet<&str> = sessions.map(|session| session.node.as_str()).collect();
@@ -223,12 +204,14 @@ fn connections_survive_pod_and_owner_changes() -> Result<()> {
         clients.check_alive("it is ready again")?;
         later.check_alive("it is ready again, those opened meanwhile")?;
 
-        let label = "node.kubernetes.io/exclude-from-external-load-balancers";
         let node = lab.node("w11")?.name.clone();
-        for (suffix, owner) in [("=", "w12"), ("-", "w11")] {
-            lab.kubectl(["label", "node", &node, &format!("{label}{suffix}")])
-                .await?;
-            lab.wait_for_holders(&VIP.to_string(), None, &[owner], WAIT_TIMEOUT)
+        for (is_excluded, owner) in [(true, "w12"), (false, "w11")] {
+            if is_excluded {
+                exclude_node(&lab, &node).await?;
+            } else {
+                include_node(&lab, &node).await?;
+            }
+            lab.wait_for_holders(&VIP.to_string(), None, &[owner], LONG_TIMEOUT)
                 .await?;
             clients.check_alive(&format!("{owner} has the address"))?;
             later.check_alive(&format!("{owner} has the address, those opened later"))?;
@@ -245,7 +228,7 @@ fn connections_survive_new_node_load_and_rollout() -> Result<()> {
         lab.start_agent("m").await?;
         lab.start_agent("w12").await?;
         deploy_services(&lab, "Local").await?;
-        let mut clients = wait_until("two nodes serve", WAIT_TIMEOUT, async || {
+        let mut clients = wait_until("two nodes serve", LONG_TIMEOUT, async || {
             let clients = OpenSessions::open(&lab)?;
             for sessions in clients.0.values() {
                 let nodes: BTreeSet<&str> = sessions.iter().map(|session| session.node.as_str()).collect();
@@ -256,7 +239,7 @@ fn connections_survive_new_node_load_and_rollout() -> Result<()> {
         .await?;
 
         lab.start_agent("w11").await?;
-        lab.wait_for_holders(&VIP.to_string(), None, &["w11"], WAIT_TIMEOUT)
+        lab.wait_for_holders(&VIP.to_string(), None, &["w11"], LONG_TIMEOUT)
             .await?;
         wait_until_all_nodes_serve(&lab).await?;
         clients.check_alive("w11 was added")?;
@@ -287,19 +270,9 @@ fn group_can_disable_forwarding() -> Result<()> {
         start_cluster(&lab, "Local").await?;
         for (is_direct, expected) in [(false, 1), (true, 3)] {
             let patch = format!(r#"{{"spec":{{"directServerReturn":{is_direct}}}}}"#);
-            let argv = [
-                "patch",
-                "servicegroup",
-                "segment",
-                "-n",
-                "purelb",
-                "--type=merge",
-                "-p",
-                &patch,
-            ];
-            lab.kubectl(argv).await?;
+            merge_patch(&lab, "sg/segment", &patch).await?;
 
-            wait_until(&format!("{expected} nodes serve"), WAIT_TIMEOUT, async || {
+            wait_until(&format!("{expected} nodes serve"), LONG_TIMEOUT, async || {
                 let clients = OpenSessions::open(&lab)?;
                 let sessions = clients.0.get(&VIP.into()).context("no connections")?;
                 let nodes: BTreeSet<&str> = sessions.iter().map(|session| session.node.as_str()).collect();
@@ -324,7 +297,8 @@ spec: {{nodeName: {node}, containers: [{{name: web, image: web, ports: [{{contai
 apiVersion: v1
 kind: Service
 metadata: {{name: {name}, annotations: {{purelb.io/addresses: 10.31.188.100, purelb.io/allow-shared-ip: key}}}}
-spec: {{type: LoadBalancer, externalTrafficPolicy: Local, selector: {{app: {name}}}, ports: [{{port: {port}, targetPort: 80}}]}}
+spec: {{type: LoadBalancer, externalTrafficPolicy: Local, selector: {{app: {name}}},
+    ports: [{{port: {port}, targetPort: 80}}]}}
 "
     )
 }
@@ -338,7 +312,7 @@ fn shared_vip_reaches_all_pods_or_warns() -> Result<()> {
             lab.apply(&shared_service_yaml(&node.ns, &node.name, port)).await?;
         }
 
-        wait_until("both Pods answer", WAIT_TIMEOUT, async || {
+        wait_until("both Pods answer", LONG_TIMEOUT, async || {
             for (node, port) in services {
                 lab.http_get("client", &format!("http://10.31.188.100:{port}/")).await?;
                 let metrics = lab
@@ -362,9 +336,8 @@ fn shared_vip_reaches_all_pods_or_warns() -> Result<()> {
         ensure!(early.is_empty(), "{early}");
 
         let off = r#"{"spec": {"directServerReturn": false}}"#;
-        lab.kubectl(["patch", "sg/segment", "-n", "purelb", "--type=merge", "-p", off])
-            .await?;
-        wait_until("an event names the cause", WAIT_TIMEOUT, async || {
+        merge_patch(&lab, "sg/segment", off).await?;
+        wait_until("an event names the cause", LONG_TIMEOUT, async || {
             let events = events().await?;
             ensure!(events.contains("have no node in common"), "{events}");
             Ok(())
@@ -373,13 +346,18 @@ fn shared_vip_reaches_all_pods_or_warns() -> Result<()> {
     })
 }
 
+/// Opens `count` connections, and checks that all of them or none succeed.
+fn check_connections(lab: &Lab, count: usize, is_allowed: bool) -> Result<()> {
+    let connect = || HttpSession::open((VIP, 80).into(), Duration::from_millis(500)).is_ok();
+    let connected = lab.in_netns("client", || (0..count).filter(|_| connect()).count())?;
+    let expected = if is_allowed { count } else { 0 };
+    ensure!(connected == expected, "{connected} of {count} connected");
+    Ok(())
+}
+
 /// The client is in 10.31.0.0/16.
 fn check_source_ranges(proxy: ProxyMode) -> Result<()> {
-    let options = LabOptions {
-        proxy,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_proxy(proxy), async |lab| {
         start_cluster(&lab, "Cluster").await?;
         for policy in ["Cluster", "Local"] {
             for (range, is_allowed) in [("192.0.2.0/24", false), ("10.31.0.0/16", true)] {
@@ -388,18 +366,10 @@ fn check_source_ranges(proxy: ProxyMode) -> Result<()> {
                 );
                 lab.kubectl(["patch", "service", "web", "-p", &patch]).await?;
 
-                let connect = || HttpSession::open((VIP, 80).into(), Duration::from_millis(500)).is_ok();
-                let count = async |count: usize| {
-                    let connected = lab.in_netns("client", || (0..count).filter(|_| connect()).count())?;
-                    let expected = if is_allowed { count } else { 0 };
-                    ensure!(
-                        connected == expected,
-                        "{policy}, {range}: {connected} of {count} connected"
-                    );
-                    Ok(())
-                };
-                wait_until("kube-proxy knows the range", WAIT_TIMEOUT, async || count(6).await).await?;
-                count(20).await?;
+                let check =
+                    async |count| check_connections(&lab, count, is_allowed).context(format!("{policy}, {range}"));
+                wait_until("kube-proxy knows the range", LONG_TIMEOUT, || check(6)).await?;
+                check(20).await?;
             }
         }
         Ok(())

@@ -9,13 +9,10 @@ use anyhow::{Result, ensure};
 use e2e::fixture::{IPV6_SERVICE, VIP, VIP6};
 use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, TrafficProbe, assert_stays, wait_until};
 
+use crate::fixtures::{PROBE_MARGIN, SHORT_TIMEOUT, check_owner_stays, exclude_node, include_node, wait_for_takeover};
 use crate::routing::flows::{OpenFlows, QUIC_PORT};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the clients measure before and after a move.
-const PROBE_MARGIN: Duration = Duration::from_millis(700);
 const OWNER_NODE: &str = "tiny-cilium-worker-188-11.k8s.tcinternal";
-const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 struct ClientProbes {
     flow: TrafficProbe,
@@ -24,11 +21,11 @@ struct ClientProbes {
 }
 
 impl ClientProbes {
-    async fn start(scene: &FailoverFixture<'_>) -> Result<Self> {
+    async fn start(fixture: &FailoverFixture<'_>) -> Result<Self> {
         let clients = Self {
-            flow: scene.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?,
-            connections: scene.start_probe(ProbeProtocol::Http, Duration::from_millis(10))?,
-            sessions: scene.start_probe(ProbeProtocol::Sessions, Duration::from_millis(10))?,
+            flow: fixture.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?,
+            connections: fixture.start_probe(ProbeProtocol::Http, Duration::from_millis(10))?,
+            sessions: fixture.start_probe(ProbeProtocol::Sessions, Duration::from_millis(10))?,
         };
         tokio::time::sleep(PROBE_MARGIN).await;
         Ok(clients)
@@ -52,15 +49,15 @@ impl ClientProbes {
 #[test]
 fn agent_stop_and_start_lose_nothing() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        let clients = ClientProbes::start(&scene).await?;
-        scene.agent("w11")?.stop().await?;
-        scene.wait_for_owner("w12").await?;
+        let fixture = FailoverFixture::start(&lab).await?;
+        let clients = ClientProbes::start(&fixture).await?;
+        fixture.agent("w11")?.stop().await?;
+        fixture.wait_for_owner("w12").await?;
         clients.check_no_loss("stop").await?;
 
-        let clients = ClientProbes::start(&scene).await?;
+        let clients = ClientProbes::start(&fixture).await?;
         lab.start_agent("w11").await?;
-        scene.wait_for_owner("w11").await?;
+        fixture.wait_for_owner("w11").await?;
         clients.check_no_loss("start").await
     })
 }
@@ -68,15 +65,15 @@ fn agent_stop_and_start_lose_nothing() -> Result<()> {
 #[test]
 fn rolling_restart_loses_nothing() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        let clients = ClientProbes::start(&scene).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
+        let clients = ClientProbes::start(&fixture).await?;
         // w11 owns the address for longer than any other node will during the restarts.
         tokio::time::sleep(Duration::from_secs(6)).await;
         for node in ["w11", "w12", "m"] {
-            scene.agent(node)?.stop().await?;
+            fixture.agent(node)?.stop().await?;
             lab.start_agent(node).await?;
         }
-        scene.wait_for_owner("w11").await?;
+        fixture.wait_for_owner("w11").await?;
         clients.check_no_loss("rolling restart").await
     })
 }
@@ -84,23 +81,18 @@ fn rolling_restart_loses_nothing() -> Result<()> {
 #[test]
 fn excluded_node_hands_over_without_loss() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        let clients = ClientProbes::start(&scene).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
+        let clients = ClientProbes::start(&fixture).await?;
         lab.kubectl(["cordon", OWNER_NODE]).await?;
-        assert_stays("a cordon moves nothing", Duration::from_secs(1), async || {
-            scene.check_sole_owner("w11").await
-        })
-        .await?;
+        check_owner_stays(&fixture, "w11", 1).await?;
 
-        lab.kubectl(["label", "node", OWNER_NODE, &format!("{EXCLUDE_LABEL}=")])
-            .await?;
-        scene.wait_for_owner("w12").await?;
+        exclude_node(&lab, OWNER_NODE).await?;
+        fixture.wait_for_owner("w12").await?;
         clients.check_no_loss("excluded").await?;
 
-        let clients = ClientProbes::start(&scene).await?;
-        lab.kubectl(["label", "node", OWNER_NODE, &format!("{EXCLUDE_LABEL}-")])
-            .await?;
-        scene.wait_for_owner("w11").await?;
+        let clients = ClientProbes::start(&fixture).await?;
+        include_node(&lab, OWNER_NODE).await?;
+        fixture.wait_for_owner("w11").await?;
         clients.check_no_loss("no longer excluded").await
     })
 }
@@ -109,16 +101,17 @@ fn excluded_node_hands_over_without_loss() -> Result<()> {
 #[test]
 fn repeated_moves_break_no_connection() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let port = format!(
-            r#"[{{"op":"add","path":"/spec/ports/-","value":{{"name":"quic","protocol":"UDP","port":{QUIC_PORT},"targetPort":80}}}}]"#
+            r#"[{{"op":"add","path":"/spec/ports/-",
+                "value":{{"name":"quic","protocol":"UDP","port":{QUIC_PORT},"targetPort":80}}}}]"#
         );
         lab.kubectl(["patch", "service", "web", "--type=json", "-p", &port])
             .await?;
 
         let vip = VIP.to_string();
         let open = async || {
-            wait_until("connections are open", WAIT_TIMEOUT, async || {
+            wait_until("connections are open", SHORT_TIMEOUT, async || {
                 OpenFlows::open(&lab, &vip, 40, 40)
             })
             .await
@@ -128,34 +121,24 @@ fn repeated_moves_break_no_connection() -> Result<()> {
 
         for (from, to) in [("w11", "w12"), ("w12", "m")] {
             let node = &lab.node(from)?.name;
-            lab.kubectl(["label", "node", node, &format!("{EXCLUDE_LABEL}=")])
-                .await?;
+            exclude_node(&lab, node).await?;
             excluded.push(node);
-            scene.wait_for_owner(to).await?;
+            fixture.wait_for_owner(to).await?;
             check_flows_alive(&mut flows_by_node, to)?;
             flows_by_node.push((to, open().await?));
         }
 
         for node in excluded {
-            lab.kubectl(["label", "node", node, &format!("{EXCLUDE_LABEL}-")])
-                .await?;
+            include_node(&lab, node).await?;
         }
-        scene.wait_for_owner("w11").await?;
+        fixture.wait_for_owner("w11").await?;
         check_flows_alive(&mut flows_by_node, "w11")
     })
 }
 
 fn check_flows_alive(flows_by_node: &mut [(&str, OpenFlows)], owner: &str) -> Result<()> {
     for (entry_node, flows) in flows_by_node {
-        let outcome = tokio::task::block_in_place(|| flows.request_all());
-        println!(
-            "{owner} has the address: of {} connections through {entry_node} {outcome}",
-            flows.len()
-        );
-        ensure!(
-            outcome.broken() == 0,
-            "{owner} has the address, opened through {entry_node}: {outcome}"
-        );
+        flows.check_alive(&format!("{owner} has the address, opened through {entry_node}"))?;
     }
     Ok(())
 }
@@ -163,53 +146,45 @@ fn check_flows_alive(flows_by_node: &mut [(&str, OpenFlows)], owner: &str) -> Re
 #[test]
 fn killed_agent_keeps_vip_in_place() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        let clients = ClientProbes::start(&scene).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
+        let clients = ClientProbes::start(&fixture).await?;
 
-        scene.agent("w11")?.kill().await?;
-        assert_stays("it stays on w11 alone", Duration::from_secs(4), async || {
-            scene.check_sole_owner("w11").await
-        })
-        .await?;
+        fixture.agent("w11")?.kill().await?;
+        check_owner_stays(&fixture, "w11", 4).await?;
 
         let restarted = lab.start_agent("w11").await?;
-        wait_until("the agent is ready again", WAIT_TIMEOUT, async || {
+        wait_until("the agent is ready again", SHORT_TIMEOUT, async || {
             ensure!(restarted.log().matches("telling the members").count() >= 2, "not yet");
             Ok(())
         })
         .await?;
-        assert_stays("it stays on w11 alone", Duration::from_secs(2), async || {
-            scene.check_sole_owner("w11").await
-        })
-        .await?;
+        check_owner_stays(&fixture, "w11", 2).await?;
         clients.check_no_loss("killed, and started again").await?;
 
         // The node's death is detected even if its agent was already dead.
         restarted.kill().await?;
         assert_stays("it stays on w11", Duration::from_secs(2), async || {
-            scene.check_vip("w12", false).await
+            fixture.check_vip("w12", false).await
         })
         .await?;
 
         lab.unplug("w11").await?;
-        let taken_over = async || scene.check_vip("w12", true).await;
-        wait_until("w12 takes over", WAIT_TIMEOUT, taken_over).await
+        wait_for_takeover(&fixture, SHORT_TIMEOUT).await
     })
 }
 
 #[test]
 fn returning_node_reclaims_vip_without_loss() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         lab.unplug("w11").await?;
-        let taken_over = async || scene.check_vip("w12", true).await;
-        wait_until("w12 takes over", WAIT_TIMEOUT, taken_over).await?;
+        wait_for_takeover(&fixture, SHORT_TIMEOUT).await?;
         // Wait until the client has the new MAC address, and all nodes agree.
         tokio::time::sleep(Duration::from_secs(2)).await;
 
-        let clients = ClientProbes::start(&scene).await?;
+        let clients = ClientProbes::start(&fixture).await?;
         lab.plug_in("w11").await?;
-        scene.wait_for_owner("w11").await?;
+        fixture.wait_for_owner("w11").await?;
         clients.check_no_loss("back").await
     })
 }
@@ -217,9 +192,9 @@ fn returning_node_reclaims_vip_without_loss() -> Result<()> {
 #[test]
 fn ipv6_connections_survive_handover() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         lab.apply(IPV6_SERVICE).await?;
-        wait_until("the client is served", WAIT_TIMEOUT, async || {
+        wait_until("the client is served", SHORT_TIMEOUT, async || {
             lab.http_get("client", &format!("http://[{VIP6}]/")).await
         })
         .await?;
@@ -236,8 +211,8 @@ fn ipv6_connections_survive_handover() -> Result<()> {
         )?;
         tokio::time::sleep(PROBE_MARGIN).await;
 
-        scene.agent(&before[0])?.stop().await?;
-        wait_until("another holds it", WAIT_TIMEOUT, async || {
+        fixture.agent(&before[0])?.stop().await?;
+        wait_until("another holds it", SHORT_TIMEOUT, async || {
             let holders = lab.nodes_with_address(&VIP6.to_string(), Some("eth0")).await?;
             ensure!(holders.len() == 1 && holders != before, "{holders:?}");
             Ok(())

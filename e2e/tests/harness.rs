@@ -11,6 +11,8 @@ use e2e::{Lab, LabOptions, ProbeProtocol, Signal, TrafficProbe, wait_until};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::{Api, ResourceExt};
 
+use crate::fixtures::{SHORT_TIMEOUT, http_url, options_with_proxy};
+
 const BACKENDS: &str = r"
 apiVersion: v1
 kind: Namespace
@@ -54,9 +56,9 @@ async fn deploy_backends(lab: &Lab) -> Result<Vec<String>> {
 fn lab_starts_quickly_with_all_nodes() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let timeline = lab.timeline();
-        let (_, took) = timeline.last().context("an empty timeline")?;
-        println!("the lab came up in {:.1} s: {timeline:?}", took.as_secs_f64());
-        ensure!(*took < Duration::from_mins(1));
+        let (_, elapsed) = timeline.last().context("an empty timeline")?;
+        println!("the lab came up in {:.1} s: {timeline:?}", elapsed.as_secs_f64());
+        ensure!(*elapsed < Duration::from_mins(1));
 
         let nodes = lab.kubectl(["get", "nodes", "-o", "wide"]).await?;
         for node in lab.nodes() {
@@ -70,56 +72,45 @@ fn lab_starts_quickly_with_all_nodes() -> Result<()> {
 }
 
 fn check_service_reaches_all_pods(proxy: e2e::ProxyMode) -> Result<()> {
-    Lab::run(
-        LabOptions {
-            proxy,
-            ..LabOptions::default()
-        },
-        async |lab| {
-            for address in deploy_backends(&lab).await? {
-                let host = if address.contains(':') {
-                    format!("[{address}]")
-                } else {
-                    address.clone()
-                };
-                let url = format!("http://{host}/");
-                wait_until(
-                    "all four Pods have answered, on all three nodes",
-                    Duration::from_secs(20),
-                    async || {
-                        let (mut pods, mut nodes) = (BTreeSet::new(), BTreeSet::new());
-                        for _ in 0..40 {
-                            let answer = lab.http_get("w12", &url).await?;
-                            ensure!(answer.status == 200 && answer.client.is_some(), "{answer:?}");
-                            pods.insert(answer.pod);
-                            nodes.insert(answer.node);
-                        }
-                        ensure!(pods.len() == 4 && nodes.len() == 3, "{pods:?} {nodes:?}");
-                        Ok(())
-                    },
-                )
-                .await?;
-                println!("{address}: {}", lab.curl("w11", &url).await?.trim());
+    Lab::run(options_with_proxy(proxy), async |lab| {
+        for address in deploy_backends(&lab).await? {
+            let url = http_url(&address);
+            wait_until(
+                "all four Pods have answered, on all three nodes",
+                SHORT_TIMEOUT,
+                async || {
+                    let (mut pods, mut nodes) = (BTreeSet::new(), BTreeSet::new());
+                    for _ in 0..40 {
+                        let response = lab.http_get("w12", &url).await?;
+                        ensure!(response.status == 200 && response.client.is_some(), "{response:?}");
+                        pods.insert(response.pod);
+                        nodes.insert(response.node);
+                    }
+                    ensure!(pods.len() == 4 && nodes.len() == 3, "{pods:?} {nodes:?}");
+                    Ok(())
+                },
+            )
+            .await?;
+            println!("{address}: {}", lab.curl("w11", &url).await?.trim());
 
-                let interval = Duration::from_millis(10);
-                for protocol in [ProbeProtocol::Http, ProbeProtocol::Udp] {
-                    let probe = TrafficProbe::start(&lab, "m", protocol, address.parse()?, 80, interval)?;
-                    wait_until("the probe has 50 answers", Duration::from_secs(10), async || {
-                        ensure!(probe.report().answered >= 50);
-                        Ok(())
-                    })
-                    .await?;
-                    let report = probe.stop().await?;
-                    println!("{address} {protocol:?}: {report}");
-                    ensure!(
-                        report.lost == 0 && report.longest_outage < Duration::from_secs(1),
-                        "{report:?}"
-                    );
-                }
+            let interval = Duration::from_millis(10);
+            for protocol in [ProbeProtocol::Http, ProbeProtocol::Udp] {
+                let probe = TrafficProbe::start(&lab, "m", protocol, address.parse()?, 80, interval)?;
+                wait_until("the probe has 50 answers", Duration::from_secs(10), async || {
+                    ensure!(probe.report().answered >= 50);
+                    Ok(())
+                })
+                .await?;
+                let report = probe.stop().await?;
+                println!("{address} {protocol:?}: {report}");
+                ensure!(
+                    report.lost == 0 && report.longest_outage < Duration::from_secs(1),
+                    "{report:?}"
+                );
             }
-            Ok(())
-        },
-    )
+        }
+        Ok(())
+    })
 }
 
 #[test]
@@ -132,22 +123,23 @@ fn service_reaches_all_pods_with_iptables() -> Result<()> {
     check_service_reaches_all_pods(e2e::ProxyMode::Iptables)
 }
 
+async fn ready_pod_names(lab: &Lab) -> Result<BTreeSet<String>> {
+    let template =
+        "{{range .items}}{{range .endpoints}}{{if .conditions.ready}}{{.targetRef.name}} {{end}}{{end}}{{end}}";
+    let output = format!("go-template={template}");
+    let names = lab
+        .kubectl(["get", "endpointslices", "-n", "web", "-o", &output])
+        .await?;
+    Ok(names.split_whitespace().map(str::to_owned).collect())
+}
+
 #[test]
 fn unready_and_deleted_pods_are_removed() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         deploy_backends(&lab).await?;
-        let ready_pod_names = async || {
-            let template =
-                "{{range .items}}{{range .endpoints}}{{if .conditions.ready}}{{.targetRef.name}} {{end}}{{end}}{{end}}";
-            let output = format!("go-template={template}");
-            let names = lab
-                .kubectl(["get", "endpointslices", "-n", "web", "-o", &output])
-                .await?;
-            anyhow::Ok(names.split_whitespace().map(str::to_owned).collect::<BTreeSet<_>>())
-        };
 
         let all_pods = wait_until("the slices have all Pods", Duration::from_secs(10), async || {
-            let names = ready_pod_names().await?;
+            let names = ready_pod_names(&lab).await?;
             ensure!(names.len() == 4, "{names:?}");
             Ok(names)
         })
@@ -156,7 +148,7 @@ fn unready_and_deleted_pods_are_removed() -> Result<()> {
         let unready = all_pods.first().context("no Pod")?;
         lab.set_pod_ready("web", unready, false).await?;
         wait_until("the unready Pod has left", Duration::from_secs(10), async || {
-            let names = ready_pod_names().await?;
+            let names = ready_pod_names(&lab).await?;
             ensure!(names.len() == 3 && !names.contains(unready), "{names:?}");
             Ok(())
         })
@@ -166,7 +158,7 @@ fn unready_and_deleted_pods_are_removed() -> Result<()> {
             .await?;
         wait_until(
             "no Pod and none of their namespaces is left",
-            Duration::from_secs(20),
+            SHORT_TIMEOUT,
             async || {
                 let pods = Api::<Pod>::namespaced(lab.client(), "web")
                     .list(&kube::api::ListParams::default())
@@ -187,50 +179,45 @@ fn unready_and_deleted_pods_are_removed() -> Result<()> {
 
 #[test]
 fn pinned_pod_runs_on_its_node() -> Result<()> {
-    Lab::run(
-        LabOptions {
-            proxy: e2e::ProxyMode::None,
-            ..LabOptions::default()
-        },
-        async |lab| {
-            let name = &lab.node("w12")?.name;
-            let containers = "containers: [{name: web, image: any, ports: [{containerPort: 8080}]}]";
-            let pod = |pod: &str, pin: &str| {
-                format!(
-                    "{{apiVersion: v1, kind: Pod, metadata: {{name: {pod}, labels: {{app: pinned}}}}, spec: {{{pin}, {containers}}}}}\n---\n"
-                )
-            };
+    Lab::run(options_with_proxy(e2e::ProxyMode::None), async |lab| {
+        let name = &lab.node("w12")?.name;
+        let containers = "containers: [{name: web, image: any, ports: [{containerPort: 8080}]}]";
+        let pod = |pod: &str, pin: &str| {
+            format!(
+                "{{apiVersion: v1, kind: Pod, metadata: {{name: {pod}, labels: {{app: pinned}}}}, \
+                 spec: {{{pin}, {containers}}}}}\n---\n"
+            )
+        };
 
-            let pods = pod("by-name", &format!("nodeName: {name}"))
-                + &pod(
-                    "by-selector",
-                    &format!("nodeSelector: {{kubernetes.io/hostname: {name}}}"),
-                );
+        let pods = pod("by-name", &format!("nodeName: {name}"))
+            + &pod(
+                "by-selector",
+                &format!("nodeSelector: {{kubernetes.io/hostname: {name}}}"),
+            );
 
-            // Pods need their namespace's ServiceAccount, which a controller makes.
-            wait_until("the Pods are accepted", Duration::from_secs(10), async || {
-                lab.apply(&pods).await
-            })
-            .await?;
+        // Pods need their namespace's ServiceAccount, which a controller makes.
+        wait_until("the Pods are accepted", Duration::from_secs(10), async || {
+            lab.apply(&pods).await
+        })
+        .await?;
 
-            for pod in lab.wait_for_ready_pods("default", "app=pinned", 2).await? {
-                let status = pod.status.clone().unwrap_or_default();
-                ensure!(
-                    pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref()) == Some(name),
-                    "{status:?}"
-                );
-                ensure!(status.pod_ips.as_ref().is_some_and(|ips| ips.len() == 2), "{status:?}");
-                let answer = lab
-                    .http_get("m", &format!("http://{}:8080/", status.pod_ip.unwrap_or_default()))
-                    .await?;
-                ensure!(
-                    answer.pod == format!("default/{}", pod.name_any()) && answer.node == *name,
-                    "{answer:?}"
-                );
-            }
-            Ok(())
-        },
-    )
+        for pod in lab.wait_for_ready_pods("default", "app=pinned", 2).await? {
+            let status = pod.status.clone().unwrap_or_default();
+            ensure!(
+                pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref()) == Some(name),
+                "{status:?}"
+            );
+            ensure!(status.pod_ips.as_ref().is_some_and(|ips| ips.len() == 2), "{status:?}");
+            let response = lab
+                .http_get("m", &format!("http://{}:8080/", status.pod_ip.unwrap_or_default()))
+                .await?;
+            ensure!(
+                response.pod == format!("default/{}", pod.name_any()) && response.node == *name,
+                "{response:?}"
+            );
+        }
+        Ok(())
+    })
 }
 
 #[test]
@@ -255,102 +242,91 @@ fn service_account_has_no_extra_rights() -> Result<()> {
 
 #[test]
 fn cut_cable_isolates_host_until_restored() -> Result<()> {
-    Lab::run(
-        LabOptions {
-            proxy: e2e::ProxyMode::None,
-            ..LabOptions::default()
-        },
-        async |lab| {
-            let w11 = lab.node("w11")?.ipv4.to_string();
-            let ping = async || {
-                lab.try_exec("client", ["ping", "-c1", "-W1", &w11])
-                    .await?
-                    .into_stdout()
-            };
-            ping().await?;
+    Lab::run(options_with_proxy(e2e::ProxyMode::None), async |lab| {
+        let w11 = lab.node("w11")?.ipv4.to_string();
+        let ping = async || {
+            lab.try_exec("client", ["ping", "-c1", "-W1", &w11])
+                .await?
+                .into_stdout()
+        };
+        ping().await?;
 
-            lab.unplug("w11").await?;
-            ensure!(ping().await.is_err());
+        lab.unplug("w11").await?;
+        ensure!(ping().await.is_err());
 
-            lab.plug_in("w11").await?;
-            wait_until("w11 is back", Duration::from_secs(10), ping).await?;
-            // From behind the router, by both families.
-            lab.exec("outside", ["ping", "-c1", "-W2", "10.31.188.12"]).await?;
-            lab.exec("outside", ["ping", "-c1", "-W2", "fd00:10:31::188:12"])
-                .await?;
-            Ok(())
+        lab.plug_in("w11").await?;
+        wait_until("w11 is back", Duration::from_secs(10), ping).await?;
+        // From behind the router, by both families.
+        lab.exec("outside", ["ping", "-c1", "-W2", "10.31.188.12"]).await?;
+        lab.exec("outside", ["ping", "-c1", "-W2", "fd00:10:31::188:12"])
+            .await?;
+        Ok(())
+    })
+}
+
+async fn wait_for_hops(lab: &Lab, destination: &str, count: usize) -> Result<Vec<std::net::IpAddr>> {
+    wait_until(
+        &format!("{destination} has {count} next hops"),
+        SHORT_TIMEOUT,
+        async || {
+            let hops = lab.next_hops("router", destination).await?;
+            ensure!(hops.len() == count, "{hops:?}");
+            Ok(hops)
         },
     )
+    .await
 }
 
 #[test]
 fn bird_advertises_kube_lb0_routes() -> Result<()> {
-    Lab::run(
-        LabOptions {
-            proxy: e2e::ProxyMode::None,
-            ..LabOptions::default()
-        },
-        async |lab| {
-            let frr = lab.start_frr(&["w11", "w12"]).await?;
-            let birds = (lab.start_bird("w11").await?, lab.start_bird("w12").await?);
+    Lab::run(options_with_proxy(e2e::ProxyMode::None), async |lab| {
+        let frr = lab.start_frr(&["w11", "w12"]).await?;
+        let birds = (lab.start_bird("w11").await?, lab.start_bird("w12").await?);
 
-            for node in ["w11", "w12"] {
-                // Not every kernel has the dummy driver.
-                lab.exec(
-                    node,
-                    [
-                        "ip",
-                        "link",
-                        "add",
-                        "kube-lb0",
-                        "type",
-                        "veth",
-                        "peer",
-                        "name",
-                        "kube-lb0-peer",
-                    ],
-                )
+        for node in ["w11", "w12"] {
+            // Not every kernel has the dummy driver.
+            lab.exec(
+                node,
+                [
+                    "ip",
+                    "link",
+                    "add",
+                    "kube-lb0",
+                    "type",
+                    "veth",
+                    "peer",
+                    "name",
+                    "kube-lb0-peer",
+                ],
+            )
+            .await?;
+            lab.exec(node, ["ip", "link", "set", "dev", "kube-lb0-peer", "up"])
                 .await?;
-                lab.exec(node, ["ip", "link", "set", "dev", "kube-lb0-peer", "up"])
-                    .await?;
-                lab.exec(node, ["ip", "link", "set", "dev", "kube-lb0", "up", "arp", "off"])
-                    .await?;
-                lab.exec(node, ["ip", "addr", "add", "10.189.0.0/32", "dev", "kube-lb0"])
-                    .await?;
-                lab.exec(node, ["ip", "addr", "add", "fd00:10:189::1/128", "dev", "kube-lb0"])
-                    .await?;
-                lab.exec(node, ["ip", "addr", "add", "10.31.188.64/16", "dev", "eth0"])
-                    .await?;
-            }
+            lab.exec(node, ["ip", "link", "set", "dev", "kube-lb0", "up", "arp", "off"])
+                .await?;
+            lab.exec(node, ["ip", "addr", "add", "10.189.0.0/32", "dev", "kube-lb0"])
+                .await?;
+            lab.exec(node, ["ip", "addr", "add", "fd00:10:189::1/128", "dev", "kube-lb0"])
+                .await?;
+            lab.exec(node, ["ip", "addr", "add", "10.31.188.64/16", "dev", "eth0"])
+                .await?;
+        }
 
-            let nodes = [lab.node("w11")?, lab.node("w12")?];
-            let wait_for_hops = async |destination: &str, count: usize| {
-                wait_until(
-                    &format!("{destination} has {count} next hops"),
-                    Duration::from_secs(20),
-                    async || {
-                        let hops = lab.next_hops("router", destination).await?;
-                        ensure!(hops.len() == count, "{hops:?}");
-                        Ok(hops)
-                    },
-                )
-                .await
-            };
+        let nodes = [lab.node("w11")?, lab.node("w12")?];
 
-            ensure!(wait_for_hops("10.189.0.0/32", 2).await? == nodes.map(|node| std::net::IpAddr::from(node.ipv4)));
-            ensure!(wait_for_hops("fd00:10:189::1/128", 2).await?.len() == 2);
-            ensure!(wait_for_hops("10.31.188.64/32", 0).await?.is_empty());
-            lab.exec("outside", ["ping", "-c1", "-W2", "10.189.0.0"]).await?;
-            println!("{}", frr.vtysh("show ip route bgp").await?);
-            ensure!(frr.vtysh("show ip bgp summary").await?.contains("10.31.188.11"));
-            println!("{}", birds.0.birdc("show protocols").await?);
+        ensure!(wait_for_hops(&lab, "10.189.0.0/32", 2).await? == nodes.map(|node| std::net::IpAddr::from(node.ipv4)));
+        ensure!(wait_for_hops(&lab, "fd00:10:189::1/128", 2).await?.len() == 2);
+        ensure!(wait_for_hops(&lab, "10.31.188.64/32", 0).await?.is_empty());
+        lab.exec("outside", ["ping", "-c1", "-W2", "10.189.0.0"]).await?;
+        println!("{}", frr.vtysh("show ip route bgp").await?);
+        ensure!(frr.vtysh("show ip bgp summary").await?.contains("10.31.188.11"));
+        println!("{}", birds.0.birdc("show protocols").await?);
 
-            birds.0.stop().await?;
-            ensure!(wait_for_hops("10.189.0.0/32", 1).await? == [nodes[1].ipv4]);
-            birds.1.stop().await?;
-            frr.stop().await
-        },
-    )
+        birds.0.stop().await?;
+        ensure!(wait_for_hops(&lab, "10.189.0.0/32", 1).await? == [nodes[1].ipv4]);
+        birds.1.stop().await?;
+        frr.stop().await
+    })
 }
 
 #[test]
@@ -456,7 +432,7 @@ fn aborted_test_leaves_nothing_behind() -> Result<()> {
         let mut child = Command::new("env")
             .arg("--default-signal=INT")
             .arg(std::env::current_exe()?)
-            .args(["--exact", "lab::ends_as_it_is_told", "--nocapture"])
+            .args(["--exact", "harness::child_lab_panics_or_hangs", "--nocapture"])
             .env("E2E_END", end)
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -544,7 +520,7 @@ fn parallel_processes_use_separate_logs() -> Result<()> {
     let mut labs = Vec::new();
     for _ in 0..2 {
         let child = Command::new(std::env::current_exe()?)
-            .args(["--exact", "lab::child_lab_prints_log_directory", "--nocapture"])
+            .args(["--exact", "harness::child_lab_prints_log_directory", "--nocapture"])
             .env("E2E_SAY_LOGS", "1")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -597,24 +573,25 @@ fn child_lab_requests_uncached_tools() -> Result<()> {
     })
 }
 
+fn run_with_cache(cache: &Path, test: &str, variable: &str) -> std::io::Result<std::process::Output> {
+    Command::new(std::env::current_exe()?)
+        .args(["--exact", test, "--nocapture"])
+        .env(variable, "1")
+        .env("PURELB_CACHE", cache)
+        .env_remove("KUBEBUILDER_ASSETS")
+        .env_remove("HELM")
+        .output()
+}
+
 #[test]
 fn lab_never_fetches_or_builds_missing_tools() -> Result<()> {
     let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join("empty-cache");
     let _ = std::fs::remove_dir_all(&cache);
     std::fs::create_dir_all(&cache)?;
 
-    let run_child = |test: &str, variable: &str| {
-        Command::new(std::env::current_exe()?)
-            .args(["--exact", test, "--nocapture"])
-            .env(variable, "1")
-            .env("PURELB_CACHE", &cache)
-            .env_remove("KUBEBUILDER_ASSETS")
-            .env_remove("HELM")
-            .output()
-    };
     let count_cache_entries = || Ok::<_, std::io::Error>(std::fs::read_dir(&cache)?.count());
 
-    let output = run_child("lab::child_lab_requests_uncached_tools", "E2E_NOT_THERE")?;
+    let output = run_with_cache(&cache, "harness::child_lab_requests_uncached_tools", "E2E_NOT_THERE")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     ensure!(
         !output.status.success() && text.contains("of Kubernetes v") && text.contains("make fetch"),
@@ -625,7 +602,7 @@ fn lab_never_fetches_or_builds_missing_tools() -> Result<()> {
     let kubernetes = e2e::kubernetes_dir()?;
     let name = kubernetes.file_name().context("a directory without a name")?;
     std::os::unix::fs::symlink(&kubernetes, cache.join(name))?;
-    let output = run_child("lab::child_lab_requests_uncached_tools", "E2E_NOT_THERE")?;
+    let output = run_with_cache(&cache, "harness::child_lab_requests_uncached_tools", "E2E_NOT_THERE")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{text}");
     ensure!(count_cache_entries()? == 1, "something was put into the cache");

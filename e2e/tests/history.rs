@@ -3,21 +3,19 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use crds::service::ingress;
 use e2e::{Lab, wait_until};
 use futures::{StreamExt, TryStreamExt, stream};
-use k8s_openapi::api::core::v1::{ConfigMap, Service};
-use kube::Client;
-use kube::api::{Api, DeleteParams, ListParams, PostParams};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{Api, ListParams};
 use kube::runtime::{WatchStreamExt, watcher};
 use serde_json::{Value, json};
 
-/// Far more than anything here takes: the machine may be busy.
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
-/// More entries than one ConfigMap of the history holds.
+use crate::fixtures::{LONG_TIMEOUT, ServiceClient};
+
+/// More entries than one `ConfigMap` of the history holds.
 const SERVICE_COUNT: usize = 1_200;
 /// Otherwise each Service would get an event that no node announces it.
 const NO_AGENTS: (&str, &str) = ("PURELB_AGENTS", "false");
@@ -29,17 +27,6 @@ metadata: {name: default, namespace: purelb}
 spec: {remote: {v4pool: {pool: 10.210.0.1-10.210.255.254, subnet: 10.210.0.0/16}}}
 ";
 
-async fn create_service(client: Client, name: &str, annotations: Value) -> Result<()> {
-    let object = json!({
-        "metadata": {"name": name, "annotations": annotations},
-        "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 80}]},
-    });
-    let api: Api<Service> = Api::namespaced(client, "default");
-    api.create(&PostParams::default(), &serde_json::from_value(object)?)
-        .await?;
-    Ok(())
-}
-
 /// Output of `history`, as JSON.
 async fn history_json(lab: &Lab, subject: &str) -> Result<Value> {
     let stdout = lab
@@ -50,7 +37,7 @@ async fn history_json(lab: &Lab, subject: &str) -> Result<Value> {
 }
 
 /// The Services that held an address, oldest first, each with whether it has released the address.
-async fn holders(lab: &Lab, ip: &str) -> Result<Vec<(String, bool)>> {
+async fn past_holders(lab: &Lab, ip: &str) -> Result<Vec<(String, bool)>> {
     let history = history_json(lab, ip).await?;
     let holders = history["holders"].as_array().context("no holders")?.iter();
     let holder = |holder: &Value| {
@@ -75,6 +62,7 @@ async fn count_entries(lab: &Lab, kind: &str) -> Result<usize> {
 #[test]
 fn history_survives_restart_with_few_writes() -> Result<()> {
     Lab::with_allocator_env(&[NO_AGENTS], GROUP, async |lab, allocator| {
+        let services = &ServiceClient::new(lab, "default", LONG_TIMEOUT);
         let writes = Arc::new(AtomicUsize::new(0));
         let (counter, api) = (writes.clone(), Api::<ConfigMap>::namespaced(lab.client(), "purelb"));
         let watch_task = tokio::spawn(async move {
@@ -88,11 +76,11 @@ fn history_survives_restart_with_few_writes() -> Result<()> {
         });
 
         stream::iter(0..SERVICE_COUNT)
-            .map(|number| async move { create_service(lab.client(), &format!("s{number}"), json!({})).await })
+            .map(|number| async move { services.create(&format!("s{number}"), &[], json!({})).await })
             .buffer_unordered(64)
             .try_collect::<()>()
             .await?;
-        wait_until("each is remembered", 3 * WAIT_TIMEOUT, async || {
+        wait_until("each is remembered", 3 * LONG_TIMEOUT, async || {
             let entries = count_entries(lab, "given").await?;
             ensure!(entries == SERVICE_COUNT, "{entries} entries");
             Ok(())
@@ -107,28 +95,25 @@ fn history_survives_restart_with_few_writes() -> Result<()> {
         watch_task.abort();
 
         // An address passes to another Service, and the allocator dies before it has recorded that.
-        let services: Api<Service> = Api::namespaced(lab.client(), "default");
-        let ip = *ingress(&services.get("s7").await?)
+
+        let ip = *ingress(&services.api.get("s7").await?)
             .first()
             .context("s7 has no address")?;
         let text = ip.to_string();
-        ensure!(holders(lab, &text).await? == [("default/s7".to_owned(), false)]);
-        services.delete("s7", &DeleteParams::default()).await?;
-        create_service(lab.client(), "heir", json!({"purelb.io/addresses": text})).await?;
-        wait_until("the heir has it", WAIT_TIMEOUT, async || {
-            let ips = ingress(&services.get("heir").await?);
-            ensure!(ips == [ip], "{ips:?}");
-            Ok(())
-        })
-        .await?;
+        ensure!(past_holders(lab, &text).await? == [("default/s7".to_owned(), false)]);
+        services.delete("s7").await?;
+        services
+            .create("heir", &[("purelb.io/addresses", &text)], json!({}))
+            .await?;
+        services.wait_for_ingress("heir", &[&text]).await?;
 
         allocator.kill().await?;
         let environment = [NO_AGENTS, ("PURELB_POD_NAME", "allocator")];
         let restarted = lab.start_allocator_replica("allocator-again", &environment).await?;
         let expected = [("default/s7".to_owned(), true), ("default/heir".to_owned(), false)];
         // All these Services are read again first.
-        wait_until("both are remembered", 3 * WAIT_TIMEOUT, async || {
-            let recorded = holders(lab, &text).await?;
+        wait_until("both are remembered", 3 * LONG_TIMEOUT, async || {
+            let recorded = past_holders(lab, &text).await?;
             let written = count_entries(lab, "taken").await?;
             ensure!(recorded == expected && written == 1, "{recorded:?}, {written} taken");
             Ok(())
@@ -177,8 +162,8 @@ fn history_survives_restart_with_few_writes() -> Result<()> {
         // A deleted history is rebuilt from the current state.
         lab.kubectl(["delete", "configmap", "-n", "purelb", "-l", "app=purelb"])
             .await?;
-        create_service(lab.client(), "later", json!({})).await?;
-        wait_until("it is kept again", WAIT_TIMEOUT, async || {
+        services.create("later", &[], json!({})).await?;
+        wait_until("it is kept again", LONG_TIMEOUT, async || {
             let entries = count_entries(lab, "given").await?;
             ensure!(entries > SERVICE_COUNT, "{entries} entries");
             Ok(())

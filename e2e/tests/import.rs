@@ -10,8 +10,7 @@ use k8s_openapi::api::core::v1::Service;
 use kube::Api;
 use serde_json::{Value, json};
 
-/// Far more than anything here takes: the machine may be busy.
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use crate::fixtures::{LONG_TIMEOUT, get_field, get_ok};
 
 /// MetalLB's kinds as far as their objects need them.
 const METALLB_KINDS: [(&str, &str, &str); 4] = [
@@ -56,7 +55,8 @@ spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80}]}
 ---
 apiVersion: v1
 kind: Service
-metadata: {name: asks, namespace: web, annotations: {metallb.io/address-pool: first, metallb.universe.tf/allow-shared-ip: it is one}}
+metadata: {name: asks, namespace: web,
+    annotations: {metallb.io/address-pool: first, metallb.universe.tf/allow-shared-ip: it is one}}
 spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 81, targetPort: 80}]}
 ---
 apiVersion: v1
@@ -94,7 +94,10 @@ kind: Service
 metadata:
   name: halfway
   namespace: web
-  annotations: {purelb.io/addresses: 10.31.188.74, purelb.io/moving: '{\"externalTrafficPolicy\":\"Cluster\",\"ports\":[{\"port\":80,\"protocol\":\"TCP\",\"nodePort\":31874}]}'}
+  annotations:
+    purelb.io/addresses: 10.31.188.74
+    purelb.io/moving: '{\"externalTrafficPolicy\":\"Cluster\",\
+      \"ports\":[{\"port\":80,\"protocol\":\"TCP\",\"nodePort\":31874}]}'
 spec: {selector: {app: web}, ports: [{port: 80}]}
 ";
 
@@ -118,12 +121,37 @@ fn crd_manifest((kind, plural, version): (&str, &str, &str)) -> String {
         "metadata": {"name": format!("{plural}.metallb.io")},
         "spec": {
             "group": "metallb.io", "scope": "Namespaced",
-            "names": {"kind": kind, "plural": plural, "singular": kind.to_lowercase(), "listKind": format!("{kind}List")},
+            "names": {"kind": kind, "plural": plural, "singular": kind.to_lowercase(),
+                      "listKind": format!("{kind}List")},
             "versions": [{"name": version, "served": true, "storage": true,
                 "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": open_schema}}}}],
         },
     });
     format!("{object}\n---\n")
+}
+
+async fn apply_metallb_objects(lab: &Lab) -> Result<()> {
+    lab.apply(&METALLB_KINDS.map(crd_manifest).concat()).await?;
+    wait_until("MetalLB's kinds are served", LONG_TIMEOUT, || {
+        lab.apply(METALLB_OBJECTS)
+    })
+    .await
+    .map(drop)
+}
+
+/// Writes the addresses into the status of the Services, as MetalLB does.
+async fn write_ingress_addresses(lab: &Lab) -> Result<()> {
+    let imported = IMPORTED_SERVICES.map(|(service, ip, _)| (service, ip));
+    for (service, ip) in imported.into_iter().chain(DEFERRED_SERVICES) {
+        let status = json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}});
+        lab.patch_status("service", "web", service, status).await?;
+    }
+    Ok(())
+}
+
+async fn web_service_json(lab: &Lab, name: &str) -> Result<Value> {
+    let output = lab.kubectl(["get", "service", name, "-n", "web", "-o", "json"]).await?;
+    Ok(serde_json::from_str(&output)?)
 }
 
 /// Runs the commands of the page Migrate in their order, on a cluster that has only MetalLB's objects.
@@ -136,11 +164,7 @@ fn documented_commands_migrate_from_metallb() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
         lab.kubectl(["create", "namespace", "metallb-system"]).await?;
         lab.kubectl(["create", "namespace", "web"]).await?;
-        lab.apply(&METALLB_KINDS.map(crd_manifest).concat()).await?;
-        wait_until("MetalLB's kinds are served", WAIT_TIMEOUT, async || {
-            lab.apply(METALLB_OBJECTS).await
-        })
-        .await?;
+        apply_metallb_objects(&lab).await?;
 
         // A server-side apply takes over the fields of a client-side one, and removes those that its file lacks.
         std::fs::write(lab.host_path("/run/lab/services.yaml"), SERVICES)?;
@@ -148,17 +172,11 @@ fn documented_commands_migrate_from_metallb() -> Result<()> {
         let edit = r#"[{"op": "replace", "path": "/spec/ports/0/port", "value": 443}]"#;
         lab.kubectl(["patch", "service/any", "-n", "web", "--type=json", "-p", edit])
             .await?;
-        for (service, ip, _) in IMPORTED_SERVICES
-            .into_iter()
-            .chain(DEFERRED_SERVICES.map(|(service, ip)| (service, ip, 80)))
-        {
-            let status = json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}});
-            lab.patch_status("service", "web", service, status).await?;
-        }
+        write_ingress_addresses(&lab).await?;
 
         let specs = async || {
-            let path = "jsonpath={.items[*].spec}";
-            lab.kubectl(["get", "services", "-n", "web", "-o", path]).await
+            let path = "{.items[*].spec}";
+            get_field(&lab, "web", "services", path).await
         };
         let before = specs().await?;
 
@@ -181,7 +199,7 @@ fn documented_commands_migrate_from_metallb() -> Result<()> {
 
         let granted = r#"jsonpath={.status.conditions[?(@.type=="purelb.io/Granted")].message}"#;
         for (name, ip, _) in IMPORTED_SERVICES {
-            wait_until(&format!("{name} keeps {ip}"), WAIT_TIMEOUT, async || {
+            wait_until(&format!("{name} keeps {ip}"), LONG_TIMEOUT, async || {
                 let record = lab
                     .kubectl(["get", "service", name, "-n", "web", "-o", granted])
                     .await?;
@@ -312,7 +330,6 @@ data: {range-shop: 10.31.9.1-10.31.9.9}
 }
 
 #[test]
-#[expect(clippy::too_many_lines, reason = "one run from the first line to the last")]
 fn metallb_import_keeps_every_address() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.kubectl(["create", "namespace", "metallb-system"]).await?;
@@ -323,20 +340,10 @@ fn metallb_import_keeps_every_address() -> Result<()> {
             "{empty_import:?}"
         );
 
-        lab.apply(&METALLB_KINDS.map(crd_manifest).concat()).await?;
-        wait_until("MetalLB's kinds are served", WAIT_TIMEOUT, async || {
-            lab.apply(METALLB_OBJECTS).await
-        })
-        .await?;
+        apply_metallb_objects(&lab).await?;
         lab.apply(&format!("{}---{SERVICES}", fixture::web_deployment("web", 2)))
             .await?;
-        for (service, ip, _) in IMPORTED_SERVICES
-            .into_iter()
-            .chain(DEFERRED_SERVICES.map(|(service, ip)| (service, ip, 80)))
-        {
-            let status = json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}});
-            lab.patch_status("service", "web", service, status).await?;
-        }
+        write_ingress_addresses(&lab).await?;
         lab.wait_for_ready_pods("web", "app=web", 2).await?;
         lab.install().await.context("one apply")?;
 
@@ -351,38 +358,7 @@ fn metallb_import_keeps_every_address() -> Result<()> {
             .into_stdout()?;
         ensure!(from_files.contains("servicegroup/purelb/default\n"), "{from_files}");
 
-        let import = ["import", "--subnet", "10.31.0.0/16"];
-        let imported = lab.run_plugin(import).await?;
-        for part in [
-            "BGPPeer metallb-system/router: it becomes a neighbor of the LBNodeAgent bgp",
-            "Service web/fixed: its loadBalancerClass metallb.io/metallb",
-        ] {
-            ensure!(
-                imported.stdout.contains(part) && imported.stderr.contains(part),
-                "{part:?} is missing: {imported:?}"
-            );
-        }
-
-        let diff = [&import[..], &["--dry-run=diff"]].concat();
-        let before = lab.run_plugin(&diff).await?.into_stdout()?;
-        ensure!(before.contains("+ ServiceGroup/purelb/default"), "{before}");
-        std::fs::write(lab.host_path("/run/lab/imported.yaml"), imported.into_stdout()?)?;
-        wait_until("our kinds are served", WAIT_TIMEOUT, async || {
-            let apply = ["apply", "--server-side", "--field-manager", "purelb-import"];
-            lab.kubectl(apply.into_iter().chain(["-f", "/run/lab/imported.yaml"]))
-                .await
-        })
-        .await?;
-
-        let commands = lab.run_plugin(["import", "--commands"]).await?.into_stdout()?;
-        let immediate_commands = commands.lines().filter(|line| !line.contains("service/later "));
-        lab.kubectl_script(&immediate_commands.collect::<Vec<_>>().join("\n"))
-            .await?;
-        let after = lab
-            .run_plugin(diff.iter().chain(&["--without-services"]))
-            .await?
-            .into_stdout()?;
-        ensure!(after == "no difference\n", "{after}");
+        apply_import(&lab).await?;
 
         for (_, ip) in DEFERRED_SERVICES {
             let add = ["ip", "addr", "add", &format!("{ip}/32"), "dev", "eth0"];
@@ -399,30 +375,7 @@ fn metallb_import_keeps_every_address() -> Result<()> {
         }
 
         let product = lab.start_product().await?;
-        for (name, ip, port) in IMPORTED_SERVICES {
-            let via = if name == "routed" { "w11" } else { "client" };
-            wait_until(&format!("{name} is ours, and answers"), WAIT_TIMEOUT, async || {
-                let output = lab.kubectl(["get", "service", name, "-n", "web", "-o", "json"]).await?;
-                let service: Value = serde_json::from_str(&output)?;
-                let conditions = service["status"]["conditions"].as_array().into_iter().flatten();
-                let is_granted = conditions
-                    .filter(|condition| condition["type"] == "purelb.io/Granted")
-                    .any(|condition| condition["message"].as_str().is_some_and(|text| text.starts_with(ip)));
-                ensure!(is_granted, "{service}");
-                ensure!(
-                    service["spec"]["ports"][0]["port"] == port,
-                    "its spec was changed: {service}"
-                );
-                ensure!(service["status"]["loadBalancer"]["ingress"][0]["ip"] == ip, "{service}");
-                if name == "near" {
-                    ensure!(service["spec"]["externalTrafficPolicy"] == "Local", "{service}");
-                }
-                let answer = lab.http_get(via, &format!("http://{ip}:{port}/")).await?;
-                ensure!(answer.status == 200, "status {}", answer.status);
-                Ok(())
-            })
-            .await?;
-        }
+        wait_for_imported_services(&lab).await?;
 
         // The Service of another class is unchanged.
         let fixed = lab
@@ -445,17 +398,75 @@ fn metallb_import_keeps_every_address() -> Result<()> {
     })
 }
 
+/// Applies the output of `import`, except for the commands of the Service `later`.
+async fn apply_import(lab: &Lab) -> Result<()> {
+    let import = ["import", "--subnet", "10.31.0.0/16"];
+    let imported = lab.run_plugin(import).await?;
+    for part in [
+        "BGPPeer metallb-system/router: it becomes a neighbor of the LBNodeAgent bgp",
+        "Service web/fixed: its loadBalancerClass metallb.io/metallb",
+    ] {
+        ensure!(
+            imported.stdout.contains(part) && imported.stderr.contains(part),
+            "{part:?} is missing: {imported:?}"
+        );
+    }
+
+    let diff = [&import[..], &["--dry-run=diff"]].concat();
+    let before = lab.run_plugin(&diff).await?.into_stdout()?;
+    ensure!(before.contains("+ ServiceGroup/purelb/default"), "{before}");
+    std::fs::write(lab.host_path("/run/lab/imported.yaml"), imported.into_stdout()?)?;
+    wait_until("our kinds are served", LONG_TIMEOUT, async || {
+        let apply = ["apply", "--server-side", "--field-manager", "purelb-import"];
+        lab.kubectl(apply.into_iter().chain(["-f", "/run/lab/imported.yaml"]))
+            .await
+    })
+    .await?;
+
+    let commands = lab.run_plugin(["import", "--commands"]).await?.into_stdout()?;
+    let immediate_commands = commands.lines().filter(|line| !line.contains("service/later "));
+    lab.kubectl_script(&immediate_commands.collect::<Vec<_>>().join("\n"))
+        .await?;
+    let after = lab
+        .run_plugin(diff.iter().chain(&["--without-services"]))
+        .await?
+        .into_stdout()?;
+    ensure!(after == "no difference\n", "{after}");
+    Ok(())
+}
+
+async fn wait_for_imported_services(lab: &Lab) -> Result<()> {
+    for (name, ip, port) in IMPORTED_SERVICES {
+        let via = if name == "routed" { "w11" } else { "client" };
+        wait_until(&format!("{name} is ours, and answers"), LONG_TIMEOUT, async || {
+            let service = web_service_json(lab, name).await?;
+            let conditions = service["status"]["conditions"].as_array().into_iter().flatten();
+            let is_granted = conditions
+                .filter(|condition| condition["type"] == "purelb.io/Granted")
+                .any(|condition| condition["message"].as_str().is_some_and(|text| text.starts_with(ip)));
+            ensure!(is_granted, "{service}");
+            ensure!(
+                service["spec"]["ports"][0]["port"] == port,
+                "its spec was changed: {service}"
+            );
+            ensure!(service["status"]["loadBalancer"]["ingress"][0]["ip"] == ip, "{service}");
+            if name == "near" {
+                ensure!(service["spec"]["externalTrafficPolicy"] == "Local", "{service}");
+            }
+            get_ok(lab, via, &format!("http://{ip}:{port}/")).await?;
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
 /// The node on which the other load balancer has its addresses.
 const FOREIGN_LB_NODE: &str = "w12";
 
 /// Moves the remaining Services while the foreign load balancer runs.
 async fn move_deferred_services(lab: &Lab) -> Result<()> {
-    let service = async |name: &str| -> Result<Value> {
-        let output = lab.kubectl(["get", "service", name, "-n", "web", "-o", "json"]).await?;
-        Ok(serde_json::from_str(&output)?)
-    };
-
-    let before = service("fixed").await?;
+    let before = web_service_json(lab, "fixed").await?;
     let output = lab.run_plugin(["move", "--dry-run"]).await?;
     for part in [
         "web/fixed keeps 10.31.188.72 and gets the class purelb.io/purelb",
@@ -463,7 +474,10 @@ async fn move_deferred_services(lab: &Lab) -> Result<()> {
     ] {
         ensure!(output.stderr.contains(part), "{part:?} is missing: {output:?}");
     }
-    ensure!(service("fixed").await? == before, "a dry run has changed something");
+    ensure!(
+        web_service_json(lab, "fixed").await? == before,
+        "a dry run has changed something"
+    );
 
     let moved = tokio::select! {
         moved = lab.run_plugin(["move", "--yes", "-o", "json"]) => moved?,
@@ -481,21 +495,20 @@ async fn move_deferred_services(lab: &Lab) -> Result<()> {
     ensure!(gaps.clone().count() == 2 && gaps.clone().all(is_short), "{report}");
 
     for (name, ip) in DEFERRED_SERVICES.into_iter().chain([("halfway", "10.31.188.74")]) {
-        wait_until(&format!("{name} is ours, and answers"), WAIT_TIMEOUT, async || {
-            let service = service(name).await?;
+        wait_until(&format!("{name} is ours, and answers"), LONG_TIMEOUT, async || {
+            let service = web_service_json(lab, name).await?;
             ensure!(service["status"]["loadBalancer"]["ingress"][0]["ip"] == ip, "{service}");
             ensure!(
                 service["metadata"]["annotations"]["purelb.io/moving"].is_null(),
                 "{service}"
             );
-            let answer = lab.http_get("client", &format!("http://{ip}/")).await?;
-            ensure!(answer.status == 200, "status {}", answer.status);
+            get_ok(lab, "client", &format!("http://{ip}/")).await?;
             Ok(())
         })
         .await?;
     }
 
-    let after = service("fixed").await?;
+    let after = web_service_json(lab, "fixed").await?;
     ensure!(after["spec"]["loadBalancerClass"] == "purelb.io/purelb", "{after}");
     ensure!(after["spec"]["ports"] == before["spec"]["ports"], "{after}\n{before}");
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use e2e::{Lab, LabOptions, assert_stays, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{WAIT_TIMEOUT, get_field, mac_address, merge_patch};
+
 /// By the election w11 announces both, and m stands by.
 const ETH0_VIP: &str = "10.31.200.2";
 const ETH1_VIP: &str = "10.32.0.100";
@@ -59,8 +60,7 @@ async fn wait_until_only_on(lab: &Lab, vip: &str, node: &str, interface: &str) -
 
 /// Waits until the client's packets for a VIP go to a node.
 async fn wait_until_resolved_to(lab: &Lab, vip: &str, node: &str) -> Result<()> {
-    let output = lab.exec(node, ["ip", "-brief", "link", "show", "dev", "eth1"]).await?;
-    let mac = output.split_whitespace().nth(2).unwrap_or_default().to_owned();
+    let mac = mac_address(lab, node, "eth1").await?;
     wait_until(&format!("the client finds {vip} at {node}"), WAIT_TIMEOUT, async || {
         lab.exec("client", ["ping", "-c1", "-W1", vip]).await?;
         let neighbor = lab.exec("client", ["ip", "neigh", "show", vip]).await?;
@@ -85,17 +85,7 @@ fn failed_interface_moves_only_its_vips() -> Result<()> {
         );
 
         let add_eth1 = r#"{"spec":{"local":{"interfaces":["eth1"]}}}"#;
-        lab.kubectl([
-            "patch",
-            "lbna",
-            "default",
-            "-n",
-            "purelb",
-            "--type=merge",
-            "-p",
-            add_eth1,
-        ])
-        .await?;
+        merge_patch(&lab, "lbna/default", add_eth1).await?;
         wait_until_only_on(&lab, ETH1_VIP, "w11", "eth1").await?;
         wait_until_resolved_to(&lab, ETH1_VIP, "w11").await?;
 
@@ -149,17 +139,7 @@ fn failed_interface_moves_only_its_vips() -> Result<()> {
         .await?;
 
         let renamed = r#"{"spec":{"local":{"interfaces":["eth1","lan7"]}}}"#;
-        lab.kubectl([
-            "patch",
-            "lbna",
-            "default",
-            "-n",
-            "purelb",
-            "--type=merge",
-            "-p",
-            renamed,
-        ])
-        .await?;
+        merge_patch(&lab, "lbna/default", renamed).await?;
         wait_until("w11 announces on it", WAIT_TIMEOUT, async || {
             let output = lab
                 .exec("w11", ["ip", "-brief", "address", "show", "dev", "lan7"])
@@ -221,9 +201,7 @@ fn lbnodeagent_applies_to_selected_nodes() -> Result<()> {
         ensure!(lines.concat().contains("sec preferred_lft"), "{output}");
 
         wait_until("those that count for nothing are told", WAIT_TIMEOUT, async || {
-            let events = lab
-                .kubectl(["get", "events", "-n", "purelb", "-o", "jsonpath={.items[*].message}"])
-                .await?;
+            let events = get_field(&lab, "purelb", "events", "{.items[*].message}").await?;
             ensure!(
                 events.contains("LBNodeAgent purelb/another takes precedence on node"),
                 "{events}"
@@ -235,6 +213,29 @@ fn lbnodeagent_applies_to_selected_nodes() -> Result<()> {
     })
 }
 
+async fn check_vip_stays(lab: &Lab, stage: &str) -> Result<()> {
+    assert_stays(stage, Duration::from_secs(3), async || {
+        let holders = lab.nodes_with_address(ETH0_VIP, Some("eth0")).await?;
+        ensure!(holders == ["w11"], "{stage}: {holders:?}");
+        Ok(())
+    })
+    .await
+}
+
+async fn set_local_interface(lab: &Lab, interface: &str) -> Result<()> {
+    let patch = format!(r#"{{"spec":{{"local":{{"localInterface":"{interface}"}}}}}}"#);
+    merge_patch(lab, "lbna/default", &patch).await
+}
+
+async fn wait_for_events(lab: &Lab, reason: &str, min_count: usize) -> Result<()> {
+    wait_until(&format!("{reason} is told"), WAIT_TIMEOUT, async || {
+        let events = lab.kubectl(["get", "events", "-n", "purelb"]).await?;
+        ensure!(events.matches(reason).count() >= min_count, "{events}");
+        Ok(())
+    })
+    .await
+}
+
 /// A deleted or invalid configuration withdraws no VIP, and neither does a change of the default route.
 #[test]
 fn vips_survive_lost_route_and_bad_config() -> Result<()> {
@@ -244,15 +245,6 @@ fn vips_survive_lost_route_and_bad_config() -> Result<()> {
         lab.apply(OBJECTS).await?;
         wait_until_only_on(&lab, ETH0_VIP, "w11", "eth0").await?;
 
-        let check_vip_stays = async |stage: &str| {
-            assert_stays(stage, Duration::from_secs(3), async || {
-                let holders = lab.nodes_with_address(ETH0_VIP, Some("eth0")).await?;
-                ensure!(holders == ["w11"], "{stage}: {holders:?}");
-                Ok(())
-            })
-            .await
-        };
-
         // A second default route, as of a VPN or of a second network.
         let second_default_route = "via=$(ip -4 route show default | awk '{print $3}'); ip route del default; \
                        ip route add default via $via dev eth0 metric 100; ip link add wan0 type veth peer name wan1; \
@@ -261,43 +253,29 @@ fn vips_survive_lost_route_and_bad_config() -> Result<()> {
         for node in ["m", "w11", "w12"] {
             lab.exec(node, ["sh", "-ec", second_default_route]).await?;
         }
-        check_vip_stays("with another default route that comes first").await?;
+        check_vip_stays(&lab, "with another default route that comes first").await?;
 
         for node in ["m", "w11", "w12"] {
             lab.exec(node, ["sh", "-ec", "ip link del wan0; ip route del default"])
                 .await?;
         }
-        check_vip_stays("without a default route").await?;
+        check_vip_stays(&lab, "without a default route").await?;
 
-        let set_local_interface = async |interface: &str| {
-            let patch = format!(r#"{{"spec":{{"local":{{"localInterface":"{interface}"}}}}}}"#);
-            lab.kubectl(["patch", "lbna", "default", "-n", "purelb", "--type=merge", "-p", &patch])
-                .await
-        };
-        let wait_for_events = async |reason: &str, min_count: usize| {
-            wait_until(&format!("{reason} is told"), WAIT_TIMEOUT, async || {
-                let events = lab.kubectl(["get", "events", "-n", "purelb"]).await?;
-                ensure!(events.matches(reason).count() >= min_count, "{events}");
-                Ok(())
-            })
-            .await
-        };
+        set_local_interface(&lab, "eth(").await?;
+        check_vip_stays(&lab, "with one that does not read").await?;
+        wait_for_events(&lab, "ConfigError", 3).await?;
+        set_local_interface(&lab, "default").await?;
+        wait_for_events(&lab, "ConfigRight", 3).await?;
 
-        set_local_interface("eth(").await?;
-        check_vip_stays("with one that does not read").await?;
-        wait_for_events("ConfigError", 3).await?;
-        set_local_interface("default").await?;
-        wait_for_events("ConfigRight", 3).await?;
+        set_local_interface(&lab, "^wlan[0-9]$").await?;
+        wait_for_events(&lab, "matches no interface of this node, which has eth0", 3).await?;
+        check_vip_stays(&lab, "with one that names no interface that there is").await?;
+        set_local_interface(&lab, "^eth0$").await?;
+        wait_for_events(&lab, "ConfigRight", 6).await?;
+        check_vip_stays(&lab, "with another name of the same interface").await?;
 
-        set_local_interface("^wlan[0-9]$").await?;
-        wait_for_events("matches no interface of this node, which has eth0", 3).await?;
-        check_vip_stays("with one that names no interface that there is").await?;
-        set_local_interface("^eth0$").await?;
-        wait_for_events("ConfigRight", 6).await?;
-        check_vip_stays("with another name of the same interface").await?;
-
-        set_local_interface("default").await?;
+        set_local_interface(&lab, "default").await?;
         lab.kubectl(["delete", "lbna", "default", "-n", "purelb"]).await?;
-        check_vip_stays("without an LBNodeAgent").await
+        check_vip_stays(&lab, "without an LBNodeAgent").await
     })
 }

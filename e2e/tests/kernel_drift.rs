@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, LabOptions, Product, assert_stays, wait_until};
+use e2e::{Lab, Product, assert_stays, wait_until};
 use serde_json::json;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{WAIT_TIMEOUT, merge_patch, options_with_nodes};
 
 const OBJECTS: &str = "
 apiVersion: purelb.io/v2
@@ -41,11 +41,7 @@ const ROUTED_VIP: &str = "10.200.0.1";
 
 /// Runs a test on two nodes. The election makes w11 the owner of both VIPs.
 fn with_services(test: impl AsyncFnOnce(&Lab, Product) -> Result<()> + Send) -> Result<()> {
-    let options = LabOptions {
-        nodes: 2,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_nodes(2), async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
         lab.apply(OBJECTS).await?;
@@ -86,14 +82,14 @@ fn removed_vip_is_restored_within_a_second() -> Result<()> {
             let address = format!("{vip}/{prefix}");
             lab.exec(ns, ["ip", "address", "del", &address, "dev", device]).await?;
 
-            let start = Instant::now();
+            let started = Instant::now();
             wait_until(&format!("{vip} is back"), WAIT_TIMEOUT, async || {
                 ensure!(node_addresses(lab, ns).await?.contains(&address), "it is not there");
                 Ok(())
             })
             .await?;
-            println!("{vip} was back after {:?}", start.elapsed());
-            ensure!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
+            println!("{vip} was back after {:?}", started.elapsed());
+            ensure!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
         }
 
         // The interface for routed addresses is renamed, taken down, removed.
@@ -204,18 +200,7 @@ fn idle_agent_writes_nothing_and_uses_little_cpu() -> Result<()> {
 
         // A configuration that applies to no node.
         let unmatched_selector = json!({"spec": {"nodeSelector": {"matchLabels": {"no": "node"}}}}).to_string();
-        lab.kubectl([
-            "patch",
-            "lbnodeagent",
-            "default",
-            "-n",
-            "purelb",
-            "--type",
-            "merge",
-            "-p",
-            &unmatched_selector,
-        ])
-        .await?;
+        merge_patch(lab, "lbna/default", &unmatched_selector).await?;
         wait_until("the nodes hold nothing", WAIT_TIMEOUT, async || {
             let output = node_addresses(lab, "w11").await?;
             ensure!(!output.contains(VIP_V4) && !output.contains(ROUTED_VIP), "{output}");
@@ -226,23 +211,24 @@ fn idle_agent_writes_nothing_and_uses_little_cpu() -> Result<()> {
     })
 }
 
+async fn reconcile_count(lab: &Lab) -> Result<f64> {
+    let url = format!("http://{}:7472/metrics", lab.node("w11")?.ipv4);
+    let metrics = lab.curl("w11", &url).await?;
+    let samples = metrics
+        .lines()
+        .filter(|line| line.starts_with("purelb_lbnodeagent_looks_total"));
+    samples
+        .map(|line| Ok(line.rsplit(' ').next().unwrap_or_default().parse::<f64>()?))
+        .sum()
+}
+
 /// Checks that nothing wakes the agents once they have handled the last change.
 async fn check_idle(lab: &Lab, when: &str) -> Result<()> {
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let reconcile_count = async || -> Result<f64> {
-        let url = format!("http://{}:7472/metrics", lab.node("w11")?.ipv4);
-        let metrics = lab.curl("w11", &url).await?;
-        let samples = metrics
-            .lines()
-            .filter(|line| line.starts_with("purelb_lbnodeagent_looks_total"));
-        samples
-            .map(|line| Ok(line.rsplit(' ').next().unwrap_or_default().parse::<f64>()?))
-            .sum()
-    };
 
-    let before = reconcile_count().await?;
+    let before = reconcile_count(lab).await?;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let reconciles = reconcile_count().await? - before;
+    let reconciles = reconcile_count(lab).await? - before;
     println!("{when} an agent at rest looked {reconciles} times in 5 s");
     // A Node's heartbeat may cause a reconcile. A busy loop would cause thousands.
     ensure!(
@@ -268,11 +254,7 @@ fn process_usage(pid: i32) -> Result<(u64, u64)> {
 
 #[test]
 fn purelb_leftovers_are_adopted_and_foreign_kept() -> Result<()> {
-    let options = LabOptions {
-        nodes: 2,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_nodes(2), async |lab| {
         lab.install().await?;
 
         // A crashed PureLB: permanent addresses without a mark, on the interface its annotations name and on its dummy.

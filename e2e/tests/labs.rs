@@ -19,6 +19,7 @@ mod dead_nodes;
 mod docs_examples;
 mod endpoints;
 mod failover;
+mod fixtures;
 mod forwarding;
 mod graceful_moves;
 mod harness;

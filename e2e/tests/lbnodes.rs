@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use crds::lbnode::{LBNode, LBNodeStatus};
+use e2e::product::NAMESPACE;
 use e2e::{FailoverFixture, Lab, LabOptions, NODES, Process, fixture, wait_until};
 use kube::Api;
 use kube::api::DeleteParams;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-const NAMESPACE: &str = "purelb";
+use crate::fixtures::{WAIT_TIMEOUT, exclude_node, get_field, include_node, wait_for_takeover};
 
 fn lbnode_api(lab: &Lab) -> Api<LBNode> {
     Api::namespaced(lab.client(), NAMESPACE)
@@ -61,8 +61,8 @@ async fn count_lbnode_writes(lab: &Lab) -> Result<u32> {
 
 /// The condition of a Service that names the announcing nodes.
 async fn announced_message(lab: &Lab, service: &str) -> Result<String> {
-    let path = "jsonpath={.status.conditions[?(@.type==\"purelb.io/Announced\")].message}";
-    lab.kubectl(["get", "service", service, "-o", path]).await
+    let path = "{.status.conditions[?(@.type==\"purelb.io/Announced\")].message}";
+    get_field(lab, "default", &format!("service/{service}"), path).await
 }
 
 /// The events about a Service that nobody announces.
@@ -92,6 +92,25 @@ metadata: {name: lost, annotations: {purelb.io/service-group: elsewhere}}
 spec: {type: LoadBalancer, ports: [{port: 80}]}
 ";
 
+async fn wait_for_announced_message(lab: &Lab, name: &str, text: &str) -> Result<()> {
+    wait_until(&format!("{name}: {text}"), WAIT_TIMEOUT, async || {
+        let message = announced_message(lab, name).await?;
+        ensure!(message.contains(text), "{message}");
+        Ok(())
+    })
+    .await
+}
+
+async fn wait_for_not_announced_events(lab: &Lab, name: &str, text: &str, times: usize) -> Result<()> {
+    wait_until(&format!("{name} is told: {text}"), WAIT_TIMEOUT, async || {
+        let messages = not_announced_events(lab, name).await?;
+        let count = messages.iter().filter(|message| message.contains(text)).count();
+        ensure!(count == times, "{messages:?}");
+        Ok(())
+    })
+    .await
+}
+
 #[test]
 fn unannounced_vip_is_reported_until_fixed() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
@@ -99,49 +118,33 @@ fn unannounced_vip_is_reported_until_fixed() -> Result<()> {
         lab.apply(UNREACHABLE_OBJECTS).await?;
         let vip = fixture::VIP.to_string();
 
-        let wait_for_condition = async |name: &str, text: &str| {
-            wait_until(&format!("{name}: {text}"), WAIT_TIMEOUT, async || {
-                let message = announced_message(&lab, name).await?;
-                ensure!(message.contains(text), "{message}");
-                Ok(())
-            })
-            .await
-        };
-        let wait_for_events = async |name: &str, text: &str, times: usize| {
-            wait_until(&format!("{name} is told: {text}"), WAIT_TIMEOUT, async || {
-                let messages = not_announced_events(&lab, name).await?;
-                let count = messages.iter().filter(|message| message.contains(text)).count();
-                ensure!(count == times, "{messages:?}");
-                Ok(())
-            })
-            .await
-        };
-
         // A subnet that no node is in.
-        wait_for_condition(
+        wait_for_announced_message(
+            &lab,
             "lost",
             "10.99.0.1 by nobody: no node has an interface for local addresses",
         )
         .await?;
-        wait_for_events("lost", "10.99.0.1 is not announced: no node has an interface", 1).await?;
+        wait_for_not_announced_events(&lab, "lost", "10.99.0.1 is not announced: no node has an interface", 1).await?;
 
         lab.exec("w11", ["ip", "addr", "add", "10.99.0.200/24", "dev", "eth0"])
             .await?;
-        wait_for_condition("lost", &format!("10.99.0.1 by {} (eth0)", lab.node("w11")?.name)).await?;
+        wait_for_announced_message(&lab, "lost", &format!("10.99.0.1 by {} (eth0)", lab.node("w11")?.name)).await?;
 
         // Exclude every node and include them again. The second round shows that the event is emitted again.
         for round in 1..=2 {
-            let label = "node.kubernetes.io/exclude-from-external-load-balancers";
-            lab.kubectl(["label", "nodes", "--all", &format!("{label}=")]).await?;
-            wait_for_condition("web", &format!("{vip} by nobody: no node can announce addresses")).await?;
-            wait_for_events(
+            exclude_node(&lab, "--all").await?;
+            wait_for_announced_message(&lab, "web", &format!("{vip} by nobody: no node can announce addresses"))
+                .await?;
+            wait_for_not_announced_events(
+                &lab,
                 "web",
                 &format!("{vip} is not announced: no node can announce addresses"),
                 round,
             )
             .await?;
-            lab.kubectl(["label", "nodes", "--all", &format!("{label}-")]).await?;
-            wait_for_condition("web", "(eth0)").await?;
+            include_node(&lab, "--all").await?;
+            wait_for_announced_message(&lab, "web", "(eth0)").await?;
         }
         Ok(())
     })
@@ -150,7 +153,7 @@ fn unannounced_vip_is_reported_until_fixed() -> Result<()> {
 #[test]
 fn status_lists_vips_and_moves() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let vip = fixture::VIP.to_string();
         let w11 = wait_for_status(&lab, "w11", "the address", |status| {
             announced_ips(status) == BTreeSet::from([vip.as_str()])
@@ -184,14 +187,14 @@ fn status_lists_vips_and_moves() -> Result<()> {
         ensure!(owner[0].kind == "Node" && owner[0].name == *name, "{owner:?}");
 
         lab.plug_in("w11").await?;
-        scene.wait_for_owner("w11").await?;
+        fixture.wait_for_owner("w11").await?;
         wait_for_status(&lab, "w12", "nothing", |status| {
             announced_ips(status).is_empty() && status.local == 0
         })
         .await?;
 
         // A stopping agent reports that it has withdrawn.
-        scene.agent("w11")?.stop().await?;
+        fixture.agent("w11")?.stop().await?;
         wait_for_status(&lab, "w11", "that it is withdrawn", |status| {
             status.withdrawn && announced_ips(status).is_empty()
         })
@@ -200,11 +203,29 @@ fn status_lists_vips_and_moves() -> Result<()> {
     })
 }
 
+const MOVING_SERVICES: usize = 200;
+
+async fn wait_until_all_reported(lab: &Lab, nodes: &[&str]) -> Result<()> {
+    wait_until(
+        &format!("the LBNodes of {nodes:?} say all addresses"),
+        4 * WAIT_TIMEOUT,
+        async || {
+            let mut total = 0;
+            for ns in nodes {
+                total += lbnode_status(lab, ns).await?.local;
+            }
+            // The fixture has one more address.
+            ensure!(usize::try_from(total)? == MOVING_SERVICES + 1, "{total}");
+            Ok(())
+        },
+    )
+    .await
+}
+
 #[test]
 fn moving_200_vips_costs_few_writes() -> Result<()> {
-    const SERVICES: usize = 200;
     Lab::run(LabOptions::default(), async |lab| {
-        let _scene = FailoverFixture::start(&lab).await?;
+        let _fixture = FailoverFixture::start(&lab).await?;
 
         let mut objects = String::from(
             "
@@ -216,7 +237,7 @@ spec:
     v4pool: {pool: 10.31.201.0/24, subnet: 10.31.0.0/16}
 ",
         );
-        for number in 0..SERVICES {
+        for number in 0..MOVING_SERVICES {
             write!(
                 objects,
                 "---
@@ -232,24 +253,7 @@ spec:
         }
         lab.apply(&objects).await?;
 
-        let wait_until_all_reported = async |nodes: &[&str]| {
-            wait_until(
-                &format!("the LBNodes of {nodes:?} say all addresses"),
-                4 * WAIT_TIMEOUT,
-                async || {
-                    let mut total = 0;
-                    for ns in nodes {
-                        total += lbnode_status(&lab, ns).await?.local;
-                    }
-                    // The scene has one more address.
-                    ensure!(usize::try_from(total)? == SERVICES + 1, "{total}");
-                    Ok(())
-                },
-            )
-            .await
-        };
-
-        wait_until_all_reported(&NODES).await?;
+        wait_until_all_reported(&lab, &NODES).await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
 
         let (before, moving) = (
@@ -257,7 +261,7 @@ spec:
             lbnode_status(&lab, "w11").await?.local,
         );
         lab.unplug("w11").await?;
-        wait_until_all_reported(&["m", "w12"]).await?;
+        wait_until_all_reported(&lab, &["m", "w12"]).await?;
         let written = count_lbnode_writes(&lab).await? - before;
 
         println!("{moving} addresses moved with {written} writes");
@@ -276,7 +280,8 @@ fn processor_time(process: &Process) -> Result<Duration> {
     Ok(Duration::from_millis(10 * ticks))
 }
 
-/// The API server is gone for the workers, whose connections are refused, and at the same moment the owner's cable is cut.
+/// The API server is gone for the workers, whose connections are refused, and at the same moment the owner's cable is
+/// cut.
 #[test]
 fn api_outage_is_quiet_and_reported_later() -> Result<()> {
     const REJECT_API_RULES: &str = "table inet cut {
@@ -286,21 +291,18 @@ fn api_outage_is_quiet_and_reported_later() -> Result<()> {
         }
     }";
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let vip = fixture::VIP.to_string();
         wait_for_status(&lab, "w11", "the address", |status| {
             announced_ips(status).contains(vip.as_str())
         })
         .await?;
 
-        let agent = scene.agent("w12")?;
+        let agent = fixture.agent("w12")?;
         std::fs::write(lab.host_path("/run/lab/refuse.nft"), REJECT_API_RULES)?;
         lab.exec("m", ["nft", "-f", "/run/lab/refuse.nft"]).await?;
         lab.unplug("w11").await?;
-        wait_until("w12 takes over", WAIT_TIMEOUT, async || {
-            scene.check_vip("w12", true).await
-        })
-        .await?;
+        wait_for_takeover(&fixture, WAIT_TIMEOUT).await?;
 
         let (before, lines) = (processor_time(agent)?, agent.log().lines().count());
         tokio::time::sleep(Duration::from_secs(10)).await;

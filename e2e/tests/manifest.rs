@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, ROOT, wait_until};
 
-use crate::install::cluster::{WAIT_TIMEOUT, manifest_path, wait_for_address, wait_for_http, with_kubelets};
+use crate::fixtures::{VERY_LONG_TIMEOUT, wait_for_http};
+use crate::install::cluster::{manifest_path, wait_for_web_vip, with_kubelets};
 use crate::install::plugin::check_program_queries;
 
 #[test]
@@ -16,9 +17,9 @@ fn single_apply_runs_on_real_kubelets() -> Result<()> {
         check_capabilities_and_listeners(&lab).await?;
 
         lab.kubectl(["apply", "-f", &manifest_path("web.yaml")]).await?;
-        let local = wait_for_address(&lab, "local").await?;
-        wait_for_http(&lab, "client", &local).await?;
-        wait_for_http(&lab, "outside", &local).await?;
+        let local = wait_for_web_vip(&lab, "local").await?;
+        wait_for_http(&lab, "client", &local, VERY_LONG_TIMEOUT).await?;
+        wait_for_http(&lab, "outside", &local, VERY_LONG_TIMEOUT).await?;
 
         check_kubectl_output(&lab).await?;
         check_traffic_probe(&lab).await.context("check --traffic")?;
@@ -26,8 +27,10 @@ fn single_apply_runs_on_real_kubelets() -> Result<()> {
 
         check_bird_daemon_set(&lab).await.context("T22")?;
         let frr = lab.start_frr(&["w11", "w12"]).await?;
-        let routed = wait_for_address(&lab, "routed").await?;
-        wait_for_http(&lab, "outside", &routed).await.context("by BGP")?;
+        let routed = wait_for_web_vip(&lab, "routed").await?;
+        wait_for_http(&lab, "outside", &routed, VERY_LONG_TIMEOUT)
+            .await
+            .context("by BGP")?;
         frr.stop().await?;
         lab.check_processes()
     })
@@ -48,9 +51,9 @@ async fn check_traffic_probe(lab: &Lab) -> Result<()> {
     ];
     lab.kubectl(expose.into_iter().chain(["--port", "80", "--target-port", "1"]))
         .await?;
-    let closed_vip = wait_for_address(lab, "deaf").await?;
+    let closed_vip = wait_for_web_vip(lab, "deaf").await?;
 
-    let output = wait_until("what does not answer is found", WAIT_TIMEOUT, async || {
+    let output = wait_until("what does not answer is found", VERY_LONG_TIMEOUT, async || {
         let output = lab.run_plugin(["check", "--traffic"]).await?;
         ensure!(
             output.stdout.matches("PLB436 Service web/deaf: ").count() == 2,
@@ -86,7 +89,7 @@ async fn check_traffic_probe(lab: &Lab) -> Result<()> {
         "-o",
         "name",
     ];
-    wait_until("nothing is left of it", WAIT_TIMEOUT, async || {
+    wait_until("nothing is left of it", VERY_LONG_TIMEOUT, async || {
         let leftovers = lab.kubectl(list_leftovers).await?;
         ensure!(leftovers.is_empty(), "{leftovers}");
         Ok(())
@@ -113,7 +116,7 @@ async fn check_apply_is_idempotent(lab: &Lab) -> Result<()> {
 
     let second = lab.install_with_kubectl().await?;
     ensure!(!second.contains("created"), "the second apply is idempotent:\n{second}");
-    wait_until("there is an LBNodeAgent", WAIT_TIMEOUT, async || {
+    wait_until("there is an LBNodeAgent", VERY_LONG_TIMEOUT, async || {
         lab.kubectl(["get", "lbnodeagent", "default", "-n", "purelb"]).await
     })
     .await
@@ -246,7 +249,7 @@ async fn check_kubectl_output(lab: &Lab) -> Result<()> {
         "AnnouncingLocal",
         "purelb-lbnodeagent",
     ];
-    wait_until("a Service tells its story", WAIT_TIMEOUT, async || {
+    wait_until("a Service tells its story", VERY_LONG_TIMEOUT, async || {
         let described = lab.kubectl(["describe", "service", "local", "-n", "web"]).await?;
         for text in expected {
             ensure!(described.contains(text), "no {text}: {described}");
@@ -271,7 +274,7 @@ async fn wait_for_bird_nodes(lab: &Lab, nodes: usize) -> Result<()> {
     let status = "{.status.desiredNumberScheduled} {.status.currentNumberScheduled} {.status.numberReady} \
                   {.status.updatedNumberScheduled}";
     let path = format!("jsonpath={status}");
-    wait_until(&format!("bird runs on {nodes} nodes"), WAIT_TIMEOUT, async || {
+    wait_until(&format!("bird runs on {nodes} nodes"), VERY_LONG_TIMEOUT, async || {
         let output = lab.kubectl(["get", "ds", "bird", "-n", "purelb", "-o", &path]).await?;
         ensure!(output == [nodes.to_string().as_str(); 4].join(" "), "{output}");
         Ok(())

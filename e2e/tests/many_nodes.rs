@@ -12,7 +12,8 @@ use e2e::product::Product;
 use e2e::{Lab, LabOptions, Process, ProxyMode, Signal, wait_until};
 use k8s_openapi::jiff::Timestamp;
 
-const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
+use crate::fixtures::VERY_LONG_TIMEOUT;
+
 /// Replies that a node sends to each of its watchers.
 const REPLIES_PER_SECOND: f64 = 20.0;
 /// Watchers use IPv4 only, the family of the VIPs.
@@ -49,8 +50,8 @@ impl<'a> MonitoredCluster<'a> {
         let services: Vec<String> = (0..vips)
             .map(|i| {
                 format!(
-                    "---\napiVersion: v1\nkind: Service\nmetadata: {{name: s{i}, namespace: default}}\nspec: {{type: LoadBalancer, \
-                     allocateLoadBalancerNodePorts: false, ports: [{{port: 80}}]}}\n"
+                    "---\napiVersion: v1\nkind: Service\nmetadata: {{name: s{i}, namespace: default}}\n\
+                     spec: {{type: LoadBalancer, allocateLoadBalancerNodePorts: false, ports: [{{port: 80}}]}}\n"
                 )
             })
             .collect();
@@ -64,7 +65,7 @@ impl<'a> MonitoredCluster<'a> {
         }
 
         let cluster = Self { lab, product, monitors };
-        wait_until("all addresses are announced", WAIT_TIMEOUT, async || {
+        wait_until("all addresses are announced", VERY_LONG_TIMEOUT, async || {
             let held = cluster.vips_by_node().await?;
             let announced: Vec<&String> = held.values().flatten().collect();
             let distinct: BTreeSet<&String> = announced.iter().copied().collect();
@@ -136,7 +137,7 @@ impl<'a> MonitoredCluster<'a> {
         // Wait until gossip also declares the node dead, as after a real failure. Polling earlier would take processor
         // time from the agents.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let taken = wait_until("others take over", WAIT_TIMEOUT, async || {
+        let taken = wait_until("others take over", VERY_LONG_TIMEOUT, async || {
             let taken = self.takeover_times(owner, since)?;
             let remaining: Vec<_> = vips.iter().filter(|vip| !taken.contains_key(*vip)).collect();
             ensure!(remaining.is_empty(), "nobody took {remaining:?}");
@@ -146,7 +147,7 @@ impl<'a> MonitoredCluster<'a> {
 
         self.lab.plug_in(owner).await?;
         agent.signal(Signal::SIGCONT);
-        wait_until("it is back", WAIT_TIMEOUT, async || {
+        wait_until("it is back", VERY_LONG_TIMEOUT, async || {
             let current = self.vips_by_node().await?;
             for ((ns, before), current) in held.iter().zip(current.values()) {
                 let changed: Vec<_> = before.symmetric_difference(current).collect();
@@ -175,18 +176,19 @@ impl<'a> MonitoredCluster<'a> {
     }
 }
 
+/// The idle and the total time of all processors.
+fn cpu_times() -> Result<(u64, u64)> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    // user, nice, system, idle, iowait, … (proc_stat(5))
+    let times = stat.lines().next().context("no times")?.split_whitespace().skip(1);
+    let times: Vec<u64> = times.map(str::parse).collect::<Result<_, _>>()?;
+    Ok((times.iter().skip(3).take(2).sum(), times.iter().sum()))
+}
+
 /// Waits until the processors are idle for most of a second. After a cut the API server writes for seconds, on the
 /// processors that all nodes share, and would distort the next round.
 async fn wait_until_cpus_idle() -> Result<()> {
-    let cpu_times = || -> Result<(u64, u64)> {
-        let stat = std::fs::read_to_string("/proc/stat")?;
-        // user, nice, system, idle, iowait, … (proc_stat(5))
-        let times = stat.lines().next().context("no times")?.split_whitespace().skip(1);
-        let times: Vec<u64> = times.map(str::parse).collect::<Result<_, _>>()?;
-        Ok((times.iter().skip(3).take(2).sum(), times.iter().sum()))
-    };
-
-    wait_until("the machine is at rest", WAIT_TIMEOUT, async || {
+    wait_until("the machine is at rest", VERY_LONG_TIMEOUT, async || {
         let (idle, total) = cpu_times()?;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let (idle_after, total_after) = cpu_times()?;
@@ -202,9 +204,9 @@ fn is_vip(ip: &str) -> bool {
     matches!(octets, Ok([10, 31, 224..=255, _]))
 }
 
-fn lab_options(lab_options: u8) -> LabOptions {
+fn options_without_proxy(nodes: u8) -> LabOptions {
     LabOptions {
-        nodes: lab_options,
+        nodes,
         proxy: ProxyMode::None,
         ..LabOptions::default()
     }
@@ -212,7 +214,7 @@ fn lab_options(lab_options: u8) -> LabOptions {
 
 #[test]
 fn two_watchers_per_node_trigger_all_takeovers() -> Result<()> {
-    Lab::run(lab_options(8), async |lab| {
+    Lab::run(options_without_proxy(8), async |lab| {
         let cluster = MonitoredCluster::start(&lab, 24).await?;
 
         let replies_metric = "purelb_standby_packets_total{kind=\"answer\"}";
@@ -258,7 +260,7 @@ fn bench_idle_cpu_and_failover() -> Result<()> {
     let env_number = |name: &str, default: u16| std::env::var(name).ok().map_or(Ok(default), |text| text.parse());
     let (count, minutes) = (u8::try_from(env_number("NODES", 60)?)?, env_number("MINUTES", 1)?);
     let vips = usize::from(env_number("VIPS", 100)?);
-    Lab::run(lab_options(count), async |lab| {
+    Lab::run(options_without_proxy(count), async |lab| {
         let cluster = MonitoredCluster::start(&lab, vips).await?;
         tokio::time::sleep(Duration::from_secs(20)).await;
 
@@ -280,8 +282,8 @@ fn bench_idle_cpu_and_failover() -> Result<()> {
             .collect();
         shares.sort_by(f64::total_cmp);
         println!(
-            "{count} nodes at rest: an agent takes {:.2} % of a processor at the median, {:.2} % at most; the fewest members that one saw \
-             were {fewest}",
+            "{count} nodes at rest: an agent takes {:.2} % of a processor at the median, {:.2} % at most; \
+             the fewest members that one saw were {fewest}",
             shares.get(shares.len() / 2).context("none")?,
             shares.last().context("none")?
         );

@@ -10,9 +10,8 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 use serde_json::json;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Many times what a take-over takes.
-const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
+use crate::fixtures::{MAX_FAILOVER_TIME, SHORT_TIMEOUT, check_owner_stays, wait_for_takeover};
+
 const W12: &str = "tiny-cilium-worker-188-12.k8s.tcinternal";
 const OTHER_KEY: &str = "another gossip key, 32 bytes too";
 
@@ -31,44 +30,48 @@ async fn add_services(lab: &Lab) -> Result<()> {
     lab.apply(&services.join("\n---\n")).await.map(drop)
 }
 
-/// Waits until each address is on one node alone, and checks that it stays so for longer than gossip takes to miss a member.
-async fn check_single_owners(lab: &Lab, when: &str) -> Result<()> {
-    let check = async || {
-        let mut held = BTreeMap::<IpAddr, Vec<&str>>::new();
-        for node in lab.nodes() {
-            let output = lab
-                .exec(&node.ns, ["ip", "-4", "-brief", "address", "show", "dev", "eth0"])
-                .await?;
-            for address in output
-                .split_whitespace()
-                .filter_map(|word| word.split('/').next()?.parse().ok())
-            {
-                held.entry(address).or_default().push(&node.ns);
-            }
+async fn check_each_vip_on_one_node(lab: &Lab) -> Result<()> {
+    let mut held = BTreeMap::<IpAddr, Vec<&str>>::new();
+    for node in lab.nodes() {
+        let output = lab
+            .exec(&node.ns, ["ip", "-4", "-brief", "address", "show", "dev", "eth0"])
+            .await?;
+        for address in output
+            .split_whitespace()
+            .filter_map(|word| word.split('/').next()?.parse().ok())
+        {
+            held.entry(address).or_default().push(&node.ns);
         }
+    }
 
-        // Nodes have addresses of their own.
-        let shared: Vec<_> = held.iter().filter(|(_, nodes)| nodes.len() > 1).collect();
-        ensure!(shared.is_empty(), "on several nodes: {shared:?}");
-        ensure!(
-            held.len() == lab.nodes().len() + 1 + usize::from(EXTRA_SERVICES),
-            "{held:?}"
-        );
-        Ok(())
-    };
+    // Nodes have addresses of their own.
+    let shared: Vec<_> = held.iter().filter(|(_, nodes)| nodes.len() > 1).collect();
+    ensure!(shared.is_empty(), "on several nodes: {shared:?}");
+    ensure!(
+        held.len() == lab.nodes().len() + 1 + usize::from(EXTRA_SERVICES),
+        "{held:?}"
+    );
+    Ok(())
+}
 
+/// Waits until each address is on one node alone, and checks that it stays so for longer than gossip takes to miss a
+/// member.
+async fn wait_for_stable_owners(lab: &Lab, when: &str) -> Result<()> {
     wait_until(
         &format!("each address is on one node: {when}"),
-        WAIT_TIMEOUT,
+        SHORT_TIMEOUT,
         async || {
-            check().await?;
+            check_each_vip_on_one_node(lab).await?;
             // An agent that has just become ready takes its addresses back now.
             tokio::time::sleep(Duration::from_secs(2)).await;
-            check().await
+            check_each_vip_on_one_node(lab).await
         },
     )
     .await?;
-    assert_stays("it stays there", Duration::from_secs(4), check).await
+    assert_stays("it stays there", Duration::from_secs(4), || {
+        check_each_vip_on_one_node(lab)
+    })
+    .await
 }
 
 /// Puts keys into the Secret, as an operator does.
@@ -87,23 +90,19 @@ async fn set_keys(lab: &Lab, primary: &str, secondary: Option<&str>) -> Result<(
 }
 
 /// Checks that w11 owns the address, loses it to w12 while it is cut off, and gets it back.
-async fn check_failover(lab: &Lab, scene: &FailoverFixture<'_>) -> Result<()> {
-    assert_stays("w11 alone holds it", Duration::from_secs(1), async || {
-        scene.check_sole_owner("w11").await
-    })
-    .await?;
+async fn check_failover(lab: &Lab, fixture: &FailoverFixture<'_>) -> Result<()> {
+    check_owner_stays(fixture, "w11", 1).await?;
 
     lab.unplug("w11").await?;
-    let taken_over = async || scene.check_vip("w12", true).await;
-    wait_until("w12 takes over", MAX_FAILOVER_TIME, taken_over).await?;
+    wait_for_takeover(fixture, MAX_FAILOVER_TIME).await?;
     lab.plug_in("w11").await?;
-    scene.wait_for_owner("w11").await
+    fixture.wait_for_owner("w11").await
 }
 
 #[test]
 fn key_rotation_loses_no_packets() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let secrets = Api::<Secret>::namespaced(lab.client(), "purelb");
         let mut secret_data = secrets
             .get("purelb-memberlist")
@@ -113,8 +112,8 @@ fn key_rotation_loses_no_packets() -> Result<()> {
         let generated_key = secret_data.remove("secretkey").context("no secretkey")?;
         let generated_key = String::from_utf8(generated_key.0)?;
 
-        let probe = scene.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?;
-        let mut agents = scene.product.agents.clone();
+        let probe = fixture.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?;
+        let mut agents = fixture.product.agents.clone();
         for (primary, secondary) in [
             (generated_key.as_str(), Some(OTHER_KEY)),
             (OTHER_KEY, Some(&generated_key)),
@@ -125,7 +124,7 @@ fn key_rotation_loses_no_packets() -> Result<()> {
                 agent.stop().await?;
                 *agent = lab.start_agent(node).await?;
             }
-            scene.wait_for_owner("w11").await?;
+            fixture.wait_for_owner("w11").await?;
         }
 
         let report = probe.stop().await?;
@@ -142,8 +141,8 @@ fn key_rotation_loses_no_packets() -> Result<()> {
 #[test]
 fn node_restarted_with_new_ip_stays_standby() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        scene.agent("w12")?.stop().await?;
+        let fixture = FailoverFixture::start(&lab).await?;
+        fixture.agent("w12")?.stop().await?;
 
         lab.exec("w12", ["ip", "address", "del", "10.31.188.12/16", "dev", "eth0"])
             .await?;
@@ -161,8 +160,8 @@ fn node_restarted_with_new_ip_stays_standby() -> Result<()> {
             ensure!(agent.log().contains("ready members="), "not ready");
             Ok(())
         };
-        wait_until("w12 is back", WAIT_TIMEOUT, ready).await?;
-        check_failover(&lab, &scene).await
+        wait_until("w12 is back", SHORT_TIMEOUT, ready).await?;
+        check_failover(&lab, &fixture).await
     })
 }
 
@@ -170,65 +169,65 @@ fn node_restarted_with_new_ip_stays_standby() -> Result<()> {
 #[test]
 fn node_ip_change_keeps_membership() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         add_services(&lab).await?;
-        check_single_owners(&lab, "at first").await?;
+        wait_for_stable_owners(&lab, "at first").await?;
 
         let renew = "ip address del 10.31.188.11/16 dev eth0; ip address add 10.31.188.111/16 dev eth0
             ip route replace default via 10.31.254.251";
         lab.exec("w11", ["sh", "-ec", renew]).await?;
-        check_single_owners(&lab, "w11 has another address").await?;
+        wait_for_stable_owners(&lab, "w11 has another address").await?;
 
         let status = json!({"addresses": [{"type": "InternalIP", "address": "10.31.188.111"}]});
         lab.patch_status("node", "", &lab.node("w11")?.name, status).await?;
-        check_single_owners(&lab, "its Node says so").await?;
+        wait_for_stable_owners(&lab, "its Node says so").await?;
 
         // An agent that starts joins w11 at the new address.
-        scene.agent("w12")?.stop().await?;
+        fixture.agent("w12")?.stop().await?;
         lab.start_agent("w12").await?;
-        check_single_owners(&lab, "w12's agent is another one").await?;
+        wait_for_stable_owners(&lab, "w12's agent is another one").await?;
 
         let gone_message = format!("member gone node={}", lab.node("w11")?.name);
         for node in ["m", "w12"] {
-            let log = scene.agent(node)?.log();
+            let log = fixture.agent(node)?.log();
             ensure!(!log.contains(&gone_message), "{node}:\n{log}");
         }
-        check_failover(&lab, &scene).await
+        check_failover(&lab, &fixture).await
     })
 }
 
 #[test]
 fn rolling_switch_to_ipv6_keeps_membership() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         add_services(&lab).await?;
         for node in lab.nodes() {
             let addresses = [node.ipv6.to_string(), node.ipv4.to_string()];
             let addresses = addresses.map(|address| json!({"type": "InternalIP", "address": address}));
             lab.patch_status("node", "", &node.name, json!({"addresses": addresses}))
                 .await?;
-            scene.agent(&node.ns)?.stop().await?;
+            fixture.agent(&node.ns)?.stop().await?;
             let host = node.ipv6.to_string();
             lab.start_agent_with_env(&node.ns, &[("PURELB_HOST", &host)]).await?;
 
-            wait_until("its agent is ready", WAIT_TIMEOUT, async || {
-                let ready = scene.agent_health(&node.ns, "/readyz").await?;
+            wait_until("its agent is ready", SHORT_TIMEOUT, async || {
+                let ready = fixture.agent_health(&node.ns, "/readyz").await?;
                 ensure!(ready.status == 200, "{ready:?}");
                 Ok(())
             })
             .await?;
-            check_single_owners(&lab, &format!("{} has turned", node.ns)).await?;
+            wait_for_stable_owners(&lab, &format!("{} has turned", node.ns)).await?;
         }
-        check_failover(&lab, &scene).await
+        check_failover(&lab, &fixture).await
     })
 }
 
 #[test]
 fn ipv6_only_nodes_fail_over() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         for node in lab.nodes() {
-            scene.agent(&node.ns)?.stop().await?;
+            fixture.agent(&node.ns)?.stop().await?;
             let status = json!({"addresses": [{"type": "InternalIP", "address": node.ipv6}]});
             lab.patch_status("node", "", &node.name, status).await?;
         }
@@ -238,25 +237,25 @@ fn ipv6_only_nodes_fail_over() -> Result<()> {
             let host = node.ipv6.to_string();
             agents.push(lab.start_agent_with_env(&node.ns, &[("PURELB_HOST", &host)]).await?);
         }
-        scene.wait_for_owner("w11").await?;
+        fixture.wait_for_owner("w11").await?;
 
         // The agents started together, and agreed on the owner before one announced the address.
         let logs: Vec<String> = agents.iter().map(e2e::Process::log).collect();
         let since_start = logs.iter().filter_map(|log| log.rsplit(" starts version=").next());
         let announced = since_start.filter(|log| log.contains("announcing service=default/web"));
         ensure!(announced.count() == 1, "{}", logs.join("\n"));
-        check_failover(&lab, &scene).await
+        check_failover(&lab, &fixture).await
     })
 }
 
 #[test]
 fn agent_with_wrong_key_announces_nothing() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         // The rightful owner may be the one with the wrong key.
-        scene.agent("w11")?.stop().await?;
-        scene.wait_for_owner("w12").await?;
-        let probe = scene.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?;
+        fixture.agent("w11")?.stop().await?;
+        fixture.wait_for_owner("w12").await?;
+        let probe = fixture.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?;
 
         let wrong_key_agent = lab.start_agent_with_env("w11", &[("ML_GROUP", OTHER_KEY)]).await?;
         let logs_rejection = async || {
@@ -267,31 +266,28 @@ fn agent_with_wrong_key_announces_nothing() -> Result<()> {
             );
             Ok(())
         };
-        wait_until("it says why", WAIT_TIMEOUT, logs_rejection).await?;
+        wait_until("it says why", SHORT_TIMEOUT, logs_rejection).await?;
 
-        assert_stays("w12 alone holds it", Duration::from_secs(6), async || {
-            scene.check_sole_owner("w12").await
-        })
-        .await?;
+        check_owner_stays(&fixture, "w12", 6).await?;
 
-        let ready = scene.agent_health("w11", "/readyz").await?;
+        let ready = fixture.agent_health("w11", "/readyz").await?;
         ensure!(ready.status == 503 && ready.body.contains("ML_GROUP"), "{ready:?}");
         ensure!(
-            scene.agent_health("w12", "/readyz").await?.status == 200,
+            fixture.agent_health("w12", "/readyz").await?.status == 200,
             "w12 is not ready"
         );
         ensure!(
-            scene.agent_health("w11", "/healthz").await?.status == 200,
+            fixture.agent_health("w11", "/healthz").await?.status == 200,
             "w11 is not healthy"
         );
 
-        let refused = scene.metric("w12", "purelb_gossip_refused_total").await?;
+        let refused = fixture.metric("w12", "purelb_gossip_refused_total").await?;
         ensure!(refused > 0.0, "w12 counted no packet of the stranger");
         ensure!(
-            scene.metric("w12", "purelb_election_member_count").await? < 2.5,
+            fixture.metric("w12", "purelb_election_member_count").await? < 2.5,
             "the stranger is a member"
         );
-        let log = scene.agent("w12")?.log();
+        let log = fixture.agent("w12")?.log();
         let times = log.matches("gossip packet that does not decrypt").count();
         ensure!(times == 1, "w12 told it {times} times:\n{log}");
 
@@ -307,6 +303,6 @@ fn agent_with_wrong_key_announces_nothing() -> Result<()> {
 
         wrong_key_agent.stop().await?;
         lab.start_agent("w11").await?;
-        scene.wait_for_owner("w11").await
+        fixture.wait_for_owner("w11").await
     })
 }

@@ -2,14 +2,12 @@
 #![allow(clippy::indexing_slicing, reason = "tests may panic")]
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, ROOT, fixture, wait_until};
 use serde_json::{Value, json};
 
-/// Far more than anything here takes: the machine may be busy.
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use crate::fixtures::{LONG_TIMEOUT, get_ok};
 
 /// The second address of its pool. M wins its election. The routed address is not the first of its pool either.
 const LOCAL_VIP: &str = "10.31.188.65";
@@ -38,22 +36,21 @@ fn check_migration_from(release: &str, address_flags: &[&str]) -> Result<()> {
 
         lab.install().await.context("one apply")?;
         let product = lab.start_product().await?;
-        lab.wait_for_holders(LOCAL_VIP, Some("eth0"), &["m"], WAIT_TIMEOUT)
+        lab.wait_for_holders(LOCAL_VIP, Some("eth0"), &["m"], LONG_TIMEOUT)
             .await?;
-        lab.wait_for_holders(ROUTED_VIP, Some("kube-lb0"), &["m", "w11", "w12"], WAIT_TIMEOUT)
+        lab.wait_for_holders(ROUTED_VIP, Some("kube-lb0"), &["m", "w11", "w12"], LONG_TIMEOUT)
             .await?;
 
         for vip in [LOCAL_VIP, ROUTED_VIP] {
-            wait_until(&format!("{vip} answers"), WAIT_TIMEOUT, async || {
+            wait_until(&format!("{vip} answers"), LONG_TIMEOUT, async || {
                 let via = if vip == LOCAL_VIP { "client" } else { "w11" };
-                let answer = lab.http_get(via, &format!("http://{vip}/")).await?;
-                ensure!(answer.status == 200, "status {}", answer.status);
+                get_ok(&lab, via, &format!("http://{vip}/")).await?;
                 Ok(())
             })
             .await?;
         }
 
-        wait_until("the local address has no end", WAIT_TIMEOUT, async || {
+        wait_until("the local address has no end", LONG_TIMEOUT, async || {
             let output = lab
                 .exec("m", ["ip", "-4", "addr", "show", "dev", "eth0", "to", LOCAL_VIP])
                 .await?;
@@ -88,7 +85,7 @@ fn check_migration_from(release: &str, address_flags: &[&str]) -> Result<()> {
         ])
         .await?;
 
-        wait_until("a new Service has an address", WAIT_TIMEOUT, async || {
+        wait_until("a new Service has an address", LONG_TIMEOUT, async || {
             let addresses = ingress_ips(&lab, "new").await?;
             ensure!(addresses == ["10.31.188.66"], "{addresses:?}");
             Ok(())
@@ -101,7 +98,7 @@ fn check_migration_from(release: &str, address_flags: &[&str]) -> Result<()> {
         );
 
         // The allocator writes the annotation after the node has reported the address.
-        wait_until("the Service says who announces it", WAIT_TIMEOUT, async || {
+        wait_until("the Service says who announces it", LONG_TIMEOUT, async || {
             let local = service_json(&lab, "local").await?;
             let announcing = local["metadata"]["annotations"]["purelb.io/announcing-IPv4"].as_str();
             let names_owner =
@@ -114,8 +111,8 @@ fn check_migration_from(release: &str, address_flags: &[&str]) -> Result<()> {
         // The adopted addresses are withdrawn with their Services.
         lab.kubectl(["delete", "service", "-n", "web", "local", "routed"])
             .await?;
-        lab.wait_for_holders(LOCAL_VIP, Some("eth0"), &[], WAIT_TIMEOUT).await?;
-        lab.wait_for_holders(ROUTED_VIP, Some("kube-lb0"), &[], WAIT_TIMEOUT)
+        lab.wait_for_holders(LOCAL_VIP, Some("eth0"), &[], LONG_TIMEOUT).await?;
+        lab.wait_for_holders(ROUTED_VIP, Some("kube-lb0"), &[], LONG_TIMEOUT)
             .await?;
         product.allocator.ensure_running()?;
         lab.check_processes()
@@ -158,7 +155,7 @@ fn documented_metallb_script_keeps_addresses() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.kubectl(["create", "namespace", "web"]).await?;
         lab.install().await.context("one apply")?;
-        wait_until("the definitions are served", WAIT_TIMEOUT, async || {
+        wait_until("the definitions are served", LONG_TIMEOUT, async || {
             lab.apply(METALLB_OBJECTS).await
         })
         .await?;
@@ -195,7 +192,7 @@ fn documented_metallb_script_keeps_addresses() -> Result<()> {
 
         let product = lab.start_product().await?;
         for (name, ip) in existing {
-            wait_until(&format!("{name} is ours, and answers"), WAIT_TIMEOUT, async || {
+            wait_until(&format!("{name} is ours, and answers"), LONG_TIMEOUT, async || {
                 let service = service_json(&lab, name).await?;
                 let annotations = &service["metadata"]["annotations"];
                 ensure!(
@@ -204,8 +201,7 @@ fn documented_metallb_script_keeps_addresses() -> Result<()> {
                     "{service}"
                 );
                 let port = &service["spec"]["ports"][0]["port"];
-                let answer = lab.http_get("client", &format!("http://{ip}:{port}/")).await?;
-                ensure!(answer.status == 200, "status {}", answer.status);
+                get_ok(&lab, "client", &format!("http://{ip}:{port}/")).await?;
                 Ok(())
             })
             .await?;
@@ -232,7 +228,7 @@ fn translation_script() -> Result<String> {
 async fn create_purelb_leftovers(lab: &Lab, release: &str, address_flags: &[&str]) -> Result<Value> {
     lab.kubectl(["apply", "-f", &manifest_path(&format!("{release}.yaml"))])
         .await?;
-    wait_until("the definitions are served", WAIT_TIMEOUT, async || {
+    wait_until("the definitions are served", LONG_TIMEOUT, async || {
         lab.kubectl(["apply", "-f", &manifest_path(&format!("{release}-objects.yaml"))])
             .await
     })

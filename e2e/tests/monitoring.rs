@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::product::ALLOCATOR_NS;
-use e2e::{Lab, LabOptions, wait_until};
+use e2e::{Lab, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{WAIT_TIMEOUT, options_with_nodes};
 
 const METRICS_PAGE: &str = "docs/monitoring.md";
 
@@ -44,10 +43,7 @@ fn alerts_and_dashboard_use_documented_metrics() -> Result<()> {
 
 #[test]
 fn served_and_documented_metrics_match() -> Result<()> {
-    let options = LabOptions {
-        nodes: 2,
-        ..LabOptions::default()
-    };
+    let options = options_with_nodes(2);
     let documented = mentioned_metrics(&read_repo_file(METRICS_PAGE)?);
     Lab::run(options, async |lab| {
         lab.install().await?;

@@ -7,15 +7,14 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, Process, assert_stays, wait_until};
 
 use crate::conflicts;
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Many times what a take-over takes.
-const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
-const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+use crate::fixtures::{
+    LONG_TIMEOUT, MAX_FAILOVER_TIME, PROBE_INTERVAL, WAIT_TIMEOUT, check_owner_stays, get_field, get_ok, mac_address,
+    options_with_nodes, wait_for_first_ingress, wait_for_takeover,
+};
 
 /// Gossip and heartbeats. ARP probes of the peers' kernels are blocked with them.
 const PEER_TRAFFIC: &[&str] = &[
@@ -60,18 +59,13 @@ async fn heal_partition(lab: &Lab, nodes: &[&str]) -> Result<()> {
 }
 
 async fn service_resource_version(lab: &Lab) -> Result<String> {
-    lab.kubectl(["get", "service", "web", "-o", "jsonpath={.metadata.resourceVersion}"])
-        .await
+    get_field(lab, "default", "service/web", "{.metadata.resourceVersion}").await
 }
 
 #[test]
 fn split_cluster_heals_to_one_owner() -> Result<()> {
-    let options = LabOptions {
-        nodes: 4,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+    Lab::run(options_with_nodes(4), async |lab| {
+        let fixture = FailoverFixture::start(&lab).await?;
 
         let names: Vec<&str> = lab.nodes().iter().map(|node| node.name.as_str()).collect();
         let vip = IpAddr::V4(e2e::fixture::VIP);
@@ -86,7 +80,7 @@ fn split_cluster_heals_to_one_owner() -> Result<()> {
         let [first, second, third, fourth] = &order[..] else {
             unreachable!("four nodes")
         };
-        scene.wait_for_owner(first).await?;
+        fixture.wait_for_owner(first).await?;
 
         // Separate the two best candidates.
         for (node, others) in [
@@ -98,15 +92,15 @@ fn split_cluster_heals_to_one_owner() -> Result<()> {
             drop_from(&lab, node, &others, PEER_TRAFFIC).await?;
         }
         wait_until("the other half has an owner", MAX_FAILOVER_TIME, async || {
-            scene.check_vip(second, true).await
+            fixture.check_vip(second, true).await
         })
         .await?;
 
         // The annotation is written once, and does not flap between the two owners.
         let name = &lab.node(second)?.name;
         wait_until("the Service says so", WAIT_TIMEOUT, async || {
-            let path = r"jsonpath={.metadata.annotations.purelb\.io/announcing-IPv4}";
-            let annotation = lab.kubectl(["get", "service", "web", "-o", path]).await?;
+            let path = r"{.metadata.annotations.purelb\.io/announcing-IPv4}";
+            let annotation = get_field(&lab, "default", "service/web", path).await?;
             ensure!(annotation.contains(name.as_str()), "{annotation}");
             Ok(())
         })
@@ -115,7 +109,7 @@ fn split_cluster_heals_to_one_owner() -> Result<()> {
         let before = service_resource_version(&lab).await?;
         assert_stays("each half has its own", Duration::from_secs(4), async || {
             for (node, expected) in [(first, true), (second, true), (third, false), (fourth, false)] {
-                scene.check_vip(node, expected).await?;
+                fixture.check_vip(node, expected).await?;
             }
             Ok(())
         })
@@ -124,14 +118,11 @@ fn split_cluster_heals_to_one_owner() -> Result<()> {
         ensure!(before == after, "it is written by turns: {before}, {after}");
 
         heal_partition(&lab, &order.iter().map(String::as_str).collect::<Vec<_>>()).await?;
-        scene.wait_for_owner(first).await?;
-        assert_stays("there is one owner", Duration::from_secs(2), async || {
-            scene.check_sole_owner(first).await
-        })
-        .await?;
+        fixture.wait_for_owner(first).await?;
+        check_owner_stays(&fixture, first, 2).await?;
 
         // The client reaches the owner, whichever node it last received gratuitous ARP from.
-        let probe = scene.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        let probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let report = probe.stop().await?;
         println!("whole again: {report}");
@@ -143,40 +134,31 @@ fn split_cluster_heals_to_one_owner() -> Result<()> {
 #[test]
 fn failover_works_without_api_server() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
 
         // Only one node loses the API server: nothing moves.
-        let probe = scene.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        let probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
         drop_from(&lab, "w11", &["m"], API_TRAFFIC).await?;
-        assert_stays("w11 alone holds it", Duration::from_secs(3), async || {
-            scene.check_sole_owner("w11").await
-        })
-        .await?;
+        check_owner_stays(&fixture, "w11", 3).await?;
 
         // All nodes lose it, as when it is down, and then a node dies.
         for node in ["m", "w12"] {
             drop_from(&lab, node, &["m"], API_TRAFFIC).await?;
         }
-        assert_stays("w11 alone holds it", Duration::from_secs(1), async || {
-            scene.check_sole_owner("w11").await
-        })
-        .await?;
+        check_owner_stays(&fixture, "w11", 1).await?;
 
         let report = probe.stop().await?;
         println!("API server out of reach: {report}");
         ensure!(report.lost == 0, "{report}");
 
         lab.unplug("w11").await?;
-        let taken_over = async || scene.check_vip("w12", true).await;
-        wait_until("w12 takes over", MAX_FAILOVER_TIME, taken_over).await?;
+        wait_for_takeover(&fixture, MAX_FAILOVER_TIME).await?;
         lab.plug_in("w11").await?;
-        scene.wait_for_owner("w11").await?;
+        fixture.wait_for_owner("w11").await?;
 
         heal_partition(&lab, &["m", "w11", "w12"]).await?;
         wait_until("the Service says who announces", WAIT_TIMEOUT, async || {
-            let annotations = lab
-                .kubectl(["get", "service", "web", "-o", "jsonpath={.metadata.annotations}"])
-                .await?;
+            let annotations = get_field(&lab, "default", "service/web", "{.metadata.annotations}").await?;
             ensure!(annotations.contains("188-11.k8s.tcinternal,eth0"), "{annotations}");
             Ok(())
         })
@@ -219,7 +201,8 @@ async fn silence_connections(lab: &Lab, ns: &str, program: &Process) -> Result<(
     let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
 
     let rules = format!(
-        "table inet silence {{ chain input {{ type filter hook input priority -300\n tcp sport 6443 tcp dport {{ {} }} drop\n}}\n}}\n",
+        "table inet silence {{ chain input {{ type filter hook input priority -300\n \
+         tcp sport 6443 tcp dport {{ {} }} drop\n}}\n}}\n",
         ports.join(", ")
     );
     let file = format!("/run/lab/silence-{ns}.nft");
@@ -227,13 +210,14 @@ async fn silence_connections(lab: &Lab, ns: &str, program: &Process) -> Result<(
     lab.exec(ns, ["nft", "-f", &file]).await.map(drop)
 }
 
-/// The watches of the Lease, the Services and everything else are dead, and none ends with an error. The kernel finds out within 20 s.
+/// The watches of the Lease, the Services and everything else are dead, and none ends with an error. The kernel finds
+/// out within 20 s.
 #[test]
 fn allocation_resumes_after_api_power_loss() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        silence_connections(&lab, "allocator", &scene.product.allocator).await?;
-        for (node, agent) in &scene.product.agents {
+        let fixture = FailoverFixture::start(&lab).await?;
+        silence_connections(&lab, "allocator", &fixture.product.allocator).await?;
+        for (node, agent) in &fixture.product.agents {
             silence_connections(&lab, node, agent).await?;
         }
 
@@ -243,13 +227,7 @@ fn allocation_resumes_after_api_power_loss() -> Result<()> {
              spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80}]}}",
         )
         .await?;
-        let address = wait_until("the Service has an address", Duration::from_mins(1), async || {
-            let path = "jsonpath={.status.loadBalancer.ingress[0].ip}";
-            let address = lab.kubectl(["get", "service", "late", "-o", path]).await?;
-            ensure!(!address.is_empty(), "none yet");
-            Ok(address)
-        })
-        .await?;
+        let address = wait_for_first_ingress(&lab, "default", "late", LONG_TIMEOUT).await?;
         println!("an address after {:?}", started.elapsed());
 
         wait_until("a node announces it", Duration::from_mins(1), async || {
@@ -258,13 +236,14 @@ fn allocation_resumes_after_api_power_loss() -> Result<()> {
         .await?;
         println!("announced after {:?}", started.elapsed());
 
-        let log = scene.product.allocator.log();
+        let log = fixture.product.allocator.log();
         ensure!(!log.contains("lost the Lease"), "{log}");
         Ok(())
     })
 }
 
-/// An optional admission webhook that never answers. The API server waits for it during each write of a Service's status.
+/// An optional admission webhook that never answers. The API server waits for it during each write of a Service's
+/// status.
 const SILENT_WEBHOOK: &str = "
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
@@ -278,7 +257,8 @@ webhooks:
   admissionReviewVersions: [v1]
 ";
 
-/// The API server drops a write if its client hangs up. So a client that gives up before the server never writes anything.
+/// The API server drops a write if its client hangs up. So a client that gives up before the server never writes
+/// anything.
 #[test]
 fn allocation_survives_slow_webhooks() -> Result<()> {
     let options = LabOptions {
@@ -373,14 +353,13 @@ fn broken_webhook_delays_only_its_namespace() -> Result<()> {
 #[test]
 fn metrics_follow_node_ip_change() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        scene.metric("w12", "purelb_k8s_client_updates_total").await?;
+        let fixture = FailoverFixture::start(&lab).await?;
+        fixture.metric("w12", "purelb_k8s_client_updates_total").await?;
         let change = "ip address del 10.31.188.12/16 dev eth0; ip address add 10.31.188.112/16 brd + dev eth0; \
                       ip route replace default via 10.31.254.251";
         lab.exec("w12", ["sh", "-ec", change]).await?;
         wait_until("metrics have moved", WAIT_TIMEOUT, async || {
-            let answer = lab.http_get("client", "http://10.31.188.112:7472/metrics").await?;
-            ensure!(answer.status == 200, "{}", answer.body);
+            get_ok(&lab, "client", "http://10.31.188.112:7472/metrics").await?;
             Ok(())
         })
         .await
@@ -390,22 +369,21 @@ fn metrics_follow_node_ip_change() -> Result<()> {
 #[test]
 fn owner_without_peers_keeps_vip() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
 
         drop_from(&lab, "w11", &["m", "w12"], PEER_TRAFFIC).await?;
-        let taken_over = async || scene.check_vip("w12", true).await;
-        wait_until("w12 takes over", MAX_FAILOVER_TIME, taken_over).await?;
+        wait_for_takeover(&fixture, MAX_FAILOVER_TIME).await?;
         assert_stays(
             "w11 has the API server and keeps it",
             Duration::from_secs(3),
-            async || scene.check_vip("w11", true).await,
+            async || fixture.check_vip("w11", true).await,
         )
         .await?;
 
         heal_partition(&lab, &["w11"]).await?;
-        scene.wait_for_owner("w11").await?;
+        fixture.wait_for_owner("w11").await?;
 
-        let probe = scene.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        let probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let report = probe.stop().await?;
         println!("met again: {report}");
@@ -418,20 +396,19 @@ fn owner_without_peers_keeps_vip() -> Result<()> {
 #[test]
 fn isolated_owner_withdraws_and_returns() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         drop_from(&lab, "w11", &["m", "w12"], ALL_TRAFFIC).await?;
-        let taken_over = async || scene.check_vip("w12", true).await;
-        wait_until("w12 takes over", MAX_FAILOVER_TIME, taken_over).await?;
+        wait_for_takeover(&fixture, MAX_FAILOVER_TIME).await?;
 
         assert_stays("w11 waits", Duration::from_secs(10), async || {
-            scene.check_vip("w11", true).await
+            fixture.check_vip("w11", true).await
         })
         .await?;
 
-        let withdrawn = async || scene.check_vip("w11", false).await;
+        let withdrawn = async || fixture.check_vip("w11", false).await;
         wait_until("w11 lets go", Duration::from_mins(1), withdrawn).await?;
         heal_partition(&lab, &["w11"]).await?;
-        scene.wait_for_owner("w11").await
+        fixture.wait_for_owner("w11").await
     })
 }
 
@@ -486,7 +463,8 @@ fn lost_family_or_subnet_moves_only_its_vips() -> Result<()> {
         for (name, vip) in [("four", v4), ("second", second), ("six", v6)] {
             let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
             lab.apply(&format!(
-                "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, annotations: {{purelb.io/addresses: '{vip}'}}}}, \
+                "{{apiVersion: v1, kind: Service, \
+                 metadata: {{name: {name}, annotations: {{purelb.io/addresses: '{vip}'}}}}, \
                  spec: {{type: LoadBalancer, ipFamilies: [{family}], ports: [{{port: 80}}]}}}}"
             ))
             .await?;
@@ -505,8 +483,8 @@ fn lost_family_or_subnet_moves_only_its_vips() -> Result<()> {
         wait_for_w11().await?;
 
         // The loss, its repair, and the nodes of the three addresses meanwhile.
-        let restore_v4 = "ip address add 10.31.188.11/16 brd + dev eth0; ip address add 10.33.188.11/16 brd + dev eth0; \
-                       ip route replace default via 10.31.254.251";
+        let restore_v4 = "ip address add 10.31.188.11/16 brd + dev eth0; \
+            ip address add 10.33.188.11/16 brd + dev eth0; ip route replace default via 10.31.254.251";
         let restore_v6 = "ip address add fd00:10:31::188:11/64 dev eth0 nodad; \
                        ip -6 route replace default via fd00:10:31::254:251";
         for (name, remove, restore, expected_holders) in [
@@ -555,15 +533,12 @@ fn lost_family_or_subnet_moves_only_its_vips() -> Result<()> {
 #[test]
 fn host_with_dead_nodes_ip_cannot_block_failover() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let owner = lab.node("w11")?.ipv4;
         let take_ip_script = format!("sysctl -qw net.ipv4.conf.all.arp_ignore=1; ip address add {owner}/32 dev lo");
         lab.exec("client", ["sh", "-ec", &take_ip_script]).await?;
 
-        let link = lab
-            .exec("client", ["ip", "-brief", "link", "show", "dev", "eth0"])
-            .await?;
-        let mac_text = link.split_whitespace().nth(2).context("no Ethernet address")?;
+        let mac_text = mac_address(&lab, "client", "eth0").await?;
         let mut mac = [0; 6];
         for (byte, text) in mac.iter_mut().zip(mac_text.split(':')) {
             *byte = u8::from_str_radix(text, 16)?;
@@ -581,10 +556,9 @@ fn host_with_dead_nodes_ip_cannot_block_failover() -> Result<()> {
         };
 
         lab.unplug("w11").await?;
-        let taken_over = async || scene.check_vip("w12", true).await;
         tokio::select! {
             error = claiming => Err(error),
-            result = wait_until("w12 takes over", MAX_FAILOVER_TIME, taken_over) => result,
+            result = wait_for_takeover(&fixture, MAX_FAILOVER_TIME) => result,
         }
     })
 }

@@ -2,21 +2,16 @@
 #![allow(clippy::indexing_slicing, reason = "a test may panic")]
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, wait_until};
 use serde_json::Value;
 
-/// Far more than anything here takes: the machine may be busy.
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use crate::fixtures::{
+    LOCAL_GROUP, LONG_TIMEOUT, SHARED_DNS_SERVICES, exclude_node, get_field, include_node, join_manifests,
+};
 
-const OBJECTS: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: default, namespace: purelb}
-spec: {local: {v4pool: {pool: 10.31.200.1-10.31.200.30, subnet: 10.31.0.0/16}}}
----
+const WEB_OBJECTS: &str = "
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web}
@@ -31,17 +26,11 @@ apiVersion: v1
 kind: Service
 metadata: {name: web}
 spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80}]}
----
-apiVersion: v1
-kind: Service
-metadata: {name: dns-tcp, annotations: {purelb.io/allow-shared-ip: dns}}
-spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 53, protocol: TCP}]}
----
-apiVersion: v1
-kind: Service
-metadata: {name: dns-udp, annotations: {purelb.io/allow-shared-ip: dns}}
-spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 53, protocol: UDP}]}
 ";
+
+fn healthy_objects() -> String {
+    join_manifests(&[LOCAL_GROUP, WEB_OBJECTS, SHARED_DNS_SERVICES])
+}
 
 /// Objects with one fault each.
 const BROKEN_OBJECTS: &str = "
@@ -150,7 +139,7 @@ fn exit_code(output: &e2e::ProcessOutput) -> Result<i32> {
 
 /// Waits until `check` reports all of these, each a code, an object and a part of the message.
 async fn wait_for_findings(lab: &Lab, expected: &[(&str, &str, &str)]) -> Result<()> {
-    wait_until(&format!("check finds {expected:?}"), WAIT_TIMEOUT, async || {
+    wait_until(&format!("check finds {expected:?}"), LONG_TIMEOUT, async || {
         let (found, code) = run_check(lab).await?;
         for (name, object, part) in expected {
             let matches = |(code, subject, message): &(String, String, String)| {
@@ -169,7 +158,7 @@ async fn wait_for_findings(lab: &Lab, expected: &[(&str, &str, &str)]) -> Result
 
 /// Waits until `check` reports nothing, not even a note.
 async fn wait_until_no_findings(lab: &Lab) -> Result<()> {
-    wait_until("check finds nothing", WAIT_TIMEOUT, async || {
+    wait_until("check finds nothing", LONG_TIMEOUT, async || {
         let (found, code) = run_check(lab).await?;
         ensure!(found.is_empty() && code == 0, "{code}: {found:#?}");
         Ok(())
@@ -179,7 +168,7 @@ async fn wait_until_no_findings(lab: &Lab) -> Result<()> {
 
 /// Waits until `explain` prints these parts with this exit code. A new Service may not be announced yet.
 async fn wait_for_explanation(lab: &Lab, target: &str, expected: i32, parts: &[&str]) -> Result<()> {
-    wait_until(&format!("{target} is explained"), WAIT_TIMEOUT, async || {
+    wait_until(&format!("{target} is explained"), LONG_TIMEOUT, async || {
         let output = lab.run_plugin(["explain", target]).await?;
         let actual = exit_code(&output)?;
         ensure!(actual == expected, "exit code {actual}: {output:?}");
@@ -211,8 +200,8 @@ fn verbs_diagnose_healthy_and_broken_cluster() -> Result<()> {
 
         lab.install().await?;
         let product = lab.start_product().await?;
-        wait_until("the definitions are served", WAIT_TIMEOUT, async || {
-            lab.apply(OBJECTS).await
+        wait_until("the definitions are served", LONG_TIMEOUT, async || {
+            lab.apply(&healthy_objects()).await
         })
         .await?;
         lab.wait_for_ready_pods("default", "app=web", 1).await?;
@@ -243,17 +232,8 @@ fn verbs_diagnose_healthy_and_broken_cluster() -> Result<()> {
 }
 
 /// Every verb on the healthy cluster.
-#[expect(clippy::too_many_lines, reason = "a list")]
 async fn check_healthy_verbs(lab: &Lab) -> Result<()> {
-    let vip = lab
-        .kubectl([
-            "get",
-            "service",
-            "web",
-            "-o",
-            "jsonpath={.status.loadBalancer.ingress[0].ip}",
-        ])
-        .await?;
+    let vip = get_field(lab, "default", "service/web", "{.status.loadBalancer.ingress[0].ip}").await?;
 
     check_output(
         lab,
@@ -313,14 +293,19 @@ async fn check_healthy_verbs(lab: &Lab) -> Result<()> {
 
     check_reader_role(lab).await?;
 
-    // The drain of a node does what its preview said.
+    check_drain_matches_preview(lab, &vip).await?;
+
+    wait_until_no_findings(lab).await
+}
+
+async fn check_drain_matches_preview(lab: &Lab, vip: &str) -> Result<()> {
     let report = check_output(lab, &["vips", "-o", "json"], &[]).await?;
     let report: Value = serde_json::from_str(&report)?;
     let row = report["vips"]
         .as_array()
         .context("no vips")?
         .iter()
-        .find(|row| row["address"] == vip.as_str());
+        .find(|row| row["address"] == vip);
     let row = row.context("the address is not listed")?;
     let (owner, standby) = (
         row["owner"].as_str().context("no owner")?,
@@ -334,16 +319,16 @@ async fn check_healthy_verbs(lab: &Lab) -> Result<()> {
     )
     .await?;
     let line = drain.lines().find(|line| line.ends_with(&format!("→ {standby}")));
-    ensure!(line.is_some_and(|line| line.contains(&vip)), "{drain}");
+    ensure!(line.is_some_and(|line| line.contains(vip)), "{drain}");
 
     check_output(lab, &["drain", owner], &["is drained"]).await?;
-    wait_until("the standby has it", WAIT_TIMEOUT, async || {
+    wait_until("the standby has it", LONG_TIMEOUT, async || {
         let output = check_output(lab, &["vips", "--node", standby], &[]).await?;
         ensure!(output.contains(&format!("{vip} ")), "{output}");
         Ok(())
     })
     .await?;
-    check_move_in_history(lab, &vip, owner, standby).await?;
+    check_move_in_history(lab, vip, owner, standby).await?;
 
     // The other nodes can be drained too, but the last one only by force.
     check_output(lab, &["drain", standby], &[]).await?;
@@ -361,7 +346,7 @@ async fn check_healthy_verbs(lab: &Lab) -> Result<()> {
     for node in [owner, standby] {
         check_output(lab, &["undrain", node], &["announces addresses again"]).await?;
     }
-    wait_until_no_findings(lab).await
+    Ok(())
 }
 
 /// All clusters of a kubeconfig, of which one does not answer.
@@ -408,7 +393,7 @@ async fn check_move_in_history(lab: &Lab, vip: &str, from: &str, to: &str) -> Re
         "-o",
         "yaml",
     ];
-    wait_until("the move is kept", WAIT_TIMEOUT, async || {
+    wait_until("the move is kept", LONG_TIMEOUT, async || {
         let history = lab.kubectl(get).await?;
         ensure!(history.contains(&format!("\"to\":\"{to}\"")), "{history}");
         Ok(())
@@ -431,6 +416,7 @@ async fn check_reader_role(lab: &Lab) -> Result<()> {
         exit_code(&refused)? == 2 && refused.stderr.contains("Services cannot be read"),
         "{refused:?}"
     );
+
     let bind = [
         "create",
         "clusterrolebinding",
@@ -439,10 +425,11 @@ async fn check_reader_role(lab: &Lab) -> Result<()> {
         "--serviceaccount=default:reader",
     ];
     lab.kubectl(bind).await?;
+
     for verb in [
         "status", "check", "vips", "events", "history", "nodes", "pools", "version",
     ] {
-        wait_until(&format!("a reader may {verb}"), WAIT_TIMEOUT, async || {
+        wait_until(&format!("a reader may {verb}"), LONG_TIMEOUT, async || {
             let output = lab
                 .run_plugin([verb, "--kubeconfig", &kubeconfig])
                 .await?
@@ -473,16 +460,15 @@ async fn check_manifest_files(lab: &Lab) -> Result<()> {
     ] {
         ensure!(output.stdout.contains(part), "{part} is missing:\n{}", output.stdout);
     }
-    std::fs::write(&path, OBJECTS)?;
+    std::fs::write(&path, healthy_objects())?;
     check_output(lab, &["check", "-f", "/run/lab/broken.yaml"], &["all is well"]).await?;
     wait_until_no_findings(lab).await
 }
 
 /// Findings about objects.
-#[expect(clippy::too_many_lines, reason = "a list")]
 async fn check_object_findings(lab: &Lab) -> Result<()> {
     lab.apply(BROKEN_OBJECTS).await?;
-    wait_until("the one address is taken", WAIT_TIMEOUT, async || {
+    wait_until("the one address is taken", LONG_TIMEOUT, async || {
         let output = lab.kubectl(["get", "service", "first"]).await?;
         ensure!(output.contains("10.31.201.1"), "{output}");
         Ok(())
@@ -540,6 +526,29 @@ async fn check_object_findings(lab: &Lab) -> Result<()> {
     ];
     ensure!(codes == BTreeSet::from(expected), "{found:#?}");
 
+    check_verbs_show_faults(lab).await?;
+
+    let path = lab.host_path("/run/lab/broken.yaml");
+    std::fs::write(&path, format!("{BROKEN_OBJECTS}---{OVERFLOW_SERVICE}"))?;
+    lab.kubectl(["delete", "--wait=false", "-f", "/run/lab/broken.yaml"])
+        .await?;
+
+    let no_ingress = r#"{"status": {"loadBalancer": {"ingress": null}}}"#;
+    lab.kubectl([
+        "patch",
+        "service",
+        "web",
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        no_ingress,
+    ])
+    .await?;
+    wait_until_no_findings(lab).await
+}
+
+/// `explain`, `vips`, `pools` and `status` show the faults of the broken objects.
+async fn check_verbs_show_faults(lab: &Lab) -> Result<()> {
     wait_for_explanation(
         lab,
         "misspelt",
@@ -589,24 +598,7 @@ async fn check_object_findings(lab: &Lab) -> Result<()> {
         "{status:?}"
     );
     ensure!(status.stdout.contains("overlapping invalid"), "{status:?}");
-
-    let path = lab.host_path("/run/lab/broken.yaml");
-    std::fs::write(&path, format!("{BROKEN_OBJECTS}---{OVERFLOW_SERVICE}"))?;
-    lab.kubectl(["delete", "--wait=false", "-f", "/run/lab/broken.yaml"])
-        .await?;
-
-    let no_ingress = r#"{"status": {"loadBalancer": {"ingress": null}}}"#;
-    lab.kubectl([
-        "patch",
-        "service",
-        "web",
-        "--subresource=status",
-        "--type=merge",
-        "-p",
-        no_ingress,
-    ])
-    .await?;
-    wait_until_no_findings(lab).await
+    Ok(())
 }
 
 /// Findings about LBNodeAgents.
@@ -652,7 +644,7 @@ async fn check_agent_config_findings(lab: &Lab) -> Result<()> {
     saved["metadata"] = serde_json::json!({"name": "default", "namespace": "purelb"});
     lab.kubectl(["delete", "lbna", "default", "-n", "purelb"]).await?;
 
-    wait_until("check finds that it is gone", WAIT_TIMEOUT, async || {
+    wait_until("check finds that it is gone", LONG_TIMEOUT, async || {
         let (found, code) = run_check(lab).await?;
         let codes: Vec<&str> = found.iter().map(|(code, ..)| code.as_str()).collect();
         ensure!(codes == ["PLB202"] && code == 0, "{code}: {found:#?}");
@@ -663,8 +655,7 @@ async fn check_agent_config_findings(lab: &Lab) -> Result<()> {
     lab.apply(&saved.to_string()).await?;
     wait_until_no_findings(lab).await?;
 
-    let label = "node.kubernetes.io/exclude-from-external-load-balancers";
-    lab.kubectl(["label", "nodes", "--all", &format!("{label}=")]).await?;
+    exclude_node(lab, "--all").await?;
     wait_for_findings(
         lab,
         &[
@@ -673,6 +664,6 @@ async fn check_agent_config_findings(lab: &Lab) -> Result<()> {
         ],
     )
     .await?;
-    lab.kubectl(["label", "nodes", "--all", &format!("{label}-")]).await?;
+    include_node(lab, "--all").await?;
     wait_until_no_findings(lab).await
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, ProxyMode, fixture, wait_until, workspace_bin_dir};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::fixtures::{WAIT_TIMEOUT, merge_patch};
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const LOCAL_VIPS: [&str; 2] = ["10.31.200.1", "fd00:10:31::c8:1"];
 const ROUTED_VIPS: [&str; 2] = ["10.200.0.1", "fd00:200::1"];
@@ -36,7 +37,8 @@ spec:
 apiVersion: v1
 kind: Service
 metadata: {name: local}
-spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: web}, ports: [{name: a, port: 80, nodePort: 30080}]}
+spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: web},
+    ports: [{name: a, port: 80, nodePort: 30080}]}
 ---
 apiVersion: v1
 kind: Service
@@ -70,24 +72,26 @@ spec:
   ports: [{port: 82, targetPort: 80}]
 ";
 
+/// Returns the TCP ports that accept a connection. Tries all of them at once.
+fn scan_ports(ip: IpAddr, ports: &[u16]) -> Vec<u16> {
+    let is_open = |port: u16| TcpStream::connect_timeout(&SocketAddr::new(ip, port), RESPONSE_TIMEOUT).is_ok();
+    std::thread::scope(|scope| {
+        let probes: Vec<_> = ports
+            .iter()
+            .map(|port| scope.spawn(move || is_open(*port).then_some(*port)))
+            .collect();
+        let found = probes.into_iter().filter_map(|probe| probe.join().ok().flatten());
+        found.collect::<Vec<u16>>()
+    })
+}
+
 /// Waits until the client can connect to exactly the `open` ones of these TCP ports, on each address.
 pub(crate) async fn wait_for_open_ports(lab: &Lab, addresses: &[&str], ports: &[u16], open: &[u16]) -> Result<()> {
     for address in addresses {
         let ip: IpAddr = address.parse()?;
-        let is_open = |port: u16| TcpStream::connect_timeout(&SocketAddr::new(ip, port), ANSWER_TIMEOUT).is_ok();
-        let scan = || {
-            std::thread::scope(|scope| {
-                let probes: Vec<_> = ports
-                    .iter()
-                    .map(|port| scope.spawn(move || is_open(*port).then_some(*port)))
-                    .collect();
-                let found = probes.into_iter().filter_map(|probe| probe.join().ok().flatten());
-                found.collect::<Vec<u16>>()
-            })
-        };
 
         wait_until(&format!("{ip} opens {open:?} of {ports:?}"), WAIT_TIMEOUT, async || {
-            let found = lab.in_netns("client", scan)?;
+            let found = lab.in_netns("client", || scan_ports(ip, ports))?;
             ensure!(found == open, "open are {found:?}");
             Ok(())
         })
@@ -99,7 +103,7 @@ pub(crate) async fn wait_for_open_ports(lab: &Lab, addresses: &[&str], ports: &[
 fn is_udp_answered(lab: &Lab, server: SocketAddr) -> Result<bool> {
     lab.in_netns("client", || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
-        socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         socket.send_to(b"x", server)?;
         Ok(socket.recv(&mut [0; 512]).is_ok())
     })?
@@ -162,8 +166,7 @@ fn vip_opens_only_service_ports() -> Result<()> {
         wait_for_open_ports(&lab, &LOCAL_VIPS, &[80, 81, 82, 83], &[80, 81, 82, 83]).await?;
 
         let open = r#"{"spec":{"openNodePorts":true}}"#;
-        lab.kubectl(["patch", "sg", "default", "-n", "purelb", "--type=merge", "-p", open])
-            .await?;
+        merge_patch(&lab, "sg/default", open).await?;
         wait_for_open_ports(&lab, &LOCAL_VIPS, &[22, 30080], &[22, 30080]).await?;
 
         lab.exec("m", ["nft", "flush", "ruleset"]).await?;

@@ -1,45 +1,64 @@
-//! Reports of problems, and how soon they come: what an operator meets, row by row.
-//! The time is the longest of three runs on two busy cores, as the tests print it.
+//! How each problem is reported to an operator, and how soon.
+//! Each time is the longest of three runs on two busy cores, as the tests print it.
 //!
-//! | What is so | Told where | After | Shown by |
-//! |---|---|---|---|
-//! | a Service asks in a word that nothing reads, or with a class that resembles ours | its event `AnnotationIgnored` | 1 s | `unmet_requests_are_reported_quickly`, `questions` |
-//! | another controller writes its status | its event and condition `StatusOverwritten` | 1 s | the same, `strangers record` |
-//! | no such group, pool full, an address that cannot be had | its event and condition | 1 s | the same, `allocation` |
-//! | a foreign host has its address | its event and condition `AddressConflict` | 2 s | the same, `conflicts` |
-//! | no allocator decides | alert `PureLBNoLeader`, the Lease's `renewTime` | 2 min | `charts/monitoring`, `crash` |
-//! | no node can announce addresses: agents stopped, all nodes excluded | its event `NotAnnounced`, its condition | 8 s | `stopping_all_agents_is_reported`, `unmet_requests_are_reported_quickly` |
-//! | a local group whose subnet no node has | its event `NotAnnounced`, its condition | 6 s | the same, `lbnodes` |
-//! | an interface pattern that matches nothing | event `ConfigError`, column `PROBLEM` of LBNode and LBNodeAgent | 1 s | the same, `interfaces` |
-//! | an LBNodeAgent elsewhere, or that selects no node | its event, its column `PROBLEM` | 1 s | `unused_lbnodeagent_is_reported` |
-//! | the last LBNodeAgent is deleted, or that which applied to a node | event `NodeProblem` of the LBNode, column `PROBLEM` | 11 s | `node_without_lbnodeagent_is_reported` |
-//! | a mistyped range of a v1 group, a routed one without a daemon | the group's event and condition `NoRoutingDaemon` | 13 s | `misplaced_groups_and_moves_are_reported` |
-//! | a remote group in the nodes' subnet | the group's event and condition `RemoteInSubnet` | 3 s | the same |
-//! | an edit that leaves Services outside of a group's ranges | the group's event and condition `AddressesOutside` | 3 s | `edited_group_reports_addresses_outside` |
-//! | a routing daemon without a session, with a filter, dead | event `NotAdvertised`, condition, metric | 15 s | `routing advertised` |
-//! | one BGP session of several down | the LBNode's event `BGPSessionDown`, column `BGP`, metric | 15 s | `routing advertised` |
-//! | an agent that hears no other one, or has another key | the LBNode's event `HearsNobody`, column `MEMBERS` | 12 s | `blocked_gossip_port_is_reported` |
-//! | an agent that is not there, though its node is | the LBNode's event `AgentSilent`, its column `RENEWED`, the Pod | 150 s | `allocator`'s `troubles` |
-//! | kube-proxy in IPVS mode without `strictARP` | the LBNode's event `NodeProblem`, column `PROBLEM` | 11 s | `ipvs_without_strict_arp_is_reported` |
-//! | only UDP port 7935 closed | event `NodeProblem` of the LBNode of the node that asks, column `PROBLEM` | 21 s | `blocked_heartbeat_port_is_reported` |
-//! | kube-proxy dead, or not working, where it answered at its health port, or left its rules in the kernel | event `NodeProblem` of the LBNode, column `PROBLEM` | 46 s | `dead_kube_proxy_is_reported` |
+//! - A Service has an unknown annotation, or a class that resembles the allocator's: its event `AnnotationIgnored`,
+//!   after 1 s. See `unmet_requests_are_reported_quickly`, `common_tasks`.
+//! - Another controller writes its status: its event and condition `StatusOverwritten`, after 1 s. See
+//!   `unmet_requests_are_reported_quickly`, `security::forged_annotations`.
+//! - No such group, pool full, an address that cannot be had: its event and condition, after 1 s. See
+//!   `unmet_requests_are_reported_quickly`, `allocation`.
+//! - A foreign host has its address: its event and condition `AddressConflict`, after 2 s. See
+//!   `unmet_requests_are_reported_quickly`, `conflicts`.
+//! - No allocator decides: alert `PureLBNoLeader`, the Lease's `renewTime`, after 2 min. See `charts/monitoring`,
+//!   `allocator_crash`.
+//! - No node can announce addresses: agents stopped, all nodes excluded: its event `NotAnnounced`, its condition, after
+//!   8 s. See `stopping_all_agents_is_reported`, `unmet_requests_are_reported_quickly`.
+//! - A local group whose subnet no node has: its event `NotAnnounced`, its condition, after 6 s. See
+//!   `unmet_requests_are_reported_quickly`, `lbnodes`.
+//! - An interface pattern that matches nothing: event `ConfigError`, column `PROBLEM` of LBNode and LBNodeAgent, after
+//!   1 s. See `unmet_requests_are_reported_quickly`, `interfaces`.
+//! - An LBNodeAgent elsewhere, or that selects no node: its event, its column `PROBLEM`, after 1 s. See
+//!   `unused_lbnodeagent_is_reported`.
+//! - The last LBNodeAgent is deleted, or that which applied to a node: event `NodeProblem` of the LBNode, column
+//!   `PROBLEM`, after 11 s. See `node_without_lbnodeagent_is_reported`.
+//! - A mistyped range of a v1 group, a routed one without a daemon: the group's event and condition `NoRoutingDaemon`,
+//!   after 13 s. See `misplaced_groups_and_moves_are_reported`.
+//! - A remote group in the nodes' subnet: the group's event and condition `RemoteInSubnet`, after 3 s. See
+//!   `misplaced_groups_and_moves_are_reported`.
+//! - An edit that leaves Services outside of a group's ranges: the group's event and condition `AddressesOutside`,
+//!   after 3 s. See `edited_group_reports_addresses_outside`.
+//! - A routing daemon without a session, with a filter, dead: event `NotAdvertised`, condition, metric, after 15 s. See
+//!   `routing::advertised`.
+//! - One BGP session of several down: the LBNode's event `BGPSessionDown`, column `BGP`, metric, after 15 s. See
+//!   `routing::advertised`.
+//! - An agent that reaches no peer, or has another key: the LBNode's event `HearsNobody`, column `MEMBERS`, after
+//!   12 s. See `blocked_gossip_port_is_reported`.
+//! - An agent that is not there, though its node is: the LBNode's event `AgentSilent`, its column `RENEWED`, the Pod,
+//!   after 150 s. See `allocator`'s tests of node health.
+//! - kube-proxy in IPVS mode without `strictARP`: the LBNode's event `NodeProblem`, column `PROBLEM`, after 11 s. See
+//!   `ipvs_without_strict_arp_is_reported`.
+//! - Only UDP port 7935 closed: event `NodeProblem` of the LBNode of the probing node, column `PROBLEM`, after 21 s.
+//!   See `blocked_heartbeat_port_is_reported`.
+//! - kube-proxy dead, or not working, where it answered at its health port, or left its rules in the kernel: event
+//!   `NodeProblem` of the LBNode, column `PROBLEM`, after 46 s. See `dead_kube_proxy_is_reported`.
 //!
-//! Two times are no test's: the alert waits for two minutes, and `AgentSilent` for two and a half, on virtual time.
+//! Two times are not measured here: the alert waits for two minutes, and `AgentSilent` for two and a half.
 //!
 //! Two problems cannot be detected:
-//! - The replacement of kube-proxy is dead on a node where nobody has answered at that port since the agent's start: it may have no such port.
+//! - The replacement of kube-proxy is dead on a node where nothing has answered at its health port since the agent
+//!   started: it may have no such port.
 //! - Port 7935 is closed between nodes of which none watches the other. Each node has three watchers.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use e2e::product::NAMESPACE;
 use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, assert_stays, fixture, wait_until};
 use k8s_openapi::api::events::v1::Event;
 use kube::api::{Api, ListParams};
 use tokio::time::sleep;
 
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
-const NAMESPACE: &str = "purelb";
+use crate::fixtures::{KUBE_PROXY_CHAIN, LONG_TIMEOUT, exclude_node, include_node, merge_patch, wait_for_takeover};
 
 /// The notes of an object's events with a reason.
 async fn event_notes(lab: &Lab, kind: &str, name: &str, reason: &str) -> Result<Vec<String>> {
@@ -63,7 +82,7 @@ async fn wait_for_event(
 ) -> Result<String> {
     let note = wait_until(
         &format!("{reason} of {kind} {name}: {fragments:?}"),
-        WAIT_TIMEOUT,
+        LONG_TIMEOUT,
         async || {
             let notes = event_notes(lab, kind, name, reason).await?;
             let found = notes
@@ -83,7 +102,7 @@ async fn wait_for_event(
 /// Waits until a field of an object contains this text. An empty text requires an empty field.
 async fn wait_for_field(lab: &Lab, object: [&str; 4], path: &str, expected: &str) -> Result<()> {
     let [kind, name, flag, namespace] = object;
-    wait_until(&format!("{kind} {name} shows {expected:?}"), WAIT_TIMEOUT, async || {
+    wait_until(&format!("{kind} {name} shows {expected:?}"), LONG_TIMEOUT, async || {
         let output = lab
             .kubectl(["get", kind, name, flag, namespace, "-o", &format!("jsonpath={path}")])
             .await?;
@@ -271,7 +290,7 @@ spec: {remote: {v4pool: {pool: 10.31.210.1-10.31.210.9, subnet: 10.31.0.0/16}}}
 #[test]
 fn misplaced_groups_and_moves_are_reported() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
 
         let created = Instant::now();
         lab.apply(&format!(
@@ -295,18 +314,15 @@ fn misplaced_groups_and_moves_are_reported() -> Result<()> {
         ensure!(segment.is_empty(), "its addresses are the nodes' own: {segment:#?}");
 
         // The event of a move names its cause.
-        let (owner, excluded) = (
-            &lab.node("w11")?.name,
-            "node.kubernetes.io/exclude-from-external-load-balancers",
-        );
+        let owner = &lab.node("w11")?.name;
         let moved = Instant::now();
-        lab.kubectl(["label", "node", owner, &format!("{excluded}=")]).await?;
+        exclude_node(&lab, owner).await?;
         let vip = fixture::VIP.to_string();
         let fragments = [vip.as_str(), "took announcement of", owner, " (handed over)"];
         wait_for_event(&lab, moved, ("Service", "web"), "AnnounceSlotSteal", &fragments).await?;
 
-        lab.kubectl(["label", "node", owner, &format!("{excluded}-")]).await?;
-        scene.wait_for_owner("w11").await?;
+        include_node(&lab, owner).await?;
+        fixture.wait_for_owner("w11").await?;
         let cut = Instant::now();
         lab.unplug("w11").await?;
         let fragments = [vip.as_str(), owner, " (silent for ", " ms)"];
@@ -332,7 +348,7 @@ const BLOCK_PEER_PORTS: &str = "table inet closed {
 #[test]
 fn blocked_gossip_port_is_reported() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let name = &lab.node("w12")?.name;
 
         let closed = Instant::now();
@@ -361,7 +377,7 @@ fn blocked_gossip_port_is_reported() -> Result<()> {
             .http_get("m", &format!("http://{}:7472/readyz", lab.node("w12")?.ipv4))
             .await?;
         ensure!(ready.body.contains("ready"), "{}", ready.body);
-        scene.wait_for_owner("w11").await
+        fixture.wait_for_owner("w11").await
     })
 }
 
@@ -436,7 +452,7 @@ const BLOCK_ARP_PROBES: &str = "table arp closed {
 #[test]
 fn blocked_heartbeat_port_is_reported() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let (owner, standby) = (lab.node("w11")?, lab.node("w12")?);
         let standby_ref = ("LBNode", standby.name.as_str());
 
@@ -468,10 +484,10 @@ fn blocked_heartbeat_port_is_reported() -> Result<()> {
                 ])
                 .await?;
             ensure!(note.contains(&owner_label), "{note:?}");
-            scene.check_sole_owner("w11").await
+            fixture.check_sole_owner("w11").await
         })
         .await?;
-        measure_failover(&lab, &scene, "with kernels that answer").await?;
+        measure_failover(&lab, &fixture, "with kernels that answer").await?;
 
         // As on a segment where ARP is not let through: gossip alone is left.
         lab.exec("w11", ["nft", &BLOCK_ARP_PROBES.replace("MAC", &standby.mac())])
@@ -483,8 +499,8 @@ fn blocked_heartbeat_port_is_reported() -> Result<()> {
         );
         lab.exec("w12", ["sh", "-ec", &static_neighbor]).await?;
         wait_for_field(&lab, standby_args, "{.status.problem}", "Only gossip detects whether").await?;
-        scene.wait_for_owner("w11").await?;
-        measure_failover(&lab, &scene, "with gossip alone").await?;
+        fixture.wait_for_owner("w11").await?;
+        measure_failover(&lab, &fixture, "with gossip alone").await?;
 
         lab.exec("w11", ["nft", "delete table arp closed"]).await?;
         lab.exec("w11", ["nft", "delete table inet closed"]).await?;
@@ -492,35 +508,32 @@ fn blocked_heartbeat_port_is_reported() -> Result<()> {
         let cleared = Instant::now();
         let resolved = ["All problems of node"];
         wait_for_event(&lab, cleared, standby_ref, "NodeRight", &resolved).await?;
-        scene.wait_for_owner("w11").await
+        fixture.wait_for_owner("w11").await
     })
 }
 
 /// Cuts the owner off, prints how long a client waited, and reconnects the owner.
-async fn measure_failover(lab: &Lab, scene: &FailoverFixture<'_>, how: &str) -> Result<()> {
+async fn measure_failover(lab: &Lab, fixture: &FailoverFixture<'_>, how: &str) -> Result<()> {
     // Make the client resolve the address again, whatever it has cached.
     lab.exec("client", ["ip", "neigh", "flush", "all"]).await?;
-    let probe = scene.start_probe(ProbeProtocol::Udp, Duration::from_millis(5))?;
+    let probe = fixture.start_probe(ProbeProtocol::Udp, Duration::from_millis(5))?;
     tokio::time::sleep(Duration::from_millis(300)).await;
 
     lab.unplug("w11").await?;
-    wait_until("w12 announces", WAIT_TIMEOUT, async || {
-        scene.check_vip("w12", true).await
-    })
-    .await?;
+    wait_for_takeover(fixture, LONG_TIMEOUT).await?;
     tokio::time::sleep(Duration::from_millis(700)).await;
 
     let report = probe.stop().await?;
     println!("cut {how}: {report}");
     ensure!(report.longest_outage < Duration::from_secs(10), "{report}");
     lab.plug_in("w11").await?;
-    scene.wait_for_owner("w11").await
+    fixture.wait_for_owner("w11").await
 }
 
 #[test]
 fn dead_kube_proxy_is_reported() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let name = &lab.node("w11")?.name;
         // The agent has probed kube-proxy once.
         sleep(Duration::from_secs(11)).await;
@@ -528,7 +541,8 @@ fn dead_kube_proxy_is_reported() -> Result<()> {
         let killed = Instant::now();
         lab.kill_proxy("w11").await?;
         let fragments = [
-            "kube-proxy of this node no longer answers on port 10256: connections to addresses that this node announces may fail",
+            "kube-proxy of this node no longer answers on port 10256: \
+             connections to addresses that this node announces may fail",
             &format!("--field-selector spec.nodeName={name}"),
         ];
         wait_for_event(&lab, killed, ("LBNode", name), "NodeProblem", &fragments).await?;
@@ -539,7 +553,7 @@ fn dead_kube_proxy_is_reported() -> Result<()> {
         wait_for_field(&lab, ["lbna", "default", "-n", NAMESPACE], "{.status.problem}", "").await?;
 
         // A restarted agent finds the rules that kube-proxy left.
-        scene.agent("w11")?.stop().await?;
+        fixture.agent("w11")?.stop().await?;
         lab.start_agent("w11").await?;
         sleep(Duration::from_secs(5)).await;
         assert_stays("it goes on saying so", Duration::from_secs(15), async || {
@@ -548,8 +562,8 @@ fn dead_kube_proxy_is_reported() -> Result<()> {
                 columns.contains("kube-proxy of this node has left its rules"),
                 "{columns}"
             );
-            let event_notes = lab.kubectl(["get", "events", "-n", NAMESPACE]).await?;
-            ensure!(!event_notes.contains("NodeRight"), "{event_notes}");
+            let events = lab.kubectl(["get", "events", "-n", NAMESPACE]).await?;
+            ensure!(!events.contains("NodeRight"), "{events}");
             Ok(())
         })
         .await?;
@@ -561,9 +575,6 @@ fn dead_kube_proxy_is_reported() -> Result<()> {
         Ok(())
     })
 }
-
-/// A chain that only kube-proxy has.
-const KUBE_PROXY_CHAIN: &str = "table ip kube-proxy { chain masquerading { counter; }; }";
 
 /// Docker and other programs leave a table `nat` of legacy iptables, too.
 #[test]
@@ -607,7 +618,7 @@ fn legacy_iptables_table_is_no_fault() -> Result<()> {
 #[test]
 fn node_without_lbnodeagent_is_reported() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let lbnode_ref = ("LBNode", lab.node("w11")?.name.as_str());
         let delete = || lab.kubectl(["delete", "lbna", "default", "-n", NAMESPACE]);
         let resolved = ["All problems of node"];
@@ -619,7 +630,7 @@ fn node_without_lbnodeagent_is_reported() -> Result<()> {
             "Apply yours again",
         ];
         wait_for_event(&lab, deleted, lbnode_ref, "NodeProblem", &fragments).await?;
-        scene.check_sole_owner("w11").await?;
+        fixture.check_sole_owner("w11").await?;
 
         let created = Instant::now();
         lab.apply(&agent_yaml(NAMESPACE, "default", "")).await?;
@@ -631,11 +642,12 @@ fn node_without_lbnodeagent_is_reported() -> Result<()> {
         let deleted = Instant::now();
         delete().await?;
         let fragments = [
-            "LBNodeAgent purelb/default applied to this node and was deleted, and no other one applies: the node keeps its settings",
+            "LBNodeAgent purelb/default applied to this node and was deleted, and no other one applies: \
+             the node keeps its settings",
             "Create one without a nodeSelector",
         ];
         wait_for_event(&lab, deleted, lbnode_ref, "NodeProblem", &fragments).await?;
-        scene.check_sole_owner("w11").await
+        fixture.check_sole_owner("w11").await
     })
 }
 
@@ -703,19 +715,15 @@ fn unmet_requests_are_reported_quickly() -> Result<()> {
         )
         .await?;
 
-        let excluded = "node.kubernetes.io/exclude-from-external-load-balancers";
         let labeled = Instant::now();
-        lab.kubectl(["label", "nodes", "--all", &format!("{excluded}=")])
-            .await?;
+        exclude_node(&lab, "--all").await?;
         let fragments = ["no node can announce addresses"];
         wait_for_event(&lab, labeled, ("Service", "web"), "NotAnnounced", &fragments).await?;
-        lab.kubectl(["label", "nodes", "--all", &format!("{excluded}-")])
-            .await?;
+        include_node(&lab, "--all").await?;
 
         let patched = Instant::now();
         let wrong = r#"{"spec":{"local":{"localInterface":"^wlan"}}}"#;
-        lab.kubectl(["patch", "lbna", "default", "-n", NAMESPACE, "--type=merge", "-p", wrong])
-            .await?;
+        merge_patch(&lab, "lbna/default", wrong).await?;
         let fragments = ["matches no interface of this node"];
         wait_for_event(&lab, patched, ("LBNodeAgent", "default"), "ConfigError", &fragments).await?;
         let column = ["lbna", "default", "-n", NAMESPACE];
@@ -726,10 +734,10 @@ fn unmet_requests_are_reported_quickly() -> Result<()> {
 #[test]
 fn stopping_all_agents_is_reported() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
         let stopped = Instant::now();
         for node in lab.nodes() {
-            scene.agent(&node.ns)?.stop().await?;
+            fixture.agent(&node.ns)?.stop().await?;
         }
         let fragments = ["no node can announce addresses. Start the Pods of the DaemonSet lbnodeagent"];
         wait_for_event(&lab, stopped, ("Service", "web"), "NotAnnounced", &fragments).await?;

@@ -18,10 +18,10 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context, Result, ensure};
-use cluster::{
-    CheckedRouter, HostNames, NextHopRule, RoutedCluster, WAIT_TIMEOUT, adjacent_router, apply_services, host_names,
-};
+use cluster::{CheckedRouter, HostNames, NextHopRule, RoutedCluster, adjacent_router, apply_services, host_names};
 use e2e::{BgpSpeaker, Lab, LabOptions, RACKS, SpeakerConfig, SpeakerKind, Topology, wait_until};
+
+use crate::fixtures::WAIT_TIMEOUT;
 
 /// The route reflectors.
 const REFLECTORS: [(&str, Ipv4Addr, Ipv6Addr); 2] = [
@@ -31,6 +31,13 @@ const REFLECTORS: [(&str, Ipv4Addr, Ipv6Addr); 2] = [
 
 const fn reflector_ipv6(host: u16) -> Ipv6Addr {
     Ipv6Addr::new(0xfd00, 0x10, 0x31, 0, 0, 0, 0x188, host)
+}
+
+/// Starts FRR on the router, with w11 and w12 as its eBGP neighbors.
+async fn start_router_for_workers(lab: &Lab) -> Result<BgpSpeaker> {
+    let workers = lab.nodes().iter().filter(|node| node.ns != "m");
+    let config = SpeakerConfig::from_file("ebgp/router.conf")?.with_nodes(workers);
+    lab.start_speaker(SpeakerKind::Frr, "router", &config).await
 }
 
 /// Adds the route reflectors to the switch and starts them.
@@ -83,6 +90,17 @@ async fn stop_speakers(speakers: Vec<BgpSpeaker>) -> Result<()> {
     Ok(())
 }
 
+async fn check_communities(frr: &BgpSpeaker) -> Result<()> {
+    for prefix in ["ipv4 unicast 10.200.0.1/32", "ipv6 unicast fd00:200::1/128"] {
+        let output = frr.run_cli(&format!("show bgp {prefix} json")).await?;
+        ensure!(
+            output.contains("\"64515:100\"") && output.contains("\"64515:1:2\""),
+            "{output}"
+        );
+    }
+    Ok(())
+}
+
 #[test]
 fn bird_and_gobgp_peer_with_one_router() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
@@ -90,9 +108,7 @@ fn bird_and_gobgp_peer_with_one_router() -> Result<()> {
         lab.start_product().await?;
         apply_services(&lab).await?;
 
-        let neighbors = lab.nodes().iter().filter(|node| node.ns != "m");
-        let config = SpeakerConfig::from_file("ebgp/router.conf")?.with_nodes(neighbors);
-        let frr = lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;
+        let frr = start_router_for_workers(&lab).await?;
         let speaker_nodes = ["w11", "w12"];
         let cluster = RoutedCluster::new(&lab, &speaker_nodes, vec![adjacent_router("router")], &[]).await?;
 
@@ -117,21 +133,23 @@ fn bird_and_gobgp_peer_with_one_router() -> Result<()> {
         }
 
         taint_control_plane(&lab).await?;
-        let check_communities = async || {
-            for prefix in ["ipv4 unicast 10.200.0.1/32", "ipv6 unicast fd00:200::1/128"] {
-                let output = frr.run_cli(&format!("show bgp {prefix} json")).await?;
-                ensure!(
-                    output.contains("\"64515:100\"") && output.contains("\"64515:1:2\""),
-                    "{output}"
-                );
-            }
-            Ok(())
-        };
         let daemon = ("ebgp", &["bird"][..]);
         cluster
-            .check_with_chart_daemon(daemon, &cluster.speaker_nodes, check_communities)
+            .check_with_chart_daemon(daemon, &cluster.speaker_nodes, || check_communities(&frr))
             .await
     })
+}
+
+async fn wait_for_bfd_sessions(frr: &BgpSpeaker) -> Result<()> {
+    wait_until("BFD is up, for two nodes by two families", WAIT_TIMEOUT, async || {
+        let output = frr.run_cli("show bfd peers brief").await?;
+        let up = output
+            .lines()
+            .filter(|line| line.split_whitespace().last() == Some("up"));
+        ensure!(up.count() == 4, "{output}");
+        Ok(())
+    })
+    .await
 }
 
 #[test]
@@ -172,20 +190,9 @@ fn frr_peers_with_two_routers_using_bfd() -> Result<()> {
         lab.kubectl(["create", "secret", "generic", "bgp", "-n", "purelb", literal])
             .await?;
 
-        let check_bfd = async || {
-            wait_until("BFD is up, for two nodes by two families", WAIT_TIMEOUT, async || {
-                let output = frr.run_cli("show bfd peers brief").await?;
-                let up = output
-                    .lines()
-                    .filter(|line| line.split_whitespace().last() == Some("up"));
-                ensure!(up.count() == 4, "{output}");
-                Ok(())
-            })
-            .await
-        };
         let daemon = ("frr-bfd", &["frr"][..]);
         cluster
-            .check_with_chart_daemon(daemon, &cluster.speaker_nodes, check_bfd)
+            .check_with_chart_daemon(daemon, &cluster.speaker_nodes, || wait_for_bfd_sessions(&frr))
             .await
     })
 }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::product::NAMESPACE;
-use e2e::{Lab, LabOptions, assert_stays, wait_until};
+use e2e::{Lab, assert_stays, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use crate::fixtures::{LONG_TIMEOUT, options_with_nodes};
+
 /// Without a selector, m wins the election for some of the local addresses.
 const LOCAL_VIPS: [&str; 4] = ["10.31.200.1", "10.31.200.2", "10.31.200.3", "fd00:10:31::c8:1"];
 const ROUTED_VIP: &str = "198.18.7.1";
@@ -71,7 +72,7 @@ async fn wait_for_local_vips(lab: &Lab) -> Result<()> {
     lab.exec("client", "ip neighbour flush all".split(' ')).await?;
     for ip in LOCAL_VIPS {
         let url = format!("http://{}/", std::net::SocketAddr::new(ip.parse()?, 80));
-        wait_until(&format!("{ip} answers"), WAIT_TIMEOUT, async || {
+        wait_until(&format!("{ip} answers"), LONG_TIMEOUT, async || {
             lab.http_get("client", &url).await
         })
         .await?;
@@ -91,21 +92,17 @@ async fn count_expiring(lab: &Lab) -> Result<usize> {
 /// Takes a minute: a node is isolated after half of one.
 #[test]
 fn sole_candidate_keeps_vips_until_uninstall() -> Result<()> {
-    let options = LabOptions {
-        nodes: 2,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_nodes(2), async |lab| {
         lab.install().await?;
         lab.kubectl(["label", "node", &lab.node("w11")?.name, "edge=yes"])
             .await?;
         let product = lab.start_product().await?;
-        wait_until("the groups are accepted", WAIT_TIMEOUT, async || {
+        wait_until("the groups are accepted", LONG_TIMEOUT, async || {
             lab.apply(OBJECTS).await
         })
         .await?;
         add_services(&lab).await?;
-        wait_until("w11 has the addresses", WAIT_TIMEOUT, async || {
+        wait_until("w11 has the addresses", LONG_TIMEOUT, async || {
             check_only_w11_holds(&lab).await
         })
         .await?;
@@ -129,7 +126,7 @@ fn sole_candidate_keeps_vips_until_uninstall() -> Result<()> {
 
         lab.start_agent("m").await?;
         let agent = lab.start_agent("w11").await?;
-        wait_until("the new agent keeps the addresses for good", WAIT_TIMEOUT, async || {
+        wait_until("the new agent keeps the addresses for good", LONG_TIMEOUT, async || {
             ensure!(count_expiring(&lab).await? == 0);
             Ok(())
         })
@@ -146,7 +143,7 @@ fn sole_candidate_keeps_vips_until_uninstall() -> Result<()> {
             ensure!(agent.log().contains("no contact to the API server and other nodes"));
             Ok(())
         };
-        wait_until("w11 is isolated", 2 * WAIT_TIMEOUT, is_isolated).await?;
+        wait_until("w11 is isolated", 2 * LONG_TIMEOUT, is_isolated).await?;
         assert_stays("w11 is alone", Duration::from_secs(8), async || {
             check_only_w11_holds(&lab).await
         })
@@ -155,17 +152,17 @@ fn sole_candidate_keeps_vips_until_uninstall() -> Result<()> {
         lab.plug_in("m").await?;
 
         let uninstall = ["delete", "daemonset/lbnodeagent", "--ignore-not-found", "-n", NAMESPACE];
-        wait_until("the DaemonSet is deleted", WAIT_TIMEOUT, async || {
+        wait_until("the DaemonSet is deleted", LONG_TIMEOUT, async || {
             lab.kubectl(uninstall).await
         })
         .await?;
-        wait_until("w11 reaches the API server", WAIT_TIMEOUT, async || {
+        wait_until("w11 reaches the API server", LONG_TIMEOUT, async || {
             lab.exec("w11", ["bash", "-c", "echo >/dev/tcp/10.31.188.1/6443"]).await
         })
         .await?;
         ensure!(agent.stop().await?.success(), "{}", agent.log());
         for ip in all_vips() {
-            lab.wait_for_holders(ip, None, &[], WAIT_TIMEOUT).await?;
+            lab.wait_for_holders(ip, None, &[], LONG_TIMEOUT).await?;
         }
         Ok(())
     })

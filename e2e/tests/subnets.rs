@@ -10,12 +10,12 @@ use e2e::{Lab, LabOptions, assert_stays, fixture, wait_until};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use serde_json::{Value, json};
 
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use crate::fixtures::{LONG_TIMEOUT, get_field, options_with_nodes};
 
 async fn add_group(lab: &Lab, name: &str, spec: Value) -> Result<()> {
     let metadata = json!({"name": name, "namespace": "purelb"});
     let group = json!({"apiVersion": "purelb.io/v2", "kind": "ServiceGroup", "metadata": metadata, "spec": spec});
-    wait_until("the group is accepted", WAIT_TIMEOUT, async || {
+    wait_until("the group is accepted", LONG_TIMEOUT, async || {
         lab.apply(&group.to_string()).await.map(drop)
     })
     .await
@@ -29,7 +29,8 @@ async fn add_service(lab: &Lab, name: &str, families: &[&str], annotations: Valu
     };
     let service = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "annotations": annotations},
-        "spec": {"type": "LoadBalancer", "ipFamilies": families, "ipFamilyPolicy": policy, "selector": {"app": "web"}, "ports": [{"port": 80}]},
+        "spec": {"type": "LoadBalancer", "ipFamilies": families, "ipFamilyPolicy": policy,
+                 "selector": {"app": "web"}, "ports": [{"port": 80}]},
     });
     lab.apply(&service.to_string()).await.map(drop)
 }
@@ -41,9 +42,9 @@ async fn check_http(lab: &Lab, ip: &str) -> Result<()> {
 
 /// Waits until a Service has exactly these addresses, and all of them answer.
 async fn wait_until_served(lab: &Lab, name: &str, ips: &[&str]) -> Result<()> {
-    wait_until(&format!("{name} answers at {ips:?}"), 2 * WAIT_TIMEOUT, async || {
-        let path = "jsonpath={.status.loadBalancer.ingress[*].ip}";
-        let output = lab.kubectl(["get", "service", name, "-o", path]).await?;
+    wait_until(&format!("{name} answers at {ips:?}"), 2 * LONG_TIMEOUT, async || {
+        let path = "{.status.loadBalancer.ingress[*].ip}";
+        let output = get_field(lab, "default", &format!("service/{name}"), path).await?;
         ensure!(output == ips.join(" "), "{output}");
         for ip in ips {
             check_http(lab, ip).await?;
@@ -66,11 +67,7 @@ fn last_release_tolerates_pool_without_subnet() -> Result<()> {
 
 /// Serves a Service from pools without a subnet. Then replaces the programs by those of a release, if one is given.
 fn check_pool_without_subnet(released: Option<&ProductVersion>) -> Result<()> {
-    let options = LabOptions {
-        nodes: 1,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_nodes(1), async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
         lab.apply(&fixture::web_deployment("default", 1)).await?;
@@ -82,10 +79,8 @@ fn check_pool_without_subnet(released: Option<&ProductVersion>) -> Result<()> {
         add_service(&lab, "web", &["IPv4", "IPv6"], json!({})).await?;
         wait_until_served(&lab, "web", &ips).await?;
 
-        let path = "jsonpath={.status.detected.subnets[*]}";
-        let output = lab
-            .kubectl(["get", "sg", "default", "-n", "purelb", "-o", path])
-            .await?;
+        let path = "{.status.detected.subnets[*]}";
+        let output = get_field(&lab, "purelb", "sg/default", path).await?;
         ensure!(output == "10.31.0.0/16 fd00:10:31::/64", "{output}");
 
         let Some(released) = released else {
@@ -134,7 +129,7 @@ fn services_follow_new_prefix_with_overlap() -> Result<()> {
         add_service(&lab, "pinned", &["IPv6"], json!({"purelb.io/addresses": "::1:7"})).await?;
 
         let (old, new) = ("2001:db8:a::1:0", "2001:db8:b::1:0");
-        lab.wait_for_holders(old, Some("eth0"), &["w12"], WAIT_TIMEOUT).await?;
+        lab.wait_for_holders(old, Some("eth0"), &["w12"], LONG_TIMEOUT).await?;
         wait_until_served(&lab, "web", &[old]).await?;
         wait_until_served(&lab, "pinned", &["2001:db8:a::1:7"]).await?;
 
@@ -147,14 +142,14 @@ fn services_follow_new_prefix_with_overlap() -> Result<()> {
         wait_until_served(&lab, "web", &[new, old]).await?;
         wait_until_served(&lab, "pinned", &["2001:db8:b::1:7", "2001:db8:a::1:7"]).await?;
         for ip in [old, new] {
-            lab.wait_for_holders(ip, Some("eth0"), &["w12"], WAIT_TIMEOUT).await?;
+            lab.wait_for_holders(ip, Some("eth0"), &["w12"], LONG_TIMEOUT).await?;
         }
 
         product.allocator.kill().await?;
         lab.start_allocator().await?;
         wait_until_served(&lab, "web", &[new]).await?;
         wait_until_served(&lab, "pinned", &["2001:db8:b::1:7"]).await?;
-        lab.wait_for_holders(old, None, &[], WAIT_TIMEOUT).await?;
+        lab.wait_for_holders(old, None, &[], LONG_TIMEOUT).await?;
 
         // The order is the other way round: the deprecation alone causes the change.
         assign_prefix(&lab, "c", 3600).await?;
@@ -163,7 +158,7 @@ fn services_follow_new_prefix_with_overlap() -> Result<()> {
         })
         .await?;
         assign_prefix(&lab, "b", 0).await?;
-        lab.wait_for_holders("2001:db8:c::1:0", Some("eth0"), &["w12"], WAIT_TIMEOUT / 2)
+        lab.wait_for_holders("2001:db8:c::1:0", Some("eth0"), &["w12"], LONG_TIMEOUT / 2)
             .await
     })
 }
@@ -199,11 +194,7 @@ async fn answer_solicitations(lab: &Lab, net: &Cell<u16>) -> Result<()> {
 /// RFC 8978: the router restarts with a new prefix, and does not deprecate the old one.
 #[test]
 fn services_leave_unadvertised_prefix() -> Result<()> {
-    let options = LabOptions {
-        nodes: 1,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_nodes(1), async |lab| {
         let add_prefix = async |net: &str| {
             let command =
                 format!("ip address add 2001:db8:{net}::1/64 dev eth0 nodad valid_lft 7200 preferred_lft 3600");
@@ -217,12 +208,12 @@ fn services_leave_unadvertised_prefix() -> Result<()> {
             lab.start_product().await?;
             add_group(&lab, "default", json!({"local": {"v6pool": {"pool": "::1:0/112"}}})).await?;
             add_service(&lab, "web", &["IPv6"], json!({})).await?;
-            lab.wait_for_holders("2001:db8:a::1:0", Some("eth0"), &["m"], WAIT_TIMEOUT)
+            lab.wait_for_holders("2001:db8:a::1:0", Some("eth0"), &["m"], LONG_TIMEOUT)
                 .await?;
 
             net.set(0xb);
             add_prefix("b").await?;
-            lab.wait_for_holders("2001:db8:b::1:0", Some("eth0"), &["m"], WAIT_TIMEOUT)
+            lab.wait_for_holders("2001:db8:b::1:0", Some("eth0"), &["m"], LONG_TIMEOUT)
                 .await
         };
 

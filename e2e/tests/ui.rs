@@ -2,14 +2,11 @@
 //! checks that markup in a Service stays text.
 #![allow(clippy::indexing_slicing, reason = "a test may panic")]
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use e2e::{Browser, Lab, LabOptions, Process, ROOT, fixture::VIP, wait_until};
 use serde_json::Value;
 
-/// Far more than anything here takes: the machine may be busy.
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use crate::fixtures::LONG_TIMEOUT;
 
 /// By the election w11 announces [`VIP`] and w12 stands by; the Pods are on m.
 const OBJECTS: &str = "
@@ -78,14 +75,15 @@ reportingInstance: nobody
 /// The chip of an address on the card of a node.
 fn chip_on_card(node: &str, ip: &str) -> String {
     format!(
-        "[...document.querySelectorAll('[data-node={node:?}] .chip.own')].some((it) => it.textContent.startsWith({ip:?}))"
+        "[...document.querySelectorAll('[data-node={node:?}] .chip.own')].some((it) => \
+         it.textContent.startsWith({ip:?}))"
     )
 }
 
 /// Starts the page's server and returns its URL.
 async fn start_server(lab: &Lab) -> Result<(Process, String)> {
     let server = lab.start_plugin("ui", ["ui", "--port", "0"])?;
-    let url = wait_until("the URL is printed", WAIT_TIMEOUT, async || {
+    let url = wait_until("the URL is printed", LONG_TIMEOUT, async || {
         server.ensure_running()?;
         let log = server.log();
         let line = log.lines().find(|line| line.starts_with("http://127.0.0.1:"));
@@ -95,28 +93,29 @@ async fn start_server(lab: &Lab) -> Result<(Process, String)> {
     Ok((server, url))
 }
 
+async fn http_status(lab: &Lab, arguments: &[&str]) -> Result<String> {
+    let curl = [
+        "curl",
+        "--silent",
+        "--output",
+        "/dev/null",
+        "--write-out",
+        "%{http_code}",
+        "--max-time",
+        "60",
+    ];
+    lab.exec(ROOT, curl.iter().chain(arguments).copied()).await
+}
+
 /// Requests without the token, or from other pages, get nothing.
 async fn check_access_control(lab: &Lab, url: &str) -> Result<()> {
     let (base, _) = url.split_once('?').context("no token in the URL")?;
-    let http_status = async |arguments: &[&str]| {
-        let curl = [
-            "curl",
-            "--silent",
-            "--output",
-            "/dev/null",
-            "--write-out",
-            "%{http_code}",
-            "--max-time",
-            "60",
-        ];
-        lab.exec(ROOT, curl.iter().chain(arguments).copied()).await
-    };
 
-    ensure!(http_status(&[base]).await? == "403");
-    ensure!(http_status(&[&format!("{base}page")]).await? == "403");
-    ensure!(http_status(&["--header", "Host: evil.example", url]).await? == "403");
-    ensure!(http_status(&["--request", "POST", url]).await? == "405");
-    ensure!(http_status(&[url]).await? == "200");
+    ensure!(http_status(lab, &[base]).await? == "403");
+    ensure!(http_status(lab, &[&format!("{base}page")]).await? == "403");
+    ensure!(http_status(lab, &["--header", "Host: evil.example", url]).await? == "403");
+    ensure!(http_status(lab, &["--request", "POST", url]).await? == "405");
+    ensure!(http_status(lab, &[url]).await? == "200");
     Ok(())
 }
 
@@ -256,7 +255,8 @@ async fn check_failover_is_shown(lab: &Lab, page: &mut Browser, owner: &str, sta
     let to = standby.split('.').next().unwrap_or(standby);
     let to = to.strip_prefix("tiny-cilium-").unwrap_or(to);
     let row = format!(
-        "[...document.querySelectorAll('#happened tr')].some((it) => it.textContent.includes({vip:?}) && it.textContent.includes({to:?}) && it.textContent.includes(' ms'))"
+        "[...document.querySelectorAll('#happened tr')].some((it) => it.textContent.includes({vip:?}) && \
+         it.textContent.includes({to:?}) && it.textContent.includes(' ms'))"
     );
     page.wait_for(&row).await?;
 
@@ -293,14 +293,18 @@ async fn check_layouts(page: &mut Browser, name: &str) -> Result<()> {
 async fn check_large_cluster(page: &mut Browser) -> Result<()> {
     let script = "(() => {
         const many = structuredClone(page);
-        const node = many.nodes[0], names = [...Array(50).keys()].map((number) => `node-${String(number).padStart(2, '0')}`);
+        const node = many.nodes[0];
+        const names = [...Array(50).keys()].map((number) => `node-${String(number).padStart(2, '0')}`);
         many.nodes = names.map((name) => ({ ...node, name, problem: undefined, well: true, agent: 'speaking' }));
         many.nodes[7] = { ...many.nodes[7], agent: 'silent', well: false };
         many.segments = [{ subnets: ['10.0.0.0/8'], interfaces: ['eth0'], nodes: names, routers: [] }];
-        many.vips = [...Array(2000).keys()].map((number) => ({ address: `10.1.${Math.floor(number / 256)}.${number % 256}`,
-          services: [`team-${number % 9}/service-${number}`], group: 'default', owner: names[number % 50], standby: names[(number + 1) % 50],
+        many.vips = [...Array(2000).keys()].map((number) => ({
+          address: `10.1.${Math.floor(number / 256)}.${number % 256}`,
+          services: [`team-${number % 9}/service-${number}`], group: 'default', owner: names[number % 50],
+          standby: names[(number + 1) % 50],
           segment: 0, endpointNodes: 1, well: number % 97 !== 0, state: 'ok' }));
-        many.groups = [{ ...many.groups[0], maps: [{ range: '10.1.0.0/20', first: '10.1.0.0', each: 4, cells: 'u'.repeat(500) + 'f'.repeat(524), isCut: false }] }];
+        many.groups = [{ ...many.groups[0], maps: [{ range: '10.1.0.0/20', first: '10.1.0.0', each: 4,
+          cells: 'u'.repeat(500) + 'f'.repeat(524), isCut: false }] }];
         const began = performance.now();
         show(many);
         // From here on the server shows the other cluster.
@@ -326,7 +330,7 @@ fn page_works_in_browser_and_shows_failover() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         let _product = lab.start_product().await?;
-        wait_until("the definitions are served", WAIT_TIMEOUT, async || {
+        wait_until("the definitions are served", LONG_TIMEOUT, async || {
             lab.apply(OBJECTS).await
         })
         .await?;

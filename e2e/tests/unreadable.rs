@@ -1,13 +1,11 @@
 //! Stored values that the programs' types cannot hold.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
-use e2e::product::NAMESPACE;
-use e2e::{Lab, LabOptions, fixture, wait_until};
+use e2e::{Lab, fixture, wait_until};
 use serde_json::json;
 
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use crate::fixtures::{LONG_TIMEOUT, merge_patch, options_with_nodes};
+
 /// A time that the API server stores and the programs cannot represent.
 const UNREPRESENTABLE_TIME: &str = "9999-12-31T23:59:59Z";
 
@@ -43,7 +41,8 @@ spec:
 
 async fn add_service(lab: &Lab, name: &str, group: &str) -> Result<()> {
     let service = json!({
-        "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "annotations": {"purelb.io/service-group": group}},
+        "apiVersion": "v1", "kind": "Service",
+        "metadata": {"name": name, "annotations": {"purelb.io/service-group": group}},
         "spec": {"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": 80}]},
     });
     lab.apply(&service.to_string()).await.map(drop)
@@ -56,7 +55,7 @@ async fn store_too_large(lab: &Lab) -> Result<()> {
         lab.apply(&text.replace(r#""maximum":4294967295.0"#, r#""maximum":1e15"#))
             .await?;
     }
-    wait_until("the numbers are stored", WAIT_TIMEOUT, async || {
+    wait_until("the numbers are stored", LONG_TIMEOUT, async || {
         lab.apply(TOO_LARGE_OBJECTS).await
     })
     .await?;
@@ -67,7 +66,7 @@ async fn store_too_large(lab: &Lab) -> Result<()> {
 async fn wait_for_output(lab: &Lab, command: &str, texts: &[&str]) -> Result<()> {
     wait_until(
         &format!("kubectl {command} shows {texts:?}"),
-        WAIT_TIMEOUT,
+        LONG_TIMEOUT,
         async || {
             let output = lab.kubectl(command.split(' ')).await?;
             ensure!(texts.iter().all(|text| output.contains(text)), "{output}");
@@ -79,20 +78,16 @@ async fn wait_for_output(lab: &Lab, command: &str, texts: &[&str]) -> Result<()>
 
 #[test]
 fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
-    let options = LabOptions {
-        nodes: 1,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_nodes(1), async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
-        wait_until("the group is accepted", WAIT_TIMEOUT, async || {
+        wait_until("the group is accepted", LONG_TIMEOUT, async || {
             lab.apply(VALID_OBJECTS).await
         })
         .await?;
         lab.apply(&fixture::web_deployment("default", 1)).await?;
         add_service(&lab, "old", "default").await?;
-        lab.wait_for_holders("10.31.200.1", Some("eth0"), &["m"], WAIT_TIMEOUT)
+        lab.wait_for_holders("10.31.200.1", Some("eth0"), &["m"], LONG_TIMEOUT)
             .await?;
         ensure!(
             lab.apply(TOO_LARGE_OBJECTS).await.is_err(),
@@ -104,10 +99,11 @@ fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
         wait_for_output(&lab, "get sg big -n purelb", &["spec.routes[0].med cannot be read"]).await?;
         wait_for_output(&lab, "get lbna default -n purelb", &["validLifetime cannot be read"]).await?;
         add_service(&lab, "routed", "big").await?;
-        lab.wait_for_holders("198.18.7.0", Some("kube-lb0"), &["m"], WAIT_TIMEOUT)
+        lab.wait_for_holders("198.18.7.0", Some("kube-lb0"), &["m"], LONG_TIMEOUT)
             .await?;
 
-        let condition = json!({"type": "Odd", "status": "True", "reason": "Odd", "message": "", "lastTransitionTime": UNREPRESENTABLE_TIME});
+        let condition = json!({"type": "Odd", "status": "True", "reason": "Odd", "message": "",
+            "lastTransitionTime": UNREPRESENTABLE_TIME});
         let json_patch = json!([{"op": "add", "path": "/status/conditions/-", "value": condition}]);
         let patch = ["patch", "service/old", "--subresource=status", "--type=json", "-p"];
         lab.kubectl(patch.into_iter().chain([json_patch.to_string().as_str()]))
@@ -145,12 +141,12 @@ fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
         add_service(&lab, "new", "default").await?;
         for ip in ["10.31.200.1", "10.31.200.2"] {
             let url = format!("http://{ip}/");
-            wait_until(&format!("{ip} answers"), WAIT_TIMEOUT, async || {
+            wait_until(&format!("{ip} answers"), LONG_TIMEOUT, async || {
                 lab.http_get("client", &url).await
             })
             .await?;
         }
-        lab.wait_for_holders("198.18.7.0", Some("other0"), &["m"], WAIT_TIMEOUT)
+        lab.wait_for_holders("198.18.7.0", Some("other0"), &["m"], LONG_TIMEOUT)
             .await?;
 
         let findings = lab.run_plugin(["check"]).await?.stdout;
@@ -161,8 +157,7 @@ fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
         // The maximum does not lock the object: other fields can be changed, and this one corrected.
         for spec in [json!({"order": 1}), json!({"routes": [{"med": 5}]})] {
             let patch = json!({"spec": spec}).to_string();
-            lab.kubectl(["patch", "sg/big", "-n", NAMESPACE, "--type=merge", "-p", &patch])
-                .await?;
+            merge_patch(&lab, "sg/big", &patch).await?;
         }
         wait_for_output(&lab, "get sg big -n purelb -o jsonpath=<{.status.problem}>", &["<>"]).await
     })

@@ -1,7 +1,8 @@
 //! Upgrades from the last release and back, while programs of both versions run side by side.
 //!
-//! The lab replaces one program after the other, as a rollout does, and changes Services in between. After each replacement every
-//! Service must have its address, one node alone must answer for each local address, and all open connections must go on.
+//! The lab replaces one program after the other, as a rollout does, and changes Services in between. After each
+//! replacement every Service must have its address, one node alone must answer for each local address, and all open
+//! connections must continue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -15,9 +16,9 @@ use k8s_openapi::api::core::v1::Service;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 
+use crate::fixtures::LONG_TIMEOUT;
 use crate::routing::flows::{OpenFlows, QUIC_PORT};
 
-const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 /// Longer than an address may be on two nodes when it moves.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
@@ -100,7 +101,7 @@ async fn start_program(lab: &Lab, version: &ProductVersion, program: &str) -> Re
     let agent = lab.start_agent_version(version, program).await?;
     // A DaemonSet continues with the next node once the agent is ready. The first release answers on this port only.
     let url = format!("http://{}:7472/readyz", lab.node(program)?.ipv4);
-    wait_until(&format!("{program} is ready"), WAIT_TIMEOUT, async || {
+    wait_until(&format!("{program} is ready"), LONG_TIMEOUT, async || {
         let ready = lab.http_get(program, &url).await?;
         ensure!(ready.status == 200, "{ready:?}");
         Ok(())
@@ -147,7 +148,7 @@ impl<'a> Rollout<'a> {
             connections: Vec::new(),
             replaced: 0,
         };
-        rollout.expected = wait_until("all have addresses", WAIT_TIMEOUT, async || {
+        rollout.expected = wait_until("all have addresses", LONG_TIMEOUT, async || {
             let addresses = list_addresses(lab).await?;
             ensure!(addresses.len() == usize::from(CONNECTED_SERVICES) + 3, "{addresses:?}");
             Ok(addresses)
@@ -158,7 +159,7 @@ impl<'a> Rollout<'a> {
         for (name, addresses) in &rollout.expected {
             for address in addresses.iter().filter(|_| name.starts_with("open") || name == "both") {
                 let vip = address.to_string();
-                let flows = wait_until("connections are open", WAIT_TIMEOUT, async || {
+                let flows = wait_until("connections are open", LONG_TIMEOUT, async || {
                     OpenFlows::open(lab, &vip, CONNECTIONS_PER_PROTOCOL, CONNECTIONS_PER_PROTOCOL)
                 });
                 rollout.connections.push((*address, flows.await?));
@@ -203,7 +204,7 @@ impl<'a> Rollout<'a> {
 
         let new = format!("new{}", self.replaced);
         self.lab.apply(&service_yaml(&new, "", "")).await?;
-        let allocated = wait_until(&format!("{new} has an address"), WAIT_TIMEOUT, async || {
+        let allocated = wait_until(&format!("{new} has an address"), LONG_TIMEOUT, async || {
             list_addresses(self.lab).await?.remove(&new).context("none")
         })
         .await?;
@@ -213,15 +214,14 @@ impl<'a> Rollout<'a> {
 
     /// Waits until all addresses are in place, and checks that they stay there and that no connection broke.
     async fn check_stable(&mut self, when: &str) -> Result<()> {
-        wait_until(&format!("all is well: {when}"), WAIT_TIMEOUT, || self.check_addresses()).await?;
+        wait_until(&format!("all is well: {when}"), LONG_TIMEOUT, || self.check_addresses()).await?;
         tokio::time::sleep(SETTLE_TIME).await;
         self.check_addresses()
             .await
             .with_context(|| format!("no longer well: {when}"))?;
 
         for (address, flows) in &mut self.connections {
-            let outcome = tokio::task::block_in_place(|| flows.request_all());
-            ensure!(outcome.broken() == 0, "{when}: connections to {address}: {outcome}");
+            flows.check_alive(&format!("{when}: connections to {address}"))?;
         }
         Ok(())
     }

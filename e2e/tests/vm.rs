@@ -1,7 +1,8 @@
-//! With the real dummy driver, bonds and VLANs, and kube-proxy in IPVS mode: a node of the lab is a virtual machine with a kernel
-//! that has all of them.
+//! With the real dummy driver, bonds and VLANs, and kube-proxy in IPVS mode: a node of the lab is a virtual machine
+//! with a kernel that has all of them.
 //!
-//! The numbers (T8 …) are those of `walkthrough.rs`. `make vm` runs it; it needs QEMU, and a minute on a quiet machine.
+//! The numbers (T8 …) are those of `walkthrough.rs`. `make vm` runs these tests. They need QEMU, and a minute on
+//! a quiet machine.
 
 mod bond;
 
@@ -9,13 +10,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::guest::{self, GuestVm, Uplink};
-use e2e::{BgpSpeaker, Lab, LabOptions, SpeakerConfig, SpeakerKind, wait_until};
+use e2e::{BgpSpeaker, Lab, SpeakerConfig, SpeakerKind, wait_until};
 
+use crate::fixtures::{VERY_LONG_TIMEOUT, exclude_node, include_node, options_with_nodes, wait_for_http};
 use crate::ports::wait_for_open_ports;
 use crate::routing::flows::OpenFlows;
 
-/// An emulated machine on a busy one takes its time.
-const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 /// Long, because TCP backs off its retransmissions after a connection has moved to another node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// By the election the guest announces it.
@@ -105,29 +105,12 @@ async fn apply_services(lab: &Lab) -> Result<()> {
     lab.wait_for_ready_pods("default", "app=web", 2).await.map(drop)
 }
 
-fn vip_url(vip: &str) -> String {
-    if vip.contains(':') {
-        format!("http://[{vip}]/")
-    } else {
-        format!("http://{vip}/")
-    }
-}
-
-async fn wait_for_http(lab: &Lab, ns: &str, vip: &str) -> Result<()> {
-    wait_until(&format!("{vip} answers {ns}"), WAIT_TIMEOUT, async || {
-        let answer = lab.http_get(ns, &vip_url(vip)).await?;
-        ensure!(answer.status == 200, "status {}", answer.status);
-        Ok(())
-    })
-    .await
-}
-
 /// Waits until the guest's interface has this address and prefix length. Returns its global addresses of that family.
 async fn wait_for_guest_address(guest: &GuestVm, interface: &str, address: &str) -> Result<String> {
     let family = if address.contains(':') { "inet6" } else { "inet" };
     let output = wait_until(
         &format!("the guest's {interface} has {address}"),
-        WAIT_TIMEOUT,
+        VERY_LONG_TIMEOUT,
         async || {
             let output = guest
                 .run(&format!("ip -f {family} addr show dev {interface} scope global"))
@@ -173,13 +156,13 @@ async fn check_dual_stack(lab: &Lab, guest: &GuestVm, frr: &BgpSpeaker) -> Resul
         (GUEST_VIP_PAIR, guest::MAC.to_owned()),
         (PEER_VIP_PAIR, lab.node("w11")?.mac()),
     ] {
-        wait_for_http(lab, "client", pair[0])
+        wait_for_http(lab, "client", pair[0], VERY_LONG_TIMEOUT)
             .await
             .context("a local IPv4 VIP")?;
         for _ in 0..3 {
             lab.exec("client", ["ip", "-6", "neigh", "flush", "to", pair[1]])
                 .await?;
-            wait_for_http(lab, "client", pair[1])
+            wait_for_http(lab, "client", pair[1], VERY_LONG_TIMEOUT)
                 .await
                 .context("a local IPv6 VIP")?;
             let output = lab.exec("client", ["ip", "-6", "neigh", "show", pair[1]]).await?;
@@ -192,14 +175,16 @@ async fn check_dual_stack(lab: &Lab, guest: &GuestVm, frr: &BgpSpeaker) -> Resul
         (ROUTED_VIP_PAIR, "fd00:200::1/128"),
         (AGGREGATED_VIP_PAIR, "fd00:200:0:1::/64"),
     ] {
-        wait_until(&format!("a next hop of {prefix}"), WAIT_TIMEOUT, async || {
+        wait_until(&format!("a next hop of {prefix}"), VERY_LONG_TIMEOUT, async || {
             let hops = lab.next_hops("router", prefix).await?;
             ensure!(hops.len() == 1, "{hops:?}");
             Ok(())
         })
         .await?;
         for vip in pair {
-            wait_for_http(lab, "outside", vip).await.context("a routed VIP")?;
+            wait_for_http(lab, "outside", vip, VERY_LONG_TIMEOUT)
+                .await
+                .context("a routed VIP")?;
         }
     }
 
@@ -229,20 +214,11 @@ async fn received_prefixes(frr: &BgpSpeaker, family: &str) -> Result<Vec<String>
     Ok(names)
 }
 
-/// Connections go on when their address leaves the guest, whose kube-proxy uses IPVS, and when it comes back.
+/// Connections continue when their address leaves the guest, whose kube-proxy uses IPVS, and when it comes back.
 async fn check_connections_survive_moves(lab: &Lab, guest: &GuestVm) -> Result<()> {
-    const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-    let check_alive = |flows: &mut OpenFlows, stage: &str| {
-        let outcome = tokio::task::block_in_place(|| flows.request_all());
-        println!("{stage}: {outcome}");
-        ensure!(outcome.broken() == 0, "{stage}: {outcome}");
-        Ok(())
-    };
-
     let mut via_guest = OpenFlows::open_streams(lab, GUEST_VIP, 20, RESPONSE_TIMEOUT)?;
-    lab.kubectl(["label", "node", guest::NAME, &format!("{EXCLUDE_LABEL}=")])
-        .await?;
-    wait_until("another node has it", WAIT_TIMEOUT, async || {
+    exclude_node(lab, guest::NAME).await?;
+    wait_until("another node has it", VERY_LONG_TIMEOUT, async || {
         let holders = lab.nodes_with_address(GUEST_VIP, Some("eth0")).await?;
         ensure!(holders.len() == 1, "{holders:?}");
         let output = guest.run("ip -4 addr show eth0").await?;
@@ -250,35 +226,26 @@ async fn check_connections_survive_moves(lab: &Lab, guest: &GuestVm) -> Result<(
         Ok(())
     })
     .await?;
-    check_alive(&mut via_guest, "opened through IPVS")?;
+    via_guest.check_alive("opened through IPVS")?;
 
     let mut via_peer = OpenFlows::open_streams(lab, GUEST_VIP, 20, RESPONSE_TIMEOUT)?;
-    lab.kubectl(["label", "node", guest::NAME, &format!("{EXCLUDE_LABEL}-")])
+    include_node(lab, guest::NAME).await?;
+    lab.wait_for_holders(GUEST_VIP, Some("eth0"), &[], VERY_LONG_TIMEOUT)
         .await?;
-    wait_until("the guest has it again", WAIT_TIMEOUT, async || {
-        let holders = lab.nodes_with_address(GUEST_VIP, Some("eth0")).await?;
-        ensure!(holders.is_empty(), "{holders:?}");
-        Ok(())
-    })
-    .await?;
-    check_alive(&mut via_peer, "the guest has not opened these")?;
-    check_alive(&mut via_guest, "those that it has")
+    via_peer.check_alive("the guest has not opened these")?;
+    via_guest.check_alive("those that it has")
 }
 
 #[test]
 #[ignore = "needs QEMU: make vm"]
 fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
-    let options = LabOptions {
-        nodes: 2,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_nodes(2), async |lab| {
         lab.install().await?;
         lab.start_product().await?;
         let guest = lab.start_guest(Uplink::Nic).await?;
 
         // T8
-        let output = wait_until("kube-lb0 is up", WAIT_TIMEOUT, async || {
+        let output = wait_until("kube-lb0 is up", VERY_LONG_TIMEOUT, async || {
             let output = guest.run("ip addr show kube-lb0").await?;
             ensure!(output.contains("fe80::") && !output.contains("tentative"), "{output}");
             Ok(output)
@@ -294,7 +261,7 @@ fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
 
         // T27
         apply_services(&lab).await?;
-        let output = wait_until("the guest has the routed addresses", WAIT_TIMEOUT, async || {
+        let output = wait_until("the guest has the routed addresses", VERY_LONG_TIMEOUT, async || {
             let output = guest.run("ip -4 addr show kube-lb0").await?;
             for vip in ROUTED_VIPS {
                 ensure!(
@@ -309,15 +276,15 @@ fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
         ensure!(output.matches("valid_lft forever").count() == 2, "T27: {output}");
 
         // A local VIP that the guest announces, and one that it does not although kube-proxy gave it to kube-ipvs0.
-        wait_for_http(&lab, "client", GUEST_VIP)
+        wait_for_http(&lab, "client", GUEST_VIP, VERY_LONG_TIMEOUT)
             .await
             .context("the guest's local VIP")?;
-        wait_for_http(&lab, "client", PEER_VIP)
+        wait_for_http(&lab, "client", PEER_VIP, VERY_LONG_TIMEOUT)
             .await
             .context("the other node's local VIP")?;
 
         // kube-ipvs0 gets the addresses that no other interface has.
-        wait_until("kube-ipvs0 has the other node's", WAIT_TIMEOUT, async || {
+        wait_until("kube-ipvs0 has the other node's", VERY_LONG_TIMEOUT, async || {
             let output = guest.run("ip -4 addr show kube-ipvs0").await?;
             ensure!(output.contains(&format!("inet {PEER_VIP}/32")), "{output}");
             Ok(())
@@ -347,8 +314,15 @@ fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
                 ensure!(hops == [std::net::IpAddr::from(guest::IPV4)], "{hops:?}");
                 Ok(())
             };
-            wait_until(&format!("the guest is the next hop of {vip}"), WAIT_TIMEOUT, next_hop).await?;
-            wait_for_http(&lab, "outside", vip).await.context("a routed VIP")?;
+            wait_until(
+                &format!("the guest is the next hop of {vip}"),
+                VERY_LONG_TIMEOUT,
+                next_hop,
+            )
+            .await?;
+            wait_for_http(&lab, "outside", vip, VERY_LONG_TIMEOUT)
+                .await
+                .context("a routed VIP")?;
         }
 
         let names = received_prefixes(&frr, "ipv4").await?;

@@ -1,12 +1,13 @@
-//! `PureLB`'s walkthrough of v0.6.1, step by step, on a real cluster of three nodes. Its YAML is unchanged, in `e2e/walkthrough`, and the
-//! output must be the one that it shows. `make demo` shows the same.
+//! `PureLB`'s walkthrough of v0.6.1, step by step, on a real cluster of three nodes. Its YAML is unchanged, in
+//! `e2e/walkthrough`, and the output must be the one that it shows. `make demo` shows the same.
 //!
-//! The nodes are M, W11 and W12, in one subnet, with the interface `eth0` in 10.31.0.0/16. The steps have these numbers:
+//! The nodes are M, W11 and W12, in one subnet, with the interface `eth0` in 10.31.0.0/16. The steps have these
+//! numbers:
 //!
 //! | | Step | Expected |
 //! |---|---|---|
 //! | T1 | kube-proxy with `strictARP`, in IPVS mode | `make vm` |
-//! | T2, T3 | one `kubectl apply`, and once more | everything is created; the second one changes nothing (`manifest.rs`, on kubelets) |
+//! | T2, T3 | one `kubectl apply`, and once more | all is created, then nothing changes (`manifest.rs`) |
 //! | T4, T5 | `kubectl get pods,deploy,ds` | all ready, with an agent on each node (`manifest.rs`) |
 //! | T6 | `kubectl get crd` | all three definitions (`manifest.rs`) |
 //! | T7 | before any group | no ServiceGroup, one LBNodeAgent `default` |
@@ -16,12 +17,12 @@
 //! | T11, T12 | group `layer2-ippool` | columns NAME and AGE in v1, event `Parsed` |
 //! | T13 to T15 | three Services of it | 10.31.188.64, .65 and .66, without node ports |
 //! | T16, T17 | `kubectl describe service` | annotations and events; announced by W11, M and W11 |
-//! | T18, T19 | ARP of a client | it finds these nodes; each address is on one node, with the mask of the interface |
+//! | T18, T19 | ARP of a client | finds these nodes; each address is on one, with the interface's mask |
 //! | T20 | `loadBalancerIP: 10.31.188.100` | this address |
 //! | T21 to T23 | BIRD on W11 and W12, FRR on the router | both sessions are up, and no prefix is received |
-//! | T22 | BIRD as a `DaemonSet` | on two nodes, and on three if it tolerates the control plane's taint (`daemons.rs`) |
+//! | T22 | BIRD as a `DaemonSet` | on two nodes, and on three with a toleration (`manifest.rs`) |
 //! | T24, T25 | group `bgp-ippool`, two Services of it | 10.189.0.0 and 10.189.100.100; the others keep theirs |
-//! | T26 | `kubectl describe service` | `AnnouncingNonLocal` of each node, no annotation about an announcing node |
+//! | T26 | `kubectl describe service` | `AnnouncingNonLocal` of each node, no `announcing` annotation |
 //! | T27 | `kube-lb0` on each node | both addresses, /32 |
 //! | T28 | routes of the router | two next hops for each, none for M, no local address |
 //! | T29 | requests from outside | answers, over both nodes |
@@ -31,19 +32,17 @@
 //! | T33 | `externalTrafficPolicy: Local` | only nodes with an endpoint have the address |
 //! | T34 | BIRD on W12 stops | only that next hop disappears |
 //!
-//! Differences from the walkthrough: one apply instead of two, v2 columns in `kubectl get sg`, `(VIP)` behind addresses in newer versions of
-//! kubectl, and a newer Kubernetes.
+//! Differences from the walkthrough: one apply instead of two, v2 columns in `kubectl get sg`, `(VIP)` behind addresses
+//! in newer versions of kubectl, and a newer Kubernetes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{FrrRouter, Lab, LabOptions, NODES, NodeBird, Product, wait_until};
 
-/// Far more than anything here takes: the machine may be busy.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::WAIT_TIMEOUT;
 
 const MASTER: &str = "tiny-cilium-master-188-1.k8s.tcinternal";
 const W11: &str = "tiny-cilium-worker-188-11.k8s.tcinternal";
@@ -177,9 +176,9 @@ impl Walkthrough {
     async fn wait_for_http(&self, ns: &str, vip: &str) -> Result<e2e::HttpResponse> {
         let url = format!("http://{vip}/");
         let request = async || {
-            let answer = self.lab.http_get(ns, &url).await?;
-            ensure!(answer.status == 200, "status {}", answer.status);
-            Ok(answer)
+            let response = self.lab.http_get(ns, &url).await?;
+            ensure!(response.status == 200, "status {}", response.status);
+            Ok(response)
         };
         wait_until(&format!("{vip} answers {ns}"), WAIT_TIMEOUT, request).await
     }
@@ -289,7 +288,8 @@ impl Walkthrough {
                         &format!("LoadBalancer Ingress: {vip}"),
                         "Normal AddressAssigned",
                         &format!(
-                            "purelb-allocator Assigned {{Ingress:[{{IP:{vip} Hostname: Ports:[]}}]}} from pool layer2-ippool"
+                            "purelb-allocator Assigned {{Ingress:[{{IP:{vip} Hostname: Ports:[]}}]}} \
+                             from pool layer2-ippool"
                         ),
                         "Normal AnnouncingLocal",
                         &format!("purelb-lbnodeagent Node {owner} announcing {vip} on interface eth0"),
@@ -452,9 +452,9 @@ impl Walkthrough {
         let mut entry_nodes = BTreeSet::new();
         for (_, vip) in ROUTED_SERVICES {
             for _ in 0..40 {
-                let answer = self.wait_for_http("outside", vip).await?;
+                let response = self.wait_for_http("outside", vip).await?;
                 // With the traffic policy Cluster the Pod sees the node the request came in by.
-                entry_nodes.insert(answer.client.context("the backend did not say who asked")?.ip());
+                entry_nodes.insert(response.client.context("the backend did not say who asked")?.ip());
             }
         }
         ensure!(

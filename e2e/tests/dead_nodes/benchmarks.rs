@@ -7,10 +7,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{HttpSession, Lab, LabOptions, fixture, fixture::VIP};
+use e2e::{Lab, LabOptions, fixture::VIP};
 use tokio::time::sleep;
 
-use super::{OBJECTS, OutageStats, open_connections, start_agents, wait_until_settled};
+use super::{OutageStats, deploy_web_service, open_connections, start_agents, wait_until_settled};
+use crate::fixtures::open_sessions;
 
 const ROUNDS: usize = 10;
 const CUT_DURATION: Duration = Duration::from_secs(12);
@@ -28,36 +29,33 @@ struct BrokenConnections {
 
 async fn run_round(lab: &Lab) -> Result<(OutageStats, BrokenConnections)> {
     let server = SocketAddr::from((VIP, 80));
-    let open = || HttpSession::open(server, RESPONSE_TIMEOUT);
-    let sessions = lab.in_netns("client", || {
-        (0..SESSION_COUNT).map(|_| open()).collect::<Result<Vec<_>, _>>()
-    })??;
+    let sessions = open_sessions(lab, "client", server, SESSION_COUNT, RESPONSE_TIMEOUT)?;
     let dead = &lab.node("w12")?.name;
-    let (mut cut, mut living): (Vec<_>, Vec<_>) = sessions.into_iter().partition(|session| session.node == *dead);
+    let (mut to_dead, mut to_live): (Vec<_>, Vec<_>) = sessions.into_iter().partition(|session| session.node == *dead);
     let mut broken = BrokenConnections {
-        to_live_pods: (0, living.len()),
-        to_dead_pod: (0, cut.len()),
+        to_live_pods: (0, to_live.len()),
+        to_dead_pod: (0, to_dead.len()),
     };
 
     lab.unplug("w12").await?;
     // Send requests to the dead Pod, which does not answer yet.
-    for session in &mut cut {
+    for session in &mut to_dead {
         session.send_request()?;
     }
     let requests = tokio::task::spawn_blocking(move || {
         for _ in 0..CUT_DURATION.as_secs() {
             std::thread::sleep(Duration::from_secs(1));
-            living.retain_mut(|session| session.round_trip().is_ok());
+            to_live.retain_mut(|session| session.round_trip().is_ok());
         }
-        living
+        to_live
     });
     let stats = open_connections(lab, CUT_DURATION, CONNECT_INTERVAL).await?;
     broken.to_live_pods.0 = broken.to_live_pods.1 - requests.await?.len();
 
     lab.plug_in("w12").await?;
     let survivors = tokio::task::spawn_blocking(move || {
-        cut.retain_mut(|session| session.read_response().is_ok() && session.round_trip().is_ok());
-        cut.len()
+        to_dead.retain_mut(|session| session.read_response().is_ok() && session.round_trip().is_ok());
+        to_dead.len()
     });
     broken.to_dead_pod.0 = broken.to_dead_pod.1 - survivors.await?;
 
@@ -81,9 +79,7 @@ fn failed_connections_after_node_death() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         let _allocator = lab.start_allocator().await?;
-        lab.apply(&format!("{}---{OBJECTS}", fixture::web_deployment("default", 3)))
-            .await?;
-        lab.wait_for_ready_pods("default", "app=web", 3).await?;
+        deploy_web_service(&lab).await?;
 
         let mut medians = Vec::new();
         for (name, bypass) in [("without", "false"), ("with", "true")] {

@@ -3,28 +3,22 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::fixture::{self, IPV6_SERVICE, VIP6 as VIP};
-use e2e::{HttpSession, Lab, LabOptions, NODES, assert_stays, wait_until};
+use e2e::{Lab, LabOptions, NODES, assert_stays, wait_until};
 
 use super::benchmarks::RESPONSE_TIMEOUT;
-use super::{BYPASS_TABLE, WAIT_TIMEOUT, check_no_bypass_table};
+use super::{BYPASS_TABLE, check_no_bypass_table};
+use crate::fixtures::{LONG_TIMEOUT, open_sessions, wait_for_sole_holder};
 
 /// How long a node is dead until connections are reset.
 const RESET_AFTER_SECONDS: &str = "4";
 const SESSION_COUNT: usize = 18;
 
-fn open_sessions(lab: &Lab, server: SocketAddr) -> Result<Vec<HttpSession>> {
-    let open = || HttpSession::open(server, RESPONSE_TIMEOUT);
-    Ok(lab.in_netns("client", || {
-        (0..SESSION_COUNT).map(|_| open()).collect::<Result<_, _>>()
-    })??)
-}
-
-/// New connections work, one after the other. There are thousands of them in all, so that some have the port of one that was reset.
+/// New connections work, one after the other. There are thousands of them in all, so that some have the port of one
+/// that was reset.
 async fn check_new_connections(lab: &Lab) -> Result<()> {
     for _ in 0..20 {
         lab.http_get("client", &format!("http://[{VIP}]/")).await?;
@@ -36,6 +30,15 @@ async fn check_bypass_table(lab: &Lab, node: &str) -> Result<()> {
     let tables = lab.exec(node, ["nft", "list", "tables"]).await?;
     ensure!(tables.contains(&format!("ip6 {BYPASS_TABLE}")), "{node}: {tables}");
     Ok(())
+}
+
+async fn check_bypass_stays(lab: &Lab, owner: &str, seconds: u64) -> Result<()> {
+    let duration = Duration::from_secs(seconds);
+    assert_stays("new connections bypass the dead node", duration, async || {
+        check_bypass_table(lab, owner).await?;
+        check_new_connections(lab).await
+    })
+    .await
 }
 
 #[test]
@@ -52,25 +55,20 @@ fn dead_pod_connections_reset_and_bypass_persists() -> Result<()> {
         lab.apply(&format!("{}---{IPV6_SERVICE}", fixture::web_deployment("default", 3)))
             .await?;
         lab.wait_for_ready_pods("default", "app=web", 3).await?;
-        let owner = wait_until("it is announced", WAIT_TIMEOUT, async || {
-            let holders = lab.nodes_with_address(&VIP.to_string(), Some("eth0")).await?;
-            ensure!(holders.len() == 1, "{holders:?}");
-            Ok(holders[0].clone())
-        })
-        .await?;
+        let owner = wait_for_sole_holder(&lab, &VIP.to_string(), Some("eth0"), LONG_TIMEOUT).await?;
 
-        let cut = if owner == "w12" { "w11" } else { "w12" };
-        let dead = lab.node(cut)?.name.clone();
-        let flows = wait_until("connections are open to all Pods", WAIT_TIMEOUT, async || {
-            let flows = open_sessions(&lab, (VIP, 80).into())?;
+        let cut_node = if owner == "w12" { "w11" } else { "w12" };
+        let dead = lab.node(cut_node)?.name.clone();
+        let flows = wait_until("connections are open to all Pods", LONG_TIMEOUT, async || {
+            let flows = open_sessions(&lab, "client", (VIP, 80).into(), SESSION_COUNT, RESPONSE_TIMEOUT)?;
             let to_dead = flows.iter().filter(|flow| flow.node == dead).count();
             ensure!((1..SESSION_COUNT).contains(&to_dead), "{to_dead}");
             Ok(flows)
         })
         .await?;
 
-        lab.unplug(cut).await?;
-        wait_until("it is bypassed", WAIT_TIMEOUT, async || {
+        lab.unplug(cut_node).await?;
+        wait_until("it is bypassed", LONG_TIMEOUT, async || {
             check_bypass_table(&lab, &owner).await
         })
         .await?;
@@ -92,29 +90,13 @@ fn dead_pod_connections_reset_and_bypass_persists() -> Result<()> {
 
         // The owner keeps bypassing while its agent is down, and the next agent continues.
         agents.get(owner.as_str()).context("an agent")?.kill().await?;
-        assert_stays(
-            "new connections bypass the dead node",
-            Duration::from_secs(3),
-            async || {
-                check_bypass_table(&lab, &owner).await?;
-                check_new_connections(&lab).await
-            },
-        )
-        .await?;
+        check_bypass_stays(&lab, &owner, 3).await?;
 
         lab.start_agent_with_env(&owner, &environment).await?;
-        assert_stays(
-            "new connections bypass the dead node",
-            Duration::from_secs(5),
-            async || {
-                check_bypass_table(&lab, &owner).await?;
-                check_new_connections(&lab).await
-            },
-        )
-        .await?;
+        check_bypass_stays(&lab, &owner, 5).await?;
 
-        lab.plug_in(cut).await?;
-        wait_until("nothing is left", WAIT_TIMEOUT, async || {
+        lab.plug_in(cut_node).await?;
+        wait_until("nothing is left", LONG_TIMEOUT, async || {
             check_no_bypass_table(&lab).await
         })
         .await

@@ -11,7 +11,8 @@ use e2e::{HttpSession, Lab, LabOptions, Process, ProductVersion, wait_until};
 use tokio::time::sleep;
 
 use super::changes::many_services_yaml;
-use super::{WAIT_TIMEOUT, deploy_services};
+use super::deploy_services;
+use crate::fixtures::{LONG_TIMEOUT, get_field, merge_patch, open_sessions, options_with_nodes};
 
 const ROUNDS: usize = 10;
 const SESSION_COUNT: usize = 300;
@@ -60,7 +61,7 @@ async fn start_version(lab: &Lab, version: &ProductVersion, policy: &str) -> Res
 async fn wait_until_serving(lab: &Lab) -> Result<()> {
     wait_until(
         "every connection is answered, and all nodes serve",
-        WAIT_TIMEOUT,
+        LONG_TIMEOUT,
         async || {
             let open = || HttpSession::open((VIP, 80).into(), RESPONSE_TIMEOUT).map(|session| session.node);
             let nodes: BTreeSet<String> = lab.in_netns("client", || {
@@ -75,19 +76,16 @@ async fn wait_until_serving(lab: &Lab) -> Result<()> {
 
 /// How many connections to Pods on living nodes broke, of how many.
 async fn run_round(lab: &Lab) -> Result<(usize, usize)> {
-    let open = || HttpSession::open((VIP, 80).into(), RESPONSE_TIMEOUT);
-    let mut open = lab.in_netns("client", || {
-        (0..SESSION_COUNT).map(|_| open()).collect::<Result<Vec<_>, _>>()
-    })??;
+    let mut sessions = open_sessions(lab, "client", (VIP, 80).into(), SESSION_COUNT, RESPONSE_TIMEOUT)?;
     let dead = &lab.node("w11")?.name;
-    open.retain(|session| session.node != *dead);
-    let count = open.len();
+    sessions.retain(|session| session.node != *dead);
+    let count = sessions.len();
 
     lab.unplug("w11").await?;
     let living = tokio::task::spawn_blocking(move || {
-        let sent: Vec<_> = open.iter_mut().map(HttpSession::send_request).collect();
+        let sent: Vec<_> = sessions.iter_mut().map(HttpSession::send_request).collect();
         std::thread::sleep(CUT_DURATION);
-        let answers = open
+        let answers = sessions
             .iter_mut()
             .zip(sent)
             .map(|(session, sent)| sent.and_then(|()| session.read_response()));
@@ -96,7 +94,7 @@ async fn run_round(lab: &Lab) -> Result<(usize, usize)> {
     let living = living.await?;
 
     lab.plug_in("w11").await?;
-    lab.wait_for_holders(&VIP.to_string(), None, &["w11"], WAIT_TIMEOUT)
+    lab.wait_for_holders(&VIP.to_string(), None, &["w11"], LONG_TIMEOUT)
         .await?;
     wait_until_serving(lab).await?;
     Ok((count - living, count))
@@ -130,23 +128,15 @@ fn owner_death_with_thousands_of_services() -> Result<()> {
     let [_, (broken, total)] = measure_both_releases(&LabOptions::default(), "Cluster", async |lab, name| {
         let pool = "{local: {v4pool: {subnet: 10.31.0.0/16, pool: 10.31.208.0/20}}}";
         let group = format!(
-            "{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: default, namespace: purelb}}, spec: {pool}}}"
+            "{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: default, namespace: purelb}}, \
+             spec: {pool}}}"
         );
         lab.apply(&group).await?;
         // Without selectors they need no EndpointSlices, which the controller writes slowly.
         lab.apply(&many_services_yaml(SERVICES).replace("selector: {app: web}, ", ""))
             .await?;
-        wait_until("all have addresses", 10 * WAIT_TIMEOUT, async || {
-            let counts = lab
-                .kubectl([
-                    "get",
-                    "lbnodes",
-                    "-n",
-                    "purelb",
-                    "-o",
-                    "jsonpath={.items[*].status.local}",
-                ])
-                .await?;
+        wait_until("all have addresses", 10 * LONG_TIMEOUT, async || {
+            let counts = get_field(lab, "purelb", "lbnodes", "{.items[*].status.local}").await?;
             let announced: usize = counts.split(' ').filter_map(|count| count.parse::<usize>().ok()).sum();
             ensure!(announced > SERVICES, "{announced}");
             Ok(())
@@ -161,23 +151,25 @@ fn owner_death_with_thousands_of_services() -> Result<()> {
     Ok(())
 }
 
+/// Returns how many bytes arrived.
+fn download_once() -> Result<usize> {
+    let mut stream = TcpStream::connect((VIP, 80))?;
+    write!(stream, "GET /megabytes/{DOWNLOAD_MEGABYTES} HTTP/1.0\r\n\r\n")?;
+    let (mut total, mut buffer) = (0, vec![0; 1 << 18]);
+    loop {
+        match stream.read(&mut buffer)? {
+            0 => return Ok(total),
+            length => total += length,
+        }
+    }
+}
+
 /// Returns the total Mbit/s of parallel downloads.
 pub(super) fn measure_throughput() -> Result<f64> {
     let started = Instant::now();
-    let download = || -> Result<usize> {
-        let mut stream = TcpStream::connect((VIP, 80))?;
-        write!(stream, "GET /megabytes/{DOWNLOAD_MEGABYTES} HTTP/1.0\r\n\r\n")?;
-        let (mut total, mut buffer) = (0, vec![0; 1 << 18]);
-        loop {
-            match stream.read(&mut buffer)? {
-                0 => return Ok(total),
-                length => total += length,
-            }
-        }
-    };
 
     let total: usize = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..PARALLEL_DOWNLOADS).map(|_| scope.spawn(download)).collect();
+        let threads: Vec<_> = (0..PARALLEL_DOWNLOADS).map(|_| scope.spawn(download_once)).collect();
         let sizes = threads
             .into_iter()
             .map(|thread| thread.join().ok().context("a download panicked")?);
@@ -196,11 +188,8 @@ pub(super) fn measure_throughput() -> Result<f64> {
 #[ignore = "a measurement: make bench-service"]
 fn throughput_over_limited_links() -> Result<()> {
     for nodes in [3, 6] {
-        let options = LabOptions {
-            nodes,
-            ..LabOptions::default()
-        };
-        let [before, now] = measure_both_releases(&options, "Cluster", async |lab, name| {
+        let options = options_with_nodes(nodes);
+        let [released, current] = measure_both_releases(&options, "Cluster", async |lab, name| {
             for node in lab.nodes() {
                 let limit = format!("tc qdisc add dev eth0 root tbf rate {LINK_RATE} burst 128k latency 80ms");
                 lab.exec(&node.ns, limit.split(' ')).await?;
@@ -214,7 +203,7 @@ fn throughput_over_limited_links() -> Result<()> {
             println!("{nodes} nodes of {LINK_RATE}, {name}: {rates:.0?} Mbit/s");
             rates.get(7).copied().context("no rates")
         })?;
-        println!("{nodes} nodes: {:.2} times as much", now / before);
+        println!("{nodes} nodes: {:.2} times as much", current / released);
     }
     Ok(())
 }
@@ -238,19 +227,10 @@ fn measure_datagram_cost() -> Result<f64> {
 #[test]
 #[ignore = "a measurement: make bench-service"]
 fn owner_cost_per_forwarded_packet() -> Result<()> {
-    let [before, now] = measure_both_releases(&LabOptions::default(), "Cluster", async |lab, name| {
+    let [released, current] = measure_both_releases(&LabOptions::default(), "Cluster", async |lab, name| {
         // UDP is not forwarded by default.
         let force_forwarding = r#"{"spec":{"directServerReturn":true}}"#;
-        lab.kubectl([
-            "patch",
-            "sg/segment",
-            "-n",
-            "purelb",
-            "--type=merge",
-            "-p",
-            force_forwarding,
-        ])
-        .await?;
+        merge_patch(lab, "sg/segment", force_forwarding).await?;
         let ports = r#"{"spec":{"ports":[{"name":"tcp","port":80},{"name":"udp","port":80,"protocol":"UDP"}]}}"#;
         lab.kubectl(["patch", "service", "web", "-p", ports]).await?;
 
@@ -262,12 +242,13 @@ fn owner_cost_per_forwarded_packet() -> Result<()> {
         }
         sleep(Duration::from_secs(5)).await;
 
-        let sink_table = "table netdev sink { chain in { type filter hook ingress device \"eth0\" priority -100; udp dport 80 drop; }; }";
+        let sink_table = "table netdev sink { chain in { type filter hook ingress device \"eth0\" priority -100; \
+            udp dport 80 drop; }; }";
         lab.exec("w12", ["nft", sink_table]).await?;
         let time = lab.in_netns("client", measure_datagram_cost)??;
         println!("{name}: {time:.2} µs");
         Ok(time)
     })?;
-    println!("{:.2} times as long", now / before);
+    println!("{:.2} times as long", current / released);
     Ok(())
 }

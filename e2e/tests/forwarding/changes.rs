@@ -5,11 +5,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{HttpSession, Lab, LabOptions, wait_until};
+use e2e::{Lab, LabOptions, wait_until};
 use serde_json::json;
 
-use super::WAIT_TIMEOUT;
-use super::fixture::{BURST_SIZE, ForwardingSite, answering_pods, check_alive, tcp_and_udp_ports};
+use super::site::{BURST_SIZE, ForwardingSite, answering_pods, check_alive, tcp_and_udp_ports};
+use crate::fixtures::{LONG_TIMEOUT, open_sessions};
 
 const LAN_PREFIXES: [&str; 2] = ["10.31.200.", "fd00:10:31::200:"];
 
@@ -49,15 +49,15 @@ fn flows_and_sticky_clients_keep_their_pod() -> Result<()> {
         for (setting, state) in [(Some(true), "On"), (Some(false), "Disabled"), (None, "On")] {
             site.apply_group(LAN_PREFIXES, setting).await?;
             site.wait_for_state(state).await?;
-            let mut open_sessions = site.wait_for_pods(web, &["a", "b"]).await?;
+            let mut tcp_sessions = site.wait_for_pods(web, &["a", "b"]).await?;
             let sockets = site.open_udp_sockets(web)?;
-            let (sessions, clients) = (answering_pods(&sockets)?, pod_per_client(&lab, sticky).await?);
+            let (udp_pods, clients) = (answering_pods(&sockets)?, pod_per_client(&lab, sticky).await?);
             let mut check_flows_kept = |when: &str| {
                 ensure!(
-                    answering_pods(&sockets)? == sessions,
+                    answering_pods(&sockets)? == udp_pods,
                     "{setting:?}, {when}: UDP sessions have another Pod"
                 );
-                check_alive(&mut open_sessions, &format!("{setting:?}, {when}"))
+                check_alive(&mut tcp_sessions, &format!("{setting:?}, {when}"))
             };
 
             site.start_pod("c", "web", "m").await?;
@@ -80,7 +80,7 @@ fn flows_and_sticky_clients_keep_their_pod() -> Result<()> {
                     );
                 }
                 agents.insert(node.to_owned(), lab.start_agent(node).await?);
-                lab.wait_for_holders("10.31.200.21", None, &["w11"], WAIT_TIMEOUT)
+                lab.wait_for_holders("10.31.200.21", None, &["w11"], LONG_TIMEOUT)
                     .await?;
                 check_flows_kept(&format!("the agent of {node} runs again"))?;
             }
@@ -90,7 +90,7 @@ fn flows_and_sticky_clients_keep_their_pod() -> Result<()> {
                 let selector = json!({"spec": {"selector": {"app": app}}}).to_string();
                 lab.kubectl(["patch", "service", "web", "-p", &selector]).await?;
                 site.wait_for_pods(web, pods).await?;
-                check_alive(&mut open_sessions, &format!("{setting:?}, the selector is {app}"))?;
+                check_alive(&mut tcp_sessions, &format!("{setting:?}, the selector is {app}"))?;
             }
 
             lab.kubectl(["delete", "pod", "c"]).await?;
@@ -99,7 +99,7 @@ fn flows_and_sticky_clients_keep_their_pod() -> Result<()> {
             lab.kubectl(["delete", "service", "sticky"]).await?;
             site.create_service("sticky", "10.31.200.22", json!({"sessionAffinity": "ClientIP"}))
                 .await?;
-            wait_until("it answers", WAIT_TIMEOUT, async || site.open_burst(sticky).map(drop)).await?;
+            wait_until("it answers", LONG_TIMEOUT, async || site.open_burst(sticky).map(drop)).await?;
         }
 
         // w11 and its Pod are in a zone of their own.
@@ -160,12 +160,7 @@ fn owner_death_after_syn_flood_keeps_connections() -> Result<()> {
         site.wait_for_pods(last, &["m", "w11", "w12"]).await?;
         site.wait_for_state("On").await?;
 
-        let open = || {
-            (0..2 * BURST_SIZE)
-                .map(|_| HttpSession::open(last, WAIT_TIMEOUT))
-                .collect::<Result<Vec<_>, _>>()
-        };
-        let mut living = lab.in_netns("client", open)??;
+        let mut living = open_sessions(&lab, "client", last, 2 * BURST_SIZE, LONG_TIMEOUT)?;
         living.retain(|session| session.pod != "default/w11");
         ensure!(
             living.len() > BURST_SIZE / 2,

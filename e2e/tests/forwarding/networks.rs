@@ -1,4 +1,5 @@
-//! On hosts and networks where forwarding cannot work, the default serves every connection as plain layer 2 does, and names the cause.
+//! On hosts and networks where forwarding cannot work, the default serves every connection as plain layer 2 does, and
+//! names the cause.
 
 use std::net::SocketAddr;
 
@@ -6,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, ROOT, wait_until};
 use serde_json::json;
 
-use super::WAIT_TIMEOUT;
-use super::fixture::{ForwardingSite, answering_pods, check_alive, tcp_and_udp_ports};
+use super::site::{ForwardingSite, answering_pods, check_alive, tcp_and_udp_ports};
+use crate::fixtures::LONG_TIMEOUT;
 
 const LAN_PREFIXES: [&str; 2] = ["10.31.200.", "fd00:10:31::200:"];
 const PODS: [&str; 3] = ["m", "w11", "w12"];
@@ -58,7 +59,7 @@ impl TestServices {
     async fn check_fallback(&self, site: &ForwardingSite<'_>, reason: &str) -> Result<()> {
         site.wait_for_state(reason).await?;
         site.lab
-            .wait_for_holders(&self.local.ip().to_string(), None, &["w12"], WAIT_TIMEOUT)
+            .wait_for_holders(&self.local.ip().to_string(), None, &["w12"], LONG_TIMEOUT)
             .await?;
         self.check_served(site).context(reason.to_owned())
     }
@@ -81,17 +82,18 @@ fn filter_script(family: &str, hook: &str, rules: &str) -> String {
     format!("nft '{table}; delete {table}; {table} {{ chain test {{ type filter hook {hook}; {rules} }}; }}'")
 }
 
+async fn filter_on_switch(lab: &Lab, rules: &str) -> Result<String> {
+    lab.exec(
+        ROOT,
+        ["sh", "-c", &filter_script("bridge", "forward priority 0", rules)],
+    )
+    .await
+}
+
 #[test]
 fn filter_between_nodes_causes_fallback() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let (site, services) = start_site(&lab).await?;
-        let filter_on_switch = async |rules: &str| {
-            lab.exec(
-                ROOT,
-                ["sh", "-c", &filter_script("bridge", "forward priority 0", rules)],
-            )
-            .await
-        };
 
         // An eBPF proxy drops the packets of a Service without a local Pod before netfilter sees them.
         let ebpf = format!("ip daddr {} drop;", services.local.ip());
@@ -108,20 +110,25 @@ fn filter_between_nodes_causes_fallback() -> Result<()> {
         lab.exec("w11", ["nft", "delete table netdev test"]).await?;
         site.wait_for_state("On").await?;
 
-        // Connections that were forwarded go on when the node stops to forward new ones.
-        let mut open = site.wait_for_pods(services.cluster[0], &PODS).await?;
-        filter_on_switch(r#"iifname { "m", "w11", "w12" } ip protocol tcp tcp dport 80 ip dscp set af21;"#).await?;
+        // Forwarded connections continue when the node stops forwarding new ones.
+        let mut sessions = site.wait_for_pods(services.cluster[0], &PODS).await?;
+        filter_on_switch(
+            &lab,
+            r#"iifname { "m", "w11", "w12" } ip protocol tcp tcp dport 80 ip dscp set af21;"#,
+        )
+        .await?;
         services.check_fallback(&site, "DscpRewritten").await?;
-        check_alive(&mut open, "the switch rewrites the DSCP")?;
+        check_alive(&mut sessions, "the switch rewrites the DSCP")?;
 
         let cluster_sources = "{ 10.31.188.1, 10.31.188.11, 10.31.188.12, 10.31.200.0/24, 10.244.0.0/16 }";
-        filter_on_switch(&format!(
-            r#"iifname {{ "m", "w11", "w12" }} ip saddr != {cluster_sources} drop;"#
-        ))
+        filter_on_switch(
+            &lab,
+            &format!(r#"iifname {{ "m", "w11", "w12" }} ip saddr != {cluster_sources} drop;"#),
+        )
         .await?;
         services.check_fallback(&site, "PacketsDropped").await?;
         check_fallback_explained(&lab).await?;
-        filter_on_switch("").await?;
+        filter_on_switch(&lab, "").await?;
         site.wait_for_state("On").await?;
 
         // The CIS benchmarks let a host send only packets that it tracks.
@@ -147,7 +154,7 @@ async fn check_fallback_explained(lab: &Lab) -> Result<()> {
         let text = lab.run_plugin(verb).await?.stdout;
         ensure!(text.contains("accept any source address"), "{verb:?}: {text}");
     }
-    wait_until("an event names the cause", WAIT_TIMEOUT, async || {
+    wait_until("an event names the cause", LONG_TIMEOUT, async || {
         let events = lab
             .kubectl(["get", "events", "-n", "purelb", "--field-selector=reason=ForwardingOff"])
             .await?;
@@ -173,14 +180,14 @@ async fn move_behind_hypervisor(lab: &Lab, node: &str) -> Result<()> {
         ip -n hypervisor link set dev {node} master vmbr0 up"
     );
     lab.exec(ROOT, ["sh", "-ec", &script]).await?;
-    lab.wait_for_holders("10.31.200.21", None, &[node], WAIT_TIMEOUT).await
+    lab.wait_for_holders("10.31.200.21", None, &[node], LONG_TIMEOUT).await
 }
 
 #[test]
 fn survives_host_firewall_and_stops_on_failures() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let (mut site, services) = start_site(&lab).await?;
-        let mut open = site.wait_for_pods(services.cluster[0], &PODS).await?;
+        let mut sessions = site.wait_for_pods(services.cluster[0], &PODS).await?;
 
         let against_floods = "ct state invalid drop; ct state new tcp flags ! syn drop;";
         site.run_on_nodes(&filter_script("inet", "prerouting priority mangle - 1", against_floods))
@@ -188,19 +195,19 @@ fn survives_host_firewall_and_stops_on_failures() -> Result<()> {
         services
             .check_served(&site)
             .context("invalid packets are dropped early")?;
-        check_alive(&mut open, "invalid packets are dropped early")?;
+        check_alive(&mut sessions, "invalid packets are dropped early")?;
         site.run_on_nodes("nft delete table inet test").await?;
 
         site.run_on_nodes("nft delete table ip purelb-flows; nft flush table ip6 purelb-flows")
             .await?;
-        wait_until("the tables are back", WAIT_TIMEOUT, async || {
+        wait_until("the tables are back", LONG_TIMEOUT, async || {
             site.run_on_nodes(
                 "for family in ip ip6; do nft list chain $family purelb-flows prerouting | grep -q services; done",
             )
             .await
         })
         .await?;
-        check_alive(&mut open, "the tables were lost")?;
+        check_alive(&mut sessions, "the tables were lost")?;
         services.check_served(&site).context("the tables were lost")?;
         site.wait_for_state("On").await?;
 
@@ -208,7 +215,7 @@ fn survives_host_firewall_and_stops_on_failures() -> Result<()> {
         site.client_ns = "outside";
         lab.exec("w12", ["ip", "route", "add", "blackhole", "172.31.0.0/24"])
             .await?;
-        wait_until("w11 has seen enough", WAIT_TIMEOUT, async || {
+        wait_until("w11 has seen enough", LONG_TIMEOUT, async || {
             site.open_burst(services.cluster[0])?;
             let metrics = lab.http_get("client", "http://10.31.188.11:7472/metrics").await?;
             ensure!(metrics.body.contains("\npurelb_lbnodeagent_forwarding 0\n"));
@@ -218,7 +225,7 @@ fn survives_host_firewall_and_stops_on_failures() -> Result<()> {
         site.wait_for_state("ConnectionsFail").await?;
         site.open_burst(services.cluster[0])?;
         answering_pods(&site.open_udp_sockets(services.cluster[0])?)?;
-        check_alive(&mut open, "forwarding has ended")
+        check_alive(&mut sessions, "forwarding has ended")
     })
 }
 
@@ -229,12 +236,16 @@ fn second_nic_forwards_to_nodes_that_have_it() -> Result<()> {
             for host in m:1 w11:11 w12:12 guest:200; do
               ns=${host%:*}; ip link add ${ns}d type veth peer name eth1 netns $ns; ip link set ${ns}d master dmz up
               ip -n $ns link set eth1 up
-              ip -n $ns address add 192.168.56.${host#*:}/24 dev eth1; ip -n $ns address add fd00:56::${host#*:}/64 dev eth1 nodad
+              ip -n $ns address add 192.168.56.${host#*:}/24 dev eth1
+              ip -n $ns address add fd00:56::${host#*:}/64 dev eth1 nodad
             done";
         lab.exec(ROOT, ["sh", "-ec", wiring_script]).await?;
         lab.install().await?;
-        lab.apply("{apiVersion: purelb.io/v2, kind: LBNodeAgent, metadata: {name: default, namespace: purelb}, spec: {local: {interfaces: [eth1]}}}")
-            .await?;
+        lab.apply(
+            "{apiVersion: purelb.io/v2, kind: LBNodeAgent, metadata: {name: default, namespace: purelb}, \
+            spec: {local: {interfaces: [eth1]}}}",
+        )
+        .await?;
         lab.start_product().await?;
 
         let site = ForwardingSite {

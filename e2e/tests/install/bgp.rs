@@ -1,10 +1,11 @@
-//! PureLB's BGP speaker is part of the `DaemonSet` that the chart replaces: routers do not lose their routes without notice.
+//! PureLB's BGP speaker is part of the `DaemonSet` that the chart replaces: routers do not lose their routes without
+//! notice.
 
 use anyhow::{Result, ensure};
 use e2e::product::{CHART_DIR, NAMESPACE};
 use e2e::{Lab, LabOptions, wait_until};
 
-use super::cluster::WAIT_TIMEOUT;
+use crate::fixtures::VERY_LONG_TIMEOUT;
 
 /// The agents of PureLB from v0.16 on.
 const PURELB_DAEMON_SET: &str = "
@@ -49,6 +50,24 @@ async fn helm_refusal(lab: &Lab, verb: &str, values: &str) -> Result<Option<Stri
     Ok((!output.status.success()).then_some(output.stderr))
 }
 
+/// Checks that an installation is refused for this reason, unless its values replace or disable the speaker.
+async fn check_refused(lab: &Lab, reason: &str) -> Result<()> {
+    let refused = helm_refusal(lab, "install", "logLevel=info").await?.unwrap_or_default();
+    ensure!(
+        refused.contains(reason) && refused.contains("routers would lose all routed addresses"),
+        "{reason}: {refused:?}"
+    );
+    for values in [
+        BIRD_VALUES,
+        "lbnodeagent.routingDaemon=frr=/run/frr/bgpd.vty",
+        "gobgp.enabled=false",
+    ] {
+        let refused = helm_refusal(lab, "install", values).await?;
+        ensure!(refused.is_none(), "{reason}, {values}: {refused:?}");
+    }
+    Ok(())
+}
+
 #[test]
 fn removing_purelb_speaker_needs_replacement() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
@@ -57,41 +76,20 @@ fn removing_purelb_speaker_needs_replacement() -> Result<()> {
         lab.kubectl(["apply", "--server-side", "-f", &format!("{CHART_DIR}/crds")])
             .await?;
 
-        let check_refused = async |reason: &str| -> Result<()> {
-            let refused = helm_refusal(lab, "install", "logLevel=info").await?.unwrap_or_default();
-            ensure!(
-                refused.contains(reason) && refused.contains("routers would lose all routed addresses"),
-                "{reason}: {refused:?}"
-            );
-            for values in [
-                BIRD_VALUES,
-                "lbnodeagent.routingDaemon=frr=/run/frr/bgpd.vty",
-                "gobgp.enabled=false",
-            ] {
-                let refused = helm_refusal(lab, "install", values).await?;
-                ensure!(refused.is_none(), "{reason}, {values}: {refused:?}");
-            }
-            Ok(())
-        };
+        let refused = helm_refusal(lab, "install", "logLevel=info").await?;
+        ensure!(refused.is_none(), "an empty cluster: {refused:?}");
 
-        let check_allowed = async |stage: &str| -> Result<()> {
-            let refused = helm_refusal(lab, "install", "logLevel=info").await?;
-            ensure!(refused.is_none(), "{stage}: {refused:?}");
-            Ok(())
-        };
-
-        check_allowed("an empty cluster").await?;
         lab.apply(PURELB_DAEMON_SET).await?;
-        check_refused("the DaemonSet lbnodeagent has a container k8gobgp").await?;
+        check_refused(lab, "the DaemonSet lbnodeagent has a container k8gobgp").await?;
 
         lab.kubectl(["delete", "daemonset", "lbnodeagent", "-n", NAMESPACE])
             .await?;
         lab.apply(BGP_CRD).await?;
-        wait_until("there are BGPConfigurations", WAIT_TIMEOUT, async || {
+        wait_until("there are BGPConfigurations", VERY_LONG_TIMEOUT, async || {
             lab.apply(BGP_CONFIGURATION).await
         })
         .await?;
-        check_refused("there is a BGPConfiguration default in namespace purelb").await?;
+        check_refused(lab, "there is a BGPConfiguration default in namespace purelb").await?;
 
         // A release of this chart is upgraded whatever is there.
         let values = "crds.upgrade=false,gobgp.enabled=false";

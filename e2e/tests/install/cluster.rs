@@ -1,13 +1,11 @@
 //! Shared fixtures: a cluster with kubelets, and the workload in `e2e/install/`.
 
 use std::path::Path;
-use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use e2e::{HttpResponse, Lab, LabOptions, wait_until};
+use anyhow::Result;
+use e2e::{Lab, LabOptions};
 
-/// Far more than anything here takes: the machine may be busy.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
+use crate::fixtures::{VERY_LONG_TIMEOUT, wait_for_first_ingress};
 
 /// A cluster whose Pods are real.
 pub(crate) fn with_kubelets() -> LabOptions {
@@ -23,25 +21,7 @@ pub(crate) fn manifest_path(file: &str) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// The first address of a Service.
-pub(crate) async fn wait_for_address(lab: &Lab, service: &str) -> Result<String> {
-    let path = "jsonpath={.status.loadBalancer.ingress[0].ip}";
-    wait_until(&format!("Service {service} has an address"), WAIT_TIMEOUT, async || {
-        let ip = lab
-            .kubectl(["get", "service", service, "-n", "web", "-o", path])
-            .await?;
-        ensure!(!ip.is_empty(), "none");
-        Ok(ip)
-    })
-    .await
-}
-
-pub(crate) async fn wait_for_http(lab: &Lab, ns: &str, address: &str) -> Result<HttpResponse> {
-    let url = format!("http://{address}/");
-    wait_until(&format!("{address} answers {ns}"), WAIT_TIMEOUT, async || {
-        let answer = lab.http_get(ns, &url).await?;
-        ensure!(answer.status == 200, "status {}", answer.status);
-        Ok(answer)
-    })
-    .await
+/// Waits until a Service of the namespace `web` has an address, and returns its first one.
+pub(crate) async fn wait_for_web_vip(lab: &Lab, service: &str) -> Result<String> {
+    wait_for_first_ingress(lab, "web", service, VERY_LONG_TIMEOUT).await
 }

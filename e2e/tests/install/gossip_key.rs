@@ -1,5 +1,6 @@
-//! The Helm commands of the manual that take objects over from another manager, with Helm 3 and Helm 4: the take-over of an installation
-//! from a manifest, and the change of the gossip key. `membership` shows that agents lose nothing in these steps.
+//! The Helm commands of the manual that take objects over from another manager, with Helm 3 and Helm 4: the take-over
+//! of an installation from a manifest, and the change of the gossip key. `membership` shows that agents lose nothing in
+//! these steps.
 
 use anyhow::{Context, Result, ensure};
 use e2e::product::{CHART_DIR, NAMESPACE};

@@ -6,9 +6,9 @@ use anyhow::{Context, Result, ensure};
 use e2e::product::{CHART_DIR, NAMESPACE};
 use e2e::{Lab, ProbeProtocol, ROOT, TrafficProbe};
 
-use super::cluster::{manifest_path, wait_for_address, wait_for_http, with_kubelets};
+use super::cluster::{manifest_path, wait_for_web_vip, with_kubelets};
+use crate::fixtures::{PROBE_INTERVAL, VERY_LONG_TIMEOUT, get_field, wait_for_http};
 
-const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const UDP_NODE_PORT_PATH: &str = "jsonpath={.spec.ports[?(@.protocol=='UDP')].nodePort}";
 
 #[test]
@@ -16,10 +16,10 @@ fn chart_lifecycle_loses_no_traffic() -> Result<()> {
     Lab::run(with_kubelets(), async |lab| {
         let previous = install_previous(&lab).await.context("install")?;
         lab.kubectl(["apply", "-f", &manifest_path("web.yaml")]).await?;
-        let local = wait_for_address(&lab, "local").await?;
-        let routed = wait_for_address(&lab, "routed").await?;
-        wait_for_http(&lab, "client", &local).await?;
-        wait_for_http(&lab, "outside", &local).await?;
+        let local = wait_for_web_vip(&lab, "local").await?;
+        let routed = wait_for_web_vip(&lab, "routed").await?;
+        wait_for_http(&lab, "client", &local, VERY_LONG_TIMEOUT).await?;
+        wait_for_http(&lab, "outside", &local, VERY_LONG_TIMEOUT).await?;
 
         let key = gossip_key(&lab).await?;
         check_only_agent_is_unrestricted(&lab).await.context("Pod Security")?;
@@ -42,7 +42,8 @@ fn chart_lifecycle_loses_no_traffic() -> Result<()> {
             PROBE_INTERVAL,
         )?;
 
-        // Two hundred datagrams a second and a hundred requests over open connections, while every Pod is replaced twice.
+        // Two hundred datagrams a second and a hundred requests over open connections, while every Pod is replaced
+        // twice.
         let start_probe =
             |protocol, interval| TrafficProbe::start(&lab, "client", protocol, local.parse()?, 80, interval);
         let probes = [
@@ -77,7 +78,7 @@ fn chart_lifecycle_loses_no_traffic() -> Result<()> {
         }
 
         ensure!(gossip_key(&lab).await? == key, "the gossip key is another");
-        ensure!(wait_for_address(&lab, "local").await? == local && wait_for_address(&lab, "routed").await? == routed);
+        ensure!(wait_for_web_vip(&lab, "local").await? == local && wait_for_web_vip(&lab, "routed").await? == routed);
         let history = lab.helm(["history", "purelb", "--namespace", NAMESPACE]).await?;
         ensure!(
             history.contains(&previous) && history.contains("Rollback to 1"),
@@ -178,10 +179,8 @@ async fn upgrade_release(lab: &Lab) -> Result<()> {
 }
 
 async fn gossip_key(lab: &Lab) -> Result<String> {
-    let path = "jsonpath={.data.secretkey}";
-    let key = lab
-        .kubectl(["get", "secret", "purelb-memberlist", "-n", NAMESPACE, "-o", path])
-        .await?;
+    let path = "{.data.secretkey}";
+    let key = get_field(lab, NAMESPACE, "secret/purelb-memberlist", path).await?;
     ensure!(!key.is_empty(), "no gossip key");
     Ok(key)
 }
@@ -236,7 +235,7 @@ async fn uninstall_release(lab: &Lab) -> Result<()> {
     let leftovers = lab.kubectl(["get", kinds, "-n", NAMESPACE, "-o", "name"]).await?;
     ensure!(leftovers.trim() == "serviceaccount/default", "{leftovers}");
     for service in ["local", "routed"] {
-        let ip = wait_for_address(lab, service).await?;
+        let ip = wait_for_web_vip(lab, service).await?;
         lab.wait_for_holders(&ip, None, &[], Duration::from_mins(1)).await?;
     }
 
@@ -245,5 +244,5 @@ async fn uninstall_release(lab: &Lab) -> Result<()> {
         .kubectl(["get", "servicegroups", "-n", NAMESPACE, "-o", "name"])
         .await?;
     ensure!(groups.contains("servicegroup.purelb.io/default"), "{groups}");
-    wait_for_address(lab, "local").await.map(drop)
+    wait_for_web_vip(lab, "local").await.map(drop)
 }

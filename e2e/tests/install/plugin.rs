@@ -6,6 +6,10 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Lab, ROOT, wait_until};
 use serde_json::Value;
 
+use crate::fixtures::get_field;
+
+const READER_KUBECONFIG: &str = "/run/lab/reader.kubeconfig";
+
 async fn plugin_stdout(lab: &Lab, arguments: &[&str]) -> Result<String> {
     lab.run_plugin(arguments.iter().copied()).await?.into_stdout()
 }
@@ -17,29 +21,28 @@ pub(crate) async fn check_program_queries(lab: &Lab, vip: &str) -> Result<()> {
     check_sample_roles(lab, vip).await.context("role.yaml")
 }
 
+/// Returns the reads that failed, whatever the exit status.
+async fn failed_reads(lab: &Lab, verb: &str) -> Result<String> {
+    let reading = ["--kubeconfig", READER_KUBECONFIG, "-o", "json"];
+    let output = lab.run_plugin(verb.split(' ').chain(reading)).await?;
+    let json: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{verb}: {output:?}"))?;
+    // An address may have several Services, each explained by itself.
+    let items = json.get("items").and_then(Value::as_array).into_iter().flatten();
+    let failures = items.chain([&json]).filter_map(|item| item.get("notAsked")?.as_array());
+    Ok(failures.flatten().map(Value::to_string).collect())
+}
+
 /// The roles of `role.yaml` suffice for all queries. Without the second role, only the programs' state is missing.
 async fn check_sample_roles(lab: &Lab, vip: &str) -> Result<()> {
-    const READER_KUBECONFIG: &str = "/run/lab/reader.kubeconfig";
     let act_as = format!(r#"sed 's/"user":{{/"user":{{"as":"reader",/' "$0" >{READER_KUBECONFIG}"#);
     lab.exec(ROOT, ["sh", "-c", &act_as, lab.admin_kubeconfig()]).await?;
     let roles = concat!(env!("CARGO_MANIFEST_DIR"), "/../kubectl-purelb/role.yaml");
     lab.kubectl(["apply", "-f", roles]).await?;
 
-    // Returns the reads that failed, whatever the exit status.
-    let failed_reads = async |verb: &str| -> Result<String> {
-        let reading = ["--kubeconfig", READER_KUBECONFIG, "-o", "json"];
-        let output = lab.run_plugin(verb.split(' ').chain(reading)).await?;
-        let json: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{verb}: {output:?}"))?;
-        // An address may have several Services, each explained by itself.
-        let items = json.get("items").and_then(Value::as_array).into_iter().flatten();
-        let failures = items.chain([&json]).filter_map(|item| item.get("notAsked")?.as_array());
-        Ok(failures.flatten().map(Value::to_string).collect())
-    };
-
     let bind = "create clusterrolebinding purelb:plugin --clusterrole purelb:plugin --user reader";
     lab.kubectl(bind.split(' ')).await?;
     let explain = format!("explain {vip}");
-    let failures = failed_reads(&explain).await?;
+    let failures = failed_reads(lab, &explain).await?;
     let expected = "you may not get pods/proxy in namespace purelb";
     ensure!(failures.contains(expected), "{failures}");
 
@@ -49,7 +52,7 @@ async fn check_sample_roles(lab: &Lab, vip: &str) -> Result<()> {
     for verb in verbs.split(',').chain([explain.as_str()]) {
         // An agent that gets little processor time beside other labs may not answer in time.
         wait_until("all may be asked", Duration::from_mins(1), async || {
-            let failures = failed_reads(verb).await?;
+            let failures = failed_reads(lab, verb).await?;
             ensure!(failures.is_empty(), "{verb}: {failures}");
             Ok(())
         })
@@ -118,16 +121,7 @@ async fn check_report_archive(lab: &Lab) -> Result<()> {
         "{files}"
     );
 
-    let key = [
-        "get",
-        "secret",
-        "-n",
-        "purelb",
-        "purelb-memberlist",
-        "-o",
-        "jsonpath={.data.secretkey}",
-    ];
-    let key = lab.kubectl(key).await?;
+    let key = get_field(lab, "purelb", "secret/purelb-memberlist", "{.data.secretkey}").await?;
     let plain = lab
         .exec(ROOT, ["sh", "-c", "printf %s \"$0\" | base64 -d", &key])
         .await?;

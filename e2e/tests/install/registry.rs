@@ -7,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use e2e::product::NAMESPACE;
 use e2e::{Lab, ROOT, wait_until};
 
-use super::cluster::{WAIT_TIMEOUT, manifest_path, wait_for_address, wait_for_http, with_kubelets};
+use super::cluster::{manifest_path, wait_for_web_vip, with_kubelets};
+use crate::fixtures::{VERY_LONG_TIMEOUT, wait_for_http};
 
 #[test]
 #[ignore = "images/test-release runs it, with a release that it has pushed to a registry"]
@@ -36,7 +37,7 @@ fn release_installs_from_registry() -> Result<()> {
             NAMESPACE,
             "--create-namespace",
         ];
-        wait_until("Helm pulls the chart", WAIT_TIMEOUT, async || {
+        wait_until("Helm pulls the chart", VERY_LONG_TIMEOUT, async || {
             lab.helm(["show", "chart", &chart, "--plain-http"]).await
         })
         .await?;
@@ -47,8 +48,8 @@ fn release_installs_from_registry() -> Result<()> {
             .context("by Helm")?;
 
         lab.kubectl(["apply", "-f", &manifest_path("web.yaml")]).await?;
-        let local = wait_for_address(&lab, "local").await?;
-        wait_for_http(&lab, "client", &local).await?;
+        let local = wait_for_web_vip(&lab, "local").await?;
+        wait_for_http(&lab, "client", &local, VERY_LONG_TIMEOUT).await?;
 
         lab.helm(["uninstall", "purelb", "--namespace", NAMESPACE, "--wait"])
             .await?;
@@ -60,29 +61,34 @@ fn release_installs_from_registry() -> Result<()> {
         check_pulled_by_digest(&lab, &release, &registry)
             .await
             .context("by kubectl")?;
-        wait_for_http(&lab, "client", &local).await?;
+        wait_for_http(&lab, "client", &local, VERY_LONG_TIMEOUT).await?;
         lab.check_processes()
     })
 }
 
-/// Every container runs an image that the release's notes list, by its digest. Helm waits for most of the agents, not for all.
+/// Every container runs an image that the release's notes list, by its digest. Helm waits for most of the agents, not
+/// for all.
 async fn check_pulled_by_digest(lab: &Lab, release: &str, registry: &str) -> Result<()> {
     let notes = std::fs::read_to_string(format!("{release}/NOTES.md"))?;
     let path = "jsonpath={range .items[*].status.containerStatuses[*]}{.imageID}{\"\\n\"}{end}";
-    wait_until("every Pod runs an image of the release", WAIT_TIMEOUT, async || {
-        let image_ids = lab.kubectl(["get", "pods", "-n", NAMESPACE, "-o", path]).await?;
-        ensure!(
-            image_ids.lines().count() == 5,
-            "two allocators and three agents: {image_ids}"
-        );
-        for image in image_ids.lines() {
-            let (name, digest) = image
-                .rsplit_once('@')
-                .with_context(|| format!("a digest in {image:?}"))?;
-            ensure!(name.starts_with(registry), "{image} is not from {registry}");
-            ensure!(notes.contains(&format!("`{digest}`")), "{image} is not the release's");
-        }
-        Ok(())
-    })
+    wait_until(
+        "every Pod runs an image of the release",
+        VERY_LONG_TIMEOUT,
+        async || {
+            let image_ids = lab.kubectl(["get", "pods", "-n", NAMESPACE, "-o", path]).await?;
+            ensure!(
+                image_ids.lines().count() == 5,
+                "two allocators and three agents: {image_ids}"
+            );
+            for image in image_ids.lines() {
+                let (name, digest) = image
+                    .rsplit_once('@')
+                    .with_context(|| format!("a digest in {image:?}"))?;
+                ensure!(name.starts_with(registry), "{image} is not from {registry}");
+                ensure!(notes.contains(&format!("`{digest}`")), "{image} is not the release's");
+            }
+            Ok(())
+        },
+    )
     .await
 }

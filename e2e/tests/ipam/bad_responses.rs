@@ -14,7 +14,8 @@ use kube::api::ListParams;
 use serde_json::json;
 use tonic::{Request, Response, Status};
 
-use super::{GROUPS, IpamFixture, PROVIDER_SOCKET, WAIT_TIMEOUT, in_group};
+use super::{GROUPS, PROVIDER_SOCKET, delete_and_wait, wait_until_pending};
+use crate::fixtures::{ServiceClient, WAIT_TIMEOUT, in_group};
 
 /// The Service, the provider's response, and the reason and message of the Service's condition.
 const BAD_RESPONSES: [(&str, &[&str], &str, &str); 9] = [
@@ -104,9 +105,9 @@ impl ScriptedProvider {
 impl ipam::ipam_server::Ipam for ScriptedProvider {
     async fn allocate(&self, request: Request<AllocateRequest>) -> Result<Response<AllocateResponse>, Status> {
         let service = request.into_inner().service;
-        let answer = self.responses.get(service.trim_start_matches("default/"));
-        let answer = answer.ok_or_else(|| Status::permission_denied("not for you"))?;
-        let ips = answer.iter().map(|ip| Address { ip: (*ip).to_owned() }).collect();
+        let response = self.responses.get(service.trim_start_matches("default/"));
+        let response = response.ok_or_else(|| Status::permission_denied("not for you"))?;
+        let ips = response.iter().map(|ip| Address { ip: (*ip).to_owned() }).collect();
         Ok(Response::new(AllocateResponse { ips }))
     }
 
@@ -123,7 +124,7 @@ impl ipam::ipam_server::Ipam for ScriptedProvider {
 #[test]
 fn invalid_responses_are_rejected_and_released() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
-        let fixture = IpamFixture::new(&lab);
+        let services = ServiceClient::new(&lab, "default", WAIT_TIMEOUT);
         lab.install().await?;
         lab.apply(GROUPS).await?;
 
@@ -133,16 +134,16 @@ fn invalid_responses_are_rejected_and_released() -> Result<()> {
         let bad_responses = BAD_RESPONSES.iter().filter(|row| row.0 != "refused");
         scripted
             .responses
-            .extend(bad_responses.map(|(name, answer, ..)| (*name, answer.to_vec())));
+            .extend(bad_responses.map(|(name, response, ..)| (*name, response.to_vec())));
         let provider = scripted.clone();
         let socket = lab.host_path(PROVIDER_SOCKET);
         tokio::spawn(async move { serve(provider, Path::new(&socket)).await });
         lab.start_allocator().await?;
 
-        fixture.create_service("honest", &in_group("ext"), json!({})).await?;
-        fixture.wait_for_ingress("honest", &["10.220.0.1"]).await?;
-        fixture.create_service("several", &in_group("ext"), json!({})).await?;
-        fixture
+        services.create("honest", &in_group("ext"), json!({})).await?;
+        services.wait_for_ingress("honest", &["10.220.0.1"]).await?;
+        services.create("several", &in_group("ext"), json!({})).await?;
+        services
             .wait_for_ingress("several", &["10.220.0.2", "10.220.0.3"])
             .await?;
 
@@ -151,8 +152,8 @@ fn invalid_responses_are_rejected_and_released() -> Result<()> {
             if name == "pinned" {
                 service_annotations.push((annotations::ADDRESSES, "10.220.0.7"));
             }
-            fixture.create_service(name, &service_annotations, json!({})).await?;
-            fixture.wait_until_pending(name, reason, text).await?;
+            services.create(name, &service_annotations, json!({})).await?;
+            wait_until_pending(&services, name, reason, text).await?;
         }
 
         let released_services = || scripted.released_services().clone();
@@ -172,13 +173,12 @@ fn invalid_responses_are_rejected_and_released() -> Result<()> {
             "{:?}",
             released_services()
         );
-        fixture.wait_for_ingress("honest", &["10.220.0.1"]).await?;
+        services.wait_for_ingress("honest", &["10.220.0.1"]).await?;
 
-        for service in fixture.api.list(&ListParams::default()).await? {
+        for service in services.api.list(&ListParams::default()).await? {
             let name = service.name_any();
             if name != "kubernetes" {
-                fixture.delete_service(&name).await?;
-                fixture.wait_until_deleted(&name).await?;
+                delete_and_wait(&services, &name).await?;
             }
         }
         Ok(())

@@ -17,7 +17,8 @@ use kube::api::Api;
 use serde_json::json;
 use tonic::{Request, Response, Status};
 
-use super::{GROUPS, IpamFixture, PROVIDER_LEDGER, PROVIDER_SOCKET, WAIT_TIMEOUT, in_group};
+use super::{GROUPS, PROVIDER_LEDGER, PROVIDER_SOCKET, delete_and_wait, wait_until_consistent};
+use crate::fixtures::{ServiceClient, WAIT_TIMEOUT, in_group};
 
 /// A slow provider that checks the state of each Service that it is called for.
 #[derive(Clone)]
@@ -67,9 +68,9 @@ impl ipam::ipam_server::Ipam for ObservingProvider {
         self.record_violation_if(!has_finalizer, format!("{key} has no finalizer when it is asked for"));
 
         self.begin_call("Allocate", &key).await;
-        let answer = self.provider.allocate(request).await;
+        let response = self.provider.allocate(request).await;
         self.end_call("Allocate", &key);
-        answer
+        response
     }
 
     async fn release(&self, request: Request<ReleaseRequest>) -> Result<Response<ReleaseResponse>, Status> {
@@ -89,9 +90,9 @@ impl ipam::ipam_server::Ipam for ObservingProvider {
         );
 
         self.begin_call("Release", &key).await;
-        let answer = self.provider.release(request).await;
+        let response = self.provider.release(request).await;
         self.end_call("Release", &key);
-        answer
+        response
     }
 
     async fn stats(&self, request: Request<StatsRequest>) -> Result<Response<StatsResponse>, Status> {
@@ -102,7 +103,7 @@ impl ipam::ipam_server::Ipam for ObservingProvider {
 #[test]
 fn calls_are_serial_and_follow_service_writes() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
-        let fixture = IpamFixture::new(&lab);
+        let services = ServiceClient::new(&lab, "default", WAIT_TIMEOUT);
         lab.install().await?;
         lab.apply(GROUPS).await?;
 
@@ -110,7 +111,7 @@ fn calls_are_serial_and_follow_service_writes() -> Result<()> {
         let pools = [("ext".to_owned(), ranges.to_vec())].into();
         let observer = ObservingProvider {
             provider: Arc::new(ReferenceProvider::new(pools, &lab.host_path(PROVIDER_LEDGER))?),
-            services: fixture.api.clone(),
+            services: services.api.clone(),
             in_flight: Arc::default(),
             violations: Arc::default(),
             completed_calls: Arc::default(),
@@ -120,7 +121,7 @@ fn calls_are_serial_and_follow_service_writes() -> Result<()> {
         lab.start_allocator().await?;
 
         let dual_stack = json!({"ipFamilyPolicy": "RequireDualStack"});
-        fixture.create_service("web", &in_group("ext"), dual_stack).await?;
+        services.create("web", &in_group("ext"), dual_stack).await?;
         // The Service changes while the call is in flight.
         wait_until("the provider thinks", WAIT_TIMEOUT, async || {
             ensure!(lock(&observer.in_flight).contains("default/web"), "not yet");
@@ -129,27 +130,22 @@ fn calls_are_serial_and_follow_service_writes() -> Result<()> {
         .await?;
         for n in 0..5 {
             let annotation_patch = json!({"metadata": {"annotations": {"purelb.io/allow-local": n.to_string()}}});
-            fixture.patch_service("web", annotation_patch).await?;
+            services.patch("web", annotation_patch).await?;
         }
-        fixture.wait_for_ingress("web", &["10.220.0.1", "fd00:220::1"]).await?;
+        services.wait_for_ingress("web", &["10.220.0.1", "fd00:220::1"]).await?;
 
         let single_stack =
             json!({"spec": {"ipFamilyPolicy": "SingleStack", "ipFamilies": ["IPv4"], "clusterIPs": null}});
-        fixture.patch_service("web", single_stack).await?;
-        fixture.wait_for_ingress("web", &["10.220.0.1"]).await?;
-        fixture.wait_until_consistent("ext").await?;
+        services.patch("web", single_stack).await?;
+        services.wait_for_ingress("web", &["10.220.0.1"]).await?;
+        wait_until_consistent(&services, "ext").await?;
 
-        fixture
-            .patch_service("web", json!({"spec": {"type": "ClusterIP"}}))
-            .await?;
-        fixture.wait_until_consistent("ext").await?;
-        fixture
-            .patch_service("web", json!({"spec": {"type": "LoadBalancer"}}))
-            .await?;
-        fixture.wait_for_ingress("web", &["10.220.0.1"]).await?;
-        fixture.delete_service("web").await?;
-        fixture.wait_until_deleted("web").await?;
-        fixture.wait_until_consistent("ext").await?;
+        services.patch("web", json!({"spec": {"type": "ClusterIP"}})).await?;
+        wait_until_consistent(&services, "ext").await?;
+        services.patch("web", json!({"spec": {"type": "LoadBalancer"}})).await?;
+        services.wait_for_ingress("web", &["10.220.0.1"]).await?;
+        delete_and_wait(&services, "web").await?;
+        wait_until_consistent(&services, "ext").await?;
 
         let completed_calls = lock(&observer.completed_calls).clone();
         let web_calls: Vec<&str> = completed_calls

@@ -1,5 +1,7 @@
 //! Addresses from Netbox.
 
+use std::net::TcpListener;
+
 use anyhow::{Result, ensure};
 use crds::annotations;
 use crds::conflict::Mac;
@@ -8,7 +10,8 @@ use e2e::netbox::{FakeNetbox, NetboxAddress};
 use e2e::{Lab, LabOptions, wait_until};
 use serde_json::json;
 
-use super::{IpamFixture, WAIT_TIMEOUT, in_group};
+use super::{delete_and_wait, wait_until_pending};
+use crate::fixtures::{ServiceClient, WAIT_TIMEOUT, in_group};
 
 /// Waits until these addresses are active, with these descriptions.
 async fn wait_for_active(netbox: &FakeNetbox, expected: &[(&str, &str)]) -> Result<()> {
@@ -25,65 +28,68 @@ async fn wait_for_active(netbox: &FakeNetbox, expected: &[(&str, &str)]) -> Resu
     .await
 }
 
+/// A socket for a fake Netbox, on the first node.
+fn listen(lab: &Lab) -> Result<TcpListener> {
+    Ok(lab.in_netns("m", || TcpListener::bind("10.31.188.1:0"))??)
+}
+
+async fn apply_netbox_group(lab: &Lab, netbox: &FakeNetbox) -> Result<()> {
+    let group = json!({
+        "apiVersion": "purelb.io/v1", "kind": "ServiceGroup",
+        "metadata": {"name": "netbox", "namespace": "purelb"},
+        "spec": {"netbox": {"url": netbox.url(), "tenant": "k8s", "aggregation": "/32"}},
+    });
+    lab.apply(&group.to_string()).await.map(drop)
+}
+
 #[test]
 fn private_ca_is_trusted_when_configured() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
-        let fixture = IpamFixture::new(&lab);
+        let services = ServiceClient::new(&lab, "default", WAIT_TIMEOUT);
         lab.install().await?;
 
-        let listen = || lab.in_netns("m", || std::net::TcpListener::bind("10.31.188.1:0"));
         let entries = vec![
             NetboxAddress::reserved("10.230.0.1/24", "k8s", ""),
             NetboxAddress::reserved("10.230.0.2/24", "k8s", ""),
         ];
-        let netbox = FakeNetbox::start_tls(listen()??, "0123456789abcdef", entries)?;
-        let other_netbox = FakeNetbox::start_tls(listen()??, "", Vec::new())?;
+        let netbox = FakeNetbox::start_tls(listen(&lab)?, "0123456789abcdef", entries)?;
+        let other_netbox = FakeNetbox::start_tls(listen(&lab)?, "", Vec::new())?;
         let url = netbox.url();
-        lab.apply(&format!(
-            "{{apiVersion: purelb.io/v1, kind: ServiceGroup, metadata: {{name: netbox, namespace: purelb}}, \
-             spec: {{netbox: {{url: '{url}', tenant: k8s, aggregation: /32}}}}}}"
-        ))
-        .await?;
+        apply_netbox_group(&lab, &netbox).await?;
 
-        let start = async |name, authority| {
+        let start_allocator = async |name, authority| {
             let environment = [("NETBOX_USER_TOKEN", "0123456789abcdef"), ("NETBOX_CA", authority)];
             lab.start_allocator_replica(name, &environment).await
         };
 
-        let allocator = start("none", "").await?;
-        fixture.create_service("a", &in_group("netbox"), json!({})).await?;
+        let allocator = start_allocator("none", "").await?;
+        services.create("a", &in_group("netbox"), json!({})).await?;
         let message =
             format!("pool \"netbox\": its provider \"Netbox\" has a certificate at {url} that is not trusted");
-        fixture.wait_until_pending("a", "ProviderUnavailable", &message).await?;
-        fixture
-            .wait_until_pending("a", "ProviderUnavailable", "into the Secret netbox-client, key ca.crt")
-            .await?;
-        allocator.stop().await?;
-
-        // The same cause emits no second event. Another Service gets its own.
-        let allocator = start("another", other_netbox.ca_certificate()?).await?;
-        fixture.create_service("b", &in_group("netbox"), json!({})).await?;
-        fixture.wait_until_pending("b", "ProviderUnavailable", &message).await?;
-        fixture.wait_until_pending("a", "ProviderUnavailable", &message).await?;
-        allocator.stop().await?;
-
-        let allocator = start("garbage", "no certificate").await?;
-        wait_until("the group is refused", WAIT_TIMEOUT, async || {
-            let described = lab
-                .kubectl(["describe", "servicegroup", "netbox", "-n", "purelb"])
-                .await?;
-            ensure!(
-                described.contains("the certificates for Netbox cannot be read"),
-                "{described}"
-            );
-            Ok(())
-        })
+        wait_until_pending(&services, "a", "ProviderUnavailable", &message).await?;
+        wait_until_pending(
+            &services,
+            "a",
+            "ProviderUnavailable",
+            "into the Secret netbox-client, key ca.crt",
+        )
         .await?;
         allocator.stop().await?;
 
-        start("allocator", netbox.ca_certificate()?).await?;
-        fixture.wait_for_ingress("a", &["10.230.0.1"]).await?;
-        fixture.wait_for_ingress("b", &["10.230.0.2"]).await
+        // The same cause emits no second event. Another Service gets its own.
+        let allocator = start_allocator("another", other_netbox.ca_certificate()?).await?;
+        services.create("b", &in_group("netbox"), json!({})).await?;
+        wait_until_pending(&services, "b", "ProviderUnavailable", &message).await?;
+        wait_until_pending(&services, "a", "ProviderUnavailable", &message).await?;
+        allocator.stop().await?;
+
+        let allocator = start_allocator("garbage", "no certificate").await?;
+        wait_for_group_rejection(&lab, "the certificates for Netbox cannot be read").await?;
+        allocator.stop().await?;
+
+        start_allocator("allocator", netbox.ca_certificate()?).await?;
+        services.wait_for_ingress("a", &["10.230.0.1"]).await?;
+        services.wait_for_ingress("b", &["10.230.0.2"]).await
     })
 }
 
@@ -103,10 +109,9 @@ async fn wait_for_group_rejection(lab: &Lab, reason: &str) -> Result<()> {
 fn addresses_are_activated_and_released() -> Result<()> {
     const TOKEN: [(&str, &str); 1] = [("NETBOX_USER_TOKEN", "nbt_0123456789ab.0123456789abcdef")];
     Lab::run(LabOptions::one_node(), async |lab| {
-        let fixture = IpamFixture::new(&lab);
+        let services = ServiceClient::new(&lab, "default", WAIT_TIMEOUT);
         lab.install().await?;
 
-        let listener = lab.in_netns("m", || std::net::TcpListener::bind("10.31.188.1:0"))??;
         let entries = vec![
             NetboxAddress::reserved("10.230.9.9/24", "other", ""),
             NetboxAddress::reserved("10.230.0.1/24", "k8s", "rack 7"),
@@ -117,14 +122,8 @@ fn addresses_are_activated_and_released() -> Result<()> {
             // Of another VRF.
             NetboxAddress::reserved("10.230.0.1/24", "k8s", "another network"),
         ];
-        let netbox = FakeNetbox::start(listener, TOKEN[0].1, entries.clone())?;
-        lab.apply(&format!(
-            "{{apiVersion: purelb.io/v1, kind: ServiceGroup, metadata: {{name: netbox, namespace: purelb}}, \
-             spec: {{netbox: {{url: '{}', tenant: k8s, aggregation: /32}}}}}}",
-            netbox.url()
-        ))
-        .await?;
-        let wait_for_entries = async |expected: &[(&str, &str)]| wait_for_active(&netbox, expected).await;
+        let netbox = FakeNetbox::start(listen(&lab)?, TOKEN[0].1, entries.clone())?;
+        apply_netbox_group(&lab, &netbox).await?;
 
         // Without a token the group is rejected with a message.
         let allocator = lab.start_allocator().await?;
@@ -134,9 +133,9 @@ fn addresses_are_activated_and_released() -> Result<()> {
         let wrong_token = lab
             .start_allocator_replica("wrong", &[("NETBOX_USER_TOKEN", "x")])
             .await?;
-        fixture.create_service("a", &in_group("netbox"), json!({})).await?;
+        services.create("a", &in_group("netbox"), json!({})).await?;
         let message = "pool \"netbox\": its provider \"Netbox\" refused (HTTP 403 Forbidden: Invalid token)";
-        fixture.wait_until_pending("a", "ProviderRefused", message).await?;
+        wait_until_pending(&services, "a", "ProviderRefused", message).await?;
         wrong_token.stop().await?;
 
         // An allocator whose Secret names another Netbox sends the token only there.
@@ -146,68 +145,68 @@ fn addresses_are_activated_and_released() -> Result<()> {
         other_url.stop().await?;
 
         let allocator = lab.start_allocator_replica("allocator", &TOKEN).await?;
-        fixture.wait_for_ingress("a", &["10.230.0.1"]).await?;
-        ensure!(annotation(&fixture.api.get("a").await?, annotations::POOL_TYPE).is_none());
-        fixture
-            .create_service(
+        services.wait_for_ingress("a", &["10.230.0.1"]).await?;
+        ensure!(annotation(&services.api.get("a").await?, annotations::POOL_TYPE).is_none());
+        services
+            .create(
                 "both",
                 &in_group("netbox"),
                 json!({"ipFamilyPolicy": "RequireDualStack"}),
             )
             .await?;
-        fixture.wait_for_ingress("both", &["10.230.0.2", "fd00:230::1"]).await?;
+        services
+            .wait_for_ingress("both", &["10.230.0.2", "fd00:230::1"])
+            .await?;
 
         let key = [
             (annotations::SERVICE_GROUP, "netbox"),
             (annotations::ALLOW_SHARED_IP, "k"),
         ];
-        fixture.create_service("c", &key, json!({})).await?;
-        fixture.wait_for_ingress("c", &["10.230.0.3"]).await?;
-        fixture
-            .create_service("d", &key, json!({"ports": [{"port": 81}]}))
-            .await?;
-        fixture.wait_for_ingress("d", &["10.230.0.3"]).await?;
-        wait_for_entries(&[
-            ("10.230.0.1/24", "rack 7 [default/a]"),
-            ("10.230.0.2/24", "[default/both]"),
-            ("10.230.0.3/24", "[default/c] [default/d]"),
-            ("fd00:230::1/64", "[default/both]"),
-        ])
+        services.create("c", &key, json!({})).await?;
+        services.wait_for_ingress("c", &["10.230.0.3"]).await?;
+        services.create("d", &key, json!({"ports": [{"port": 81}]})).await?;
+        services.wait_for_ingress("d", &["10.230.0.3"]).await?;
+        wait_for_active(
+            &netbox,
+            &[
+                ("10.230.0.1/24", "rack 7 [default/a]"),
+                ("10.230.0.2/24", "[default/both]"),
+                ("10.230.0.3/24", "[default/c] [default/d]"),
+                ("fd00:230::1/64", "[default/both]"),
+            ],
+        )
         .await?;
 
         let pin = [
             (annotations::SERVICE_GROUP, "netbox"),
             (annotations::ADDRESSES, "10.230.0.4"),
         ];
-        fixture.create_service("e", &pin, json!({})).await?;
-        fixture.wait_for_ingress("e", &["10.230.0.4"]).await?;
-        fixture.create_service("f", &in_group("netbox"), json!({})).await?;
-        fixture
-            .wait_until_pending(
-                "f",
-                "PoolExhausted",
-                "no IPv4 address with status reserved for tenant k8s",
-            )
-            .await?;
+        services.create("e", &pin, json!({})).await?;
+        services.wait_for_ingress("e", &["10.230.0.4"]).await?;
+        services.create("f", &in_group("netbox"), json!({})).await?;
+        wait_until_pending(
+            &services,
+            "f",
+            "PoolExhausted",
+            "no IPv4 address with status reserved for tenant k8s",
+        )
+        .await?;
         let status = lab.kubectl(["get", "sg", "netbox", "-n", "purelb"]).await?;
         ensure!(status.contains("Auto") && status.contains("Netbox"), "{status}");
 
         // The allocator dies between activating an address and writing it. Two Services go while it is down.
-        fixture.delete_service("e").await?;
-        fixture.wait_for_ingress("f", &["10.230.0.4"]).await?;
+        services.delete_if_exists("e").await?;
+        services.wait_for_ingress("f", &["10.230.0.4"]).await?;
         allocator.kill().await?;
-        fixture.delete_service("c").await?;
-        fixture
-            .patch_service("a", json!({"spec": {"type": "ClusterIP"}}))
-            .await?;
+        services.delete_if_exists("c").await?;
+        services.patch("a", json!({"spec": {"type": "ClusterIP"}})).await?;
         lab.start_allocator_replica("allocator", &TOKEN).await?;
-        fixture.wait_until_deleted("c").await?;
+        services.wait_until_deleted("c").await?;
 
         for name in ["both", "d", "f"] {
-            fixture.delete_service(name).await?;
-            fixture.wait_until_deleted(name).await?;
+            delete_and_wait(&services, name).await?;
         }
-        wait_for_entries(&[]).await?;
+        wait_for_active(&netbox, &[]).await?;
         ensure!(netbox.entries() == entries, "{:?}", netbox.entries());
         Ok(())
     })
@@ -216,47 +215,39 @@ fn addresses_are_activated_and_released() -> Result<()> {
 #[test]
 fn conflicting_netbox_address_is_replaced() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
-        let fixture = IpamFixture::new(&lab);
+        let services = ServiceClient::new(&lab, "default", WAIT_TIMEOUT);
         lab.install().await?;
 
-        let listener = lab.in_netns("m", || std::net::TcpListener::bind("10.31.188.1:0"))??;
         let entries = vec![
             NetboxAddress::reserved("10.230.0.1/24", "k8s", ""),
             NetboxAddress::reserved("10.230.0.2/24", "k8s", ""),
         ];
-        let netbox = FakeNetbox::start(listener, "t", entries.clone())?;
-        lab.apply(&format!(
-            "{{apiVersion: purelb.io/v1, kind: ServiceGroup, metadata: {{name: netbox, namespace: purelb}}, \
-             spec: {{netbox: {{url: '{}', tenant: k8s, aggregation: /32}}}}}}",
-            netbox.url()
-        ))
-        .await?;
+        let netbox = FakeNetbox::start(listen(&lab)?, "t", entries.clone())?;
+        apply_netbox_group(&lab, &netbox).await?;
         lab.start_allocator_replica("allocator", &[("NETBOX_USER_TOKEN", "t")])
             .await?;
 
-        fixture.create_service("a", &in_group("netbox"), json!({})).await?;
-        fixture.wait_for_ingress("a", &["10.230.0.1"]).await?;
+        services.create("a", &in_group("netbox"), json!({})).await?;
+        services.wait_for_ingress("a", &["10.230.0.1"]).await?;
 
         // Write the report of a node that finds the host.
         let node = lab.node("m")?.name.clone();
         let message = format!(
-            "The host 02:00:00:00:00:99 has 10.230.0.1 already, as node {node} found: this Service has 10.230.0.2 instead"
+            "The host 02:00:00:00:00:99 has 10.230.0.1 already, as node {node} found: \
+             this Service has 10.230.0.2 instead"
         );
         let mac = Mac([2, 0, 0, 0, 0, 0x99]);
         lab.report_conflict("a", Some(mac), &node).await?;
-        fixture.wait_for_ingress("a", &["10.230.0.2"]).await?;
-        fixture.wait_for_event("a", &message).await?;
+        services.wait_for_ingress("a", &["10.230.0.2"]).await?;
+        services.wait_for_event("a", &message).await?;
         wait_for_active(&netbox, &[("10.230.0.2/24", "[default/a]")]).await?;
 
         // No other Service gets the conflicting address.
-        fixture.create_service("b", &in_group("netbox"), json!({})).await?;
-        fixture
-            .wait_until_pending("b", "PoolExhausted", "with status reserved")
-            .await?;
-        fixture.delete_service("a").await?;
-        fixture.wait_for_ingress("b", &["10.230.0.2"]).await?;
-        fixture.delete_service("b").await?;
-        fixture.wait_until_deleted("b").await?;
+        services.create("b", &in_group("netbox"), json!({})).await?;
+        wait_until_pending(&services, "b", "PoolExhausted", "with status reserved").await?;
+        services.delete_if_exists("a").await?;
+        services.wait_for_ingress("b", &["10.230.0.2"]).await?;
+        delete_and_wait(&services, "b").await?;
         ensure!(netbox.entries() == entries, "{:?}", netbox.entries());
         Ok(())
     })
@@ -266,41 +257,34 @@ fn conflicting_netbox_address_is_replaced() -> Result<()> {
 #[test]
 fn purelb_addresses_are_adopted_and_released() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
-        let fixture = IpamFixture::new(&lab);
+        let services = ServiceClient::new(&lab, "default", WAIT_TIMEOUT);
         lab.install().await?;
 
-        let listener = lab.in_netns("m", || std::net::TcpListener::bind("10.31.188.1:0"))??;
         let free = NetboxAddress::reserved("10.230.0.1/24", "k8s", "");
         let taken_by_purelb = NetboxAddress {
             status: "active".to_owned(),
             ..NetboxAddress::reserved("10.230.0.2/24", "k8s", "rack 7")
         };
-        let netbox = FakeNetbox::start(listener, "t", vec![free, taken_by_purelb])?;
-        lab.apply(&format!(
-            "{{apiVersion: purelb.io/v1, kind: ServiceGroup, metadata: {{name: netbox, namespace: purelb}}, \
-             spec: {{netbox: {{url: '{}', tenant: k8s, aggregation: /32}}}}}}",
-            netbox.url()
-        ))
-        .await?;
+        let netbox = FakeNetbox::start(listen(&lab)?, "t", vec![free, taken_by_purelb])?;
+        apply_netbox_group(&lab, &netbox).await?;
 
         let purelb_annotations = [
             (annotations::SERVICE_GROUP, "netbox"),
             (annotations::ALLOCATED_BY, "PureLB"),
             (annotations::ALLOCATED_FROM, "netbox"),
         ];
-        fixture.create_service("a", &purelb_annotations, json!({})).await?;
+        services.create("a", &purelb_annotations, json!({})).await?;
         let status = json!({"loadBalancer": {"ingress": [{"ip": "10.230.0.2"}]}});
         lab.patch_status("service", "default", "a", status).await?;
 
         lab.start_allocator_replica("allocator", &[("NETBOX_USER_TOKEN", "t")])
             .await?;
         wait_for_active(&netbox, &[("10.230.0.2/24", "rack 7 [default/a]")]).await?;
-        fixture.wait_for_ingress("a", &["10.230.0.2"]).await?;
+        services.wait_for_ingress("a", &["10.230.0.2"]).await?;
 
-        fixture.create_service("b", &in_group("netbox"), json!({})).await?;
-        fixture.wait_for_ingress("b", &["10.230.0.1"]).await?;
-        fixture.delete_service("a").await?;
-        fixture.wait_until_deleted("a").await?;
+        services.create("b", &in_group("netbox"), json!({})).await?;
+        services.wait_for_ingress("b", &["10.230.0.1"]).await?;
+        delete_and_wait(&services, "a").await?;
         wait_for_active(&netbox, &[("10.230.0.1/24", "[default/b]")]).await
     })
 }

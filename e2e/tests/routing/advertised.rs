@@ -8,7 +8,8 @@ use e2e::{BgpSpeaker, Lab, LabOptions, SpeakerConfig, SpeakerKind, wait_until};
 use k8s_openapi::api::events::v1::Event;
 use kube::api::{Api, ListParams};
 
-use super::cluster::{RoutedCluster, VIP, VIP6, WAIT_TIMEOUT, adjacent_router, apply_services};
+use super::cluster::{RoutedCluster, VIP, VIP6, adjacent_router, apply_services};
+use crate::fixtures::{WAIT_TIMEOUT, get_field};
 
 /// VIPs that every node holds: two of each of three Services.
 const VIP_COUNT: usize = 6;
@@ -68,7 +69,8 @@ fn unadvertised_vips_are_reported() -> Result<()> {
         );
         bird.reconfigure(&filtered).await?;
         frr.run_cli(
-            "configure terminal\nip prefix-list ONE permit 10.200.0.1/32\nroute-map KUBE-LB0 deny 5\nmatch ip address prefix-list ONE",
+            "configure terminal\nip prefix-list ONE permit 10.200.0.1/32\nroute-map KUBE-LB0 deny 5\n\
+             match ip address prefix-list ONE",
         )
         .await?;
         let upstream = lab.start_speaker(SpeakerKind::Frr, "router", &routers).await?;
@@ -95,7 +97,8 @@ fn unadvertised_vips_are_reported() -> Result<()> {
             );
         bird.reconfigure(&aggregated).await?;
         frr.run_cli(
-            "configure terminal\nrouter bgp 64515\nno bgp network import-check\naddress-family ipv4 unicast\nnetwork 10.200.0.0/24",
+            "configure terminal\nrouter bgp 64515\nno bgp network import-check\naddress-family ipv4 unicast\n\
+             network 10.200.0.0/24",
         )
         .await?;
 
@@ -115,32 +118,55 @@ fn unadvertised_vips_are_reported() -> Result<()> {
         }
         upstream.stop().await?;
 
-        // Each cause was reported once, whatever the states of the sessions were. The node without a daemon reported
-        // nothing.
-        let mut times = BTreeMap::<(String, String), usize>::new();
-        for event in advertisement_events(&lab).await? {
-            let service = event.regarding.and_then(|regarding| regarding.name).unwrap_or_default();
-            *times.entry((service, event.note.unwrap_or_default())).or_default() += 1;
-        }
+        check_events_not_repeated(&lab).await
+    })
+}
 
-        let count_events = |node: &str| {
-            let name = format!("Node {node}");
-            let lines = times.keys().filter(|(_, note)| note.starts_with(&name));
-            lines.count()
-        };
+/// Each cause was reported once, whatever the states of the sessions were. The node without a daemon reported nothing.
+async fn check_events_not_repeated(lab: &Lab) -> Result<()> {
+    let mut times = BTreeMap::<(String, String), usize>::new();
+    for event in advertisement_events(lab).await? {
+        let service = event.regarding.and_then(|regarding| regarding.name).unwrap_or_default();
+        *times.entry((service, event.note.unwrap_or_default())).or_default() += 1;
+    }
 
-        ensure!(times.values().all(|times| *times <= 2), "{times:#?}");
+    let count_events = |node: &str| {
+        let name = format!("Node {node}");
+        let lines = times.keys().filter(|(_, note)| note.starts_with(&name));
+        lines.count()
+    };
+
+    ensure!(times.values().all(|times| *times <= 2), "{times:#?}");
+    let without_daemon = &lab.node("m")?.name;
+    ensure!(
+        !times.keys().any(|(_, note)| note.contains(without_daemon)),
+        "{times:#?}"
+    );
+    for ns in ["w11", "w12"] {
+        let name = &lab.node(ns)?.name;
+        // Six without a session, six back (one of them twice as filtered and by its aggregate), six without an answer.
+        ensure!(count_events(name) <= 3 * VIP_COUNT + 1, "{times:#?}");
+    }
+    Ok(())
+}
+
+async fn wait_for_node_event(lab: &Lab, reason: &str, fragments: &[&str]) -> Result<()> {
+    wait_until(&format!("{reason}: {fragments:?}"), WAIT_TIMEOUT, async || {
+        let event_api = Api::<Event>::namespaced(lab.client(), "purelb");
+        let node_events = event_api.list(&ListParams::default()).await?.items;
+        let matching = node_events
+            .iter()
+            .filter(|event| event.reason.as_deref() == Some(reason));
+        let notes: Vec<&str> = matching.filter_map(|event| event.note.as_deref()).collect();
         ensure!(
-            !times.keys().any(|(_, note)| note.contains(&lab.nodes()[0].name)),
-            "{times:#?}"
+            notes
+                .iter()
+                .any(|note| fragments.iter().all(|fragment| note.contains(fragment))),
+            "there are {notes:#?}"
         );
-        for ns in ["w11", "w12"] {
-            let name = &lab.node(ns)?.name;
-            // Six without a session, six back (one of them twice as filtered and by its aggregate), six without an answer.
-            ensure!(count_events(name) <= 3 * VIP_COUNT + 1, "{times:#?}");
-        }
         Ok(())
     })
+    .await
 }
 
 /// One of two routers is missing. All addresses are reachable, and the node reports the session on its LBNode.
@@ -152,8 +178,8 @@ fn single_down_session_is_reported() -> Result<()> {
         let routers = SpeakerConfig::from_file("ebgp/router.conf")?.with_nodes(neighbors);
         let _upstream = lab.start_speaker(SpeakerKind::Frr, "router", &routers).await?;
         let config = SpeakerConfig::from_file("ebgp/node-bird.conf")?.for_node(lab.node("w11")?);
-        let second = "protocol bgp second { local 10.31.188.11 as 64515; neighbor 10.31.254.252 as 64512; ipv4 { import none; export \
-                      none; }; }\nprotocol device";
+        let second = "protocol bgp second { local 10.31.188.11 as 64515; neighbor 10.31.254.252 as 64512; \
+            ipv4 { import none; export none; }; }\nprotocol device";
         let bird = lab
             .start_speaker(
                 SpeakerKind::Bird,
@@ -168,40 +194,23 @@ fn single_down_session_is_reported() -> Result<()> {
         apply_services(&lab).await?;
 
         let name = &lab.node("w11")?.name;
-        let wait_for_node_event = async |reason: &str, fragments: &[&str]| {
-            wait_until(&format!("{reason}: {fragments:?}"), WAIT_TIMEOUT, async || {
-                let event_api = Api::<Event>::namespaced(lab.client(), "purelb");
-                let node_events = event_api.list(&ListParams::default()).await?.items;
-                let matching = node_events
-                    .iter()
-                    .filter(|event| event.reason.as_deref() == Some(reason));
-                let notes: Vec<&str> = matching.filter_map(|event| event.note.as_deref()).collect();
-                ensure!(
-                    notes
-                        .iter()
-                        .any(|note| fragments.iter().all(|fragment| note.contains(fragment))),
-                    "there are {notes:#?}"
-                );
-                Ok(())
-            })
-            .await
-        };
 
         wait_for_node_event(
+            &lab,
             "BGPSessionDown",
             &["1 of 3 BGP sessions of BIRD on node", name, "10.31.254.252 ("],
         )
         .await?;
-        let get_established = [
-            "get",
-            "lbnode",
-            name,
-            "-n",
-            "purelb",
-            "-o",
-            "jsonpath={.status.routingDaemon.established}",
-        ];
-        ensure!(lab.kubectl(get_established).await? == "2/3");
+        ensure!(
+            get_field(
+                &lab,
+                "purelb",
+                &format!("lbnode/{name}"),
+                "{.status.routingDaemon.established}"
+            )
+            .await?
+                == "2/3"
+        );
 
         let url = format!("http://{}:7472/metrics", lab.node("w11")?.ipv4);
         let text = lab.curl("w11", &url).await?;
@@ -215,11 +224,11 @@ fn single_down_session_is_reported() -> Result<()> {
         );
 
         bird.reconfigure(&config).await?;
-        wait_for_node_event("BGPSessionsUp", &["All BGP sessions of BIRD on node", name]).await?;
+        wait_for_node_event(&lab, "BGPSessionsUp", &["All BGP sessions of BIRD on node", name]).await?;
 
         bird.stop().await?;
         let stopped = Instant::now();
-        wait_for_node_event("RoutingDaemonSilent", &["BIRD on node", name, "does not answer"]).await?;
+        wait_for_node_event(&lab, "RoutingDaemonSilent", &["BIRD on node", name, "does not answer"]).await?;
         println!("RoutingDaemonSilent after {:.1} s", stopped.elapsed().as_secs_f64());
 
         // The condition's reason is the current cause.

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, SpeakerConfig, SpeakerKind, wait_until};
 
-use super::cluster::{VIP, VIP6, WAIT_TIMEOUT, apply_services};
+use super::cluster::{VIP, VIP6, apply_services};
+use crate::fixtures::WAIT_TIMEOUT;
 
 /// A site: its router's addresses towards the core, and the core's towards it.
 struct AnycastSite {

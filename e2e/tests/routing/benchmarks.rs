@@ -10,8 +10,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, ProbeProtocol, Process, SpeakerConfig, SpeakerKind, TrafficProbe, wait_until};
 
-use super::cluster::{RoutedCluster, VIP, VIP6, WAIT_TIMEOUT, adjacent_router, apply_services};
+use super::cluster::{RoutedCluster, VIP, VIP6, adjacent_router, apply_services};
 use super::flows::{FlowOutcome, MULTIPATH_HASH_SCRIPT, OpenFlows, count_peers, flush_conntrack};
+use crate::fixtures::{WAIT_TIMEOUT, options_with_nodes};
 
 /// Cuts a node while requests come in, and returns for how long some of them were lost.
 async fn measure_loss_window(cluster: &RoutedCluster) -> Result<Duration> {
@@ -121,13 +122,14 @@ impl EcmpMode {
             }
             Self::Modulo => {
                 let family = if vip.contains(':') { "ip6" } else { "ip" };
-                // nf_tables scales the hash to the number of slots, as thresholds do: with twelve of them that number modulo two, three or four
-                // is as good as the hash's.
+                // nf_tables scales the hash to the number of slots, as thresholds do: with twelve of them that number
+                // modulo two, three or four is as good as the hash's.
                 let slots = (0..12).zip(hops.iter().cycle());
                 let slots: Vec<String> = slots.map(|(slot, hop)| format!("{slot} : {}", 100 + hop)).collect();
                 format!(
-                    "nft -f - <<'END'\ntable {family} modulo {{}}\ndelete table {family} modulo\ntable {family} modulo {{ chain prerouting {{ \
-                     type filter hook prerouting priority mangle; {family} daddr {vip} meta mark set \
+                    "nft -f - <<'END'\ntable {family} modulo {{}}\ndelete table {family} modulo\n\
+                     table {family} modulo {{ chain prerouting {{ type filter hook prerouting priority mangle; \
+                     {family} daddr {vip} meta mark set \
                      jhash {family} saddr . tcp sport mod 12 seed 0x1 map {{ {} }}\n}}\n}}\nEND",
                     slots.join(", ")
                 )
@@ -145,7 +147,10 @@ impl EcmpMode {
             match self {
                 Self::Group(_) => format!("ip nexthop replace id {number} via {address} dev eth0"),
                 Self::Modulo => {
-                    format!("{ip} rule add fwmark {table} lookup {table}; {ip} route replace default via {address} table {table}")
+                    format!(
+                        "{ip} rule add fwmark {table} lookup {table}; \
+                        {ip} route replace default via {address} table {table}"
+                    )
                 }
             }
         });
@@ -233,11 +238,7 @@ async fn start_agents(lab: &Lab, forwards: bool) -> Result<Vec<Process>> {
 #[test]
 #[ignore = "a measurement: make bench-routing"]
 fn next_hop_changes_break_only_unforwarded_flows() -> Result<()> {
-    let options = LabOptions {
-        nodes: 4,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_nodes(4), async |lab| {
         lab.install().await?;
         lab.start_allocator().await?;
         apply_services(&lab).await?;
@@ -262,9 +263,10 @@ fn next_hop_changes_break_only_unforwarded_flows() -> Result<()> {
                         let how = if forwards { "sent on" } else { "not sent on" };
                         let [gone, back, meanwhile, added] = outcomes;
                         println!(
-                            "{how}, policy {policy}, {vip}, {}: of {CONNECTIONS} connections over three next hops, when one had gone: \
-                             {gone}; when it was back: {back}; of {CONNECTIONS} opened meanwhile: {meanwhile}; of {CONNECTIONS} others when \
-                             a fourth was added: {added}",
+                            "{how}, policy {policy}, {vip}, {}: of {CONNECTIONS} connections over three next hops, \
+                             when one had gone: {gone}; when it was back: {back}; \
+                             of {CONNECTIONS} opened meanwhile: {meanwhile}; \
+                             of {CONNECTIONS} others when a fourth was added: {added}",
                             mode.name()
                         );
                         let broken: usize = outcomes.iter().map(FlowOutcome::broken).sum();

@@ -11,6 +11,7 @@ use kube::api::ListParams;
 
 use super::cluster::{HostNames, RouteTable, RoutedCluster, VIP, VIP6, adjacent_router, apply_services};
 use super::{REFLECTORS, start_reflectors, stop_speakers};
+use crate::fixtures::WAIT_TIMEOUT;
 
 /// Calico's serviceLoadBalancerIPs.
 const POOLS: [&str; 2] = ["10.200.0.0/24", "fd00:200::/64"];
@@ -29,6 +30,17 @@ struct FakeConfd {
     lab: Lab,
     peering: Peering,
     birds: BTreeMap<String, BgpSpeaker>,
+}
+
+fn has_ready_endpoint(slice: &EndpointSlice, name: &str, node: &LabNode) -> bool {
+    let labels = slice.metadata.labels.iter().flatten();
+    labels
+        .into_iter()
+        .any(|(key, value)| key == "kubernetes.io/service-name" && value == name)
+        && slice.endpoints.iter().any(|endpoint| {
+            let is_ready = endpoint.conditions.as_ref().and_then(|conditions| conditions.ready);
+            endpoint.node_name.as_deref() == Some(&node.name) && is_ready == Some(true)
+        })
 }
 
 impl FakeConfd {
@@ -83,18 +95,8 @@ impl FakeConfd {
         for service in services.list(&ListParams::default()).await? {
             let policy = service.spec.and_then(|spec| spec.external_traffic_policy);
             let name = service.metadata.name.context("a Service without a name")?;
-            let has_local_endpoint = |slice: &EndpointSlice| {
-                let labels = slice.metadata.labels.iter().flatten();
-                labels
-                    .into_iter()
-                    .any(|(key, value)| key == "kubernetes.io/service-name" && *value == name)
-                    && slice.endpoints.iter().any(|endpoint| {
-                        let is_ready = endpoint.conditions.as_ref().and_then(|conditions| conditions.ready);
-                        endpoint.node_name.as_deref() == Some(&node.name) && is_ready == Some(true)
-                    })
-            };
 
-            if policy.as_deref() == Some("Local") && slices.iter().any(has_local_endpoint) {
+            if policy.as_deref() == Some("Local") && slices.iter().any(|slice| has_ready_endpoint(slice, &name, node)) {
                 let status = service.status.and_then(|status| status.load_balancer);
                 let ingress = status.and_then(|balancer| balancer.ingress).unwrap_or_default();
                 vips.extend(ingress.into_iter().filter_map(|ingress| ingress.ip));
@@ -137,7 +139,7 @@ impl FakeConfd {
         let pod = cluster.pod_on_node("w12").await?;
         self.lab.set_pod_ready("web", &pod, false).await?;
         let others = all_nodes.iter().filter(|node| *node != "w12").cloned().collect();
-        e2e::wait_until("w12 has no endpoint", super::cluster::WAIT_TIMEOUT, async || {
+        e2e::wait_until("w12 has no endpoint", WAIT_TIMEOUT, async || {
             let vips = self.local_vips(self.lab.node("w12")?).await?;
             anyhow::ensure!(vips.is_empty(), "{vips:?}");
             Ok(())

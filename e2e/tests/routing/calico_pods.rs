@@ -17,18 +17,16 @@ use e2e::{
 use futures::future::try_join_all;
 
 use super::cluster::{
-    CheckedRouter, HostNames, LOCAL_VIPS, RoutedCluster, VIP, VIP6, WAIT_TIMEOUT, adjacent_router, apply_services,
-    host_names,
+    CheckedRouter, HostNames, LOCAL_VIPS, RoutedCluster, VIP, VIP6, adjacent_router, apply_services, host_names,
 };
-use super::flows::{MULTIPATH_HASH_SCRIPT, OpenFlows};
+use super::flows::{MULTIPATH_HASH_SCRIPT, OpenFlows, check_all_alive};
 use super::{REFLECTORS, rack_routers, start_reflectors, start_switches};
+use crate::fixtures::{PROBE_MARGIN, WAIT_TIMEOUT, exclude_node, include_node};
 
 /// An address of the local group. Its owner is w11, whose cable can be cut.
 const MOVING_VIP: &str = "10.31.188.224";
-const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// How long clients measure before and after a move.
-const PROBE_MARGIN: Duration = Duration::from_millis(700);
-/// A router notices a silent node by its hold time, 9 s; its next attempts at a session may come as late as 60 s after failures.
+/// A router notices a silent node by its hold time, 9 s; its next attempts at a session may come as late as 60 s after
+/// failures.
 const SESSION_RECOVERY_TIMEOUT: Duration = Duration::from_mins(2);
 const TRANSFER_MEGABYTES: usize = 4;
 
@@ -202,7 +200,7 @@ spec:
 }
 
 /// A cluster with Calico's network and the product.
-struct CalicoScene {
+struct CalicoFixture {
     cluster: RoutedCluster,
     birds: BTreeMap<String, BgpSpeaker>,
     /// Where the Pods are: namespaces and addresses.
@@ -214,7 +212,7 @@ struct CalicoScene {
     product: Product,
 }
 
-impl CalicoScene {
+impl CalicoFixture {
     /// Starts Services and Pods, waits for Calico's routes, and then starts the product. `proxy_arp_host` answers ARP
     /// on its uplink for every address that it routes elsewhere.
     async fn start(
@@ -262,7 +260,7 @@ impl CalicoScene {
         cluster
             .wait_for_routes("the blocks of Pods, before there are VIPs", &blocks)
             .await?;
-        let mut scene = Self {
+        let mut fixture = Self {
             cluster,
             birds,
             pods,
@@ -274,22 +272,22 @@ impl CalicoScene {
             },
         };
 
-        scene.check_pods_reach_each_other().await?;
-        let arp_responders = scene.pods.iter().map(|(_, [address, _])| async move {
+        fixture.check_pods_reach_each_other().await?;
+        let arp_responders = fixture.pods.iter().map(|(_, [address, _])| async move {
             let arp_responders = resolve_by_arp(lab, &address.to_string()).await?;
             anyhow::Ok((*address, arp_responders))
         });
-        scene.arp_responders = try_join_all(arp_responders).await?.into_iter().collect();
-        scene.before = [
+        fixture.arp_responders = try_join_all(arp_responders).await?.into_iter().collect();
+        fixture.before = [
             NodeSnapshot::from_kernels(lab).await?,
-            NodeSnapshot::from_sessions(&scene.birds).await?,
+            NodeSnapshot::from_sessions(&fixture.birds).await?,
         ];
 
         for node in lab.nodes() {
             let agent = lab.start_agent(&node.ns).await?;
-            scene.product.agents.insert(node.ns.clone(), agent);
+            fixture.product.agents.insert(node.ns.clone(), agent);
         }
-        Ok(scene)
+        Ok(fixture)
     }
 
     fn lab(&self) -> &Lab {
@@ -302,16 +300,16 @@ impl CalicoScene {
             for address in addresses {
                 let url = format!("http://{}/", SocketAddr::new(*address, 80));
                 for (from, client_ips) in &self.pods {
-                    let answer = wait_until(&format!("{to} answers {from}"), WAIT_TIMEOUT, || {
+                    let response = wait_until(&format!("{to} answers {from}"), WAIT_TIMEOUT, || {
                         self.lab().http_get(from, &url)
                     })
                     .await?;
-                    let client = answer.client.context("nobody asked")?.ip();
+                    let client = response.client.context("nobody asked")?.ip();
                     ensure!(client_ips.contains(&client), "{to} was asked by {from} under {client}");
                 }
                 for node in self.lab().nodes() {
-                    let answer = self.lab().http_get(&node.ns, &url).await?;
-                    let client = answer.client.context("nobody asked")?.ip();
+                    let response = self.lab().http_get(&node.ns, &url).await?;
+                    let client = response.client.context("nobody asked")?.ip();
                     let host = self.cluster.host_by_ip.get(&client);
                     ensure!(host == Some(&node.ns), "{to} was asked by {} under {client}", node.ns);
                 }
@@ -440,14 +438,14 @@ impl CalicoScene {
 
         for _ in 0..60 {
             let url = format!("http://{host}/megabytes/{TRANSFER_MEGABYTES}");
-            let answer = self.lab().http_get(client, &url).await?;
-            ensure!(answer.body.len() == bytes, "{} bytes of {url}", answer.body.len());
-            let entry = answer
+            let response = self.lab().http_get(client, &url).await?;
+            ensure!(response.body.len() == bytes, "{} bytes of {url}", response.body.len());
+            let entry = response
                 .client
                 .and_then(|client| self.cluster.host_by_ip.get(&client.ip()));
-            let server = &self.lab().node(&answer.node)?.ns;
+            let server = &self.lab().node(&response.node)?.ns;
             has_crossed_nodes |= entry.is_some_and(|entry| entry != server);
-            serving_nodes.insert(answer.node);
+            serving_nodes.insert(response.node);
 
             let script =
                 format!("head -c {bytes} /dev/zero | curl -sS --max-time 5 --data-binary @- http://{host}/length");
@@ -460,7 +458,7 @@ impl CalicoScene {
         anyhow::bail!("answers from {serving_nodes:?} alone, from another node than the entry: {has_crossed_nodes}")
     }
 
-    /// An address moves when its owner's agent stops, and open connections go on.
+    /// An address moves when its owner's agent stops, and open connections continue.
     async fn check_planned_move(&mut self) -> Result<()> {
         let lab = &self.lab().clone();
         let owner = self.wait_for_owner(MOVING_VIP).await?;
@@ -506,7 +504,7 @@ impl CalicoScene {
         .await
     }
 
-    /// A node is excluded, and connections through it go on by way of others; its Pods serve as before.
+    /// A node is excluded, and connections through it continue by way of others. Its Pods serve as before.
     async fn check_node_exclusion(&self, node: &str) -> Result<()> {
         let lab = self.lab();
         let name = &lab.node(node)?.name;
@@ -515,16 +513,7 @@ impl CalicoScene {
             flows.push((vip, tokio::task::block_in_place(|| OpenFlows::open(lab, vip, 40, 0))?));
         }
 
-        let mut check_alive = |stage: &str| -> Result<()> {
-            tokio::task::block_in_place(|| {
-                for (vip, flows) in &mut flows {
-                    let outcome = flows.request_all();
-                    ensure!(outcome.broken() == 0, "{stage}: of those to {vip} {outcome}");
-                }
-                Ok(())
-            })
-        };
-        check_alive("opened")?;
+        check_all_alive(&mut flows, "opened")?;
 
         let baseline = self.cluster.baseline_routes();
         // Its Pods are where they were.
@@ -535,20 +524,18 @@ impl CalicoScene {
             }
         }
 
-        lab.kubectl(["label", "node", name, &format!("{EXCLUDE_LABEL}=")])
-            .await?;
+        exclude_node(lab, name).await?;
         self.cluster
             .wait_for_routes(&format!("{node} is excluded"), &without_node)
             .await?;
-        check_alive("excluded")?;
+        check_all_alive(&mut flows, "excluded")?;
         self.check_pods_reach_each_other().await?;
 
-        lab.kubectl(["label", "node", name, &format!("{EXCLUDE_LABEL}-")])
-            .await?;
+        include_node(lab, name).await?;
         self.cluster
             .wait_for_routes(&format!("{node} is back"), &baseline)
             .await?;
-        check_alive("back")
+        check_all_alive(&mut flows, "back")
     }
 
     /// A worker's cable is cut: other nodes take over its addresses and routes until it is back.
@@ -605,7 +592,8 @@ impl CalicoScene {
         let lab = self.lab();
         for policy in ["Local", "Cluster"] {
             let patch = format!(
-                r#"{{"metadata":{{"annotations":{{"purelb.io/allow-local":"true"}}}},"spec":{{"externalTrafficPolicy":"{policy}"}}}}"#
+                r#"{{"metadata":{{"annotations":{{"purelb.io/allow-local":"true"}}}},
+                    "spec":{{"externalTrafficPolicy":"{policy}"}}}}"#
             );
             let argv = ["patch", "service", "moving", "-n", "web", "--type=merge", "-p", &patch];
             lab.kubectl(argv).await?;
@@ -699,18 +687,18 @@ fn direct_options() -> LabOptions {
 }
 
 /// Nodes of one segment, in a mesh.
-async fn start_on_one_segment(lab: &Lab, encapsulation: Encapsulation) -> Result<(BgpSpeaker, CalicoScene)> {
+async fn start_on_one_segment(lab: &Lab, encapsulation: Encapsulation) -> Result<(BgpSpeaker, CalicoFixture)> {
     lab.exec("router", ["sh", "-c", MULTIPATH_HASH_SCRIPT]).await?;
     let (frr, birds) = start_mesh(lab, encapsulation).await?;
-    let scene = CalicoScene::start(lab, birds, vec![adjacent_router("router")], &[], "w12").await?;
-    Ok((frr, scene))
+    let fixture = CalicoFixture::start(lab, birds, vec![adjacent_router("router")], &[], "w12").await?;
+    Ok((frr, fixture))
 }
 
 #[test]
 fn vips_coexist_on_one_segment() -> Result<()> {
     Lab::run(direct_options(), async |lab| {
-        let (_, scene) = start_on_one_segment(&lab, Encapsulation::Direct).await?;
-        scene.check_coexistence().await
+        let (_, fixture) = start_on_one_segment(&lab, Encapsulation::Direct).await?;
+        fixture.check_coexistence().await
     })
 }
 
@@ -718,9 +706,9 @@ fn vips_coexist_on_one_segment() -> Result<()> {
 #[ignore = "make calico: it takes minutes, and measures"]
 fn moves_and_failures_on_one_segment() -> Result<()> {
     Lab::run(direct_options(), async |lab| {
-        let (frr, mut scene) = start_on_one_segment(&lab, Encapsulation::Direct).await?;
-        let entries = [("outside", scene.cluster.all_nodes())];
-        scene.check_moves_and_failures(&entries).await?;
+        let (frr, mut fixture) = start_on_one_segment(&lab, Encapsulation::Direct).await?;
+        let entries = [("outside", fixture.cluster.all_nodes())];
+        fixture.check_moves_and_failures(&entries).await?;
 
         // The same daemons, now with route reflectors instead of the mesh, and no session with the router.
         frr.stop().await?;
@@ -734,22 +722,22 @@ fn moves_and_failures_on_one_segment() -> Result<()> {
                 upstream: REFLECTORS.to_vec(),
                 upstream_autonomous_system: 64515,
             };
-            let bird = scene.birds.get(&node.ns).context("no BIRD")?;
+            let bird = fixture.birds.get(&node.ns).context("no BIRD")?;
             bird.reconfigure(&bird_config(node, Encapsulation::Direct, &peers)?)
                 .await?;
         }
 
-        let baseline = scene.cluster.baseline_routes();
-        scene
+        let baseline = fixture.cluster.baseline_routes();
+        fixture
             .cluster
             .wait_for_routes("with route reflectors", &baseline)
             .await?;
         for vip in [VIP, VIP6] {
-            scene.cluster.wait_for_outside_http(vip).await?;
+            fixture.cluster.wait_for_outside_http(vip).await?;
         }
-        scene.check_single_bgp_daemon(REFLECTORS.len()).await?;
-        scene.check_only_pod_routes().await?;
-        scene.check_pods_reach_each_other().await
+        fixture.check_single_bgp_daemon(REFLECTORS.len()).await?;
+        fixture.check_only_pod_routes().await?;
+        fixture.check_pods_reach_each_other().await
     })
 }
 
@@ -762,7 +750,7 @@ fn vxlan_options() -> LabOptions {
 }
 
 /// Nodes in two racks, each with its switch for a peer.
-async fn start_in_two_racks(lab: &Lab) -> Result<CalicoScene> {
+async fn start_in_two_racks(lab: &Lab) -> Result<CalicoFixture> {
     let mut birds = BTreeMap::new();
     start_switches(lab).await?;
     for rack in &RACKS {
@@ -778,7 +766,7 @@ async fn start_in_two_racks(lab: &Lab) -> Result<CalicoScene> {
             birds.insert(node.ns.clone(), bird);
         }
     }
-    CalicoScene::start(lab, birds, rack_routers(), &["tor1", "tor2"], "m").await
+    CalicoFixture::start(lab, birds, rack_routers(), &["tor1", "tor2"], "m").await
 }
 
 #[test]
@@ -792,12 +780,12 @@ fn vips_coexist_with_vxlan() -> Result<()> {
 #[ignore = "make calico: it takes minutes, and measures"]
 fn moves_and_failures_with_vxlan() -> Result<()> {
     Lab::run(vxlan_options(), async |lab| {
-        let mut scene = start_in_two_racks(&lab).await?;
+        let mut fixture = start_in_two_racks(&lab).await?;
         let entries = [
-            ("outside", scene.cluster.all_nodes()),
+            ("outside", fixture.cluster.all_nodes()),
             ("client", host_names(["m", "w11"])),
         ];
-        scene.check_moves_and_failures(&entries).await
+        fixture.check_moves_and_failures(&entries).await
     })
 }
 
@@ -811,8 +799,8 @@ fn ip_in_ip_options() -> LabOptions {
 #[test]
 fn vips_coexist_with_ip_in_ip() -> Result<()> {
     Lab::run(ip_in_ip_options(), async |lab| {
-        let (_, scene) = start_on_one_segment(&lab, Encapsulation::IpIp).await?;
-        scene.check_coexistence().await
+        let (_, fixture) = start_on_one_segment(&lab, Encapsulation::IpIp).await?;
+        fixture.check_coexistence().await
     })
 }
 
@@ -820,9 +808,9 @@ fn vips_coexist_with_ip_in_ip() -> Result<()> {
 #[ignore = "make calico: it takes minutes, and measures"]
 fn moves_and_failures_with_ip_in_ip() -> Result<()> {
     Lab::run(ip_in_ip_options(), async |lab| {
-        let (_, mut scene) = start_on_one_segment(&lab, Encapsulation::IpIp).await?;
-        let entries = [("outside", scene.cluster.all_nodes())];
-        scene.check_moves_and_failures(&entries).await
+        let (_, mut fixture) = start_on_one_segment(&lab, Encapsulation::IpIp).await?;
+        let entries = [("outside", fixture.cluster.all_nodes())];
+        fixture.check_moves_and_failures(&entries).await
     })
 }
 

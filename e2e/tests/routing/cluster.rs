@@ -10,8 +10,8 @@ use e2e::{Lab, chart, wait_until};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
-/// Far more than anything here takes: the machine may be busy.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{WAIT_TIMEOUT, get_ok, http_url};
+
 /// How long routers may take to follow an endpoint. They need a quarter of a second; the promise is under a second.
 const MAX_CONVERGENCE_TIME: Duration = Duration::from_secs(5);
 
@@ -34,8 +34,8 @@ pub(crate) type HostNames = BTreeSet<String>;
 /// BGP routes in a router's kernel: prefixes, and the hosts that they lead to.
 pub(crate) type RouteTable = BTreeMap<String, HostNames>;
 
-pub(crate) fn host_names<S: AsRef<str>>(host_names: impl IntoIterator<Item = S>) -> HostNames {
-    host_names.into_iter().map(|name| name.as_ref().to_owned()).collect()
+pub(crate) fn host_names<S: AsRef<str>>(names: impl IntoIterator<Item = S>) -> HostNames {
+    names.into_iter().map(|name| name.as_ref().to_owned()).collect()
 }
 
 /// Maps the nodes that have a prefix to a router's next hops for it.
@@ -165,14 +165,8 @@ impl RoutedCluster {
     }
 
     pub(crate) async fn request_source(&self, ns: &str, vip: &str) -> Result<IpAddr> {
-        let host = if vip.contains(':') {
-            format!("[{vip}]")
-        } else {
-            vip.to_owned()
-        };
-        let answer = self.lab.http_get(ns, &format!("http://{host}/")).await?;
-        ensure!(answer.status == 200, "status {}", answer.status);
-        Ok(answer.client.context("the backend did not say who asked")?.ip())
+        let response = get_ok(&self.lab, ns, &http_url(vip)).await?;
+        Ok(response.client.context("the backend did not say who asked")?.ip())
     }
 
     /// Waits until a client gets a response. kube-proxy may learn of a Service later than the routers do.

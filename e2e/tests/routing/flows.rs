@@ -11,7 +11,8 @@ use anyhow::{Context, Result, ensure};
 use e2e::fixture::{self, IPV6_SERVICE};
 use e2e::{BgpSpeaker, HttpSession, Lab, LabOptions, NODES, Process, SpeakerConfig, SpeakerKind, wait_until};
 
-use super::cluster::{RoutedCluster, VIP, VIP6, WAIT_TIMEOUT, adjacent_router, apply_services};
+use super::cluster::{RoutedCluster, VIP, VIP6, adjacent_router, apply_services};
+use crate::fixtures::{WAIT_TIMEOUT, exclude_node, include_node, open_sessions, options_with_nodes};
 
 /// The port whose name says that it is QUIC's.
 pub(crate) const QUIC_PORT: u16 = 8443;
@@ -23,7 +24,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const RESET_AFTER_SECONDS: &str = "4";
 /// An unanswered datagram is sent again after this time, with backoff, as QUIC does (RFC 9002 section 6.2).
 const INITIAL_RETRANSMIT_DELAY: Duration = Duration::from_millis(300);
-const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// Makes the router hash addresses and ports itself. A packet that has only crossed veth pairs may carry its sender's
 /// hash, which the sender changes when no answer comes.
 pub(crate) const MULTIPATH_HASH_SCRIPT: &str = "for family in ipv4 ipv6; do
@@ -86,13 +86,9 @@ impl OpenFlows {
     /// Opens TCP connections only. A response may take as long as `timeout`.
     pub(crate) fn open_streams(lab: &Lab, vip: &str, count: usize, timeout: Duration) -> Result<Self> {
         let server = (vip.parse::<IpAddr>()?, 80).into();
-        let open = || {
-            (0..count)
-                .map(|_| HttpSession::open(server, timeout))
-                .collect::<Result<_, _>>()
-        };
+
         Ok(Self {
-            streams: lab.in_netns("outside", open)??,
+            streams: open_sessions(lab, "outside", server, count, timeout)?,
             datagrams: Vec::new(),
         })
     }
@@ -136,6 +132,22 @@ impl OpenFlows {
         }
         outcome
     }
+
+    /// Fails if one of the connections is broken.
+    pub(crate) fn check_alive(&mut self, stage: &str) -> Result<()> {
+        let outcome = tokio::task::block_in_place(|| self.request_all());
+        println!("{stage}: of {} connections {outcome}", self.len());
+        ensure!(outcome.broken() == 0, "{stage}: {outcome}");
+        Ok(())
+    }
+}
+
+/// Checks the connections to each of several addresses.
+pub(super) fn check_all_alive(flows_by_vip: &mut [(&str, OpenFlows)], stage: &str) -> Result<()> {
+    for (vip, flows) in flows_by_vip {
+        flows.check_alive(&format!("{stage}, {vip}"))?;
+    }
+    Ok(())
 }
 
 fn is_timeout(error: &io::Error) -> bool {
@@ -168,14 +180,14 @@ fn exchange_datagram(socket: &UdpSocket, header_byte: u8) -> io::Result<String> 
     loop {
         socket.send(&request)?;
         socket.set_read_timeout(Some(delay))?;
-        let mut answer = [0; 512];
+        let mut response = [0; 512];
         loop {
-            match socket.recv(&mut answer) {
+            match socket.recv(&mut response) {
                 Ok(length) => {
-                    let answer = answer.get(..length).unwrap_or_default();
+                    let response = response.get(..length).unwrap_or_default();
                     // Other answers belong to earlier requests.
-                    if answer.ends_with(&request) {
-                        let text = String::from_utf8_lossy(answer);
+                    if response.ends_with(&request) {
+                        let text = String::from_utf8_lossy(response);
                         return Ok(text.split(' ').nth(1).unwrap_or_default().to_owned());
                     }
                 }
@@ -256,21 +268,22 @@ enum RoutingSetup {
 
 const FOURTH_NODE: &str = "w13";
 
-struct EcmpScene {
+struct EcmpFixture {
     cluster: RoutedCluster,
     network: RoutingSetup,
     agents: BTreeMap<&'static str, Process>,
     speakers: BTreeMap<&'static str, BgpSpeaker>,
 }
 
-impl EcmpScene {
+impl EcmpFixture {
     async fn start(lab: &Lab, network: RoutingSetup, policy: &str) -> Result<Self> {
         lab.install().await?;
         lab.start_allocator().await?;
         apply_services(lab).await?;
 
         let port = format!(
-            r#"[{{"op":"add","path":"/spec/ports/-","value":{{"name":"quic","protocol":"UDP","port":{QUIC_PORT},"targetPort":80}}}},
+            r#"[{{"op":"add","path":"/spec/ports/-",
+                "value":{{"name":"quic","protocol":"UDP","port":{QUIC_PORT},"targetPort":80}}}},
                 {{"op":"replace","path":"/spec/externalTrafficPolicy","value":"{policy}"}}]"#
         );
         lab.kubectl(["patch", "service", "exact", "-n", "web", "--type=json", "-p", &port])
@@ -296,16 +309,16 @@ impl EcmpScene {
             }
         };
 
-        let mut scene = Self {
+        let mut fixture = Self {
             cluster,
             network,
             agents: BTreeMap::new(),
             speakers: BTreeMap::new(),
         };
         for node in NODES {
-            scene.start_speaker(node).await?;
+            fixture.start_speaker(node).await?;
         }
-        Ok(scene)
+        Ok(fixture)
     }
 
     async fn start_speaker(&mut self, node: &'static str) -> Result<()> {
@@ -437,16 +450,6 @@ impl EcmpScene {
         self.cluster.lab.exec("outside", ["sh", "-ec", script]).await?;
         clients.check_alive("there is one router left")
     }
-
-    async fn set_exclude_label(&self, node: &str, suffix: &str) -> Result<()> {
-        let node = &self.cluster.lab.node(node)?.name;
-        let label = format!("{EXCLUDE_LABEL}{suffix}");
-        self.cluster
-            .lab
-            .kubectl(["label", "node", node, &label])
-            .await
-            .map(drop)
-    }
 }
 
 /// A busy machine would exceed BFD's detection time.
@@ -475,18 +478,15 @@ pub(crate) async fn count_peers(lab: &Lab, node: &str, family: &str) -> Result<u
 }
 
 fn check_next_hop_changes(network: RoutingSetup, policy: &str) -> Result<()> {
-    let options = LabOptions {
-        nodes: if network == RoutingSetup::Frr { 4 } else { 3 },
-        ..LabOptions::default()
-    };
+    let options = options_with_nodes(if network == RoutingSetup::Frr { 4 } else { 3 });
     Lab::run(options, async |lab| {
-        let mut scene = EcmpScene::start(&lab, network, policy).await?;
-        scene.start_agents(false).await?;
+        let mut fixture = EcmpFixture::start(&lab, network, policy).await?;
+        fixture.start_agents(false).await?;
         let mut clients = DualStackFlows::open(&lab)?;
         clients.check_alive("without, opened")?;
 
-        scene.stop_speaker("w12").await?;
-        scene.cluster.wait_for_next_hops(&["m", "w11"]).await?;
+        fixture.stop_speaker("w12").await?;
+        fixture.cluster.wait_for_next_hops(&["m", "w11"]).await?;
         let broken_without_forwarding = clients.count_broken("without, w12 is no next hop any more");
         ensure!(
             broken_without_forwarding > 0,
@@ -495,62 +495,62 @@ fn check_next_hop_changes(network: RoutingSetup, policy: &str) -> Result<()> {
         drop(clients);
         flush_conntrack(&lab).await?;
 
-        scene.start_speaker("w12").await?;
-        scene.start_agents(true).await?;
+        fixture.start_speaker("w12").await?;
+        fixture.start_agents(true).await?;
         let mut clients = DualStackFlows::open(&lab)?;
         clients.check_alive("opened")?;
 
-        scene.stop_speaker("w12").await?;
-        scene.cluster.wait_for_next_hops(&["m", "w11"]).await?;
+        fixture.stop_speaker("w12").await?;
+        fixture.cluster.wait_for_next_hops(&["m", "w11"]).await?;
         clients.check_alive("w12 is no next hop any more")?;
         clients.check_alive("the same again")?;
 
         let mut later = DualStackFlows::open(&lab)?;
-        scene.start_speaker("w12").await?;
-        scene.cluster.wait_for_next_hops(&NODES).await?;
+        fixture.start_speaker("w12").await?;
+        fixture.cluster.wait_for_next_hops(&NODES).await?;
         clients.check_alive("w12 is a next hop again")?;
         later.check_alive("those opened while it was not")?;
 
-        scene.set_exclude_label("w11", "=").await?;
-        scene.cluster.wait_for_next_hops(&["m", "w12"]).await?;
+        exclude_node(&lab, &lab.node("w11")?.name).await?;
+        fixture.cluster.wait_for_next_hops(&["m", "w12"]).await?;
         clients.check_alive("w11 is excluded")?;
         later.check_alive("w11 is excluded, those opened later")?;
 
-        scene.set_exclude_label("w11", "-").await?;
-        scene.cluster.wait_for_next_hops(&NODES).await?;
+        include_node(&lab, &lab.node("w11")?.name).await?;
+        fixture.cluster.wait_for_next_hops(&NODES).await?;
         clients.check_alive("w11 is no longer excluded")?;
 
-        scene.agents.remove("m").context("no agent")?.stop().await?;
-        scene.cluster.wait_for_next_hops(&["w11", "w12"]).await?;
+        fixture.agents.remove("m").context("no agent")?.stop().await?;
+        fixture.cluster.wait_for_next_hops(&["w11", "w12"]).await?;
         clients.check_alive("the agent of m has stopped")?;
 
-        scene.start_agent("m", true).await?;
-        scene.cluster.wait_for_next_hops(&NODES).await?;
+        fixture.start_agent("m", true).await?;
+        fixture.cluster.wait_for_next_hops(&NODES).await?;
         clients.check_alive("it is back")?;
         later.check_alive("it is back, those opened later")?;
 
-        scene.wait_for_peer_maps(true).await?;
-        scene.wait_for_flow_metrics().await?;
+        fixture.wait_for_peer_maps(true).await?;
+        fixture.wait_for_flow_metrics().await?;
 
         let (mut clients, mut later) = match network {
             RoutingSetup::Bird => {
-                scene.upgrade_routing_daemons(&mut clients).await?;
-                scene.drain_node("w11", clients, later).await?
+                fixture.upgrade_routing_daemons(&mut clients).await?;
+                fixture.drain_node("w11", clients, later).await?
             }
             RoutingSetup::Frr => {
-                scene.add_node(FOURTH_NODE, &mut clients).await?;
-                scene.remove_second_router(&mut clients).await?;
-                scene.stop_speaker(FOURTH_NODE).await?;
+                fixture.add_node(FOURTH_NODE, &mut clients).await?;
+                fixture.remove_second_router(&mut clients).await?;
+                fixture.stop_speaker(FOURTH_NODE).await?;
                 (clients, later)
             }
         };
 
         // Forwarding runs in the kernels, so it continues without agents.
-        for agent in scene.agents.values() {
+        for agent in fixture.agents.values() {
             agent.kill().await?;
         }
-        scene.stop_speaker("m").await?;
-        scene.cluster.wait_for_next_hops(&["w11", "w12"]).await?;
+        fixture.stop_speaker("m").await?;
+        fixture.cluster.wait_for_next_hops(&["w11", "w12"]).await?;
         clients.check_alive("all agents were killed, and m is no next hop any more")?;
         later.check_alive("all agents were killed, those opened later")
     })
@@ -570,14 +570,14 @@ fn connections_survive_with_two_routers_local() -> Result<()> {
 #[test]
 fn dead_node_resets_only_its_connections() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let mut scene = EcmpScene::start(&lab, RoutingSetup::Bird, "Local").await?;
-        scene.start_agents(true).await?;
-        let pod = format!("web/{}", scene.cluster.pod_on_node("w12").await?);
+        let mut fixture = EcmpFixture::start(&lab, RoutingSetup::Bird, "Local").await?;
+        fixture.start_agents(true).await?;
+        let pod = format!("web/{}", fixture.cluster.pod_on_node("w12").await?);
         let mut clients = DualStackFlows::open(&lab)?;
 
         // When w12 dies, some of its connections enter by other nodes, which know that they are w12's.
-        scene.stop_speaker("w12").await?;
-        scene.cluster.wait_for_next_hops(&["m", "w11"]).await?;
+        fixture.stop_speaker("w12").await?;
+        fixture.cluster.wait_for_next_hops(&["m", "w11"]).await?;
         clients.check_alive("w12 is no next hop any more")?;
 
         let (mut lost, mut living) = clients.split_by_pod(&pod);
@@ -600,14 +600,14 @@ fn dead_node_resets_only_its_connections() -> Result<()> {
 
         // These connections were never forwarded before: they arrive at other nodes only now.
         lab.plug_in("w12").await?;
-        scene.start_speaker("w12").await?;
-        scene.cluster.wait_for_next_hops(&NODES).await?;
-        scene.wait_for_peer_maps(true).await?;
+        fixture.start_speaker("w12").await?;
+        fixture.cluster.wait_for_next_hops(&NODES).await?;
+        fixture.wait_for_peer_maps(true).await?;
         flush_conntrack(&lab).await?;
 
         let (mut lost, mut living) = DualStackFlows::open(&lab)?.split_by_pod(&pod);
         lab.unplug("w12").await?;
-        scene.cluster.wait_for_next_hops(&["m", "w11"]).await?;
+        fixture.cluster.wait_for_next_hops(&["m", "w11"]).await?;
         living.check_alive("w12 is dead again, those through others")?;
         let streams = lost.0.iter().map(|(_, flows)| flows.streams.len()).sum::<usize>();
         let resets = lost.count_resets("w12 is dead again, its own");
@@ -644,7 +644,7 @@ fn download(stream: &mut TcpStream, path: &str) -> Result<usize> {
 #[test]
 fn path_mtu_discovery_works_after_vip_move() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = e2e::FailoverFixture::start(&lab).await?;
+        let fixture = e2e::FailoverFixture::start(&lab).await?;
         lab.apply(IPV6_SERVICE).await?;
         lab.exec("router", ["ip", "link", "set", "outside", "mtu", "1400"])
             .await?;
@@ -667,7 +667,7 @@ fn path_mtu_discovery_works_after_vip_move() -> Result<()> {
             };
             let streams = lab.in_netns("outside", || (0..5).map(|_| open()).collect::<Result<Vec<_>>>())??;
 
-            scene.agent(&owner)?.stop().await?;
+            fixture.agent(&owner)?.stop().await?;
             wait_until(&format!("{vip} has moved"), WAIT_TIMEOUT, async || {
                 let holders = lab.nodes_with_address(&text, Some("eth0")).await?;
                 ensure!(holders.len() == 1 && holders[0] != owner, "{holders:?}");

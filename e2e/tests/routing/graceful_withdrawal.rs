@@ -7,11 +7,9 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, ProbeProtocol, Product, SpeakerConfig, SpeakerKind, TrafficProbe, wait_until};
 use serde_json::json;
 
-use super::cluster::{HostNames, RoutedCluster, VIP, WAIT_TIMEOUT, adjacent_router, apply_services, host_names};
-
-const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// How long the client measures before and after a change.
-const PROBE_MARGIN: Duration = Duration::from_millis(700);
+use super::cluster::{HostNames, RoutedCluster, VIP, adjacent_router, apply_services, host_names};
+use super::start_router_for_workers;
+use crate::fixtures::{PROBE_MARGIN, WAIT_TIMEOUT, exclude_node, include_node};
 
 /// BIRD on two nodes, each an equal next hop of the router.
 async fn start_cluster(lab: &Lab) -> Result<(Product, RoutedCluster)> {
@@ -19,9 +17,7 @@ async fn start_cluster(lab: &Lab) -> Result<(Product, RoutedCluster)> {
     let product = lab.start_product().await?;
     apply_services(lab).await?;
 
-    let neighbors = lab.nodes().iter().filter(|node| node.ns != "m");
-    let config = SpeakerConfig::from_file("ebgp/router.conf")?.with_nodes(neighbors);
-    lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;
+    start_router_for_workers(lab).await?;
     for ns in ["w11", "w12"] {
         let config = SpeakerConfig::from_file("ebgp/node-bird.conf")?.for_node(lab.node(ns)?);
         lab.start_speaker(SpeakerKind::Bird, ns, &config).await?;
@@ -35,6 +31,17 @@ async fn start_cluster(lab: &Lab) -> Result<(Product, RoutedCluster)> {
     Ok((product, cluster))
 }
 
+fn start_udp_probe(lab: &Lab) -> Result<TrafficProbe> {
+    TrafficProbe::start(
+        lab,
+        "outside",
+        ProbeProtocol::Udp,
+        VIP.parse()?,
+        80,
+        Duration::from_millis(1),
+    )
+}
+
 /// Sends a request every millisecond, each from its own port, so that they spread over the nodes. Starts once nothing
 /// is lost, since kube-proxy may learn late of Pods that have moved.
 ///
@@ -42,16 +49,6 @@ async fn start_cluster(lab: &Lab) -> Result<(Product, RoutedCluster)> {
 /// traffic policy Local, and that no conntrack entry leads to another node's Pod. With such an entry, a source port
 /// that is reused within a second of that Pod's end would be lost.
 async fn start_client(lab: &Lab, only_nodes: Option<[&str; 2]>) -> Result<TrafficProbe> {
-    let start = || {
-        TrafficProbe::start(
-            lab,
-            "outside",
-            ProbeProtocol::Udp,
-            VIP.parse()?,
-            80,
-            Duration::from_millis(1),
-        )
-    };
     let allowed: Option<Vec<&str>> = only_nodes
         .map(|nodes| {
             nodes
@@ -65,7 +62,7 @@ async fn start_client(lab: &Lab, only_nodes: Option<[&str; 2]>) -> Result<Traffi
         for ns in only_nodes.into_iter().flatten() {
             lab.exec(ns, ["conntrack", "--flush"]).await?;
         }
-        let probe = start()?;
+        let probe = start_udp_probe(lab)?;
         tokio::time::sleep(PROBE_MARGIN).await;
         let report = probe.stop().await?;
         ensure!(report.lost == 0, "{report}");
@@ -77,17 +74,17 @@ async fn start_client(lab: &Lab, only_nodes: Option<[&str; 2]>) -> Result<Traffi
     })
     .await?;
 
-    let probe = start()?;
+    let probe = start_udp_probe(lab)?;
     tokio::time::sleep(PROBE_MARGIN).await;
     Ok(probe)
 }
 
 /// A busy machine may lose one of a thousand datagrams. A next hop that disappears without a withdrawal loses hundreds.
-async fn check_no_loss(probe: TrafficProbe, step: &str) -> Result<()> {
+async fn check_no_loss(probe: TrafficProbe, stage: &str) -> Result<()> {
     tokio::time::sleep(PROBE_MARGIN).await;
     let report = probe.stop().await?;
-    println!("{step}: {report}");
-    ensure!(report.lost * 1000 <= report.sent, "{step}: {report}");
+    println!("{stage}: {report}");
+    ensure!(report.lost * 1000 <= report.sent, "{stage}: {report}");
     Ok(())
 }
 
@@ -170,11 +167,9 @@ fn excluded_or_drained_node_loses_nothing() -> Result<()> {
         let node = lab.node("w12")?.name.clone();
 
         let probe = start_client(&lab, None).await?;
-        lab.kubectl(["label", "node", &node, &format!("{EXCLUDE_LABEL}=")])
-            .await?;
+        exclude_node(&lab, &node).await?;
         cluster.wait_for_next_hops(&["w11"]).await?;
-        lab.kubectl(["label", "node", &node, &format!("{EXCLUDE_LABEL}-")])
-            .await?;
+        include_node(&lab, &node).await?;
         cluster.wait_for_next_hops(&["w11", "w12"]).await?;
         check_no_loss(probe, "excluded, and back").await?;
 

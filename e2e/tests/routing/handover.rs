@@ -1,6 +1,8 @@
-//! BGP sessions move from another load balancer to BIRD of `install.yaml`, node by node, since a router accepts one from each node.
+//! BGP sessions move from another load balancer to BIRD of `install.yaml`, node by node, since a router accepts one
+//! from each node.
 //!
-//! The speakers of the other load balancer are BIRD and GoBGP, which announce addresses that no interface has, as MetalLB's speaker does.
+//! The speakers of the other load balancer are BIRD and GoBGP, which announce addresses that no interface has, as
+//! MetalLB's speaker does.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,21 +14,25 @@ use e2e::{
 };
 use serde_json::json;
 
-use super::cluster::{RoutedCluster, VIP, VIP6, WAIT_TIMEOUT, adjacent_router};
-use super::flows::{MULTIPATH_HASH_SCRIPT, OpenFlows};
+use super::cluster::{RoutedCluster, VIP, VIP6, adjacent_router};
+use super::flows::{MULTIPATH_HASH_SCRIPT, OpenFlows, check_all_alive};
+use crate::fixtures::WAIT_TIMEOUT;
 
 const POLICY_LOCAL_VIP: &str = "10.200.0.2";
 const CONNECTIONS_PER_VIP: usize = 40;
 
 /// The settings that `import` reads.
 const METALLB_OBJECTS: &str = "
-{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: routed}, spec: {addresses: [10.200.0.0/28, 'fd00:200::/124']}}
+{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: routed},
+    spec: {addresses: [10.200.0.0/28, 'fd00:200::/124']}}
 ---
 {apiVersion: metallb.io/v1beta1, kind: BGPAdvertisement, metadata: {name: routed}}
 ---
-{apiVersion: metallb.io/v1beta2, kind: BGPPeer, metadata: {name: v4}, spec: {myASN: 64515, peerASN: 64512, peerAddress: 10.31.254.251}}
+{apiVersion: metallb.io/v1beta2, kind: BGPPeer, metadata: {name: v4},
+    spec: {myASN: 64515, peerASN: 64512, peerAddress: 10.31.254.251}}
 ---
-{apiVersion: metallb.io/v1beta2, kind: BGPPeer, metadata: {name: v6}, spec: {myASN: 64515, peerASN: 64512, peerAddress: 'fd00:10:31::254:251'}}
+{apiVersion: metallb.io/v1beta2, kind: BGPPeer, metadata: {name: v6},
+    spec: {myASN: 64515, peerASN: 64512, peerAddress: 'fd00:10:31::254:251'}}
 ---
 ";
 
@@ -136,16 +142,6 @@ fn session_handover_breaks_no_connection() -> Result<()> {
             flows.push((vip, opened?));
         }
 
-        let mut check_alive = |when: &str| -> Result<()> {
-            tokio::task::block_in_place(|| {
-                for (vip, flows) in &mut flows {
-                    let outcome = flows.request_all();
-                    println!("{when}: {vip}: {outcome}");
-                    ensure!(outcome.broken() == 0, "{when}: of those to {vip} {outcome}");
-                }
-                Ok(())
-            })
-        };
         let interval = Duration::from_millis(20);
         let probe = TrafficProbe::start(&lab, "outside", ProbeProtocol::Http, VIP.parse()?, 80, interval)?;
 
@@ -156,7 +152,7 @@ fn session_handover_breaks_no_connection() -> Result<()> {
             lab.wait_for_holders(vip, Some("kube-lb0"), &NODES, WAIT_TIMEOUT)
                 .await?;
         }
-        check_alive("with both load balancers")?;
+        check_all_alive(&mut flows, "with both load balancers")?;
 
         for node in ["w11", "w12", "m"] {
             let name = &lab.node(node)?.name;
@@ -165,7 +161,7 @@ fn session_handover_breaks_no_connection() -> Result<()> {
             foreign_speakers.remove(node).context("no speaker")?.stop().await?;
             lab.run_daemon_pod("purelb-bird", node).await?;
             cluster.wait_for_routes(&format!("{node} has moved"), &routes).await?;
-            check_alive(&format!("{node} has moved"))?;
+            check_all_alive(&mut flows, &format!("{node} has moved"))?;
         }
 
         let report = probe.stop().await?;

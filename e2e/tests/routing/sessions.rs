@@ -8,8 +8,10 @@ use e2e::chart::{self, node_path};
 use e2e::{BgpSpeaker, Lab, LabOptions, Process, SpeakerConfig, SpeakerKind, assert_stays, wait_until};
 use serde_json::{Value, json};
 
-use super::cluster::{RoutedCluster, VIP, VIP6, WAIT_TIMEOUT, adjacent_router, apply_services};
+use super::cluster::{RoutedCluster, VIP, VIP6, adjacent_router, apply_services};
 use super::flows::OpenFlows;
+use super::start_router_for_workers;
+use crate::fixtures::{WAIT_TIMEOUT, get_field, merge_patch};
 
 /// The nodes, with the `DaemonSet` on each and the socket of its daemon.
 const DAEMONS: [(&str, &str, &str); 2] = [
@@ -64,7 +66,10 @@ async fn run_daemons(lab: &Lab) -> Result<BTreeMap<String, Process>> {
     Ok(processes)
 }
 
-async fn start_agents(lab: &Lab) -> Result<()> {
+/// Starts the allocator and the agents. Those of the workers query their routing daemons.
+async fn install_and_start(lab: &Lab) -> Result<()> {
+    lab.install().await?;
+    lab.start_allocator().await?;
     lab.start_agent("m").await?;
     for (node, _, daemon) in DAEMONS {
         let daemon = node_socket(lab, node, daemon)?;
@@ -89,7 +94,8 @@ fn are_same_sessions(current: &BTreeMap<String, u64>, before: &BTreeMap<String, 
     current.len() == before.len() && pairs.all(|(new, old)| new.0 == old.0 && new.1.abs_diff(*old.1) <= 1)
 }
 
-/// Waits until the router learns an address from these nodes and no others. It prefers the routes of BIRD, whose origin is another.
+/// Waits until the router learns an address from these nodes and no others. It prefers the routes of BIRD, whose origin
+/// is another.
 async fn wait_for_sources(lab: &Lab, router: &BgpSpeaker, nodes: &[&str]) -> Result<()> {
     let expected = nodes.iter().map(|node| Ok(lab.node(node)?.ipv4.to_string()));
     let expected = expected.collect::<Result<BTreeSet<_>>>()?;
@@ -129,14 +135,10 @@ async fn wait_for_communities(router: &BgpSpeaker, vip: &str, nodes: usize, comm
 #[test]
 fn config_changes_keep_sessions_up() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        lab.install().await?;
-        lab.start_allocator().await?;
-        start_agents(&lab).await?;
+        install_and_start(&lab).await?;
         apply_services(&lab).await?;
 
-        let nodes = lab.nodes().iter().filter(|node| node.ns != "m");
-        let upstream = SpeakerConfig::from_file("ebgp/router.conf")?.with_nodes(nodes);
-        let upstream = lab.start_speaker(SpeakerKind::Frr, "router", &upstream).await?;
+        let upstream = start_router_for_workers(&lab).await?;
         let routers = json!([
             {"address": "10.31.254.251", "as": 64512}, {"address": "fd00:10:31::254:251", "as": 64512},
         ]);
@@ -194,18 +196,9 @@ fn config_changes_keep_sessions_up() -> Result<()> {
         )
         .await?;
 
-        let get_problem = [
-            "get",
-            "lbnodeagent",
-            "default",
-            "-n",
-            "purelb",
-            "-o",
-            "jsonpath={.status.problem}",
-        ];
         let cause = "bgp.neighbors[2] (10.31.254.252): the password (key none of Secret bgp) is missing";
         wait_until("the LBNodeAgent has the problem", WAIT_TIMEOUT, async || {
-            let output = lab.kubectl(get_problem).await?;
+            let output = get_field(&lab, "purelb", "lbnodeagent/default", "{.status.problem}").await?;
             ensure!(
                 output.contains(cause) && output.contains("keeps its last valid BGP configuration"),
                 "{output}"
@@ -218,7 +211,7 @@ fn config_changes_keep_sessions_up() -> Result<()> {
         set_bgp_config(&lab, &json!({"as": 64515, "neighbors": routers})).await?;
         wait_for_communities(&upstream, VIP, 2, &[]).await?;
         wait_until("the problem is over", WAIT_TIMEOUT, async || {
-            let output = lab.kubectl(get_problem).await?;
+            let output = get_field(&lab, "purelb", "lbnodeagent/default", "{.status.problem}").await?;
             ensure!(output.is_empty(), "{output}");
             Ok(())
         })
@@ -242,14 +235,10 @@ fn config_changes_keep_sessions_up() -> Result<()> {
 #[test]
 fn graceful_restart_applies_to_crashes_only() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        lab.install().await?;
-        lab.start_allocator().await?;
-        start_agents(&lab).await?;
+        install_and_start(&lab).await?;
         apply_services(&lab).await?;
 
-        let nodes = lab.nodes().iter().filter(|node| node.ns != "m");
-        let upstream = SpeakerConfig::from_file("ebgp/router.conf")?.with_nodes(nodes);
-        let upstream = lab.start_speaker(SpeakerKind::Frr, "router", &upstream).await?;
+        let upstream = start_router_for_workers(&lab).await?;
         let neighbors = json!([
             {"address": "10.31.254.251", "as": 64512, "gracefulRestart": true},
             {"address": "fd00:10:31::254:251", "as": 64512, "gracefulRestart": true},
@@ -321,9 +310,7 @@ fn open_router_config(file: &str, asn: &str, ipv4: &str, kind: &str) -> Result<S
 #[test]
 fn group_routes_set_attributes_per_router() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        lab.install().await?;
-        lab.start_allocator().await?;
-        start_agents(&lab).await?;
+        install_and_start(&lab).await?;
         apply_services(&lab).await?;
 
         let ipv6 = std::net::Ipv6Addr::new(0xfd00, 0x10, 0x31, 0, 0, 0, 0x254, 0x252);
@@ -335,8 +322,10 @@ fn group_routes_set_attributes_per_router() -> Result<()> {
         let switch = lab.start_speaker(SpeakerKind::Frr, "switch", &switch).await?;
 
         let neighbors = json!([
-            {"name": "up", "address": "10.31.254.251", "as": 64512}, {"name": "up", "address": "fd00:10:31::254:251", "as": 64512},
-            {"name": "switch", "address": "10.31.254.252", "as": 64515}, {"name": "switch", "address": "fd00:10:31::254:252", "as": 64515},
+            {"name": "up", "address": "10.31.254.251", "as": 64512},
+            {"name": "up", "address": "fd00:10:31::254:251", "as": 64512},
+            {"name": "switch", "address": "10.31.254.252", "as": 64515},
+            {"name": "switch", "address": "fd00:10:31::254:252", "as": 64515},
         ]);
         set_bgp_config(
             &lab,
@@ -405,20 +394,14 @@ fn group_routes_set_attributes_per_router() -> Result<()> {
         }
 
         // Groups that share a prefix and differ are named, and nothing changes.
-        let conflicting_group = "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: other, namespace: purelb}, spec: {routes: [{med: 1}],
+        let conflicting_group =
+            "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: other, namespace: purelb}, \
+            spec: {routes: [{med: 1}],
             remote: {v4pool: {pool: 10.200.1.20, subnet: 10.200.1.0/24}}}}";
         lab.apply(conflicting_group).await?;
 
-        let get_problem = [
-            "get",
-            "lbnodes",
-            "-n",
-            "purelb",
-            "-o",
-            "jsonpath={.items[*].status.problem}",
-        ];
         wait_until("the nodes name both groups", WAIT_TIMEOUT, async || {
-            let output = lab.kubectl(get_problem).await?;
+            let output = get_field(&lab, "purelb", "lbnodes", "{.items[*].status.problem}").await?;
             let named = output
                 .matches("ServiceGroups other and subnet have different routes for 10.200.1.0/24")
                 .count();
@@ -432,17 +415,7 @@ fn group_routes_set_attributes_per_router() -> Result<()> {
 
 async fn set_routes(lab: &Lab, group: &str, routes: &Value) -> Result<()> {
     let patch = json!({"spec": {"routes": routes}}).to_string();
-    let patch = [
-        "patch",
-        "servicegroup",
-        group,
-        "-n",
-        "purelb",
-        "--type=merge",
-        "-p",
-        &patch,
-    ];
-    lab.kubectl(patch).await.map(drop)
+    merge_patch(lab, &format!("sg/{group}"), &patch).await
 }
 
 /// The paths that a router knows to an address or prefix.
@@ -518,7 +491,8 @@ fn metallb_objects() -> (String, String) {
         ("right6", "fd00:10:31::254:252", "a"),
         ("elsewhere", "10.31.254.253", "b"),
     ] {
-        let spec = json!({"myASN": 64515, "peerASN": 64515, "peerAddress": address, "nodeSelectors": [{"matchLabels": {"rack": rack}}]});
+        let spec = json!({"myASN": 64515, "peerASN": 64515, "peerAddress": address,
+            "nodeSelectors": [{"matchLabels": {"rack": rack}}]});
         objects.push(object("BGPPeer", name, spec));
     }
 
@@ -539,7 +513,8 @@ fn metallb_objects() -> (String, String) {
         });
         objects.push(object("BGPAdvertisement", &name, spec));
         let service = json!({
-            "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "annotations": {"purelb.io/service-group": name}},
+            "apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": name, "annotations": {"purelb.io/service-group": name}},
             "spec": {"type": "LoadBalancer", "ipFamilyPolicy": "RequireDualStack", "ports": [{"port": 80}]},
         });
         services.push(service.to_string());
@@ -553,9 +528,7 @@ fn metallb_objects() -> (String, String) {
 #[test]
 fn imported_metallb_pools_reach_both_switches() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        lab.install().await?;
-        lab.start_allocator().await?;
-        start_agents(&lab).await?;
+        install_and_start(&lab).await?;
 
         let ipv6 = std::net::Ipv6Addr::new(0xfd00, 0x10, 0x31, 0, 0, 0, 0x254, 0x252);
         lab.add_host("switch", std::net::Ipv4Addr::new(10, 31, 254, 252), ipv6)
@@ -626,10 +599,8 @@ fn imported_metallb_pools_reach_both_switches() -> Result<()> {
                 &format!("the LBNode of {node} lists its sessions"),
                 2 * WAIT_TIMEOUT,
                 async || {
-                    let path = "jsonpath={.status.routingDaemon.sessions}";
-                    let output = lab
-                        .kubectl(["get", "lbnode", &lab.node(node)?.name, "-n", "purelb", "-o", path])
-                        .await?;
+                    let path = "{.status.routingDaemon.sessions}";
+                    let output = get_field(&lab, "purelb", &format!("lbnode/{}", lab.node(node)?.name), path).await?;
                     let sessions: Vec<crds::lbnode::Session> = serde_json::from_str(&output)?;
                     let mut sent: Vec<_> = sessions.iter().map(|session| session.prefixes).collect();
                     sent.sort_unstable();

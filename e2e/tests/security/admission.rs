@@ -11,7 +11,7 @@ use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::WAIT_TIMEOUT;
 
 /// An author: may do anything with the Services of one namespace, and nothing with their status.
 const AUTHOR_RBAC: &str = "
@@ -176,6 +176,21 @@ fn error_message<T>(result: kube::Result<T>) -> Option<String> {
     }
 }
 
+/// `owner` is the kind, API version and name of the owner reference.
+fn lbnode_with_owner(uid: &str, name: &str, owner: Option<(&str, &str, &str)>) -> LBNode {
+    let mut node = LBNode::new(name, LBNodeSpec::default());
+    node.metadata.owner_references = owner.map(|(kind, version, name)| {
+        vec![OwnerReference {
+            api_version: version.into(),
+            kind: kind.into(),
+            name: name.into(),
+            uid: uid.into(),
+            ..OwnerReference::default()
+        }]
+    });
+    node
+}
+
 #[test]
 fn agent_writes_only_its_own_lbnode() -> Result<()> {
     let options = LabOptions {
@@ -197,24 +212,13 @@ fn agent_writes_only_its_own_lbnode() -> Result<()> {
             .await?
             .uid()
             .unwrap_or_default();
-        let object = |name: &str, owner: Option<(&str, &str, &str)>| {
-            let mut node = LBNode::new(name, LBNodeSpec::default());
-            node.metadata.owner_references = owner.map(|(kind, version, name)| {
-                vec![OwnerReference {
-                    api_version: version.into(),
-                    kind: kind.into(),
-                    name: name.into(),
-                    uid: uid.clone(),
-                    ..OwnerReference::default()
-                }]
-            });
-            node
-        };
         let create = async |node: LBNode| error_message(nodes.create(&PostParams::default(), &node).await);
 
         let message = format!("the agent of node {own_node} may write the LBNode of its own node only");
         wait_for_policy(async |_| {
-            let refused = create(object(other_node, None)).await.context("it was made")?;
+            let refused = create(lbnode_with_owner(&uid, other_node, None))
+                .await
+                .context("it was made")?;
             ensure!(refused.contains(&message), "{refused}");
             Ok(())
         })
@@ -225,17 +229,19 @@ fn agent_writes_only_its_own_lbnode() -> Result<()> {
             ("Node", "v1", other_node),
             ("Node", "apps/v1", own_node),
         ] {
-            let refused = create(object(own_node, Some(owner))).await.unwrap_or_default();
+            let refused = create(lbnode_with_owner(&uid, own_node, Some(owner)))
+                .await
+                .unwrap_or_default();
             let message = "an LBNode belongs to the Node of its name and to nothing else";
             ensure!(refused.contains(message), "{owner:?}: {refused}");
         }
 
-        let created = create(object(own_node, Some(("Node", "v1", own_node)))).await;
+        let created = create(lbnode_with_owner(&uid, own_node, Some(("Node", "v1", own_node)))).await;
         ensure!(created.is_none(), "{created:?}");
         let admin_api = Api::<LBNode>::namespaced(lab.client(), "purelb");
         // It may exist already, from an attempt before the policy took effect.
         let _ = admin_api
-            .create(&PostParams::default(), &object(other_node, None))
+            .create(&PostParams::default(), &lbnode_with_owner(&uid, other_node, None))
             .await;
 
         let status_patch = |name: &str| {

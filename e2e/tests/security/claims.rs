@@ -1,27 +1,20 @@
 //! No address is taken from its holder: not by requests for reserved addresses, changed claims, sharing keys of other
 //! namespaces, or a host that answers for every address.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use crds::conflict::Mac;
-use crds::service::ingress;
 use crds::{ServiceGroup, annotations};
 use e2e::{Lab, LabOptions, assert_stays, wait_until};
-use k8s_openapi::api::core::v1::Service;
 use kube::Api;
 use serde_json::{Value, json};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{LOCAL_GROUP, ServiceClient, WAIT_TIMEOUT, get_field, join_manifests};
+
 const STABLE_DURATION: Duration = Duration::from_secs(2);
 
-const GROUPS: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: default, namespace: purelb}
-spec: {local: {v4pool: {pool: 10.31.200.1-10.31.200.30, subnet: 10.31.0.0/16}}}
----
+const EDGE_CASE_GROUPS: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: nodes, namespace: purelb}
@@ -43,94 +36,28 @@ metadata: {name: routed, namespace: purelb}
 spec: {remote: {v4pool: {pool: 10.201.0.0/24, subnet: 10.201.0.0/24}}}
 ";
 
-fn service_api(lab: &Lab, namespace: &str) -> Api<Service> {
-    Api::namespaced(lab.client(), namespace)
+fn groups_yaml() -> String {
+    join_manifests(&[LOCAL_GROUP, EDGE_CASE_GROUPS])
 }
 
-/// Creates or changes a Service. `spec` is merged into that of a plain one.
-async fn apply_service(
-    lab: &Lab,
-    namespace: &str,
-    name: &str,
-    annotations: &[(&str, &str)],
-    spec: Value,
-) -> Result<()> {
-    let mut merged_spec = json!({
-        "type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"name": "p", "port": 80}],
-    });
-    if let (Some(merged_spec), Value::Object(spec)) = (merged_spec.as_object_mut(), spec) {
-        merged_spec.extend(spec);
-    }
-
-    let annotations: BTreeMap<_, _> = annotations.iter().copied().collect();
-    let object = json!({
-        "apiVersion": "v1", "kind": "Service",
-        "metadata": {"name": name, "namespace": namespace, "annotations": annotations},
-        "spec": merged_spec,
-    });
-    lab.apply(&object.to_string()).await.map(drop)
+fn single_port(port: u16) -> Value {
+    json!({"ports": [{"name": "p", "port": port}]})
 }
 
-fn single_port(single_port: u16) -> Value {
-    json!({"ports": [{"name": "p", "port": single_port}]})
-}
-
-async fn ingress_ips(lab: &Lab, namespace: &str, name: &str) -> Result<Vec<String>> {
-    let service = service_api(lab, namespace).get(name).await?;
-    Ok(ingress(&service).iter().map(ToString::to_string).collect())
-}
-
-/// Waits until a Service has exactly these addresses.
-async fn wait_for_ingress(lab: &Lab, namespace: &str, name: &str, expected: &[&str]) -> Result<()> {
-    wait_until(
-        &format!("{namespace}/{name} has {expected:?}"),
-        WAIT_TIMEOUT,
-        async || {
-            let ips = ingress_ips(lab, namespace, name).await?;
-            ensure!(ips == expected, "{ips:?}");
-            Ok(())
-        },
-    )
-    .await
-}
-
-async fn check_ingress_stays(lab: &Lab, namespace: &str, name: &str, expected: &[&str]) -> Result<()> {
-    assert_stays(
-        &format!("{namespace}/{name} keeps {expected:?}"),
-        STABLE_DURATION,
-        async || {
-            let ips = ingress_ips(lab, namespace, name).await?;
-            ensure!(ips == expected, "{ips:?}");
-            Ok(())
-        },
-    )
-    .await
-}
-
-/// Waits until a Service's condition `Allocated` is false for this reason, with this text in its message.
-async fn wait_for_refusal(lab: &Lab, namespace: &str, name: &str, reason: &str, text: &str) -> Result<()> {
-    wait_until(&format!("{namespace}/{name} says {reason}"), WAIT_TIMEOUT, async || {
-        let service = service_api(lab, namespace).get(name).await?;
-        let conditions = service.status.and_then(|status| status.conditions).unwrap_or_default();
-        let condition = conditions
-            .iter()
-            .find(|condition| condition.type_ == "purelb.io/Allocated");
-        let condition = condition.context("it says nothing")?;
-        ensure!(
-            condition.status == "False" && condition.reason == reason,
-            "{condition:?}"
-        );
-        ensure!(condition.message.contains(text), "{}", condition.message);
+async fn check_ingress_stays(services: &ServiceClient<'_>, name: &str, expected: &[&str]) -> Result<()> {
+    assert_stays(&format!("{name} keeps {expected:?}"), STABLE_DURATION, async || {
+        let ips = services.ingress_ips(name).await?;
+        ensure!(ips == expected, "{ips:?}");
         Ok(())
     })
     .await
 }
 
-/// Waits for the same condition, and checks that the Service has no address.
-async fn wait_until_pending(lab: &Lab, namespace: &str, name: &str, reason: &str, text: &str) -> Result<()> {
-    wait_for_refusal(lab, namespace, name, reason, text).await?;
-    let ips = ingress_ips(lab, namespace, name).await?;
-    ensure!(ips.is_empty(), "{namespace}/{name} has {ips:?}");
+/// Waits until a Service is refused for this reason, with `text` in the message, and checks that it has no address.
+async fn wait_until_pending(services: &ServiceClient<'_>, name: &str, reason: &str, text: &str) -> Result<()> {
+    services.wait_for_condition(name, ("False", reason, text)).await?;
+    let ips = services.ingress_ips(name).await?;
+    ensure!(ips.is_empty(), "{name} has {ips:?}");
     Ok(())
 }
 
@@ -145,7 +72,8 @@ async fn group_condition(lab: &Lab, group: &str, type_: &str) -> Result<Option<S
 
 #[test]
 fn reserved_address_is_never_allocated() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, _| {
+    Lab::with_allocator(&groups_yaml(), async |lab, _| {
+        let services = ServiceClient::new(lab, "default", WAIT_TIMEOUT);
         let node = lab.node("m")?.ipv4.to_string();
         lab.apply(
             "{apiVersion: v1, kind: Service, metadata: {name: external}, \
@@ -168,28 +96,34 @@ fn reserved_address_is_never_allocated() -> Result<()> {
                 "is in spec.externalIPs of Service default/external",
             ),
         ] {
-            apply_service(lab, "default", name, &[(annotations::ADDRESSES, address)], json!({})).await?;
-            wait_until_pending(lab, "default", name, "AddressReserved", text).await?;
+            services
+                .apply(name, &[(annotations::ADDRESSES, address)], json!({}))
+                .await?;
+            wait_until_pending(&services, name, "AddressReserved", text).await?;
         }
 
         // Unusual addresses that nobody has can be requested.
         for (name, address) in [("first", "10.31.188.0"), ("routed-last", "10.201.0.255")] {
-            apply_service(lab, "default", name, &[(annotations::ADDRESSES, address)], json!({})).await?;
-            wait_for_ingress(lab, "default", name, &[address]).await?;
+            services
+                .apply(name, &[(annotations::ADDRESSES, address)], json!({}))
+                .await?;
+            services.wait_for_ingress(name, &[address]).await?;
         }
 
         // A Service that requests no particular address gets no reserved one either.
-        apply_service(lab, "default", "any", &[], json!({})).await?;
-        wait_for_ingress(lab, "default", "any", &["10.31.200.2"]).await?;
+        services.apply("any", &[], json!({})).await?;
+        services.wait_for_ingress("any", &["10.31.200.2"]).await?;
         for (name, group, expected) in [
             ("last-but-one", "end", Some("10.31.255.254")),
             ("last", "end", None),
             ("in-cluster", "cluster", None),
         ] {
-            apply_service(lab, "default", name, &[(annotations::SERVICE_GROUP, group)], json!({})).await?;
+            services
+                .apply(name, &[(annotations::SERVICE_GROUP, group)], json!({}))
+                .await?;
             match expected {
-                Some(address) => wait_for_ingress(lab, "default", name, &[address]).await?,
-                None => wait_until_pending(lab, "default", name, "PoolExhausted", "never assigned").await?,
+                Some(address) => services.wait_for_ingress(name, &[address]).await?,
+                None => wait_until_pending(&services, name, "PoolExhausted", "never assigned").await?,
             }
         }
 
@@ -214,18 +148,13 @@ fn reserved_address_is_never_allocated() -> Result<()> {
             .await?;
         let status = json!({"addresses": [{"type": "InternalIP", "address": "10.31.200.2"}]});
         lab.patch_status("node", "default", "late", status).await?;
-        wait_for_ingress(lab, "default", "any", &["10.31.200.4"]).await?;
+        services.wait_for_ingress("any", &["10.31.200.4"]).await?;
 
         lab.kubectl(["delete", "node", "late"]).await?;
-        apply_service(
-            lab,
-            "default",
-            "next",
-            &[(annotations::ADDRESSES, "10.31.200.2")],
-            json!({}),
-        )
-        .await?;
-        wait_for_ingress(lab, "default", "next", &["10.31.200.2"]).await?;
+        services
+            .apply("next", &[(annotations::ADDRESSES, "10.31.200.2")], json!({}))
+            .await?;
+        services.wait_for_ingress("next", &["10.31.200.2"]).await?;
 
         for (pool, subnet) in [
             ("127.0.0.10-127.0.0.20", "127.0.0.0/8"),
@@ -255,13 +184,14 @@ fn reserved_address_is_never_allocated() -> Result<()> {
 #[test]
 fn foreign_address_on_node_is_reserved() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
+        let services = ServiceClient::new(&lab, "default", WAIT_TIMEOUT);
         lab.install().await?;
 
         let reserved_on = |node: &str| anyhow::Ok(format!("is on an interface of Node {}", lab.node(node)?.name));
         let add_address = ["ip", "address", "add", "10.31.200.1/32", "dev", "eth0"];
         lab.exec("w11", add_address).await?;
         lab.start_product().await?;
-        lab.apply(GROUPS).await?;
+        lab.apply(&groups_yaml()).await?;
 
         wait_until("the group leaves it out", WAIT_TIMEOUT, async || {
             let message = group_condition(&lab, "default", "AddressesLeftOut").await?;
@@ -275,64 +205,64 @@ fn foreign_address_on_node_is_reserved() -> Result<()> {
         .await?;
 
         let pinned = [(annotations::ADDRESSES, "10.31.200.1")];
-        apply_service(&lab, "default", "asks", &pinned, json!({})).await?;
-        wait_until_pending(&lab, "default", "asks", "AddressReserved", &reserved_on("w11")?).await?;
-        apply_service(&lab, "default", "any", &[], json!({})).await?;
-        wait_for_ingress(&lab, "default", "any", &["10.31.200.2"]).await?;
+        services.apply("asks", &pinned, json!({})).await?;
+        wait_until_pending(&services, "asks", "AddressReserved", &reserved_on("w11")?).await?;
+        services.apply("any", &[], json!({})).await?;
+        services.wait_for_ingress("any", &["10.31.200.2"]).await?;
 
-        // The address moves to another node, as keepalived does it, and goes in the end. One node reports this before the other has it.
+        // The address moves to another node, as keepalived does it, and goes in the end. One node reports this before
+        // the other has it.
         let delete_address = ["ip", "address", "delete", "10.31.200.1/32", "dev", "eth0"];
         lab.exec("w11", delete_address).await?;
-        let get_addresses = [
-            "get",
-            "lbnode",
-            &lab.node("w11")?.name,
-            "-n",
-            "purelb",
-            "-o",
-            "jsonpath={.status.addresses}",
-        ];
         wait_until("its old node says so", WAIT_TIMEOUT, async || {
-            let reported = lab.kubectl(get_addresses).await?;
+            let reported = get_field(
+                &lab,
+                "purelb",
+                &format!("lbnode/{}", lab.node("w11")?.name),
+                "{.status.addresses}",
+            )
+            .await?;
             ensure!(!reported.contains("10.31.200.1\""), "{reported}");
             Ok(())
         })
         .await?;
 
         lab.exec("m", add_address).await?;
-        wait_until_pending(&lab, "default", "asks", "AddressReserved", &reserved_on("m")?).await?;
+        wait_until_pending(&services, "asks", "AddressReserved", &reserved_on("m")?).await?;
         lab.exec("m", delete_address).await?;
-        wait_for_ingress(&lab, "default", "asks", &["10.31.200.1"]).await?;
+        services.wait_for_ingress("asks", &["10.31.200.1"]).await?;
         // A managed VIP on a node is not reserved.
-        check_ingress_stays(&lab, "default", "any", &["10.31.200.2"]).await
+        check_ingress_stays(&services, "any", &["10.31.200.2"]).await
     })
 }
 
 #[test]
 fn changed_claim_yields_and_keys_are_namespaced() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, _| {
+    Lab::with_allocator(&groups_yaml(), async |lab, _| {
+        let services = ServiceClient::new(lab, "default", WAIT_TIMEOUT);
+        let other_services = ServiceClient::new(lab, "other", WAIT_TIMEOUT);
         let key = |key| (annotations::ALLOW_SHARED_IP, key);
         // The older Service changes to a port of the younger one.
-        apply_service(lab, "default", "older", &[key("k")], single_port(80)).await?;
-        wait_for_ingress(lab, "default", "older", &["10.31.200.1"]).await?;
-        apply_service(lab, "default", "younger", &[key("k")], single_port(81)).await?;
-        wait_for_ingress(lab, "default", "younger", &["10.31.200.1"]).await?;
-        apply_service(lab, "default", "older", &[key("k")], single_port(81)).await?;
+        services.apply("older", &[key("k")], single_port(80)).await?;
+        services.wait_for_ingress("older", &["10.31.200.1"]).await?;
+        services.apply("younger", &[key("k")], single_port(81)).await?;
+        services.wait_for_ingress("younger", &["10.31.200.1"]).await?;
+        services.apply("older", &[key("k")], single_port(81)).await?;
         let text = "port TCP/81 on \"10.31.200.1\" is already in use by default/younger";
-        wait_until_pending(lab, "default", "older", "PortConflict", text).await?;
-        check_ingress_stays(lab, "default", "younger", &["10.31.200.1"]).await?;
-        apply_service(lab, "default", "older", &[key("k")], single_port(80)).await?;
-        wait_for_ingress(lab, "default", "older", &["10.31.200.1"]).await?;
+        wait_until_pending(&services, "older", "PortConflict", text).await?;
+        check_ingress_stays(&services, "younger", &["10.31.200.1"]).await?;
+        services.apply("older", &[key("k")], single_port(80)).await?;
+        services.wait_for_ingress("older", &["10.31.200.1"]).await?;
 
         // The older Service takes another key.
-        apply_service(lab, "default", "older", &[key("another")], single_port(80)).await?;
-        wait_for_ingress(lab, "default", "older", &["10.31.200.2"]).await?;
-        check_ingress_stays(lab, "default", "younger", &["10.31.200.1"]).await?;
+        services.apply("older", &[key("another")], single_port(80)).await?;
+        services.wait_for_ingress("older", &["10.31.200.2"]).await?;
+        check_ingress_stays(&services, "younger", &["10.31.200.1"]).await?;
 
         // A sharing key applies within its namespace.
         lab.kubectl(["create", "namespace", "other"]).await?;
-        apply_service(lab, "other", "same-key", &[key("k")], single_port(90)).await?;
-        wait_for_ingress(lab, "other", "same-key", &["10.31.200.3"]).await?;
+        other_services.apply("same-key", &[key("k")], single_port(90)).await?;
+        other_services.wait_for_ingress("same-key", &["10.31.200.3"]).await?;
         lab.kubectl(["delete", "service", "same-key", "-n", "other"]).await?;
 
         let pinned = (annotations::ADDRESSES, "10.31.200.1");
@@ -343,10 +273,11 @@ fn changed_claim_yields_and_keys_are_namespaced() -> Result<()> {
             ("names-all", Some(shared_with("*"))),
         ] {
             let service_annotations: Vec<_> = [key("k"), pinned].into_iter().chain(extra).collect();
-            apply_service(lab, "other", name, &service_annotations, single_port(91)).await?;
+            other_services
+                .apply(name, &service_annotations, single_port(91))
+                .await?;
             wait_until_pending(
-                lab,
-                "other",
+                &other_services,
                 name,
                 "SharingKeyConflict",
                 "has to name the other's namespace",
@@ -354,17 +285,12 @@ fn changed_claim_yields_and_keys_are_namespaced() -> Result<()> {
             .await?;
         }
 
-        apply_service(
-            lab,
-            "default",
-            "younger",
-            &[key("k"), shared_with("another, other")],
-            single_port(81),
-        )
-        .await?;
-        wait_for_ingress(lab, "other", "names", &["10.31.200.1"]).await?;
-        check_ingress_stays(lab, "other", "names", &["10.31.200.1"]).await?;
-        ensure!(ingress_ips(lab, "other", "pins").await?.is_empty());
+        services
+            .apply("younger", &[key("k"), shared_with("another, other")], single_port(81))
+            .await?;
+        other_services.wait_for_ingress("names", &["10.31.200.1"]).await?;
+        check_ingress_stays(&other_services, "names", &["10.31.200.1"]).await?;
+        ensure!(other_services.ingress_ips("pins").await?.is_empty());
 
         // Services with the policy Local share an address only if they have the same endpoints.
         let local = |port: u16, app: &str| {
@@ -373,10 +299,10 @@ fn changed_claim_yields_and_keys_are_namespaced() -> Result<()> {
             })
         };
         let routed = [key("r"), (annotations::SERVICE_GROUP, "routed")];
-        apply_service(lab, "default", "local", &routed, local(80, "x")).await?;
-        wait_for_ingress(lab, "default", "local", &["10.201.0.0"]).await?;
-        apply_service(lab, "default", "same-pods", &routed, local(81, "x")).await?;
-        wait_for_ingress(lab, "default", "same-pods", &["10.201.0.0"]).await?;
+        services.apply("local", &routed, local(80, "x")).await?;
+        services.wait_for_ingress("local", &["10.201.0.0"]).await?;
+        services.apply("same-pods", &routed, local(81, "x")).await?;
+        services.wait_for_ingress("same-pods", &["10.201.0.0"]).await?;
 
         for (name, spec) in [
             ("other-pods", local(82, "y")),
@@ -385,63 +311,49 @@ fn changed_claim_yields_and_keys_are_namespaced() -> Result<()> {
                 json!({"ports": [{"name": "p", "port": 83}], "selector": {"app": "x"}}),
             ),
         ] {
-            apply_service(lab, "default", name, &routed, spec).await?;
-            wait_until_pending(
-                lab,
-                "default",
-                name,
-                "SharingKeyConflict",
-                "externalTrafficPolicy Local",
-            )
-            .await?;
+            services.apply(name, &routed, spec).await?;
+            wait_until_pending(&services, name, "SharingKeyConflict", "externalTrafficPolicy Local").await?;
         }
 
         // The changed Service has no other address to go to, and harms nobody.
-        apply_service(lab, "default", "local", &routed, local(80, "z")).await?;
-        wait_for_refusal(
-            lab,
-            "default",
-            "local",
-            "SharingKeyConflict",
-            "externalTrafficPolicy Local",
-        )
-        .await?;
-        check_ingress_stays(lab, "default", "local", &["10.201.0.0"]).await?;
+        services.apply("local", &routed, local(80, "z")).await?;
+        services
+            .wait_for_condition("local", ("False", "SharingKeyConflict", "externalTrafficPolicy Local"))
+            .await?;
+        check_ingress_stays(&services, "local", &["10.201.0.0"]).await?;
 
-        apply_service(lab, "default", "local", &routed, local(81, "z")).await?;
+        services.apply("local", &routed, local(81, "z")).await?;
         wait_until_pending(
-            lab,
-            "default",
+            &services,
             "local",
             "PortConflict",
             "already in use by default/same-pods",
         )
         .await?;
-        check_ingress_stays(lab, "default", "same-pods", &["10.201.0.0"]).await
+        check_ingress_stays(&services, "same-pods", &["10.201.0.0"]).await
     })
 }
 
 #[test]
 fn foreign_host_quarantines_limited_pool_share() -> Result<()> {
-    Lab::with_allocator(GROUPS, async |lab, _| {
+    Lab::with_allocator(&groups_yaml(), async |lab, _| {
+        let services = ServiceClient::new(lab, "default", WAIT_TIMEOUT);
         let names = ["s1", "s2", "s3", "s4", "s5", "s6"];
         for (name, last) in names.into_iter().zip(1..) {
-            apply_service(lab, "default", name, &[], json!({})).await?;
-            wait_for_ingress(lab, "default", name, &[&format!("10.31.200.{last}")]).await?;
+            services.apply(name, &[], json!({})).await?;
+            services.wait_for_ingress(name, &[&format!("10.31.200.{last}")]).await?;
         }
 
-        let node = lab
-            .kubectl(["get", "nodes", "-o", "jsonpath={.items[0].metadata.name}"])
-            .await?;
+        let node = get_field(lab, "default", "nodes", "{.items[0].metadata.name}").await?;
         let mac = Mac([2, 0, 0, 0, 0, 0x66]);
         // A report from an unknown node is ignored.
         lab.report_conflict("s1", Some(mac), "stranger").await?;
-        check_ingress_stays(lab, "default", "s1", &["10.31.200.1"]).await?;
+        check_ingress_stays(&services, "s1", &["10.31.200.1"]).await?;
 
         // The pool has thirty addresses, of which one host can have four quarantined.
         for (name, last) in names.into_iter().zip(7..11) {
             lab.report_conflict(name, Some(mac), node.trim()).await?;
-            wait_for_ingress(lab, "default", name, &[&format!("10.31.200.{last}")]).await?;
+            services.wait_for_ingress(name, &[&format!("10.31.200.{last}")]).await?;
         }
 
         for name in ["s5", "s6"] {
@@ -456,12 +368,12 @@ fn foreign_host_quarantines_limited_pool_share() -> Result<()> {
             Ok(())
         })
         .await?;
-        check_ingress_stays(lab, "default", "s5", &["10.31.200.5"]).await?;
-        check_ingress_stays(lab, "default", "s6", &["10.31.200.6"]).await?;
+        check_ingress_stays(&services, "s5", &["10.31.200.5"]).await?;
+        check_ingress_stays(&services, "s6", &["10.31.200.6"]).await?;
 
         // A new Service gets none of the host's addresses.
-        apply_service(lab, "default", "next", &[], json!({})).await?;
-        wait_for_ingress(lab, "default", "next", &["10.31.200.11"]).await?;
+        services.apply("next", &[], json!({})).await?;
+        services.wait_for_ingress("next", &["10.31.200.11"]).await?;
 
         for name in ["s5", "s6"] {
             lab.report_conflict(name, None, node.trim()).await?;

@@ -12,7 +12,8 @@ use e2e::fixture::VIP;
 use e2e::product::{ALLOCATOR_NS, CHART_DIR, NAMESPACE};
 use e2e::{FailoverFixture, Lab, LabOptions, MemoryLimit, ProbeProtocol, Process, wait_until};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{WAIT_TIMEOUT, options_with_nodes, wait_for_takeover};
+
 /// The chart's limit.
 const MEMORY_LIMIT: u64 = 100 << 20;
 /// Several times what it takes to exhaust the memory of an unprotected program.
@@ -128,9 +129,9 @@ fn frame_header(tag: u8, length: u32) -> Vec<u8> {
 /// Checks that a program runs and answers a request in time, as the kubelet would.
 async fn check_http_ok(lab: &Lab, process: &Process, ns: &str, url: &str) -> Result<()> {
     process.ensure_running()?;
-    let answer = tokio::time::timeout(PROBE_TIMEOUT * 3, lab.http_get(ns, url)).await;
-    let answer = answer.with_context(|| format!("{url} does not answer in time"))??;
-    ensure!(answer.status == 200, "{url}: {} {}", answer.status, answer.body);
+    let response = tokio::time::timeout(PROBE_TIMEOUT * 3, lab.http_get(ns, url)).await;
+    let response = response.with_context(|| format!("{url} does not answer in time"))??;
+    ensure!(response.status == 200, "{url}: {} {}", response.status, response.body);
     Ok(())
 }
 
@@ -146,14 +147,14 @@ async fn pod_namespace_on(lab: &Lab, node: &str) -> Result<String> {
 
 /// Restarts a node's agent with a memory limit, and waits until w11 has the address again.
 async fn restart_with_limit(
-    scene: &FailoverFixture<'_>,
+    fixture: &FailoverFixture<'_>,
     lab: &Lab,
     node: &str,
     limit: &MemoryLimit,
 ) -> Result<Process> {
-    scene.agent(node)?.stop().await?;
+    fixture.agent(node)?.stop().await?;
     let agent = lab.start_agent_limited(node, limit).await?;
-    scene.wait_for_owner("w11").await?;
+    fixture.wait_for_owner("w11").await?;
     Ok(agent)
 }
 
@@ -161,8 +162,8 @@ async fn restart_with_limit(
 fn huge_gossip_frames_cost_no_memory() -> Result<()> {
     let limit = MemoryLimit::new(MEMORY_LIMIT)?;
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        let agent = restart_with_limit(&scene, &lab, "w11", &limit).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
+        let agent = restart_with_limit(&fixture, &lab, "w11", &limit).await?;
         let pod = pod_namespace_on(&lab, "m").await?;
 
         let target = SocketAddr::new(lab.node("w11")?.ipv4.into(), 7934);
@@ -185,10 +186,10 @@ fn huge_gossip_frames_cost_no_memory() -> Result<()> {
             gossip(unfinished_frame, 0),
         ];
 
-        let probe = scene.start_probe(ProbeProtocol::Http, Duration::from_millis(20))?;
-        // Logs go on when an agent is started again.
+        let probe = fixture.start_probe(ProbeProtocol::Http, Duration::from_millis(20))?;
+        // A restarted agent appends to its log.
         let gone_message = format!("member gone node={}", lab.node("w11")?.name);
-        let logs = || scene.product.agents.values().map(Process::log);
+        let logs = || fixture.product.agents.values().map(Process::log);
         let count_gone = || logs().map(|log| log.matches(&gone_message).count()).sum::<usize>();
         let gone_before = count_gone();
 
@@ -202,10 +203,10 @@ fn huge_gossip_frames_cost_no_memory() -> Result<()> {
 
         // Other agents join meanwhile, also that of the node whose address half of the connections have.
         for node in ["m", "w12"] {
-            scene.agent(node)?.stop().await?;
+            fixture.agent(node)?.stop().await?;
             let other = lab.start_agent(node).await?;
             wait_until(&format!("{node} is a member of three"), WAIT_TIMEOUT, async || {
-                let members = scene.metric(node, "purelb_election_member_count").await?;
+                let members = fixture.metric(node, "purelb_election_member_count").await?;
                 ensure!(members > 2.5, "{members}");
                 other.ensure_running()
             })
@@ -224,11 +225,11 @@ fn huge_gossip_frames_cost_no_memory() -> Result<()> {
             "{} bytes",
             limit.peak_bytes()?
         );
-        ensure!(scene.metric("w11", "purelb_gossip_streams_refused_total").await? > 0.0);
+        ensure!(fixture.metric("w11", "purelb_gossip_streams_refused_total").await? > 0.0);
 
         // Gossip went on: no agent considered w11 dead, and the address stayed where it was.
         ensure!(count_gone() == gone_before, "w11 was considered dead");
-        scene.check_sole_owner("w11").await?;
+        fixture.check_sole_owner("w11").await?;
         ensure!(report.lost * 20 < report.sent, "{report}");
         ensure!(lab.http_get("client", &format!("http://{VIP}/")).await?.status == 200);
         Ok(())
@@ -239,9 +240,9 @@ fn huge_gossip_frames_cost_no_memory() -> Result<()> {
 fn held_connections_block_no_probe_or_scrape() -> Result<()> {
     let limits = [MemoryLimit::new(MEMORY_LIMIT)?, MemoryLimit::new(MEMORY_LIMIT)?];
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        let agent = restart_with_limit(&scene, &lab, "w11", &limits[0]).await?;
-        scene.product.allocator.stop().await?;
+        let fixture = FailoverFixture::start(&lab).await?;
+        let agent = restart_with_limit(&fixture, &lab, "w11", &limits[0]).await?;
+        fixture.product.allocator.stop().await?;
         let allocator = lab.start_allocator_limited(&limits[1]).await?;
 
         let pod = pod_namespace_on(&lab, "m").await?;
@@ -278,7 +279,7 @@ fn held_connections_block_no_probe_or_scrape() -> Result<()> {
         let flood = Flood::start(&lab, &["client", &pod], &attacks)?;
         let deadline = Instant::now() + FLOOD_DURATION;
         while Instant::now() < deadline {
-            // As kubelets ask: on the node, and from it.
+            // Like the kubelet's probes, from the program's own node.
             check_http_ok(&lab, &agent, "w11", "http://127.0.0.1:7936/healthz").await?;
             check_http_ok(&lab, &agent, "w11", "http://127.0.0.1:7936/readyz").await?;
             check_http_ok(&lab, &allocator, "m", &format!("http://{allocator_ip}:7936/healthz")).await?;
@@ -302,7 +303,7 @@ fn held_connections_block_no_probe_or_scrape() -> Result<()> {
         }
         println!("{opened} connections");
         ensure!(opened > 1000, "only {opened} connections");
-        scene.check_sole_owner("w11").await
+        fixture.check_sole_owner("w11").await
     })
 }
 
@@ -320,11 +321,7 @@ async fn scrape_with_token(lab: &Lab, ns: &str, host: &str, token: Option<&str>)
 
 #[test]
 fn metrics_auth_admits_only_authorized_tokens() -> Result<()> {
-    let options = LabOptions {
-        nodes: 2,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_nodes(2), async |lab| {
         lab.install().await?;
         let mut template = vec!["template", "purelb", CHART_DIR, "--namespace", NAMESPACE];
         template.extend(["--set", "Prometheus.auth.enabled=true"]);
@@ -350,20 +347,20 @@ fn metrics_auth_admits_only_authorized_tokens() -> Result<()> {
         let node = lab.node("w11")?.ipv4.to_string();
         for (ns, host) in [(ALLOCATOR_NS, "127.0.0.1"), ("w11", node.as_str())] {
             wait_until("Prometheus is let in", WAIT_TIMEOUT, async || {
-                let answer = scrape_with_token(&lab, ns, host, Some(&tokens[0])).await?;
+                let response = scrape_with_token(&lab, ns, host, Some(&tokens[0])).await?;
                 ensure!(
-                    answer.contains("\npurelb_") && answer.ends_with("200"),
-                    "{ns}: {answer}"
+                    response.contains("\npurelb_") && response.ends_with("200"),
+                    "{ns}: {response}"
                 );
                 Ok(())
             })
             .await?;
 
             for (token, expected) in [(None, "401"), (Some("nonsense"), "401"), (Some(&*tokens[1]), "403")] {
-                let answer = scrape_with_token(&lab, ns, host, token).await?;
+                let response = scrape_with_token(&lab, ns, host, token).await?;
                 ensure!(
-                    answer.ends_with(expected) && !answer.contains("purelb_"),
-                    "{ns}, {token:?}: {answer}"
+                    response.ends_with(expected) && !response.contains("purelb_"),
+                    "{ns}, {token:?}: {response}"
                 );
             }
             let plain = lab.curl(ns, &format!("http://{host}:7472/metrics")).await;
@@ -392,8 +389,8 @@ fn send_datagrams(targets: &[SocketAddr], length: usize, stop: &AtomicBool, sent
 fn udp_flood_neither_moves_nor_blocks_vips() -> Result<()> {
     let limit = MemoryLimit::new(MEMORY_LIMIT)?;
     Lab::run(LabOptions::default(), async |lab| {
-        let scene = FailoverFixture::start(&lab).await?;
-        let standby = restart_with_limit(&scene, &lab, "w12", &limit).await?;
+        let fixture = FailoverFixture::start(&lab).await?;
+        let standby = restart_with_limit(&fixture, &lab, "w12", &limit).await?;
         let pod = pod_namespace_on(&lab, "m").await?;
 
         let mut flood = Flood::default();
@@ -402,23 +399,20 @@ fn udp_flood_neither_moves_nor_blocks_vips() -> Result<()> {
             for ns in ["client", &pod, "m"] {
                 let targets: Vec<SocketAddr> = lab.nodes().iter().map(|node| (node.ipv4, port).into()).collect();
                 flood.add_threads(&lab, ns, 1, move |stop, sent| {
-                    send_datagrams(&targets, length, stop, sent)
+                    send_datagrams(&targets, length, stop, sent);
                 })?;
             }
         }
 
-        let probe = scene.start_probe(ProbeProtocol::Udp, Duration::from_millis(20))?;
+        let probe = fixture.start_probe(ProbeProtocol::Udp, Duration::from_millis(20))?;
         tokio::time::sleep(FLOOD_DURATION).await;
-        scene.check_sole_owner("w11").await?;
+        fixture.check_sole_owner("w11").await?;
         let report = probe.stop().await?;
 
         lab.unplug("w11").await?;
         // As long as without a flood, or many times that.
         let failover_timeout = Duration::from_secs(3);
-        wait_until("w12 takes over", failover_timeout, async || {
-            scene.check_vip("w12", true).await
-        })
-        .await?;
+        wait_for_takeover(&fixture, failover_timeout).await?;
 
         let sent = flood.stop();
         println!("{sent} datagrams, {} KiB at most, {report}", limit.peak_bytes()? >> 10);

@@ -13,22 +13,18 @@ use k8s_openapi::jiff::Timestamp;
 use kube::Api;
 use serde_json::{Value, json};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::{DUAL_STACK_GROUP, WAIT_TIMEOUT, join_manifests};
 
-const GROUPS: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: default, namespace: purelb}
-spec:
-  local:
-    v4pool: {pool: 10.31.200.1-10.31.200.30, subnet: 10.31.0.0/16}
-    v6pool: {pool: 'fd00:10:31::c8:1-fd00:10:31::c8:1e', subnet: 'fd00:10:31::/64'}
----
+const REMOTE_GROUP: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: routed, namespace: purelb}
 spec: {remote: {v4pool: {pool: 10.201.0.1-10.201.0.9, subnet: 10.201.0.0/24}}}
 ";
+
+fn groups_yaml() -> String {
+    join_manifests(&[DUAL_STACK_GROUP, REMOTE_GROUP])
+}
 
 /// The name, annotations and extra spec of each Service.
 const SERVICES: [(&str, &str, &str); 5] = [
@@ -47,7 +43,8 @@ const MANAGED_ANNOTATIONS: [&str; 3] = [
 
 fn service_yaml((name, annotations, extra_spec): (&str, &str, &str)) -> String {
     format!(
-        "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, namespace: default, annotations: {{{annotations}}}}}\n\
+        "apiVersion: v1\nkind: Service\n\
+         metadata: {{name: {name}, namespace: default, annotations: {{{annotations}}}}}\n\
          spec: {{type: LoadBalancer, ports: [{{port: 80}}]{extra_spec}}}\n"
     )
 }
@@ -102,7 +99,7 @@ fn removed_fields_are_restored_with_same_address() -> Result<()> {
         let lab = &lab;
         lab.install().await?;
         let allocator = lab.start_allocator().await?;
-        lab.apply(GROUPS).await?;
+        lab.apply(&groups_yaml()).await?;
 
         let mut created = Vec::new();
         for service in SERVICES {
@@ -213,7 +210,7 @@ fn only_genuine_leftovers_are_adopted() -> Result<()> {
         let lab = &lab;
         lab.install().await?;
         wait_until("the definitions are served", WAIT_TIMEOUT, async || {
-            lab.apply(GROUPS).await
+            lab.apply(&groups_yaml()).await
         })
         .await?;
 
@@ -221,41 +218,16 @@ fn only_genuine_leftovers_are_adopted() -> Result<()> {
         let managed_annotations = "purelb.io/allocated-by: PureLB, purelb.io/allocated-from: default, \
                      purelb.io/announcing-IPv4: 'x,eth0'";
         let class = ", loadBalancerClass: example.org/lb";
-        create_with_ingress(
-            lab,
-            &service_yaml(("mine", managed_annotations, "")),
-            "mine",
-            json!([{"ip": "10.31.200.5"}]),
-        )
-        .await?;
-        create_with_ingress(
-            lab,
-            &service_yaml(("node", managed_annotations, "")),
-            "node",
-            json!([{"ip": node}]),
-        )
-        .await?;
-        create_with_ingress(
-            lab,
-            &service_yaml(("other-pool", managed_annotations, "")),
-            "other-pool",
-            json!([{"ip": "10.201.0.3"}]),
-        )
-        .await?;
-        create_with_ingress(
-            lab,
-            &service_yaml(("named", managed_annotations, "")),
-            "named",
-            json!([{"hostname": "lb.example.org"}]),
-        )
-        .await?;
-        create_with_ingress(
-            lab,
-            &service_yaml(("class", managed_annotations, class)),
-            "class",
-            json!([{"ip": "10.31.200.6"}]),
-        )
-        .await?;
+        for (name, extra_spec, ingress) in [
+            ("mine", "", json!([{"ip": "10.31.200.5"}])),
+            ("node", "", json!([{"ip": node}])),
+            ("other-pool", "", json!([{"ip": "10.201.0.3"}])),
+            ("named", "", json!([{"hostname": "lb.example.org"}])),
+            ("class", class, json!([{"ip": "10.31.200.6"}])),
+        ] {
+            let manifest = service_yaml((name, managed_annotations, extra_spec));
+            create_with_ingress(lab, &manifest, name, ingress).await?;
+        }
 
         let allocator = lab.start_allocator().await?;
         let adopted_ips = wait_until("ours is adopted", WAIT_TIMEOUT, async || {
@@ -375,7 +347,7 @@ fn overwritten_status_is_reported_not_fought() -> Result<()> {
         let lab = &lab;
         lab.install().await?;
         lab.start_allocator().await?;
-        lab.apply(GROUPS).await?;
+        lab.apply(&groups_yaml()).await?;
         lab.apply(&service_yaml(SERVICES[0])).await?;
         let addresses = wait_until("it has an address", WAIT_TIMEOUT, async || {
             check_consistent(lab, "plain").await

@@ -15,17 +15,13 @@ use kube::{Client, Resource};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+use crate::fixtures::{KUBE_PROXY_CHAIN, LOCAL_GROUP, get_field, options_with_proxy};
+
+/// The API server is slow while it stores these objects.
+const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(90);
 /// Memory limit of the chart for the allocator and each agent.
 const MEMORY_LIMIT: u64 = 100 << 20;
 const ATTACKER_NAMESPACE: &str = "stranger";
-
-const GROUP: &str = "
-apiVersion: purelb.io/v2
-kind: ServiceGroup
-metadata: {name: default, namespace: purelb}
-spec: {local: {v4pool: {pool: 10.31.200.1-10.31.200.30, subnet: 10.31.0.0/16}}}
-";
 
 const CONCURRENT_REQUESTS: usize = 8;
 
@@ -103,7 +99,7 @@ fn large_slice(service: &str, number: usize) -> String {
 
 /// The address of a Service, once it has one.
 async fn wait_for_address(lab: &Lab, name: &str) -> Result<String> {
-    wait_until(&format!("{name} has an address"), WAIT_TIMEOUT, async || {
+    wait_until(&format!("{name} has an address"), OVERLOAD_TIMEOUT, async || {
         let service = Api::<Service>::namespaced(lab.client(), "default").get(name).await?;
         ingress(&service)
             .first()
@@ -117,7 +113,7 @@ async fn wait_for_address(lab: &Lab, name: &str) -> Result<String> {
 async fn create_served_service(lab: &Lab, name: &str) -> Result<String> {
     create_objects::<Service>(lab.client(), "default", [plain_service(name)].into_iter()).await?;
     let ip = wait_for_address(lab, name).await?;
-    lab.wait_for_holders(&ip, None, &["m"], WAIT_TIMEOUT).await?;
+    lab.wait_for_holders(&ip, None, &["m"], OVERLOAD_TIMEOUT).await?;
     Ok(ip)
 }
 
@@ -167,7 +163,7 @@ fn large_objects_stay_within_memory_limit() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
         let lab = &lab;
         lab.install().await?;
-        lab.apply(GROUP).await?;
+        lab.apply(LOCAL_GROUP).await?;
         let programs = LimitedPrograms::start(lab).await?;
         create_served_service(lab, "before").await?;
         programs.check_alive("before")?;
@@ -192,7 +188,7 @@ fn large_objects_stay_within_memory_limit() -> Result<()> {
         // Agents watch only load balancers, so they see this change as a deletion.
         let other_type = r#"{"spec": {"type": "ClusterIP", "allocateLoadBalancerNodePorts": null}}"#;
         lab.kubectl(["patch", "service", "meanwhile", "-p", other_type]).await?;
-        lab.wait_for_holders(&ip, None, &[], WAIT_TIMEOUT).await?;
+        lab.wait_for_holders(&ip, None, &[], OVERLOAD_TIMEOUT).await?;
 
         programs.stop().await?;
         let programs = LimitedPrograms::start(lab).await?;
@@ -236,20 +232,14 @@ fn many_port_objects(number: usize, nodes: (&str, &str)) -> (String, String) {
     (service.to_string(), slice.to_string())
 }
 
-/// A chain that only kube-proxy has. Its programs would need gigabytes for these Services.
-const KUBE_PROXY_CHAIN: &str = "table ip kube-proxy { chain masquerading { counter; }; }";
-
 #[test]
 fn node_death_with_many_ports_fits_memory() -> Result<()> {
-    let options = LabOptions {
-        proxy: ProxyMode::None,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_proxy(ProxyMode::None), async |lab| {
         let lab = &lab;
         lab.install().await?;
-        lab.apply(GROUP).await?;
+        lab.apply(LOCAL_GROUP).await?;
         for node in lab.nodes() {
+            // The real kube-proxy would need gigabytes for these Services.
             lab.exec(&node.ns, ["nft", KUBE_PROXY_CHAIN]).await?;
         }
 
@@ -272,9 +262,8 @@ fn node_death_with_many_ports_fits_memory() -> Result<()> {
 
         lab.unplug("w12").await?;
         let m = &lab.node("m")?.name;
-        wait_until("m misses w12", WAIT_TIMEOUT, async || {
-            let members = ["get", "lbnode", m, "-n", "purelb", "-o", "jsonpath={.status.members}"];
-            let members = lab.kubectl(members).await?;
+        wait_until("m misses w12", OVERLOAD_TIMEOUT, async || {
+            let members = get_field(lab, "purelb", &format!("lbnode/{m}"), "{.status.members}").await?;
             ensure!(members == "2", "it has {members} members");
             Ok(())
         })
@@ -288,7 +277,7 @@ fn node_death_with_many_ports_fits_memory() -> Result<()> {
 
         create_objects::<Service>(lab.client(), "default", [plain_service("meanwhile")].into_iter()).await?;
         let ip = wait_for_address(lab, "meanwhile").await?;
-        wait_until("a living node has it", WAIT_TIMEOUT, async || {
+        wait_until("a living node has it", OVERLOAD_TIMEOUT, async || {
             let holders = lab.nodes_with_address(&ip, None).await?;
             ensure!(holders == ["m"] || holders == ["w11"], "{holders:?}");
             Ok(())
@@ -299,10 +288,12 @@ fn node_death_with_many_ports_fits_memory() -> Result<()> {
     })
 }
 
-/// A Service of 1,000 ports, and its ten EndpointSlices. Each has a hundred of the ports, and a Pod on each of these nodes.
+/// A Service of 1,000 ports, and its ten EndpointSlices. Each has a hundred of the ports, and a Pod on each of these
+/// nodes.
 async fn create_with_pods(lab: &Lab, name: &str, policy: &str, nodes: impl Fn(u16) -> Vec<String>) -> Result<()> {
     let port = |n: u16| json!({"name": format!("p{n}"), "port": 1 + n});
-    let endpoint = |(n, node): (usize, String)| json!({"addresses": [format!("10.64.{}.{}", n / 250, 1 + n % 250)], "nodeName": node});
+    let address = |n: usize| format!("10.64.{}.{}", n / 250, 1 + n % 250);
+    let endpoint = |(n, node): (usize, String)| json!({"addresses": [address(n)], "nodeName": node});
     let slice = |number: u16| {
         let slice = json!({
             "metadata": {"name": format!("{name}-{number}"), "labels": {"kubernetes.io/service-name": name}},
@@ -336,7 +327,7 @@ fn many_pods_behind_many_ports_fit_memory() -> Result<()> {
     Lab::run(options, async |lab| {
         let lab = &lab;
         lab.install().await?;
-        lab.apply(GROUP).await?;
+        lab.apply(LOCAL_GROUP).await?;
         lab.exec("m", ["nft", KUBE_PROXY_CHAIN]).await?;
         let programs = LimitedPrograms::start(lab).await?;
 

@@ -2,12 +2,10 @@
 
 use anyhow::{Context, Result, ensure};
 use e2e::guest::{self, GuestVm, Uplink};
-use e2e::{Lab, LabOptions, Process, wait_until};
+use e2e::{Lab, Process, wait_until};
 
-use super::{
-    DUAL_STACK_GROUPS, GUEST_VIP_PAIR, WAIT_TIMEOUT, WEB_DEPLOYMENT, service_yaml, wait_for_guest_address,
-    wait_for_http,
-};
+use super::{DUAL_STACK_GROUPS, GUEST_VIP_PAIR, WEB_DEPLOYMENT, service_yaml, wait_for_guest_address};
+use crate::fixtures::{VERY_LONG_TIMEOUT, merge_patch, options_with_nodes, wait_for_http, wait_for_sole_holder};
 
 /// The VLAN's subnets, which no other node has.
 const VLAN_GROUP: &str = "
@@ -40,7 +38,7 @@ async fn wait_for_announcements(switch: &Process, [ipv4, ipv6]: [&str; 2], mac: 
 
         wait_until(
             &format!("`{packet}` from {mac} on the wire"),
-            WAIT_TIMEOUT,
+            VERY_LONG_TIMEOUT,
             async || {
                 let frames = switch.log();
                 ensure!(frames.lines().any(matches), "{frames}");
@@ -65,7 +63,7 @@ async fn check_ports_have_no_address(guest: &GuestVm) -> Result<()> {
 
 async fn wait_for_both_vips(lab: &Lab) -> Result<()> {
     for vip in GUEST_VIP_PAIR {
-        wait_for_http(lab, "client", vip).await?;
+        wait_for_http(lab, "client", vip, VERY_LONG_TIMEOUT).await?;
     }
     Ok(())
 }
@@ -73,11 +71,7 @@ async fn wait_for_both_vips(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs QEMU: make vm"]
 fn bond_and_vlan_hold_vips_while_a_port_is_up() -> Result<()> {
-    let options = LabOptions {
-        nodes: 2,
-        ..LabOptions::default()
-    };
-    Lab::run(options, async |lab| {
+    Lab::run(options_with_nodes(2), async |lab| {
         lab.install().await?;
         lab.start_product().await?;
         let guest = lab.start_guest(Uplink::Bond).await?;
@@ -107,21 +101,11 @@ fn bond_and_vlan_hold_vips_while_a_port_is_up() -> Result<()> {
         ensure!(output.contains("Currently Active Slave: eth1"), "{output}");
         for vip in GUEST_VIP_PAIR {
             ensure!(output.contains(&format!(" {vip}/")), "{output}");
-            lab.wait_for_holders(vip, None, &[], WAIT_TIMEOUT).await?;
+            lab.wait_for_holders(vip, None, &[], VERY_LONG_TIMEOUT).await?;
         }
 
         // The VLAN interface, chosen by its name.
-        lab.kubectl([
-            "patch",
-            "lbna",
-            "default",
-            "-n",
-            "purelb",
-            "--type=merge",
-            "-p",
-            MATCH_ALL_LINKS,
-        ])
-        .await?;
+        merge_patch(&lab, "lbna/default", MATCH_ALL_LINKS).await?;
         lab.apply(&[VLAN_GROUP, &service_yaml("vlan", "vlan", &VLAN_VIPS)].concat())
             .await?;
 
@@ -133,9 +117,9 @@ fn bond_and_vlan_hold_vips_while_a_port_is_up() -> Result<()> {
             // Busybox's wget looks up the port's name, which a static program cannot.
             let request =
                 format!("{{ printf 'GET / HTTP/1.0\\r\\n\\r\\n'; sleep 1; }} | ip netns exec far nc -w 5 {vip} 80");
-            wait_until(&format!("{vip} answers in the VLAN"), WAIT_TIMEOUT, async || {
-                let answer = guest.run(&request).await?;
-                ensure!(answer.contains("200 OK"), "{answer}");
+            wait_until(&format!("{vip} answers in the VLAN"), VERY_LONG_TIMEOUT, async || {
+                let response = guest.run(&request).await?;
+                ensure!(response.contains("200 OK"), "{response}");
                 Ok(())
             })
             .await?;
@@ -150,18 +134,13 @@ fn bond_and_vlan_hold_vips_while_a_port_is_up() -> Result<()> {
         // With all ports down, another node owns the VIPs until the bond is back.
         guest.unplug_nics(&[0, 1]).await?;
         for vip in GUEST_VIP_PAIR {
-            wait_until(&format!("another node has {vip}"), WAIT_TIMEOUT, async || {
-                let holders = lab.nodes_with_address(vip, Some("eth0")).await?;
-                ensure!(holders.len() == 1, "{holders:?}");
-                Ok(())
-            })
-            .await?;
+            wait_for_sole_holder(&lab, vip, Some("eth0"), VERY_LONG_TIMEOUT).await?;
         }
         wait_for_both_vips(&lab).await.context("without the guest")?;
 
         guest.unplug_nics(&[]).await?;
         for (vip, length) in GUEST_VIP_PAIR.into_iter().zip([16, 64]) {
-            lab.wait_for_holders(vip, Some("eth0"), &[], WAIT_TIMEOUT).await?;
+            lab.wait_for_holders(vip, Some("eth0"), &[], VERY_LONG_TIMEOUT).await?;
             wait_for_guest_address(&guest, "bond0", &format!("{vip}/{length}")).await?;
         }
         wait_for_both_vips(&lab).await.context("with the guest again")?;

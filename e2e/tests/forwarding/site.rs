@@ -8,12 +8,12 @@ use anyhow::{Context, Result, ensure};
 use e2e::{HttpSession, Lab, wait_until};
 use serde_json::{Value, json};
 
-use super::WAIT_TIMEOUT;
+use crate::fixtures::{LONG_TIMEOUT, get_field};
 
 /// Connections that are opened at once.
 pub(super) const BURST_SIZE: usize = 30;
 /// Long enough for a repeated SYN on a busy machine.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A cluster with a group `default` that prefers w11.
 pub(super) struct ForwardingSite<'a> {
@@ -71,7 +71,7 @@ impl ForwardingSite<'_> {
         let metadata = json!({"name": name, "annotations": {"purelb.io/addresses": ip}});
         self.apply(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}))
             .await?;
-        self.lab.wait_for_holders(ip, None, &["w11"], WAIT_TIMEOUT).await?;
+        self.lab.wait_for_holders(ip, None, &["w11"], LONG_TIMEOUT).await?;
         Ok((address, 80).into())
     }
 
@@ -86,17 +86,8 @@ impl ForwardingSite<'_> {
     /// Waits until the LBNode of w11 has this state of forwarding.
     pub(super) async fn wait_for_state(&self, reason: &str) -> Result<()> {
         let name = &self.lab.node("w11")?.name;
-        wait_until(&format!("forwarding is {reason}"), WAIT_TIMEOUT, async || {
-            let get = [
-                "get",
-                "lbnode",
-                name,
-                "-n",
-                "purelb",
-                "-o",
-                "jsonpath={.status.forwarding}",
-            ];
-            let status = self.lab.kubectl(get).await?;
+        wait_until(&format!("forwarding is {reason}"), LONG_TIMEOUT, async || {
+            let status = get_field(self.lab, "purelb", &format!("lbnode/{name}"), "{.status.forwarding}").await?;
             ensure!(status.contains(&format!(r#""reason":"{reason}""#)), "{status}");
             Ok(())
         })
@@ -108,7 +99,7 @@ impl ForwardingSite<'_> {
         let open = || {
             std::thread::scope(|scope| {
                 let threads: Vec<_> = (0..BURST_SIZE)
-                    .map(|_| scope.spawn(|| HttpSession::open(server, ANSWER_TIMEOUT)))
+                    .map(|_| scope.spawn(|| HttpSession::open(server, RESPONSE_TIMEOUT)))
                     .collect();
                 let sessions = threads
                     .into_iter()
@@ -122,7 +113,7 @@ impl ForwardingSite<'_> {
 
     /// Waits until new connections reach exactly these Pods, and returns them.
     pub(super) async fn wait_for_pods(&self, server: SocketAddr, pods: &[&str]) -> Result<Vec<HttpSession>> {
-        wait_until(&format!("{server} reaches {pods:?}"), WAIT_TIMEOUT, async || {
+        wait_until(&format!("{server} reaches {pods:?}"), LONG_TIMEOUT, async || {
             let sessions = self.open_burst(server)?;
             let mut shares = BTreeMap::<&str, usize>::new();
             for session in &sessions {
@@ -139,7 +130,7 @@ impl ForwardingSite<'_> {
         let open = || -> Result<UdpSocket> {
             let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
             socket.connect(server)?;
-            socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+            socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
             Ok(socket)
         };
         self.lab
@@ -158,18 +149,19 @@ pub(super) fn tcp_and_udp_ports() -> Value {
     json!([{"name": "tcp", "port": 80}, {"name": "udp", "port": 80, "protocol": "UDP"}])
 }
 
+fn query_pod(socket: &UdpSocket) -> Result<String> {
+    socket.send(b"x")?;
+    let mut response = [0; 512];
+    socket.recv(&mut response).context("a datagram is not answered")?;
+    Ok(String::from_utf8_lossy(&response)
+        .split(' ')
+        .nth(1)
+        .context("no Pod")?
+        .to_owned())
+}
+
 /// The Pod that answers each UDP session. No datagram is repeated.
 pub(super) fn answering_pods(sockets: &[UdpSocket]) -> Result<Vec<String>> {
-    let query_pod = |socket: &UdpSocket| {
-        socket.send(b"x")?;
-        let mut answer = [0; 512];
-        socket.recv(&mut answer).context("a datagram is not answered")?;
-        Ok(String::from_utf8_lossy(&answer)
-            .split(' ')
-            .nth(1)
-            .context("no Pod")?
-            .to_owned())
-    };
     tokio::task::block_in_place(|| sockets.iter().map(query_pod).collect())
 }
 
