@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::changes::many_services_yaml;
 use super::deploy_services;
-use crate::fixtures::{LONG_TIMEOUT, get_field, merge_patch, open_sessions, options_with_nodes};
+use crate::fixtures::{LONG_TIMEOUT, get_field, get_ok, merge_patch, open_sessions, options_with_nodes};
 
 const ROUNDS: usize = 10;
 const SESSION_COUNT: usize = 300;
@@ -27,6 +27,8 @@ const PARALLEL_DOWNLOADS: usize = 24;
 const DOWNLOAD_MEGABYTES: usize = 4;
 const DATAGRAMS_PER_BATCH: u32 = 4_000;
 const BATCHES: usize = 50;
+/// How much worse than the last release a figure may be.
+const MAX_REGRESSION: f64 = 0.1;
 
 /// Measures the same with both releases.
 fn measure_both_releases<T: Send>(
@@ -203,7 +205,10 @@ fn throughput_over_limited_links() -> Result<()> {
             println!("{nodes} nodes of {LINK_RATE}, {name}: {rates:.0?} Mbit/s");
             rates.get(7).copied().context("no rates")
         })?;
-        println!("{nodes} nodes: {:.2} times as much", current / released);
+
+        let ratio = current / released;
+        println!("{nodes} nodes: {ratio:.2} times as much");
+        ensure!(ratio >= 1.0 - MAX_REGRESSION, "the throughput has fallen");
     }
     Ok(())
 }
@@ -249,6 +254,41 @@ fn owner_cost_per_forwarded_packet() -> Result<()> {
         println!("{name}: {time:.2} µs");
         Ok(time)
     })?;
-    println!("{:.2} times as long", current / released);
+
+    let ratio = current / released;
+    println!("{ratio:.2} times as long");
+    ensure!(ratio <= 1.0 + MAX_REGRESSION, "a packet takes longer");
+    Ok(())
+}
+
+/// Returns when every node reports that it forwards, and serves new connections.
+async fn wait_until_forwarding(lab: &Lab) -> Result<()> {
+    for node in lab.nodes() {
+        let url = format!("http://{}:7472/metrics", node.ipv4);
+        wait_until(&format!("{} forwards", node.ns), LONG_TIMEOUT, async || {
+            let metrics = get_ok(lab, "client", &url).await?.body;
+            ensure!(metrics.contains("\npurelb_lbnodeagent_forwarding 1\n"), "it is off");
+            Ok(())
+        })
+        .await?;
+    }
+    wait_until_serving(lab).await
+}
+
+#[test]
+#[ignore = "a measurement: make bench-service"]
+fn time_until_forwarding_is_on() -> Result<()> {
+    for nodes in [2, 3] {
+        Lab::run(options_with_nodes(nodes), async |lab| {
+            lab.install().await?;
+            lab.start_product().await?;
+            deploy_services(&lab, "Cluster").await?;
+
+            let announced = Instant::now();
+            wait_until_forwarding(&lab).await?;
+            println!("{nodes} nodes: on {:.1?} after the first address", announced.elapsed());
+            Ok(())
+        })?;
+    }
     Ok(())
 }
