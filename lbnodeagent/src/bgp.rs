@@ -1,5 +1,5 @@
 //! BIRD and FRR: their configuration, the state of their sessions, and their control sockets.
 
-pub(crate) mod client;
+pub mod client;
 pub mod config;
 pub mod status;

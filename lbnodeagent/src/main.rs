@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Parser;
 use lbnodeagent::agent::AgentSettings;
+use lbnodeagent::bgp::config::sidecar;
 use lbnodeagent::bgp::status::DaemonSocket;
 use lbnodeagent::dataplane::kube_proxy;
 use lbnodeagent::liveness::members::{GossipKeys, MEMBERLIST_LOG_FILTER};
@@ -31,7 +32,8 @@ struct AgentFlags {
     #[arg(long, env = "ML_GROUP_SECONDARY", hide_env_values = true)]
     second_gossip_key: Option<String>,
     /// Seconds to wait before the agent exits, after it has withdrawn routed addresses, so that routers can follow.
-    #[arg(long, env = "PURELB_ROUTERS_FOLLOW_SECONDS", default_value = "5", value_parser = clap::value_parser!(u16).range(0..=600))]
+    #[arg(long, env = "PURELB_ROUTERS_FOLLOW_SECONDS", default_value = "5")]
+    #[arg(value_parser = clap::value_parser!(u16).range(0..=600))]
     routers_follow_seconds: u16,
     /// Routing daemon to check for advertised routes: `bird=SOCKET` or `frr=SOCKET`.
     /// Without a daemon there, the agent reports nothing.
@@ -73,8 +75,7 @@ fn main() -> anyhow::Result<()> {
 async fn run() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os().skip(1).peekable();
     if arguments.next_if(|argument| argument == "bgp").is_some() {
-        return lbnodeagent::bgp::config::sidecar::run(std::iter::once("lbnodeagent bgp".into()).chain(arguments))
-            .await;
+        return sidecar::run(std::iter::once("lbnodeagent bgp".into()).chain(arguments)).await;
     }
 
     let mut flags = AgentFlags::parse();

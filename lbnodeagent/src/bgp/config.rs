@@ -1,7 +1,7 @@
 //! The BGP sessions of this node: from LBNodeAgents to the configuration of BIRD or FRR.
 //!
-//! `lbnodeagent bgp` runs beside the routing daemon ([`run`]). This module computes the sessions from the objects, the
-//! node's routes and the passwords. A user's text reaches a configuration only if it is a number, an address, or
+//! `lbnodeagent bgp` runs beside the routing daemon ([`sidecar`]). This module computes the sessions from the objects,
+//! the node's routes and the passwords. A user's text reaches a configuration only if it is a number, an address, or
 //! consists of harmless characters.
 
 mod bird;
@@ -91,36 +91,33 @@ fn parse_group_routes(groups: &[&ServiceGroup]) -> (Vec<GroupRoutes>, Vec<String
         let Some(routes) = &object.spec.routes else { continue };
         let mut entries = Vec::new();
         for (index, route) in routes.iter().enumerate() {
-            let mut attributes = RouteAttributes {
+            let field = format!("ServiceGroup {name}: routes[{index}].communities");
+            let attributes = RouteAttributes {
+                communities: parse_communities(route.communities.as_deref(), &field, &mut problems),
                 local_preference: route.local_preference,
                 med: route.med,
                 prepend: route.prepend.unwrap_or_default(),
-                ..RouteAttributes::default()
             };
-            for text in route.communities.iter().flatten() {
-                match text.parse() {
-                    Ok(community) => attributes.communities.push(community),
-                    Err(error) => problems.push(format!("ServiceGroup {name}: routes[{index}].communities: {error}")),
-                }
-            }
-
-            entries.push(RouteEntry {
-                neighbors: route.neighbors.clone(),
-                attributes,
-            });
+            let neighbors = route.neighbors.clone();
+            entries.push(RouteEntry { neighbors, attributes });
         }
 
-        group_routes.push(GroupRoutes {
-            prefixes: group.pools().iter().flat_map(routed_prefixes).collect(),
-            entries,
-        });
+        let prefixes = group.pools().iter().flat_map(routed_prefixes).collect();
+        group_routes.push(GroupRoutes { prefixes, entries });
     }
     (group_routes, problems)
 }
 
-/// The rules for a neighbour of this name.
+/// Returns the valid communities of a field, and adds the invalid ones to `problems`.
+fn parse_communities(texts: Option<&[String]>, field: &str, problems: &mut Vec<String>) -> Vec<Community> {
+    let parsed = texts.into_iter().flatten().map(|text| text.parse());
+    let valid = parsed.filter_map(|result| result.map_err(|error| problems.push(format!("{field}: {error}"))).ok());
+    valid.collect()
+}
+
+/// The rules for a neighbor of this name.
 fn export_rules(groups: &[GroupRoutes], neighbor: &str) -> Vec<ExportRule> {
-    let rule_for_group = |group: &GroupRoutes| {
+    let rules = groups.iter().map(|group| {
         let mut entries = group.entries.iter();
         let entry = entries.find(|entry| {
             let mut names = entry.neighbors.iter().flatten();
@@ -130,8 +127,8 @@ fn export_rules(groups: &[GroupRoutes], neighbor: &str) -> Vec<ExportRule> {
             prefixes: group.prefixes.clone(),
             attributes: entry.map(|entry| entry.attributes.clone()),
         }
-    };
-    groups.iter().map(rule_for_group).collect()
+    });
+    rules.collect()
 }
 
 /// Settings of the routing daemon of a node.
@@ -210,14 +207,14 @@ struct BgpSession {
     password: Option<String>,
     hold_time: u16,
     graceful_restart: bool,
-    /// The neighbour is in a subnet of the node.
+    /// The neighbor is in a subnet of the node.
     is_on_link: bool,
     /// The first rule with a route's prefix applies. Other routes only get the global communities.
     rules: Vec<ExportRule>,
 }
 
 impl BgpSession {
-    /// The neighbour is in the AS that the node has in this session.
+    /// The neighbor is in the AS that the node has in this session.
     fn is_internal(&self) -> bool {
         self.asn == As::Number(self.local_as)
     }
@@ -228,11 +225,8 @@ impl BgpSession {
         family: Family,
     ) -> impl Iterator<Item = (Vec<RoutedPrefixes>, Option<&RouteAttributes>)> {
         self.rules.iter().filter_map(move |rule| {
-            let prefixes = rule
-                .prefixes
-                .iter()
-                .filter(|prefixes| Family::of(prefixes.net.addr()) == family);
-            let prefixes: Vec<RoutedPrefixes> = prefixes.copied().collect();
+            let mut prefixes: Vec<RoutedPrefixes> = rule.prefixes.iter().copied().collect();
+            prefixes.retain(|prefixes| Family::of(prefixes.net.addr()) == family);
             (!prefixes.is_empty()).then_some((prefixes, rule.attributes.as_ref()))
         })
     }
@@ -283,7 +277,10 @@ impl FromStr for Community {
             _ => None,
         };
         parsed.ok_or_else(|| {
-            format!("{text:?} is not a community: write \"64512:100\" (numbers up to 65535), \"64512:1:100\" for a large one, or a name such as no-export")
+            format!(
+                "{text:?} is not a community: write \"64512:100\" (numbers up to 65535), \"64512:1:100\" for a \
+                     large one, or a name such as no-export"
+            )
         })
     }
 }
@@ -298,45 +295,41 @@ struct SessionPlan {
 fn plan_sessions(agents: &[&LBNodeAgent], node: &BgpNode, ctx: RenderContext<'_>) -> SessionPlan {
     let (local, _) = config::select_agent(agents.iter().copied(), &node.labels);
     let local = local.and_then(|agent| agent.spec.local.as_ref());
+    let interface = local.map_or(DUMMY_INTERFACE, |local| local.dummy_interface());
     let mut settings = DaemonSettings {
         router_id: node.router_id(),
-        interface: local
-            .map_or(DUMMY_INTERFACE, |local| local.dummy_interface())
-            .to_owned(),
+        interface: interface.to_owned(),
         bfd: DEFAULT_BFD_TIMERS,
         communities: Vec::new(),
         sessions: Vec::new(),
     };
 
-    let mut problems: Vec<String> = agents
-        .iter()
-        .filter(|agent| agent.spec.bgp.is_some())
-        .filter_map(|agent| {
-            let error = agent.spec.selector().err()?;
-            Some(format!(
-                "LBNodeAgent {}: nodeSelector could not be evaluated ({error})",
-                config::namespaced_name(agent)
-            ))
-        })
-        .collect();
+    let mut problems = Vec::new();
+    for agent in agents.iter().filter(|agent| agent.spec.bgp.is_some()) {
+        if let Err(error) = agent.spec.selector() {
+            let name = config::namespaced_name(agent);
+            problems.push(format!(
+                "LBNodeAgent {name}: nodeSelector could not be evaluated ({error})"
+            ));
+        }
+    }
 
-    if !is_valid_interface_name(&settings.interface) {
+    if !is_valid_interface_name(interface) {
         problems.push(format!(
-            "dummyInterface {:?} cannot be announced: use letters and digits",
-            settings.interface
+            "dummyInterface {interface:?} cannot be announced: use letters and digits"
         ));
         DUMMY_INTERFACE.clone_into(&mut settings.interface);
     }
 
     match select_bgp_config(agents, &node.labels) {
         Some((agent, bgp)) => {
-            let title = config::namespaced_name(agent);
-            let config_problems = apply_bgp_config(&mut settings, bgp, node, ctx);
-            problems.extend(config_problems.into_iter().map(|error| format!("LBNodeAgent {title}: {error}")));
+            let name = config::namespaced_name(agent);
+            let errors = apply_bgp_config(&mut settings, bgp, node, ctx);
+            problems.extend(errors.iter().map(|error| format!("LBNodeAgent {name}: {error}")));
         }
         None => problems.push(format!(
-            "no LBNodeAgent with spec.bgp applies to node {}, so its routing daemon has no sessions: add spec.bgp, or bgp: {{neighbors: []}} if \
-             this is intended",
+            "no LBNodeAgent with spec.bgp applies to node {}, so its routing daemon has no sessions: add spec.bgp, or \
+             bgp: {{neighbors: []}} if this is intended",
             node.name
         )),
     }
@@ -373,12 +366,7 @@ fn apply_bgp_config(
         timers.interval.unwrap_or(DEFAULT_BFD_TIMERS.0),
         timers.multiplier.unwrap_or(DEFAULT_BFD_TIMERS.1),
     );
-    for text in bgp.communities.iter().flatten() {
-        match text.parse() {
-            Ok(community) => settings.communities.push(community),
-            Err(error) => problems.push(format!("bgp.communities: {error}")),
-        }
-    }
+    settings.communities = parse_communities(bgp.communities.as_deref(), "bgp.communities", &mut problems);
 
     let mut peers = BTreeSet::new();
     for (index, neighbor) in bgp.neighbors.iter().flatten().enumerate() {
@@ -404,7 +392,8 @@ fn apply_bgp_config(
     problems
 }
 
-/// The sessions of a node with a neighbour: none if the neighbour is for other nodes, is the node itself, or has another address family.
+/// The sessions of a node with a neighbor: none if the neighbor is for other nodes, is the node itself, or has another
+/// address family.
 fn neighbor_sessions(
     bgp: &BgpConfig,
     neighbor: &BgpNeighbor,
@@ -424,17 +413,12 @@ fn neighbor_sessions(
         return Err(format!("holdTime is {hold_time}: BGP allows 0, or 3 and more"));
     }
 
+    let secret = neighbor.password_secret.as_ref();
+    let password = secret.map(|secret| load_password(secret, ctx)).transpose()?;
     let local_as = neighbor.local_as.or(bgp.asn).filter(|number| *number > 0);
-    let password = neighbor.password_secret.as_ref().map(|secret| {
-        let password = (ctx.read_password)(secret)?;
-        check_password(&password, ctx.kind).map(|()| password)
-    });
-    let password = password.transpose().map_err(|error| {
-        let secret = neighbor.password_secret.clone().unwrap_or_default();
-        format!("the password (key {} of Secret {}) {error}", secret.key, secret.name)
-    })?;
+    let local_as = local_as.ok_or("bgp.as is missing: set it to the AS number of the nodes")?;
 
-    let session = |peer: SessionPeer| {
+    let sessions = peers.into_iter().map(|peer| {
         let address = match &peer {
             SessionPeer::Address(ip, None) => Some(*ip),
             _ => None,
@@ -442,7 +426,7 @@ fn neighbor_sessions(
         BgpSession {
             peer,
             asn: neighbor.asn,
-            local_as: local_as.unwrap_or_default(),
+            local_as,
             source: address.and_then(|ip| node.address_in_family_of(ip)),
             port: neighbor.port,
             multihop: neighbor.multihop,
@@ -453,12 +437,13 @@ fn neighbor_sessions(
             is_on_link: address.is_none_or(|ip| node.routes.is_on_link(ip)),
             rules: export_rules(ctx.groups, neighbor.name()),
         }
-    };
+    });
+    Ok(sessions.collect())
+}
 
-    if local_as.is_none() {
-        return Err("bgp.as is missing: set it to the AS number of the nodes".to_owned());
-    }
-    Ok(peers.into_iter().map(session).collect())
+fn load_password(secret: &SecretKey, ctx: RenderContext<'_>) -> Result<String, String> {
+    let password = (ctx.read_password)(secret).and_then(|text| check_password(&text, ctx.kind).map(|()| text));
+    password.map_err(|error| format!("the password (key {} of Secret {}) {error}", secret.key, secret.name))
 }
 
 fn selects_node(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<bool, String> {
@@ -470,7 +455,7 @@ fn selects_node(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<bool, String> 
     Ok(selector.matches(&node.labels))
 }
 
-/// The other ends of the sessions with a neighbour.
+/// The other ends of the sessions with a neighbor.
 fn resolve_peers(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<Vec<SessionPeer>, String> {
     match (neighbor.address.as_deref(), neighbor.interface.as_deref()) {
         (Some("gateway"), None) => {
@@ -614,6 +599,7 @@ mod tests {
     #[test]
     fn neighbor_options_render_for_both_daemons() {
         let secret = json!({"passwordSecret": {"name": "bgp", "key": "correct-horse"}});
+
         for (extra_fields, bird, frr) in [
             (
                 json!({}),
@@ -677,6 +663,7 @@ mod tests {
         let gateway = json!({"address": "gateway", "as": 64512});
         let interface = json!({"interface": "eth1", "as": "external"});
         let v6 = json!({"address": "fd00::1", "as": 64512});
+
         for (neighbor, bird, frr) in [
             (
                 &neighbor_with(&json!({})),
@@ -942,7 +929,8 @@ mod tests {
             "v6pool": {"subnet": "fd00:200::/64", "pool": "fd00:200::1", "aggregation": "/64"},
         });
         let routes = json!([
-            {"neighbors": ["tor"], "communities": ["1:2", "1:2:3", "no-export"], "localPreference": 200, "med": 5, "prepend": 2},
+            {"neighbors": ["tor"], "communities": ["1:2", "1:2:3", "no-export"],
+             "localPreference": 200, "med": 5, "prepend": 2},
             {"neighbors": ["10.0.0.2"]},
             {"neighbors": ["tor"], "med": 6},
         ]);
@@ -963,11 +951,12 @@ mod tests {
         let settings = plan_with_groups(DaemonKind::Bird, &[agent("default", &json!({"bgp": bgp}))], &groups).settings;
 
         let text = bird::render_config(&settings);
-        let attributes = "bgp_community.add((1, 2)); bgp_large_community.add((1, 2, 3)); bgp_community.add((65535, 65281)); bgp_local_pref = 200; \
-                          bgp_med = 5;";
+        let attributes = "bgp_community.add((1, 2)); bgp_large_community.add((1, 2, 3)); bgp_community.add((65535, \
+            65281)); bgp_local_pref = 200; bgp_med = 5;";
         for line in [
             &format!(
-                "if net ~ [ 10.200.0.0/24{{32,32}} ] then {{ {attributes} bgp_path.prepend(64515); bgp_path.prepend(64515); accept; }}"
+                "if net ~ [ 10.200.0.0/24{{32,32}} ] then {{ {attributes} bgp_path.prepend(64515); \
+                 bgp_path.prepend(64515); accept; }}"
             ),
             // A router of the node's AS would take a path with its own AS for a loop.
             &format!("if net ~ [ fd00:200::/64{{64,64}} ] then {{ {attributes} accept; }}"),
@@ -1011,7 +1000,8 @@ mod tests {
         let two = group("two", &json!({"remote": pool("10.200.0.2"), "routes": []}));
         let bad = group(
             "bad",
-            &json!({"remote": {"v4pool": {"subnet": "10.9.0.0/24", "pool": "10.9.0.0/24"}}, "routes": [{"communities": ["x"]}]}),
+            &json!({"remote": {"v4pool": {"subnet": "10.9.0.0/24", "pool": "10.9.0.0/24"}},
+                    "routes": [{"communities": ["x"]}]}),
         );
 
         let (_, problems) = parse_group_routes(&[&one, &two, &bad]);
@@ -1032,7 +1022,8 @@ mod tests {
         fn user_text_cannot_inject_config(text in "[a-c0-2.:;{}\"\n !#-]{0,9}", field in 0..5_usize) {
             let shape = |text: &str| {
                 let mut bgp = json!({"as": 1, "communities": ["1:1"], "neighbors": [
-                    {"interface": "eth1", "as": 2, "passwordSecret": {"name": "bgp", "key": "x"}}, {"address": "10.0.0.1", "as": 2}
+                    {"interface": "eth1", "as": 2, "passwordSecret": {"name": "bgp", "key": "x"}},
+                    {"address": "10.0.0.1", "as": 2}
                 ]});
                 let mut spec = json!({"local": {"dummyInterface": "lb0"}});
                 match field {

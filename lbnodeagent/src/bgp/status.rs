@@ -4,8 +4,8 @@
 //! sessions and the prefixes that it exports. This module decides which addresses are missing, why, and when to report
 //! that. It is pure; `report::bgp_monitor` runs the queries. It cannot see what routers do with the prefixes.
 
-pub(crate) mod bird;
-pub(crate) mod frr;
+pub(super) mod bird;
+pub(super) mod frr;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,7 +15,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crds::Family;
-use crds::lbnode::{ESTABLISHED, RoutingDaemon};
+use crds::lbnode::{ESTABLISHED, RoutingDaemon, Session};
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -57,7 +57,8 @@ pub(crate) fn problem_file(socket: &Path) -> PathBuf {
 /// Error in the setting that names a daemon.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} names no routing daemon: write bird=PATH with the path of BIRD's control socket, or frr=PATH with that of bgpd.vty"
+    "{0:?} names no routing daemon: write bird=PATH with the path of BIRD's control socket, or frr=PATH with that of \
+     bgpd.vty"
 )]
 pub struct ParseDaemonError(String);
 
@@ -73,11 +74,10 @@ impl FromStr for DaemonSocket {
             _ => return Err(invalid()),
         };
         let socket = PathBuf::from(socket);
-        if socket.is_absolute() {
-            Ok(Self { kind, socket })
-        } else {
-            Err(invalid())
-        }
+        socket
+            .is_absolute()
+            .then_some(Self { kind, socket })
+            .ok_or_else(invalid)
     }
 }
 
@@ -91,93 +91,69 @@ pub struct SessionState {
     pub exported: Result<BTreeSet<IpNet>, String>,
     /// Time of the last change of its state.
     pub since: Option<Timestamp>,
-    /// Last error, in the daemon's words.
+    /// The daemon's text for the last error.
     pub error: Option<String>,
 }
+
+/// The sessions of a daemon, or why it did not return them.
+pub type QueryResult = Result<Vec<SessionState>, String>;
+/// The number of prefixes sent to each neighbor; `None` while it has no established session.
+pub type PrefixCounts = BTreeMap<String, Option<usize>>;
 
 /// Times that differ by less are the same: some are computed from the daemon's clock.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 
-/// The time and the errors of a neighbour's sessions, and how many prefixes they carry.
-fn session_details(
-    sessions: &[SessionState],
-    neighbor: &str,
-    previous: Option<&crds::lbnode::Session>,
-) -> crds::lbnode::Session {
-    let neighbor_sessions = || sessions.iter().filter(|session| session.neighbor == neighbor);
-    let established = || neighbor_sessions().filter(|session| session.exported.is_ok());
-    let previous_since = previous
-        .and_then(|previous| previous.since.as_ref())
-        .map(|since| since.0);
-    let since = established().filter_map(|session| session.since).min().map(|since| {
-        let is_same =
-            |previous_since: &Timestamp| since.duration_since(*previous_since).unsigned_abs() < CLOCK_TOLERANCE;
-        previous_since.filter(is_same).unwrap_or(since)
-    });
+/// The status of a neighbor from the sessions of its families. A session that is still down keeps its state text from
+/// `previous`, since that text changes all the time.
+fn neighbor_status(sessions: &[SessionState], neighbor: &str, state: &str, previous: Option<&Session>) -> Session {
+    let mut sessions = sessions.iter().filter(|session| session.neighbor == neighbor);
+    let established = sessions.clone().filter(|session| session.exported.is_ok());
+    let still_down = previous.filter(|previous| previous.state != ESTABLISHED && state != ESTABLISHED);
 
-    let sent = established().filter_map(|session| session.exported.as_ref().ok());
-    let sent = sent.flatten().collect::<BTreeSet<_>>().len();
-    crds::lbnode::Session {
+    let mut since = established.clone().filter_map(|session| session.since).min();
+    if let (Some(new), Some(Time(old))) = (since, previous.and_then(|previous| previous.since.as_ref()))
+        && new.duration_since(*old).unsigned_abs() < CLOCK_TOLERANCE
+    {
+        since = Some(*old);
+    }
+
+    let prefixes: BTreeSet<_> = established.flat_map(|session| &session.exported).flatten().collect();
+    let is_up = sessions.clone().any(|session| session.exported.is_ok());
+    Session {
+        neighbor: neighbor.to_owned(),
+        state: still_down.map_or(state, |previous| &previous.state).to_owned(),
         since: since.map(Time),
-        prefixes: established().next().and_then(|_| u32::try_from(sent).ok()),
-        last_error: neighbor_sessions().find_map(|session| session.error.clone()),
-        ..crds::lbnode::Session::default()
+        prefixes: u32::try_from(prefixes.len()).ok().filter(|_| is_up),
+        last_error: sessions.find_map(|session| session.error.clone()),
     }
 }
 
-/// Status of a daemon and its sessions. A session that is still down keeps its state text from `previous`, since that
-/// text changes all the time.
-pub fn daemon_status(
-    kind: DaemonKind,
-    state: &Result<Vec<SessionState>, String>,
-    previous: Option<&RoutingDaemon>,
-) -> RoutingDaemon {
-    let name = kind.to_string();
-    let sessions = match state {
+/// Status of a daemon and its sessions. A problem that lasts keeps its text from `previous`.
+pub fn daemon_status(kind: DaemonKind, result: &QueryResult, previous: Option<&RoutingDaemon>) -> RoutingDaemon {
+    let mut status = RoutingDaemon {
+        name: kind.to_string(),
+        ..RoutingDaemon::default()
+    };
+    let sessions = match result {
         Ok(sessions) => sessions,
         Err(error) => {
-            let previous_problem = previous.and_then(|previous| previous.problem.clone());
-            return RoutingDaemon {
-                name,
-                problem: Some(previous_problem.unwrap_or_else(|| error.clone())),
-                ..RoutingDaemon::default()
-            };
+            let previous_problem = previous.and_then(|previous| previous.problem.as_ref());
+            status.problem = Some(previous_problem.unwrap_or(error).clone());
+            return status;
         }
     };
 
-    let states = neighbor_states(sessions);
-    let up = states.values().filter(|state| **state == ESTABLISHED).count();
-    let total = states.len();
-
-    let previously_down = |neighbor: &str| {
-        let old_sessions = previous.into_iter().flat_map(|old_sessions| &old_sessions.sessions);
-        let mut down = old_sessions.filter(|session| session.state != ESTABLISHED);
-        down.find(|session| session.neighbor == neighbor)
-    };
-    let previous_session = |neighbor: &str| {
-        let mut old_sessions = previous.into_iter().flat_map(|previous| &previous.sessions);
-        old_sessions.find(|session| session.neighbor == neighbor)
-    };
-
-    let sessions = states.into_iter().map(|(neighbor, state)| crds::lbnode::Session {
-        neighbor: neighbor.to_owned(),
-        state: match previously_down(neighbor) {
-            Some(old) if state != ESTABLISHED => old.state.clone(),
-            _ => state.to_owned(),
-        },
-        ..session_details(sessions, neighbor, previous_session(neighbor))
-    });
-    RoutingDaemon {
-        name,
-        problem: None,
-        established: if total == 0 {
-            String::new()
-        } else {
-            format!("{up}/{total}")
-        },
-        sessions: sessions.collect(),
-        ..RoutingDaemon::default()
+    let neighbors = neighbor_states(sessions);
+    if !neighbors.is_empty() {
+        let established = neighbors.values().filter(|state| **state == ESTABLISHED).count();
+        status.established = format!("{established}/{}", neighbors.len());
     }
+
+    for (neighbor, state) in neighbors {
+        let old = previous.and_then(|previous| previous.sessions.iter().find(|old| old.neighbor == neighbor));
+        status.sessions.push(neighbor_status(sessions, neighbor, state, old));
+    }
+    status
 }
 
 /// The state of each neighbor. It is established if any of its families is.
@@ -215,19 +191,16 @@ pub fn count_peers_by_state(sessions: &[SessionState]) -> BTreeMap<&'static str,
     counts
 }
 
-/// Number of prefixes that each neighbour is sent; `None` while it has no established session.
-pub(crate) fn count_prefixes_sent(sessions: &[SessionState]) -> BTreeMap<String, Option<usize>> {
-    let mut sent: BTreeMap<String, Option<usize>> = BTreeMap::new();
+pub(crate) fn count_prefixes_sent(sessions: &[SessionState]) -> PrefixCounts {
+    let mut counts = PrefixCounts::new();
     for session in sessions {
-        let count = sent.entry(session.neighbor.clone()).or_default();
+        let count = counts.entry(session.neighbor.clone()).or_default();
         if let Ok(prefixes) = &session.exported {
-            let family = prefixes
-                .iter()
-                .filter(|prefix| Family::of(prefix.addr()) == session.family);
-            *count = Some(count.unwrap_or_default() + family.count());
+            let in_family = prefixes.iter().filter(|net| Family::of(net.addr()) == session.family);
+            *count.get_or_insert(0) += in_family.count();
         }
     }
-    sent
+    counts
 }
 
 /// Why no route to an address is advertised.
@@ -237,7 +210,7 @@ pub enum UnadvertisedCause {
     NoAnswer(String),
     /// No session for the address's family is established. Holds the state of each neighbor.
     NoSession(BTreeMap<String, String>),
-    /// There are sessions to these neighbours, and none sends a prefix with the address.
+    /// There are sessions to these neighbors, and none sends a prefix with the address.
     NotExported(BTreeSet<String>),
 }
 
@@ -254,6 +227,15 @@ impl UnadvertisedCause {
         }
     }
 
+    /// As a reason in the LBNode.
+    pub(crate) const fn reason(&self) -> &'static str {
+        match self {
+            Self::NoAnswer(_) => "NoAnswer",
+            Self::NoSession(_) => "NoSession",
+            Self::NotExported(_) => "NotExported",
+        }
+    }
+
     /// Explains to users why an address is unreachable.
     pub fn message(&self, daemon: &DaemonSocket, ip: IpAddr) -> String {
         let (kind, family) = (daemon.kind, Family::of(ip));
@@ -262,20 +244,19 @@ impl UnadvertisedCause {
             Self::NoSession(sessions) if sessions.is_empty() => format!("{kind} has no BGP neighbor for {family}"),
             Self::NoSession(sessions) => {
                 let states = sessions.iter().map(|(neighbor, state)| format!("{neighbor}: {state}"));
-                format!(
-                    "no BGP session of {kind} for {family} is established ({})",
-                    join_truncated(states)
-                )
+                let states = join_truncated(states);
+                format!("no BGP session of {kind} for {family} is established ({states})")
             }
             Self::NotExported(neighbors) => format!(
-                "{kind} does not send it to {}: does it read this interface, and do its filters let the address through?",
+                "{kind} does not send it to {}: does it read this interface, and do its filters let the address \
+                 through?",
                 join_truncated(neighbors.iter().cloned())
             ),
         }
     }
 }
 
-/// The first few, so that an event of a node with many neighbours stays readable.
+/// The first few, so that an event of a node with many neighbors stays readable.
 fn join_truncated(items: impl Iterator<Item = String>) -> String {
     const MAX_LISTED: usize = 4;
     let items: Vec<String> = items.collect();
@@ -289,14 +270,13 @@ fn join_truncated(items: impl Iterator<Item = String>) -> String {
 /// Why each address is not advertised; `None` if an exported prefix covers it. A default route does not count.
 pub fn unadvertised_causes(
     vips: &BTreeSet<IpAddr>,
-    state: &Result<Vec<SessionState>, String>,
+    result: &QueryResult,
 ) -> BTreeMap<IpAddr, Option<UnadvertisedCause>> {
-    let causes = vips.iter().map(|ip| (*ip, unadvertised_cause(*ip, state)));
-    causes.collect()
+    vips.iter().map(|ip| (*ip, unadvertised_cause(*ip, result))).collect()
 }
 
-fn unadvertised_cause(ip: IpAddr, state: &Result<Vec<SessionState>, String>) -> Option<UnadvertisedCause> {
-    let sessions = match state {
+fn unadvertised_cause(ip: IpAddr, result: &QueryResult) -> Option<UnadvertisedCause> {
+    let sessions = match result {
         Ok(sessions) => sessions.iter().filter(|session| session.family == Family::of(ip)),
         Err(error) => return Some(UnadvertisedCause::NoAnswer(error.clone())),
     };
@@ -329,7 +309,7 @@ fn has_covering_prefix(prefixes: &BTreeSet<IpNet>, ip: IpAddr) -> bool {
 #[derive(Debug, Default)]
 pub struct CauseDebouncer {
     causes: BTreeMap<IpAddr, UnadvertisedCause>,
-    /// Changed findings, each with the time of the change.
+    /// Changed causes, each with the time of the change.
     pending: BTreeMap<IpAddr, (Option<&'static str>, Duration)>,
 }
 

@@ -7,15 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use crds::lbnode::RoutingDaemon;
-use k8s_openapi::jiff::Timestamp;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::bgp::client::{BirdClient, FrrClient, describe_io_error};
+use crate::bgp::client::query_daemon;
+pub use crate::bgp::client::query_sessions;
 use crate::bgp::status::{
-    CauseDebouncer, DaemonKind, DaemonSocket, SessionState, UnadvertisedCause, bird, count_peers_by_state,
-    count_prefixes_sent, daemon_status, frr, problem_file, unadvertised_causes,
+    CauseDebouncer, DaemonKind, DaemonSocket, PrefixCounts, QueryResult, UnadvertisedCause, count_peers_by_state,
+    count_prefixes_sent, daemon_status, problem_file, unadvertised_causes,
 };
 use crate::report::metrics::AgentMetrics;
 use crate::timer::JobTimer;
@@ -33,7 +31,7 @@ pub struct DaemonSnapshot {
     kind: DaemonKind,
     is_expected: bool,
     configuration_problem: Option<String>,
-    sessions: Result<Vec<SessionState>, String>,
+    sessions: QueryResult,
     /// The VIPs, each with the cause if it is not advertised.
     causes: BTreeMap<IpAddr, Option<UnadvertisedCause>>,
 }
@@ -64,8 +62,8 @@ pub struct DaemonMonitor {
     next_poll: Duration,
     debouncer: CauseDebouncer,
     has_answered: bool,
-    /// The prefixes sent to each neighbour, as the metrics have them.
-    prefix_counts: BTreeMap<String, Option<usize>>,
+    /// The prefixes sent to each neighbor, as the metrics have them.
+    prefix_counts: PrefixCounts,
 }
 
 impl DaemonMonitor {
@@ -126,87 +124,4 @@ fn read_configuration_problem(socket: &Path) -> Option<String> {
     let file = std::fs::File::open(problem_file(socket)).ok()?;
     file.take(MAX_PROBLEM_BYTES).read_to_end(&mut text).ok()?;
     Some(String::from_utf8_lossy(&text).into_owned()).filter(|text| !text.is_empty())
-}
-
-/// All BGP sessions for unicast of either family.
-async fn query_daemon(daemon: &DaemonSocket) -> Result<Vec<SessionState>, String> {
-    let socket = UnixStream::connect(&daemon.socket).await.map_err(describe_io_error)?;
-    query_sessions(daemon.kind, socket).await
-}
-
-/// Queries a daemon for its sessions over this connection.
-///
-/// # Errors
-/// With a message for users, if the daemon does not answer or rejects a command.
-pub async fn query_sessions(
-    kind: DaemonKind,
-    socket: impl AsyncRead + AsyncWrite + Unpin,
-) -> Result<Vec<SessionState>, String> {
-    match kind {
-        DaemonKind::Bird => query_bird(BirdClient::new(socket).await?).await,
-        DaemonKind::Frr => query_frr(FrrClient::new(socket)).await,
-    }
-}
-
-async fn query_bird<S: AsyncRead + AsyncWrite + Unpin>(mut bird: BirdClient<S>) -> Result<Vec<SessionState>, String> {
-    bird.query(bird::RESTRICT_COMMAND).await?;
-    let clock = bird::parse_server_time(&bird.query(bird::SHOW_STATUS).await?);
-    let now = Timestamp::now();
-
-    let mut sessions = Vec::new();
-    for protocol in bird::parse_protocols(&bird.query(bird::SHOW_PROTOCOLS).await?) {
-        // Prefixes of both families, where it carries both.
-        let is_up = protocol.channels.iter().any(|(_, is_up)| *is_up);
-        let prefixes = if is_up {
-            // The session may have gone down meanwhile.
-            let reply = bird.query(&bird::show_export_command(&protocol.name)).await;
-            reply.map(|reply| bird::parse_prefixes(&reply))
-        } else {
-            Ok(BTreeSet::new())
-        };
-
-        let age = clock.and_then(|clock| bird::parse_age(clock, &protocol.since));
-        let since = age.and_then(|age| now.checked_sub(age).ok());
-        for (family, is_up) in protocol.channels {
-            let neighbor = if protocol.neighbor.is_empty() {
-                &protocol.name
-            } else {
-                &protocol.neighbor
-            };
-            sessions.push(SessionState {
-                neighbor: neighbor.clone(),
-                family,
-                exported: if is_up {
-                    prefixes.clone()
-                } else {
-                    Err(protocol.state.clone())
-                },
-                since,
-                error: protocol.error.clone(),
-            });
-        }
-    }
-    Ok(sessions)
-}
-
-async fn query_frr<S: AsyncRead + AsyncWrite + Unpin>(mut frr: FrrClient<S>) -> Result<Vec<SessionState>, String> {
-    let mut sessions = Vec::new();
-    for neighbor in frr::parse_neighbors(&frr.query(frr::SHOW_NEIGHBORS).await?)? {
-        for family in neighbor.families {
-            let exported = match &neighbor.state {
-                Ok(()) => Ok(frr::parse_prefixes(
-                    &frr.query(&frr::show_advertised_command(family, &neighbor.name)).await?,
-                )?),
-                Err(state) => Err(state.clone()),
-            };
-            sessions.push(SessionState {
-                neighbor: neighbor.name.clone(),
-                family,
-                exported,
-                since: neighbor.since,
-                error: neighbor.error.clone(),
-            });
-        }
-    }
-    Ok(sessions)
 }

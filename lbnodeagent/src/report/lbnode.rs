@@ -109,123 +109,94 @@ pub struct StatusInput<'a> {
 
 /// Builds the status of the LBNode, with `problems` and without the time of the write.
 pub fn build_status(input: &StatusInput<'_>, problems: BTreeMap<NodeProblem, Option<String>>) -> LBNodeStatus {
-    let mut announcing: BTreeMap<&str, Vec<Held>> = BTreeMap::new();
-    let (mut local, mut routed, mut listed) = (0, 0, 0);
-    let (mut conflicts, mut unannounced, mut unadvertised) = (Vec::new(), Vec::new(), Vec::new());
+    let config = input.config.filter(|_| input.is_serving);
+    let interfaces = config.map_or_else(BTreeMap::new, |config| plan::subnets_by_interface(input.kernel, config));
+    let subnets = interfaces.values().flatten().map(ipnet::IpNet::trunc);
+    let deprecated = subnets.filter(|net| input.kernel.is_deprecated(*net));
+    let interfaces = interfaces.iter().map(|(name, subnets)| Interface {
+        name: name.clone(),
+        subnets: to_strings(subnets),
+    });
+
+    let mut status = LBNodeStatus {
+        deprecated_prefixes: deprecated.map(|net| net.to_string()).collect(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        members: u32::try_from(input.members.len()).unwrap_or(u32::MAX),
+        dead_nodes: to_strings(input.dead_nodes.iter().take(MOST_DEAD)),
+        configuration: input.configuration.map(ToOwned::to_owned),
+        problem: crds::lbnode::join_problems(problems.into_values().flatten()),
+        withdrawn: input.is_withdrawn,
+        interfaces: interfaces.collect(),
+        addresses: to_strings(input.kernel.foreign_addresses().iter().take(MOST_ADDRESSES)),
+        routing_daemon: input.routing.cloned(),
+        moves: input.history.moves.iter().take(MOST_MOVES).cloned().collect(),
+        ..LBNodeStatus::default()
+    };
+    add_vips(&mut status, input);
+    status
+}
+
+/// Counts the VIPs, and lists each one by its placement.
+fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
+    let mut announced: BTreeMap<&str, Vec<Held>> = BTreeMap::new();
+    let mut listed = 0;
 
     for (ip, placement) in &input.plan.placements {
         if let (Some(error), Placement::Local(placed) | Placement::Routed(placed)) = (input.failed.get(ip), placement) {
-            let message = format!(
-                "the kernel of node {} refuses it on {}: {error}",
-                input.node, placed.interface
-            );
-            unannounced.push(unannounced_entry(*ip, Silence::Failed.word(), &message));
+            let (node, interface) = (input.node, &placed.interface);
+            let message = format!("the kernel of node {node} refuses it on {interface}: {error}");
+            status
+                .unannounced
+                .push(unannounced_entry(*ip, Silence::Failed.word(), &message));
             continue;
         }
 
         match placement {
             Placement::Local(placed) => {
-                local += 1;
+                status.local += 1;
                 if listed < MOST_VIPS {
                     listed += 1;
-                    let since = input.history.since.get(ip).map(|since| Time(*since));
-                    let announced = Held {
-                        ip: ip.to_string(),
-                        since,
-                    };
-                    announcing.entry(&placed.interface).or_default().push(announced);
+                    let (ip, since) = (ip.to_string(), input.history.announced_since(*ip).map(Time));
+                    announced.entry(&placed.interface).or_default().push(Held { ip, since });
                 }
             }
             Placement::Routed(_) => {
-                routed += 1;
+                status.routed += 1;
                 if let (Some(cause), Some(daemon)) = (input.unadvertised.get(ip), input.daemon) {
-                    unadvertised.push(unannounced_entry(
-                        *ip,
-                        &to_camel_case(cause.name()),
-                        &cause.message(daemon, *ip),
-                    ));
+                    let entry = unannounced_entry(*ip, cause.reason(), &cause.message(daemon, *ip));
+                    status.unadvertised.push(entry);
                 }
             }
-            Placement::Conflict(placed, mac) => conflicts.push(Found {
+            Placement::Conflict(placed, mac) => status.conflicts.push(Found {
                 ip: ip.to_string(),
                 mac: frame::format_mac(*mac),
                 interface: placed.interface.to_string(),
             }),
-            Placement::Unannounced(reason) => {
-                if let Some((reason, message)) = unannounced_reason(input, *ip, *reason) {
-                    unannounced.push(unannounced_entry(*ip, reason.word(), &message));
-                }
-            }
+            Placement::Unannounced(reason) => status.unannounced.extend(explain_unannounced(input, *ip, *reason)),
             Placement::PendingProbe(_) | Placement::OtherNode(_) => {}
         }
     }
 
-    conflicts.truncate(MOST_VIPS);
-    unannounced.truncate(MOST_VIPS);
-    unadvertised.truncate(MOST_VIPS);
-
-    let interfaces = input
-        .config
-        .filter(|_| input.is_serving)
-        .map_or_else(BTreeMap::new, |config| plan::subnets_by_interface(input.kernel, config));
-    let subnets = interfaces.values().flatten().map(ipnet::IpNet::trunc);
-    let deprecated = subnets.filter(|net| input.kernel.is_deprecated(*net));
-
-    LBNodeStatus {
-        deprecated_prefixes: deprecated.map(|net| net.to_string()).collect(),
-        version: env!("CARGO_PKG_VERSION").into(),
-        renewed: None,
-        forwarding: None,
-        members: u32::try_from(input.members.len()).unwrap_or(u32::MAX),
-        dead_nodes: input
-            .dead_nodes
-            .iter()
-            .take(MOST_DEAD)
-            .map(|node| (*node).to_owned())
-            .collect(),
-        configuration: input.configuration.map(ToOwned::to_owned),
-        problem: crds::lbnode::join_problems(problems.into_values().flatten()),
-        withdrawn: input.is_withdrawn,
-        interfaces: interfaces
-            .into_iter()
-            .map(|(name, subnets)| Interface {
-                name,
-                subnets: subnets.iter().map(ToString::to_string).collect(),
-            })
-            .collect(),
-        addresses: input
-            .kernel
-            .foreign_addresses()
-            .into_iter()
-            .take(MOST_ADDRESSES)
-            .map(|ip| ip.to_string())
-            .collect(),
-        local,
-        routed,
-        announcing: announcing
-            .into_iter()
-            .map(|(interface, addresses)| Announcing {
-                interface: interface.to_owned(),
-                addresses,
-            })
-            .collect(),
-        conflicts,
-        unannounced,
-        unadvertised,
-        routing_daemon: input.routing.cloned(),
-        moves: input.history.moves.iter().take(MOST_MOVES).cloned().collect(),
+    for (interface, addresses) in announced {
+        let interface = interface.to_owned();
+        status.announcing.push(Announcing { interface, addresses });
     }
+    status.conflicts.truncate(MOST_VIPS);
+    status.unannounced.truncate(MOST_VIPS);
+    status.unadvertised.truncate(MOST_VIPS);
+}
+
+fn to_strings(items: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
+    items.into_iter().map(|item| item.to_string()).collect()
 }
 
 /// The problems of the node. Every kind has an entry, so that its metric stays.
 pub fn collect_problems(input: &StatusInput<'_>) -> BTreeMap<NodeProblem, Option<String>> {
     let local = input.problem.clone().or_else(|| missing_interface_problem(input));
     let bgp = input.routing.and_then(|daemon| daemon.configuration_problem.clone());
+    let configuration = crds::lbnode::join_problems(local.into_iter().chain(bgp));
     let mut problems = BTreeMap::from([
-        (
-            NodeProblem::Configuration,
-            crds::lbnode::join_problems(local.into_iter().chain(bgp)),
-        ),
+        (NodeProblem::Configuration, configuration),
         (NodeProblem::Ipvs, ipvs_arp_problem(input)),
         (NodeProblem::KubeProxy, kube_proxy_problem(input)),
         (NodeProblem::PodNetwork, None),
@@ -241,7 +212,7 @@ pub fn collect_problems(input: &StatusInput<'_>) -> BTreeMap<NodeProblem, Option
 
 /// Why no node announces an address, if this node has to report it. Only the winner of the election reports a
 /// cluster-wide reason, so that a thousand nodes do not repeat it.
-fn unannounced_reason(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedReason) -> Option<(Silence, String)> {
+fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedReason) -> Option<Unannounced> {
     let (key, service) = input.services.services_with_vip(ip).next()?;
     let node = input.node;
     let (cause, message) = match reason {
@@ -250,8 +221,9 @@ fn unannounced_reason(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedRe
             (
                 Silence::NoSubnet,
                 format!(
-                    "no node has an interface for local addresses in the subnet of {ip}, and ServiceGroup {groups} is local. \
-                     Let localInterface of the LBNodeAgent match the interface that has the subnet, or make the group remote"
+                    "no node has an interface for local addresses in the subnet of {ip}, and ServiceGroup {groups} is \
+                     local. Let localInterface of the LBNodeAgent match the interface that has the subnet, or make \
+                     the group remote"
                 ),
             )
         }
@@ -259,15 +231,15 @@ fn unannounced_reason(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedRe
         UnannouncedReason::NoEndpoint if service.needs_endpoints && !service.has_endpoints => (
             Silence::NoEndpoint,
             format!(
-                "Service {key} has no endpoint, and its annotation purelb.io/announce-without-endpoints is \"false\". Start a Pod \
-                 that is ready, or remove the annotation"
+                "Service {key} has no endpoint, and its annotation purelb.io/announce-without-endpoints is \"false\". \
+                 Start a Pod that is ready, or remove the annotation"
             ),
         ),
         UnannouncedReason::NoEndpoint => (
             Silence::NoEndpoint,
             format!(
-                "externalTrafficPolicy of Service {key} is Local, and no node that could announce it has an endpoint. Start a \
-                 Pod that is ready, or set the policy to Cluster"
+                "externalTrafficPolicy of Service {key} is Local, and no node that could announce it has an endpoint. \
+                 Start a Pod that is ready, or set the policy to Cluster"
             ),
         ),
         UnannouncedReason::NoDummy => (
@@ -286,7 +258,8 @@ fn unannounced_reason(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedRe
     };
 
     let reporter = || election::elect_owner(input.members.iter().copied(), ip);
-    (!cause.is_for_all() || reporter().is_none_or(|reporter| reporter == node)).then_some((cause, message))
+    let is_reporter = !cause.is_for_all() || reporter().is_none_or(|reporter| reporter == node);
+    is_reporter.then(|| unannounced_entry(ip, cause.word(), &message))
 }
 
 /// Why a node with a configuration has no interface for local addresses.
@@ -304,12 +277,12 @@ fn missing_interface_problem(input: &StatusInput<'_>) -> Option<String> {
 
     Some(match &config.local_interfaces {
         InterfaceSelector::Default => format!(
-            "localInterface \"default\" names no usable interface of node {node} (it has {available}): it has no default route, or \
-             its interface is down or has no address. Name the interface in the LBNodeAgent"
+            "localInterface \"default\" names no usable interface of node {node} (it has {available}): it has no \
+             default route, or its interface is down or has no address. Name the interface in the LBNodeAgent"
         ),
         InterfaceSelector::Matching(pattern) => format!(
-            "localInterface \"{pattern}\" matches no usable interface of node {node} (it has {available}). Correct it in the \
-             LBNodeAgent"
+            "localInterface \"{pattern}\" matches no usable interface of node {node} (it has {available}). Correct it \
+             in the LBNodeAgent"
         ),
     })
 }
@@ -319,8 +292,8 @@ fn ipvs_arp_problem(input: &StatusInput<'_>) -> Option<String> {
     let is_ipvs = input.kernel.link_by_name(IPVS_INTERFACE).is_some();
     (is_ipvs && input.answers_arp_for_all).then(|| {
         format!(
-            "kube-proxy of node {} runs in IPVS mode without strictARP, so the node answers ARP for the addresses of all Services: set \
-             ipvs.strictARP: true in the configuration of kube-proxy, and restart it",
+            "kube-proxy of node {} runs in IPVS mode without strictARP, so the node answers ARP for the addresses of \
+             all Services: set ipvs.strictARP: true in the configuration of kube-proxy, and restart it",
             input.node
         )
     })
@@ -333,28 +306,12 @@ fn kube_proxy_problem(input: &StatusInput<'_>) -> Option<String> {
 }
 
 fn unannounced_entry(ip: IpAddr, reason: &str, message: &str) -> Unannounced {
+    let truncated = message.get(..message.floor_char_boundary(MOST_TEXT));
     Unannounced {
         ip: ip.to_string(),
         reason: reason.to_owned(),
-        message: truncate_message(message),
+        message: truncated.unwrap_or_default().to_owned(),
     }
-}
-
-/// Turns a label value such as `no-session` into a reason such as `NoSession`.
-fn to_camel_case(name: &str) -> String {
-    let parts = name.split('-').map(|part| {
-        let mut letters = part.chars();
-        letters.next().map_or_else(String::new, |first| {
-            first.to_uppercase().collect::<String>() + letters.as_str()
-        })
-    });
-    parts.collect()
-}
-
-fn truncate_message(text: &str) -> String {
-    text.get(..text.floor_char_boundary(MOST_TEXT))
-        .unwrap_or_default()
-        .to_owned()
 }
 
 #[cfg(test)]
@@ -522,14 +479,14 @@ mod tests {
                 "0/1",
             ),
             (
-                "routed, and no router hears of it",
+                "routed, and not advertised",
                 "10.9.0.1",
                 Placement::Routed(placed("10.9.0.1", "kube-lb0")),
                 "",
                 "0/1 unadvertised NoSession: BIRD has no BGP neighbor for IPv4",
             ),
             (
-                "a stranger has it",
+                "a foreign host has it",
                 "10.0.0.1",
                 Placement::Conflict(placed("10.0.0.1", "eth0"), [2, 0, 0, 0, 0, 1]),
                 "",
@@ -543,7 +500,7 @@ mod tests {
                 "0/0",
             ),
             (
-                "being asked about",
+                "being probed",
                 "10.0.0.1",
                 Placement::PendingProbe(placed("10.0.0.1", "eth0")),
                 "",
@@ -606,7 +563,7 @@ mod tests {
         let cluster_wide = unannounced_for(UnannouncedReason::NoSubnet);
         assert!(
             (20..80).contains(&cluster_wide.len()),
-            "a says half of them, b the others: {}",
+            "a reports half of them, b the others: {}",
             cluster_wide.len()
         );
         for entry in &cluster_wide {
@@ -622,7 +579,7 @@ mod tests {
         assert_eq!(
             unannounced_for(UnannouncedReason::NoDummy).len(),
             100,
-            "each node says what is its own"
+            "each node reports its own reasons"
         );
         assert!(unannounced_for(UnannouncedReason::Isolated).is_empty());
     }

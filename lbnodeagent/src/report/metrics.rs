@@ -14,6 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
+use crate::bgp::status::PrefixCounts;
 use crate::liveness::detector::DetectorCounters;
 use crate::liveness::members::GossipMetrics;
 use crate::vips::neighbor::AnnouncementCounters;
@@ -111,7 +112,7 @@ pub const UNKNOWN_NODE_LABEL: &str = "<unknown>";
 pub struct AgentMetrics {
     /// Metrics that both processes have.
     pub client: ClientMetrics,
-    /// Announcements sent to neighbours.
+    /// Announcements sent to neighbors.
     pub announcements: AnnouncementCounters,
     /// Packets of the failure detector.
     pub detector: DetectorCounters,
@@ -171,36 +172,31 @@ impl Default for TakeoverMetrics {
     }
 }
 
+/// Registers metrics from rows of name, metric and help text.
+macro_rules! register_metrics {
+    ($registry:ident; $($name:literal, $metric:expr, $help:literal;)+) => {
+        $($registry.register($name, $help, $metric.clone());)+
+    };
+}
+
 impl AgentMetrics {
     pub fn registry(&self) -> Registry {
         let mut registry = self.client.registry();
         self.register_agent(registry.sub_registry_with_prefix("lbnodeagent"));
 
         let election = registry.sub_registry_with_prefix("election");
-        election.register(
-            "lease_healthy",
-            "1 while this node is a member, or the only node",
-            self.is_member.clone(),
-        );
-        election.register("member_count", "Members, this node included", self.members.clone());
-        election.register("subnet_count", "Subnets that any candidate has", self.subnets.clone());
-        election.register(
-            "local_subnet_count",
-            "Subnets that this node has",
-            self.local_subnets.clone(),
-        );
-        election.register(
-            "winner_changes",
-            "Changes of the announcing node that this node saw, by Service",
-            self.winner_changes.clone(),
-        );
+        register_metrics! { election;
+            "lease_healthy", self.is_member, "1 while this node is a member, or the only node";
+            "member_count", self.members, "Members, this node included";
+            "subnet_count", self.subnets, "Subnets that any candidate has";
+            "local_subnet_count", self.local_subnets, "Subnets that this node has";
+            "winner_changes", self.winner_changes, "Changes of the announcing node that this node saw, by Service";
+        }
 
         let standby = registry.sub_registry_with_prefix("standby");
-        standby.register(
-            "watched",
-            "Addresses of nodes that this one watches all the time",
-            self.probe_targets.clone(),
-        );
+        register_metrics! { standby;
+            "watched", self.probe_targets, "Addresses of nodes that this one watches all the time";
+        }
         self.detector.register(standby);
 
         self.gossip.register(registry.sub_registry_with_prefix("gossip"));
@@ -208,110 +204,46 @@ impl AgentMetrics {
     }
 
     fn register_agent(&self, agent: &mut Registry) {
-        agent.register(
-            "announced",
-            "1 for each address this node announces",
-            self.announced.clone(),
-        );
+        register_metrics! { agent;
+            "announced", self.announced, "1 for each address this node announces";
+        }
+
         self.announcements.register(agent);
-        agent.register("forwarding", "1 if it forwards to other nodes", self.forwarding.clone());
-        agent.register(
-            "dead_nodes",
-            "Other nodes of which neither agent nor kernel answers",
-            self.dead_nodes.clone(),
-        );
-        agent.register("address_additions", "Addresses added", self.additions.clone());
+        register_metrics! { agent;
+            "forwarding", self.forwarding, "1 if it forwards to other nodes";
+            "dead_nodes", self.dead_nodes, "Other nodes of which neither agent nor kernel answers";
+            "address_additions", self.additions, "Addresses added";
+            "address_withdrawals", self.withdrawals, "Addresses taken off";
+            "looks", self.reconciles, "Evaluations of all addresses (all), or of those that a change concerns (some)";
+            "address_renewals", self.renewals, "Renewed lifetimes of addresses";
+            "address_renewal_errors", self.renewal_errors, "Lifetimes that could not be renewed";
+            "election_wins", self.wins, "Addresses this node began to announce by election";
+            "election_losses", self.losses, "Addresses this node lost to another";
+            "announce_slot_steal", self.steals,
+                "Addresses that were announced by another node according to their Service";
 
-        agent.register("address_withdrawals", "Addresses taken off", self.withdrawals.clone());
-        agent.register(
-            "looks",
-            "Evaluations of all addresses (all), or of those that a change concerns (some)",
-            self.reconciles.clone(),
-        );
-        agent.register(
-            "address_renewals",
-            "Renewed lifetimes of addresses",
-            self.renewals.clone(),
-        );
-        agent.register(
-            "address_renewal_errors",
-            "Lifetimes that could not be renewed",
-            self.renewal_errors.clone(),
-        );
+            "selector_state", self.selector, "1 for the state of this node's LBNodeAgent";
+            "configuration_problem", self.configuration_problem, "1 while this node has no valid LBNodeAgent";
+            "problem", self.problems, "1 for each present problem of this node";
 
-        agent.register(
-            "election_wins",
-            "Addresses this node began to announce by election",
-            self.wins.clone(),
-        );
-        agent.register(
-            "election_losses",
-            "Addresses this node lost to another",
-            self.losses.clone(),
-        );
-        agent.register(
-            "announce_slot_steal",
-            "Addresses that were announced by another node according to their Service",
-            self.steals.clone(),
-        );
+            "takeovers", self.takeovers.count, "Addresses taken over from another node, by cause";
+            "takeover_seconds", self.takeovers.seconds,
+                "Time from the owner's last answer, or from the decision, until this node had the address";
+            "kernel_corrections", self.corrections,
+                "Addresses that were missing in the kernel (restored) or unwanted there (leftover)";
+            "flow_segments", self.flow_segments, "Packets that forwarding has handled, by action of the kernel";
 
-        agent.register(
-            "selector_state",
-            "1 for the state of this node's LBNodeAgent",
-            self.selector.clone(),
-        );
-        agent.register(
-            "configuration_problem",
-            "1 while this node has no valid LBNodeAgent",
-            self.configuration_problem.clone(),
-        );
-        agent.register(
-            "problem",
-            "1 for each present problem of this node",
-            self.problems.clone(),
-        );
-
-        agent.register(
-            "takeovers",
-            "Addresses taken over from another node, by cause",
-            self.takeovers.count.clone(),
-        );
-        agent.register(
-            "takeover_seconds",
-            "Time from the owner's last answer, or from the decision, until this node had the address",
-            self.takeovers.seconds.clone(),
-        );
-        agent.register(
-            "kernel_corrections",
-            "Addresses that were missing in the kernel (restored) or unwanted there (leftover)",
-            self.corrections.clone(),
-        );
-        agent.register(
-            "flow_segments",
-            "Packets that forwarding has handled, by action of the kernel",
-            self.flow_segments.clone(),
-        );
-
-        agent.register(
-            "not_advertised",
-            "Routed addresses here that the node's routing daemon advertises no route to, by cause",
-            self.unadvertised.clone(),
-        );
-        agent.register(
-            "bgp_peers",
-            "BGP neighbours of the node's routing daemon, by the state of their session, while there are routed addresses",
-            self.peers.clone(),
-        );
-        agent.register(
-            "bgp_session_up",
-            "1 for each BGP neighbour of the node's routing daemon with an established session, 0 for others, while there are routed addresses",
-            self.session_up.clone(),
-        );
-        agent.register(
-            "bgp_prefixes_sent",
-            "Prefixes that the node's routing daemon sends to each BGP neighbour with an established session",
-            self.prefixes_sent.clone(),
-        );
+            "not_advertised", self.unadvertised,
+                "Routed addresses here that the node's routing daemon advertises no route to, by cause";
+            "bgp_peers", self.peers,
+                "BGP neighbours of the node's routing daemon, by the state of their session, while there are routed \
+                 addresses";
+            "bgp_session_up", self.session_up,
+                "1 for each BGP neighbour of the node's routing daemon with an established session, 0 for others, \
+                 while there are routed addresses";
+            "bgp_prefixes_sent", self.prefixes_sent,
+                "Prefixes that the node's routing daemon sends to each BGP neighbour with an established session";
+        }
     }
 
     pub fn set_announced(&self, service: &ServiceKey, node: &str, ip: IpAddr, is_announced: bool) {
@@ -329,19 +261,14 @@ impl AgentMetrics {
 
     /// Counts an address that another node announced according to its Service.
     pub(crate) fn record_steal(&self, from: &str, to: &str) {
-        let labels = StealLabels {
-            from: from.to_owned(),
-            to: to.to_owned(),
-        };
-        self.steals.get_or_create(&labels).inc();
+        let (from, to) = (from.to_owned(), to.to_owned());
+        self.steals.get_or_create(&StealLabels { from, to }).inc();
     }
 
     /// Removes the series that name a deleted node.
     pub(crate) fn remove_node_series(&self, node: &str, local_node: &str) {
-        self.steals.remove(&StealLabels {
-            from: node.to_owned(),
-            to: local_node.to_owned(),
-        });
+        let (from, to) = (node.to_owned(), local_node.to_owned());
+        self.steals.remove(&StealLabels { from, to });
     }
 
     /// Removes the series of a Service that has no managed address.
@@ -358,10 +285,8 @@ impl AgentMetrics {
     pub fn record_takeover(&self, cause: TakeoverCause, time: Duration) {
         let labels = CauseLabel { cause: cause.name() };
         self.takeovers.count.get_or_create(&labels).inc();
-        self.takeovers
-            .seconds
-            .get_or_create(&labels)
-            .observe(time.as_secs_f64());
+        let histogram = self.takeovers.seconds.get_or_create(&labels);
+        histogram.observe(time.as_secs_f64());
     }
 
     /// Adds to a counter of the table that forwards packets.
@@ -383,44 +308,35 @@ impl AgentMetrics {
     pub fn set_unadvertised(&self, counts: &BTreeMap<&'static str, usize>) {
         for (cause, count) in counts {
             let labels = CauseLabel { cause };
-            let count = i64::try_from(*count).unwrap_or(i64::MAX);
-            self.unadvertised.get_or_create(&labels).set(count);
+            self.unadvertised.get_or_create(&labels).set(gauge_value(*count));
         }
     }
 
     pub fn set_bgp_peers(&self, counts: &BTreeMap<&'static str, usize>) {
         for (state, count) in counts {
-            let count = i64::try_from(*count).unwrap_or(i64::MAX);
-            self.peers.get_or_create(&StateLabel { state }).set(count);
+            self.peers.get_or_create(&StateLabel { state }).set(gauge_value(*count));
         }
     }
 
     /// Sets the number of prefixes sent to each neighbor, which is `None` without an established session. Removes the
     /// series that only `previous` has.
-    pub fn set_bgp_sessions(
-        &self,
-        set_bgp_sessions: &BTreeMap<String, Option<usize>>,
-        previous: &BTreeMap<String, Option<usize>>,
-    ) {
-        let label = |neighbor: &String| NeighborLabel {
-            neighbor: neighbor.clone(),
-        };
-        for (neighbor, prefixes) in set_bgp_sessions {
-            self.session_up
-                .get_or_create(&label(neighbor))
-                .set(prefixes.is_some().into());
+    pub fn set_bgp_sessions(&self, current: &PrefixCounts, previous: &PrefixCounts) {
+        for (neighbor, prefixes) in current.clone() {
+            let label = NeighborLabel { neighbor };
+            self.session_up.get_or_create(&label).set(prefixes.is_some().into());
             if let Some(prefixes) = prefixes {
-                let prefixes = i64::try_from(*prefixes).unwrap_or(i64::MAX);
-                self.prefixes_sent.get_or_create(&label(neighbor)).set(prefixes);
+                self.prefixes_sent.get_or_create(&label).set(gauge_value(prefixes));
             }
         }
 
-        for neighbor in previous.keys() {
-            if !set_bgp_sessions.contains_key(neighbor) {
-                self.session_up.remove(&label(neighbor));
+        for neighbor in previous.keys().cloned() {
+            let prefixes = current.get(&neighbor);
+            let label = NeighborLabel { neighbor };
+            if prefixes.is_none() {
+                self.session_up.remove(&label);
             }
-            if set_bgp_sessions.get(neighbor).copied().flatten().is_none() {
-                self.prefixes_sent.remove(&label(neighbor));
+            if prefixes.is_none_or(Option::is_none) {
+                self.prefixes_sent.remove(&label);
             }
         }
     }
@@ -430,21 +346,23 @@ impl AgentMetrics {
     }
 
     pub fn set_problems(&self, current: &BTreeMap<NodeProblem, Option<String>>) {
-        for (kind, problem) in current {
-            let gauge = self.problems.get_or_create(&KindLabel {
-                kind: kind.metric_label(),
-            });
-            gauge.set(problem.is_some().into());
+        for (problem, message) in current {
+            let kind = problem.metric_label();
+            let gauge = self.problems.get_or_create(&KindLabel { kind });
+            gauge.set(message.is_some().into());
         }
     }
 
     pub fn set_selector_state(&self, current: SelectorState) {
         for (selector, state) in SelectorState::LABELS {
-            self.selector
-                .get_or_create(&StateLabel { state })
-                .set(i64::from(selector == current));
+            let gauge = self.selector.get_or_create(&StateLabel { state });
+            gauge.set(i64::from(selector == current));
         }
     }
+}
+
+fn gauge_value(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

@@ -62,8 +62,8 @@ pub fn announcement_failed(node: &str, ip: IpAddr, interface: &str, error: &str)
 /// A host outside the cluster claims an address that this node announces. `mac` is its Ethernet address.
 pub fn address_conflict(node: &str, ip: IpAddr, interface: &str, mac: &str) -> Notice {
     let message = format!(
-        "{ip} is announced by node {node}, but host {mac} claims it too (interface {interface}): part of the traffic goes \
-         there. Remove the address from that host, or give the Service another one"
+        "{ip} is announced by node {node}, but host {mac} claims it too (interface {interface}): part of the traffic \
+         goes there. Remove the address from that host, or give the Service another one"
     );
     Notice::warning(Reason::AddressConflict, message)
 }
@@ -77,8 +77,8 @@ pub fn address_in_use(ip: IpAddr, user: AddressUser) -> Notice {
         AddressUser::Broadcast => "it is the broadcast address of a node's subnet",
     };
     let message = format!(
-        "{ip} is announced by no node: {user}. Remove it from the ServiceGroup's pool, or request another one with the annotation \
-         purelb.io/addresses"
+        "{ip} is announced by no node: {user}. Remove it from the ServiceGroup's pool, or request another one with \
+         the annotation purelb.io/addresses"
     );
     Notice::warning(Reason::AddressInUse, message)
 }
@@ -87,8 +87,8 @@ pub fn address_in_use(ip: IpAddr, user: AddressUser) -> Notice {
 pub fn pods_out_of_reach(node: &str, ip: IpAddr, cause: UnreachableReason) -> Notice {
     let cause = match cause {
         UnreachableReason::NoCommonNode => {
-            "the Services that share the address have no node in common, and nodes do not forward its packets. Run their Pods on the same \
-             nodes"
+            "the Services that share the address have no node in common, and nodes do not forward its packets. Run \
+             their Pods on the same nodes"
         }
         UnreachableReason::OtherSubnet => "all are on nodes of other subnets. Run one in the subnet of the address",
     };
@@ -103,10 +103,8 @@ pub(crate) const CONFIG_ERROR_REASONS: [Reason; 3] =
     [Reason::ConfigIgnored, Reason::InvalidNodeSelector, Reason::ConfigError];
 
 pub fn config_accepted(node: &str) -> Notice {
-    Notice::normal(
-        Reason::ConfigRight,
-        format!("Node {node} accepts this LBNodeAgent again"),
-    )
+    let message = format!("Node {node} accepts this LBNodeAgent again");
+    Notice::normal(Reason::ConfigRight, message)
 }
 
 pub(crate) fn config_rejected(node: &str, error: &ConfigError) -> Notice {
@@ -116,7 +114,8 @@ pub(crate) fn config_rejected(node: &str, error: &ConfigError) -> Notice {
         ConfigError::InvalidPattern { .. } | ConfigError::NoMatchingInterface { .. } => Notice::warning(
             Reason::ConfigError,
             format!(
-                "invalid configuration: node {node} keeps its last valid configuration, if any, until this is fixed: {error}"
+                "invalid configuration: node {node} keeps its last valid configuration, if any, until this is fixed: \
+                 {error}"
             ),
         ),
     }
@@ -183,14 +182,15 @@ mod tests {
                 ),
                 Kind::Warning,
                 "AnnouncementFailed",
-                "Node w11 could not announce 10.0.0.1 on interface bond0: the kernel refuses to add 10.0.0.1/24 on link 2: why",
+                "Node w11 could not announce 10.0.0.1 on interface bond0: the kernel refuses to add 10.0.0.1/24 on \
+                 link 2: why",
             ),
             (
                 address_conflict("w11", ip, "bond0", "02:00:00:00:00:01"),
                 Kind::Warning,
                 "AddressConflict",
-                "10.0.0.1 is announced by node w11, but host 02:00:00:00:00:01 claims it too (interface bond0): part of the traffic \
-                 goes there. Remove the address from that host, or give the Service another one",
+                "10.0.0.1 is announced by node w11, but host 02:00:00:00:00:01 claims it too (interface bond0): part \
+                 of the traffic goes there. Remove the address from that host, or give the Service another one",
             ),
             (
                 config_rejected("w11", &ConfigError::Ignored("purelb/a".into())),

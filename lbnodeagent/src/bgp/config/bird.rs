@@ -71,9 +71,7 @@ fn add_export_filter(
         if let Some(preference) = attributes.local_preference {
             actions.push(format!("bgp_local_pref = {preference};"));
         }
-        if let Some(med) = attributes.med {
-            actions.push(format!("bgp_med = {med};"));
-        }
+        actions.extend(attributes.med.map(|med| format!("bgp_med = {med};")));
         if !session.is_internal() {
             let prepend = format!("bgp_path.prepend({});", session.local_as);
             actions.extend((0..attributes.prepend).map(|_| prepend.clone()));
@@ -95,7 +93,8 @@ fn add_community_statement(community: &Community) -> String {
     }
 }
 
-/// Routers find the node at the other end of an interface by its router advertisements. These offer neither a route nor an address.
+/// Routers find the node at the other end of an interface by its router advertisements. These offer neither a route nor
+/// an address.
 fn push_radv_protocol(text: &mut String, sessions: &[BgpSession]) {
     let names = sessions.iter().filter_map(|session| match &session.peer {
         SessionPeer::Interface(name) => Some(name),
@@ -156,9 +155,7 @@ fn render_protocol(
     lines.push("connect delay time 1".to_owned());
     lines.push("connect retry time 5".to_owned());
     lines.push("error wait time 5, 30".to_owned());
-    if session.bfd {
-        lines.push("bfd".to_owned());
-    }
+    lines.extend(session.bfd.then(|| "bfd".to_owned()));
     if let Some(password) = &session.password {
         lines.push(format!("password \"{password}\""));
     }
@@ -180,11 +177,8 @@ fn render_protocol(
         }
     }
 
-    format!(
-        "protocol bgp '{}' {{\n  {};\n}}\n",
-        protocol_name(&session.peer),
-        lines.join(";\n  ")
-    )
+    let (name, body) = (protocol_name(&session.peer), lines.join(";\n  "));
+    format!("protocol bgp '{name}' {{\n  {body};\n}}\n")
 }
 
 /// The protocol's name, which does not depend on its place in the list.

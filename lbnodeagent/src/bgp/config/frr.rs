@@ -1,7 +1,7 @@
 //! The configuration of FRR, as commands for bgpd and bfdd.
 //!
-//! FRR has no way to load a whole configuration into a running daemon. So the difference to the last one is sent: a session stays open unless
-//! its own options change. Route maps are named after their content and never change.
+//! FRR has no way to load a whole configuration into a running daemon. So the difference to the last one is sent: a
+//! session stays open unless its own options change. Route maps are named after their content and never change.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -30,7 +30,7 @@ pub(super) struct FrrConfig {
     neighbors: BTreeMap<String, FrrNeighbor>,
 }
 
-/// A neighbour of bgpd.
+/// A neighbor of bgpd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FrrNeighbor {
     /// Lines of `router bgp` after `neighbor NAME`. If one changes, the session is reopened.
@@ -112,33 +112,35 @@ impl FrrConfig {
         name
     }
 
+    /// Adds a prefix list and returns its name. `ip` is FRR's keyword for the family.
+    fn add_prefix_list(&mut self, ip: &str, prefixes: &[RoutedPrefixes]) -> String {
+        let lines = prefixes.iter().map(|RoutedPrefixes { net, length }| {
+            let exact = format!(" ge {length} le {length}");
+            format!("permit {net}{}", if net.prefix_len() < *length { &exact } else { "" })
+        });
+        let lines: Vec<String> = lines.collect();
+
+        let name = format!("LIST-{}", content_hash(&lines.join("\n")));
+        let lines = lines.iter().map(|line| format!("{ip} prefix-list {name} {line}"));
+        self.lists.insert(name.clone(), lines.collect());
+        name
+    }
+
     /// Adds the route map for the routes of a family that a session exports, and returns its name.
     fn add_export_map(&mut self, session: &BgpSession, family: Family, global_communities: &[Community]) -> String {
         let mut entries = Vec::new();
         let mut sequence = 10;
         for (prefixes, attributes) in session.rules_for_family(family) {
             let ip = if family == Family::V4 { "ip" } else { "ipv6" };
-            let lines = prefixes.iter().map(|RoutedPrefixes { net, length }| {
-                let exact = format!(" ge {length} le {length}");
-                format!("permit {net}{}", if net.prefix_len() < *length { &exact } else { "" })
-            });
-            let lines: Vec<String> = lines.collect();
-            let list = format!("LIST-{}", content_hash(&lines.join("\n")));
-            let lines = lines.iter().map(|line| format!("{ip} prefix-list {list} {line}"));
-            self.lists.insert(list.clone(), lines.collect());
-
+            let list = self.add_prefix_list(ip, &prefixes);
             let action = if attributes.is_some() { "permit" } else { "deny" };
             entries.push(format!("{action} {sequence}"));
             entries.push(format!("match {ip} address prefix-list {list}"));
             if let Some(attributes) = attributes {
-                entries.extend(community_lines(
-                    global_communities.iter().chain(&attributes.communities),
-                ));
-                entries.extend(
-                    attributes
-                        .local_preference
-                        .map(|value| format!("set local-preference {value}")),
-                );
+                let communities = global_communities.iter().chain(&attributes.communities);
+                entries.extend(community_lines(communities));
+                let preference = attributes.local_preference;
+                entries.extend(preference.map(|value| format!("set local-preference {value}")));
                 entries.extend(attributes.med.map(|value| format!("set metric {value}")));
                 if attributes.prepend > 0 && !session.is_internal() {
                     let path = format!(" {}", session.local_as).repeat(attributes.prepend.into());
@@ -194,13 +196,16 @@ impl FrrConfig {
         let unused = old.maps.keys().filter(|name| !self.maps.contains_key(*name));
         bgpd.extend(unused.map(|name| format!("no route-map {name}")));
         for (name, lines) in old.lists.iter().filter(|(name, _)| !self.lists.contains_key(*name)) {
-            let ip = lines
-                .first()
-                .and_then(|line| line.split(' ').next())
-                .unwrap_or_default();
-            bgpd.push(format!("no {ip} prefix-list {name}"));
+            let ip = lines.first().and_then(|line| line.split(' ').next());
+            bgpd.push(format!("no {} prefix-list {name}", ip.unwrap_or_default()));
         }
         commands
+    }
+
+    /// Whether a neighbor is configured with the same options and families, so that its session stays open.
+    fn has_same_session(&self, name: &str, other: &FrrNeighbor) -> bool {
+        let neighbor = self.neighbors.get(name);
+        neighbor.is_some_and(|own| own.options == other.options && own.families.keys().eq(other.families.keys()))
     }
 
     /// The commands below `router bgp`.
@@ -210,27 +215,15 @@ impl FrrConfig {
             bgpd.extend(self.options.iter().cloned());
         }
 
-        let is_unchanged = |name: &String, neighbor: &FrrNeighbor| {
-            let old = running.neighbors.get(name);
-            old.is_some_and(|old| old.options == neighbor.options && old.families.keys().eq(neighbor.families.keys()))
-        };
-
         for (name, neighbor) in &running.neighbors {
-            if !self
-                .neighbors
-                .get(name)
-                .is_some_and(|desired| is_unchanged(name, desired))
-            {
+            if !self.has_same_session(name, neighbor) {
                 let kind = if neighbor.is_interface() { " interface" } else { "" };
                 bgpd.push(format!("no neighbor {name}{kind}"));
             }
         }
 
-        let added: Vec<_> = self
-            .neighbors
-            .iter()
-            .filter(|(name, desired)| !is_unchanged(name, desired))
-            .collect();
+        let mut added: Vec<_> = self.neighbors.iter().collect();
+        added.retain(|(name, neighbor)| !running.has_same_session(name, neighbor));
         for (name, neighbor) in &added {
             for (index, option) in neighbor.options.iter().enumerate() {
                 bgpd.push(format!("neighbor {name} {option}"));
@@ -250,7 +243,7 @@ impl FrrConfig {
                 let Some(map) = neighbor.families.get(family) else {
                     continue;
                 };
-                let is_unchanged = is_unchanged(name, neighbor);
+                let is_unchanged = running.has_same_session(name, neighbor);
                 if !is_unchanged {
                     lines.push(format!("neighbor {name} activate"));
                     lines.push(format!("neighbor {name} route-map {DENY_ALL_MAP} in"));
@@ -275,9 +268,8 @@ impl FrrConfig {
 
 impl FrrNeighbor {
     fn is_interface(&self) -> bool {
-        self.options
-            .first()
-            .is_some_and(|option| option.starts_with("interface remote-as"))
+        let first = self.options.first();
+        first.is_some_and(|option| option.starts_with("interface remote-as"))
     }
 }
 
@@ -318,7 +310,8 @@ fn router_as(sessions: &[BgpSession]) -> Result<u32, String> {
         .map_or(0, |session| session.local_as);
     match internal.find(|session| session.local_as != asn) {
         Some(other) => Err(format!(
-            "FRR cannot have internal sessions in two autonomous systems on one node ({asn} and {}): use BIRD, or one AS",
+            "FRR cannot have internal sessions in two autonomous systems on one node ({asn} and {}): use BIRD, or one \
+             AS",
             other.local_as
         )),
         None => Ok(asn),
@@ -343,26 +336,14 @@ fn neighbor_options(session: &BgpSession, router_as: u32) -> Vec<String> {
     if session.local_as != router_as {
         lines.push(format!("local-as {} no-prepend replace-as", session.local_as));
     }
-    if let Some(port) = session.port {
-        lines.push(format!("port {port}"));
-    }
-    if let Some(ip) = session.source {
-        lines.push(format!("update-source {ip}"));
-    }
+    lines.extend(session.port.map(|port| format!("port {port}")));
+    lines.extend(session.source.map(|ip| format!("update-source {ip}")));
 
     lines.push(format!("timers {} {}", session.keepalive_secs(), session.hold_time));
     lines.push("timers connect 5".to_owned());
-    if let Some(hops) = session.multihop {
-        lines.push(format!("ebgp-multihop {hops}"));
-    }
-    if session.bfd {
-        lines.push("bfd profile node".to_owned());
-    }
-    if session.graceful_restart {
-        lines.push("graceful-restart".to_owned());
-    }
-    if let Some(password) = &session.password {
-        lines.push(format!("password {password}"));
-    }
+    lines.extend(session.multihop.map(|hops| format!("ebgp-multihop {hops}")));
+    lines.extend(session.bfd.then(|| "bfd profile node".to_owned()));
+    lines.extend(session.graceful_restart.then(|| "graceful-restart".to_owned()));
+    lines.extend(session.password.iter().map(|password| format!("password {password}")));
     lines
 }

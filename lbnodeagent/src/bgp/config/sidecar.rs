@@ -13,17 +13,16 @@ use crds::bgp::SecretKey;
 use crds::store::Store;
 use crds::{LBNodeAgent, ServiceGroup};
 use daemon::WatchSelector;
-use k8s_openapi::api::core::v1::Node as NodeObject;
-use kube::Api;
+use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
+use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
-use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::node_routes::NodeRoutes;
 use super::{BgpNode, DaemonSettings, RenderContext, bird, frr, parse_group_routes, plan_sessions};
-use crate::bgp::client::{BirdClient, FrrClient, describe_io_error};
+use crate::bgp::client::{BirdClient, FrrClient, connect_to_daemon};
 use crate::bgp::status::{DaemonKind, DaemonSocket, problem_file};
 
 /// Writes the configuration of BIRD or FRR from spec.bgp of the LBNodeAgents, and has the daemon load it.
@@ -56,7 +55,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 enum WatchedObject {
     Agent(Event<LBNodeAgent>),
     Group(Event<ServiceGroup>),
-    Node(Event<NodeObject>),
+    Node(Event<Node>),
 }
 
 /// Runs until a signal.
@@ -74,28 +73,8 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
     );
 
     let (client, _) = flags.common.connect_without_retries().await?;
-    let (sender, mut inputs) = mpsc::unbounded_channel();
-    daemon::spawn_watch(
-        Api::namespaced(client.clone(), &flags.common.namespace),
-        WatchSelector::default(),
-        &sender,
-        WatchedObject::Agent,
-    );
-    daemon::spawn_watch(
-        Api::namespaced(client.clone(), &flags.common.namespace),
-        WatchSelector::default(),
-        &sender,
-        WatchedObject::Group,
-    );
-
-    let local_node = WatchSelector {
-        // Needed as long as the process runs.
-        fields: Some(format!("metadata.name={}", flags.node_name).leak()),
-        labels: None,
-    };
-    daemon::spawn_watch(Api::all(client), local_node, &sender, WatchedObject::Node);
-
-    let (mut agents, mut nodes) = (Store::<LBNodeAgent>::default(), Store::<NodeObject>::default());
+    let mut inputs = spawn_watches(client, &flags);
+    let (mut agents, mut nodes) = (Store::<LBNodeAgent>::default(), Store::<Node>::default());
     let mut groups = Store::<ServiceGroup>::default();
     let mut loader = ConfigLoader::new(&flags);
     let mut ticks = interval(POLL_INTERVAL);
@@ -123,12 +102,8 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
             }
         }
 
-        let node = nodes
-            .objects()
-            .values()
-            .next()
-            .filter(|_| agents.is_synced() && groups.is_synced());
-        if let Some(object) = node {
+        let is_synced = agents.is_synced() && groups.is_synced();
+        if let Some(object) = nodes.objects().values().next().filter(|_| is_synced) {
             let agents: Vec<&LBNodeAgent> = agents.objects().values().map(AsRef::as_ref).collect();
             let groups: Vec<&ServiceGroup> = groups.objects().values().map(AsRef::as_ref).collect();
             loader.reconcile(&agents, &groups, &parse_node(object)).await;
@@ -136,12 +111,24 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
     }
 }
 
-fn parse_node(object: &NodeObject) -> BgpNode {
-    let status = object.status.as_ref();
-    let addresses = status
-        .and_then(|status| status.addresses.as_ref())
-        .into_iter()
-        .flatten();
+fn spawn_watches(client: Client, flags: &BgpFlags) -> mpsc::UnboundedReceiver<WatchedObject> {
+    let (tx, rx) = mpsc::unbounded_channel();
+    let agents = Api::namespaced(client.clone(), &flags.common.namespace);
+    daemon::spawn_watch(agents, WatchSelector::default(), &tx, WatchedObject::Agent);
+    let groups = Api::namespaced(client.clone(), &flags.common.namespace);
+    daemon::spawn_watch(groups, WatchSelector::default(), &tx, WatchedObject::Group);
+
+    let local_node = WatchSelector {
+        // Needed as long as the process runs.
+        fields: Some(format!("metadata.name={}", flags.node_name).leak()),
+        labels: None,
+    };
+    daemon::spawn_watch(Api::all(client), local_node, &tx, WatchedObject::Node);
+    rx
+}
+
+fn parse_node(object: &Node) -> BgpNode {
+    let addresses = object.status.iter().flat_map(|status| &status.addresses).flatten();
     let internal = addresses.filter(|address| address.type_ == "InternalIP");
     BgpNode {
         name: object.metadata.name.clone().unwrap_or_default(),
@@ -233,15 +220,14 @@ impl ConfigLoader {
         let path = self.directory.join("bird.conf");
         let next_path = self.directory.join("bird.conf.next");
         if let Err(error) = write_private_file(&next_path, text.as_bytes()) {
-            return LoadOutcome::Done(Err(format!("cannot write {}: {error}", next_path.display())));
+            return LoadOutcome::Done(Err(describe_write_error(&next_path, &error)));
         }
 
-        let install =
-            || std::fs::rename(&next_path, &path).map_err(|error| format!("cannot write {}: {error}", path.display()));
+        let install = || std::fs::rename(&next_path, &path).map_err(|error| describe_write_error(&path, &error));
         let command = |action: &str, path: &Path| format!("configure {action}\"{}\"", path.display());
 
         let configured = timeout(COMMAND_TIMEOUT, async {
-            let socket = UnixStream::connect(&self.daemon.socket).await.ok()?;
+            let socket = connect_to_daemon(&self.daemon.socket).await.ok()?;
             let mut bird = BirdClient::new(socket).await.ok()?;
             if let Err(error) = bird.query(&command("check ", &next_path)).await {
                 return Some(Err(format!("BIRD refuses the configuration: {error}")));
@@ -282,27 +268,27 @@ impl ConfigLoader {
         };
 
         let commands = config.commands_since(saved.as_ref().map(|saved| &saved.config));
-        let sent = async {
-            // bgpd refers to the profile of bfdd.
-            let mut rejected =
-                send_frr_commands(&self.daemon.socket.with_file_name("zebra.vty"), &commands.zebra).await?;
-            rejected.extend(send_frr_commands(&bfdd, &commands.bfdd).await?);
-            rejected.extend(send_frr_commands(&self.daemon.socket, &commands.bgpd).await?);
-            Ok::<_, String>(rejected)
-        };
-
-        // A daemon that restarts has another socket.
-        let sent = sent
-            .await
-            .inspect_err(|error| tracing::warn!(error, "FRR is not configured, will try again"));
-        let Ok(rejected) = sent else {
-            return LoadOutcome::DaemonAbsent;
-        };
+        let mut rejected = Vec::new();
+        let zebra = self.daemon.socket.with_file_name("zebra.vty");
+        // bgpd refers to the profile of bfdd.
+        for (socket, commands) in [
+            (&zebra, commands.zebra),
+            (&bfdd, commands.bfdd),
+            (&self.daemon.socket, commands.bgpd),
+        ] {
+            match send_frr_commands(socket, &commands).await {
+                Ok(errors) => rejected.extend(errors),
+                // A daemon that restarts has another socket.
+                Err(error) => {
+                    tracing::warn!(error, "FRR is not configured, will try again");
+                    return LoadOutcome::DaemonAbsent;
+                }
+            }
+        }
 
         let saved = SavedFrrState { sockets, config };
         let json = serde_json::to_vec(&saved).unwrap_or_default();
-        let written = write_private_file(&state_file, &json)
-            .map_err(|error| format!("cannot write {}: {error}", state_file.display()));
+        let written = write_private_file(&state_file, &json).map_err(|error| describe_write_error(&state_file, &error));
         let result = match rejected.first() {
             Some(rejected) => Err(format!("FRR refuses {rejected}")),
             None => written,
@@ -350,12 +336,10 @@ async fn send_frr_commands(socket: &Path, commands: &[String]) -> Result<Vec<Str
         return Ok(Vec::new());
     }
 
-    let mut frr = FrrClient::new(UnixStream::connect(socket).await.map_err(describe_io_error)?);
+    let mut frr = FrrClient::new(connect_to_daemon(socket).await?);
     let mut rejected = Vec::new();
-    for command in ["enable", "configure terminal"]
-        .into_iter()
-        .chain(commands.iter().map(String::as_str))
-    {
+    let preamble = ["enable", "configure terminal"].into_iter();
+    for command in preamble.chain(commands.iter().map(String::as_str)) {
         let reply = timeout(COMMAND_TIMEOUT, frr.execute(command)).await;
         let (reply, is_accepted) = reply.map_err(|_| format!("no answer within {COMMAND_TIMEOUT:?}"))??;
         if !is_accepted {
@@ -364,6 +348,10 @@ async fn send_frr_commands(socket: &Path, commands: &[String]) -> Result<Vec<Str
         }
     }
     Ok(rejected)
+}
+
+fn describe_write_error(path: &Path, error: &io::Error) -> String {
+    format!("cannot write {}: {error}", path.display())
 }
 
 /// Atomically writes a file that only root can read.
@@ -385,7 +373,8 @@ fn socket_identity(socket: &Path) -> io::Result<(u64, i64)> {
     Ok((metadata.ino(), metadata.ctime_nsec() ^ metadata.ctime()))
 }
 
-/// Reads a key of a Secret that is mounted below `directory`. Files often end with a newline, which is not part of the password.
+/// Reads a key of a Secret that is mounted below `directory`. Files often end with a newline, which is not part of the
+/// password.
 fn read_password(directory: &Path, secret: &SecretKey) -> Result<String, String> {
     let is_plain = |name: &str| !name.is_empty() && !name.starts_with('.') && !name.contains('/');
     if !is_plain(&secret.name) || !is_plain(&secret.key) {

@@ -1,4 +1,5 @@
-//! Replies of BIRD's control socket (BIRD 2.0 user's guide, "Remote control"; the replies' codes are in its `doc/reply_codes`).
+//! Replies of BIRD's control socket (BIRD 2.0 user's guide, "Remote control"; the replies' codes are in its
+//! `doc/reply_codes`).
 //!
 //! A line begins with a code of four digits and `-`, or with a space if it has the code of the previous line. The last
 //! line of a reply has a space after its code. Codes from 8000 on are errors.
@@ -52,7 +53,8 @@ pub(crate) fn parse_server_time(reply: &str) -> Option<DateTime> {
     lines.find_map(|line| line.split_once("Current server time is ")?.1.trim().parse().ok())
 }
 
-/// The age of a time that BIRD shows: with or without a date, or a date alone. The formats are those of its option `timeformat`.
+/// The age of a time that BIRD shows: with or without a date, or a date alone. The formats are those of its option
+/// `timeformat`.
 pub(crate) fn parse_age(clock: DateTime, since: &str) -> Option<Duration> {
     let time: DateTime = if let Ok(time) = since.parse() {
         time
@@ -134,6 +136,7 @@ mod tests {
     #[test]
     fn bird_protocols_are_parsed() {
         let refused = Some("Socket: Connection refused".to_owned());
+
         for (name, reply, state, is_up, times, error) in [
             (
                 "established",
@@ -171,7 +174,8 @@ mod tests {
 
     #[test]
     fn bird_times_are_parsed_in_each_format() {
-        let reply = "1000-BIRD 2.0.12\n1011-Router ID is 10.0.0.1\n Current server time is 2026-12-21 10:00:00.500\n0013 Daemon is up and running\n";
+        let reply = "1000-BIRD 2.0.12\n1011-Router ID is 10.0.0.1\n Current server time is 2026-12-21 \
+                     10:00:00.500\n0013 Daemon is up and running\n";
         let clock = parse_server_time(reply).unwrap();
 
         for (since, seconds) in [

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 pub(crate) const SHOW_NEIGHBORS: &str = "show bgp neighbors json";
 
-/// Command that lists the routes sent to a neighbour.
+/// Command that lists the routes sent to a neighbor.
 pub(crate) fn show_advertised_command(family: Family, neighbor: &str) -> String {
     let family = match family {
         Family::V4 => "ipv4",

@@ -224,7 +224,7 @@ mod tests {
     /// The writes until the millisecond `end`, each with its time and number of local VIPs. `error_at` returns the
     /// server's error at a time.
     fn simulate_writes(end: u32, local: impl Fn(u32) -> u32, error_at: impl Fn(u32) -> Option<u16>) -> Vec<(u32, u32)> {
-        let (mut writer, mut writes) = (StatusWriter::default(), Vec::new());
+        let (mut writer, mut attempts) = (StatusWriter::default(), Vec::new());
         for millis in (0..end).step_by(10) {
             let (now, local) = (Duration::from_millis(millis.into()), local(millis));
             if writer.start_if_due(
@@ -234,7 +234,7 @@ mod tests {
                     ..LBNodeStatus::default()
                 }),
             ) {
-                writes.push((millis, local));
+                attempts.push((millis, local));
                 let error = error_at(millis).map(|code| ApiError::Rejected {
                     code,
                     message: String::new(),
@@ -243,7 +243,7 @@ mod tests {
                 writer.record_result(now, error.map_or(Ok(()), Err));
             }
         }
-        writes
+        attempts
     }
 
     #[test]
@@ -258,24 +258,24 @@ mod tests {
     #[test]
     fn failing_server_gets_few_writes() {
         for code in [429, 503] {
-            let writes = simulate_writes(
+            let attempts = simulate_writes(
                 30_000,
                 |millis| millis.min(3000),
                 |millis| (millis < 3000).then_some(code),
             );
-            assert!((2..=5).contains(&writes.len()), "{code}: {writes:?}");
-            assert_eq!(writes.last().unwrap().1, 3000);
+            assert!((2..=5).contains(&attempts.len()), "{code}: {attempts:?}");
+            assert_eq!(attempts.last().unwrap().1, 3000);
         }
     }
 
     #[test]
     fn timed_out_write_is_corrected() {
         let is_brief = |millis| (1000..1200).contains(&millis);
-        let writes = simulate_writes(
+        let attempts = simulate_writes(
             10_000,
             |millis| is_brief(millis).into(),
             |millis| is_brief(millis).then_some(504),
         );
-        assert!(writes.iter().map(|(_, local)| *local).eq([0, 1, 0]), "{writes:?}");
+        assert!(attempts.iter().map(|(_, local)| *local).eq([0, 1, 0]), "{attempts:?}");
     }
 }
