@@ -1,7 +1,21 @@
 //! Packets of connections: rules in `nf_tables`, and the state of kube-proxy.
 
+#![allow(clippy::wildcard_imports, reason = "for the vocabulary of nf_tables")]
+
 pub mod bypass;
+mod endpoints;
 pub mod forwarding;
 pub mod kube_proxy;
 pub(crate) mod netfilter;
 pub mod port_filter;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crds::Family;
+
+/// The families of the keys, in logarithmic time: IPv4 addresses sort before all others.
+fn vip_families<T>(vips: &BTreeMap<IpAddr, T>) -> BTreeSet<Family> {
+    let first_and_last = vips.keys().take(1).chain(vips.keys().next_back());
+    first_and_last.map(|ip| Family::of(*ip)).collect()
+}

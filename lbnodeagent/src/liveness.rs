@@ -3,6 +3,7 @@
 pub mod allowlist;
 pub mod blocked_port;
 pub mod candidates;
+pub mod dead_nodes;
 pub mod detector;
 pub mod isolation;
 pub mod link_damping;

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use common::{create_veth_pair, in_namespace, ip};
 use crds::Family;
-use lbnodeagent::dataplane::bypass::nft::{masquerade_mark, replace_tables};
+use lbnodeagent::dataplane::bypass::nft::replace_tables;
 use lbnodeagent::dataplane::bypass::{BypassedPorts, PortPods, VipPort, conntrack};
-use lbnodeagent::dataplane::kube_proxy::has_kernel_rules;
+use lbnodeagent::dataplane::kube_proxy::{has_kernel_rules, masquerade_mark};
 
 const MINUTE: Duration = Duration::from_mins(1);
 
@@ -41,11 +41,11 @@ fn address(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn vip_port(vip: &str, protocol: u8, vip_port: u16) -> VipPort {
+fn vip_port(vip: &str, protocol: u8, port: u16) -> VipPort {
     VipPort {
         vip: address(vip),
         protocol,
-        port: vip_port,
+        port,
     }
 }
 
@@ -92,9 +92,12 @@ fn bypass_table_is_written_replaced_and_removed() {
             "fd00::9 . tcp . 80 . fd00:1::98",
             "type nat hook prerouting priority dstnat - 5; policy accept;",
             "type filter hook forward priority filter - 5; policy accept;",
-            "meta mark set meta mark | 0x00004000 dnat ip to ip daddr . meta l4proto . th dport . numgen random mod 2 offset 131072 map @living",
-            "ct state new ct original ip6 daddr . meta l4proto . ct original proto-dst . ip6 daddr @dead counter packets 0 bytes 0 drop",
-            "tcp flags ! syn ct original ip daddr . meta l4proto . ct original proto-dst . ip daddr @gone counter packets 0 bytes 0 reject with tcp reset",
+            "meta mark set meta mark | 0x00004000 dnat ip to ip daddr . meta l4proto . th dport . numgen random mod 2 \
+             offset 131072 map @living",
+            "ct state new ct original ip6 daddr . meta l4proto . ct original proto-dst . ip6 daddr @dead counter \
+             packets 0 bytes 0 drop",
+            "tcp flags ! syn ct original ip daddr . meta l4proto . ct original proto-dst . ip daddr @gone counter \
+             packets 0 bytes 0 reject with tcp reset",
         ] {
             assert!(text.contains(expected), "{text}\n{expected}");
         }
@@ -251,7 +254,8 @@ fn only_flows_to_dead_pods_are_deleted() {
         // An open connection.
         run_command(
             "conntrack",
-            "-I -p tcp -s 10.31.0.1 --sport 1000 -d 10.31.0.9 --dport 80 --dst-nat 10.31.0.77 --state ESTABLISHED -u SEEN_REPLY -t 120",
+            "-I -p tcp -s 10.31.0.1 --sport 1000 -d 10.31.0.9 --dport 80 --dst-nat 10.31.0.77 --state ESTABLISHED -u \
+             SEEN_REPLY -t 120",
         );
 
         let delete_dead =

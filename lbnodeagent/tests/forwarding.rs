@@ -1,5 +1,5 @@
-//! The table that forwards packets to the nodes that serve their connections, against the real kernel, in a network namespace of its own. At
-//! the other end of the wire, the test is the router and all peers.
+//! The table that forwards packets to the nodes that serve their connections, against the real kernel, in a network
+//! namespace of its own. At the other end of the wire, the test is the router and all peers.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 
@@ -15,16 +15,19 @@ use common::{FrameCapture, create_veth_pair, in_namespace, ip};
 use crds::Family;
 use decisions::placement::plan::ForwardingMode;
 use lbnodeagent::dataplane::forwarding::backend_ids::BackendsId;
+use lbnodeagent::dataplane::forwarding::counters::FlowCounter;
 use lbnodeagent::dataplane::forwarding::health::{HopProbe, PeerHop, ProbeFault};
-use lbnodeagent::dataplane::forwarding::nft::{self, FlowCounter, MAX_FLOWS};
-use lbnodeagent::dataplane::forwarding::peers::{BackendNode as Name, ForwardingNodes, ForwardingPeer, MAX_PEERS};
+use lbnodeagent::dataplane::forwarding::nft;
+use lbnodeagent::dataplane::forwarding::peers::{BackendNode, ForwardingNodes, ForwardingPeer, MAX_PEERS};
+use lbnodeagent::dataplane::forwarding::sets::MAX_FLOWS;
 use lbnodeagent::dataplane::forwarding::slots::{BackendNodes, FULL_TABLE_SLOTS};
 use lbnodeagent::dataplane::forwarding::{ForwardedPort, ForwardedVip, PeerPaths, TableUpdate, probe};
 use lbnodeagent::vips::neighbor::NeighborAnnouncer;
 use lbnodeagent::vips::neighbor::frame::Mac;
 
 const MINUTE: Duration = Duration::from_mins(1);
-/// Time to wait for a packet that must not come. The kernel handles a frame within the system call that sends it, or just after.
+/// Time to wait for a packet that must not come. The kernel handles a frame within the system call that sends it, or
+/// just after.
 const QUIET_PERIOD: Duration = Duration::from_millis(30);
 const ROUTER_MAC: Mac = [2, 0, 0, 0, 0, 0xfe];
 const FOREIGN_MAC: Mac = [2, 0, 0, 0, 0, 0xee];
@@ -32,11 +35,12 @@ const PEER_MACS: [Mac; 2] = [[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]];
 
 const VIPS: [&str; 2] = ["10.200.0.1", "fd00:200::1"];
 
-/// Messages of peers, in the DSCP: a query and its answers, and a returned packet. A forwarded packet with `NOT_HERE` is not returned.
-const QUERY: u8 = 0x23;
-const HERE: u8 = 0x27;
-const NOT_HERE: u8 = 0x2b;
-const RETURN: u8 = 0x2f;
+/// Messages of peers, in the DSCP: a query and its answers, and a returned packet. A forwarded packet with
+/// `DSCP_NOT_HERE` is not returned.
+const DSCP_QUERY: u8 = 0x23;
+const DSCP_HERE: u8 = 0x27;
+const DSCP_NOT_HERE: u8 = 0x2b;
+const DSCP_RETURN: u8 = 0x2f;
 
 const ACK: u8 = 0x10;
 const SYN: u8 = 0x02;
@@ -159,8 +163,8 @@ fn apply_table(desired: &DesiredTable, previous: Option<&DesiredTable>, timeout:
     nft::apply(&update, |_| Some(0x4000), timeout)
 }
 
-fn backend_node(number: u8) -> Name {
-    Name::new(&format!("node{number}"), true)
+fn backend_node(number: u8) -> BackendNode {
+    BackendNode::new(&format!("node{number}"), true)
 }
 
 /// So many peers, and `directServerReturn: true` for Pods on these nodes. 0 is this node.
@@ -467,7 +471,7 @@ impl TestNode {
             .unwrap();
     }
 
-    /// Packets that the node sent since the last call, except for neighbour discovery.
+    /// Packets that the node sent since the last call, except for neighbor discovery.
     async fn wait_for_sent(&self) -> Vec<(Mac, u8, u8)> {
         tokio::time::sleep(QUIET_PERIOD).await;
         self.drain_sent()
@@ -480,8 +484,8 @@ impl TestNode {
                 Some([0x86, 0xdd]) => frame[20],
                 _ => return false,
             };
-            let is_neighbour_discovery = protocol == 58 && frame[54] >= 133;
-            matches!(protocol, 1 | 6 | 17 | 58) && !is_neighbour_discovery && frame[..6] != self.mac
+            let is_neighbor_discovery = protocol == 58 && frame[54] >= 133;
+            matches!(protocol, 1 | 6 | 17 | 58) && !is_neighbor_discovery && frame[..6] != self.mac
         };
 
         let mut sent: Vec<_> = self
@@ -683,8 +687,8 @@ fn flows_and_sticky_clients_survive_pod_changes() {
             write_table(&table_with_pods(&[2]).remote_only());
             assert_eq!(node.count_next_hops([tcp_syn(family, 1001), flows[0]]).await, [0, 0, 2]);
             assert_eq!(
-                node.exchange(flows[1].sent_by(PEER_MACS[0], RETURN)).await,
-                [(PEER_MACS[1], NOT_HERE, 0x43)]
+                node.exchange(flows[1].sent_by(PEER_MACS[0], DSCP_RETURN)).await,
+                [(PEER_MACS[1], DSCP_NOT_HERE, 0x43)]
             );
             assert_eq!(node.next_hop(flows[1]).await, PEER_MACS[1]);
 
@@ -873,14 +877,14 @@ fn returned_packet_triggers_peer_search() {
             let kind = packet.kind;
             assert_eq!(node.exchange(packet).await, [(PEER_MACS[0], 0, kind)]);
             assert_eq!(
-                node.exchange(packet.sent_by(PEER_MACS[0], RETURN)).await,
-                [(PEER_MACS[0], QUERY, kind)]
+                node.exchange(packet.sent_by(PEER_MACS[0], DSCP_RETURN)).await,
+                [(PEER_MACS[0], DSCP_QUERY, kind)]
             );
             assert_eq!(
-                node.exchange(packet.sent_by(PEER_MACS[0], NOT_HERE)).await,
-                [(PEER_MACS[1], QUERY, kind)]
+                node.exchange(packet.sent_by(PEER_MACS[0], DSCP_NOT_HERE)).await,
+                [(PEER_MACS[1], DSCP_QUERY, kind)]
             );
-            assert_eq!(node.exchange(packet.sent_by(PEER_MACS[1], HERE)).await, []);
+            assert_eq!(node.exchange(packet.sent_by(PEER_MACS[1], DSCP_HERE)).await, []);
             assert_eq!(
                 node.exchange(packet.sent_by(ROUTER_MAC, 46)).await,
                 [(PEER_MACS[1], 46, kind)]
@@ -891,10 +895,10 @@ fn returned_packet_triggers_peer_search() {
                 (packet, PEER_MACS[1]),
                 (ClientPacket { port: 1002, ..packet }, PEER_MACS[0]),
             ] {
-                node.exchange(packet.sent_by(PEER_MACS[1], RETURN)).await;
+                node.exchange(packet.sent_by(PEER_MACS[1], DSCP_RETURN)).await;
                 assert_eq!(
-                    node.exchange(packet.sent_by(PEER_MACS[1], NOT_HERE)).await,
-                    [(last, NOT_HERE, kind)]
+                    node.exchange(packet.sent_by(PEER_MACS[1], DSCP_NOT_HERE)).await,
+                    [(last, DSCP_NOT_HERE, kind)]
                 );
             }
         }
@@ -913,17 +917,21 @@ fn only_forwarded_ports_query_dead_peer() {
             [19, 0, 0]
         );
         let packet = tcp_ack(Family::V4, 2001);
-        assert_eq!(node.exchange(packet).await, [(PEER_MACS[1], QUERY, ACK)]);
+        assert_eq!(node.exchange(packet).await, [(PEER_MACS[1], DSCP_QUERY, ACK)]);
         assert_eq!(
-            node.exchange(packet.sent_by(PEER_MACS[1], NOT_HERE)).await,
-            [(PEER_MACS[0], QUERY, ACK)]
+            node.exchange(packet.sent_by(PEER_MACS[1], DSCP_NOT_HERE)).await,
+            [(PEER_MACS[0], DSCP_QUERY, ACK)]
         );
-        assert!(is_reset(&node.exchange(packet.sent_by(PEER_MACS[0], NOT_HERE)).await));
+        assert!(is_reset(
+            &node.exchange(packet.sent_by(PEER_MACS[0], DSCP_NOT_HERE)).await
+        ));
 
         write_table(&one_dead(&[]));
         let packet = tcp_ack(Family::V4, 2002);
-        assert_eq!(node.exchange(packet).await, [(PEER_MACS[1], QUERY, ACK)]);
-        assert!(is_reset(&node.exchange(packet.sent_by(PEER_MACS[1], NOT_HERE)).await));
+        assert_eq!(node.exchange(packet).await, [(PEER_MACS[1], DSCP_QUERY, ACK)]);
+        assert!(is_reset(
+            &node.exchange(packet.sent_by(PEER_MACS[1], DSCP_NOT_HERE)).await
+        ));
     });
 }
 
@@ -941,12 +949,12 @@ fn moved_vip_forwards_tcp_and_searches_udp() {
             assert!(is_reset(&node.exchange(tcp_syn(family, 1002)).await));
 
             let (open, new) = (dns_query(family, 1003), dns_query(family, 1004));
-            assert_eq!(node.exchange(open).await, [(PEER_MACS[0], QUERY, 0x43)]);
-            assert_eq!(node.exchange(open.sent_by(PEER_MACS[0], HERE)).await, []);
+            assert_eq!(node.exchange(open).await, [(PEER_MACS[0], DSCP_QUERY, 0x43)]);
+            assert_eq!(node.exchange(open.sent_by(PEER_MACS[0], DSCP_HERE)).await, []);
             assert_eq!(node.exchange(open).await, [(PEER_MACS[0], 0, 0x43)]);
             node.exchange(new).await;
             assert_eq!(
-                node.next_hop(new.sent_by(PEER_MACS[1], NOT_HERE)).await,
+                node.next_hop(new.sent_by(PEER_MACS[1], DSCP_NOT_HERE)).await,
                 ROUTER_MAC,
                 "it is served"
             );
@@ -966,10 +974,12 @@ fn packets_of_peers_are_served_or_returned() {
         let sockets = ["10.200.0.1:443", "[fd00:200::1]:443"].map(|address| UdpSocket::bind(address).unwrap());
         // A firewall against floods does not see them.
         run_nft(
-            "add table inet host { chain early { type filter hook prerouting priority mangle - 1 ; ct state new tcp flags ack tcp sport 2003 drop ; } ; }",
+            "add table inet host { chain early { type filter hook prerouting priority mangle - 1 ; ct state new tcp \
+             flags ack tcp sport 2003 drop ; } ; }",
         );
         for (family, socket) in FAMILIES.into_iter().zip(&sockets) {
-            // By its own table, this node would forward them. Its socket resets a connection for the numbers in these segments.
+            // By its own table, this node would forward them. Its socket resets a connection for the numbers in these
+            // segments.
             write_table(&table_with_pods(&[2]));
             let open = async |port| {
                 assert_eq!(
@@ -982,53 +992,54 @@ fn packets_of_peers_are_served_or_returned() {
             assert!(is_reset(&node.exchange(open(2012).await.sent_by(ROUTER_MAC, 0)).await));
 
             let tracked = open(2001).await;
-            let sent = node.exchange(tracked.sent_by(PEER_MACS[0], QUERY)).await;
-            assert!(sent.contains(&(PEER_MACS[0], HERE, ACK)), "{sent:?}");
+            let sent = node.exchange(tracked.sent_by(PEER_MACS[0], DSCP_QUERY)).await;
+            assert!(sent.contains(&(PEER_MACS[0], DSCP_HERE, ACK)), "{sent:?}");
             // The connection is closed: a packet from its port may belong to another one.
             node.exchange(ClientPacket { kind: RST, ..tracked }).await;
             assert_eq!(
-                node.exchange(tracked.sent_by(PEER_MACS[0], QUERY)).await,
-                [(PEER_MACS[0], NOT_HERE, ACK)]
+                node.exchange(tracked.sent_by(PEER_MACS[0], DSCP_QUERY)).await,
+                [(PEER_MACS[0], DSCP_NOT_HERE, ACK)]
             );
 
             assert_eq!(
                 node.exchange(tcp_ack(family, 2003).sent_by(PEER_MACS[0], 0)).await,
-                [(PEER_MACS[0], RETURN, ACK)]
+                [(PEER_MACS[0], DSCP_RETURN, ACK)]
             );
             let other = tcp_ack(family, 2002);
             assert_eq!(
-                node.exchange(other.sent_by(PEER_MACS[0], QUERY)).await,
-                [(PEER_MACS[0], NOT_HERE, ACK)]
+                node.exchange(other.sent_by(PEER_MACS[0], DSCP_QUERY)).await,
+                [(PEER_MACS[0], DSCP_NOT_HERE, ACK)]
             );
-            assert_eq!(node.exchange(other.sent_by(PEER_MACS[0], HERE)).await, []);
+            assert_eq!(node.exchange(other.sent_by(PEER_MACS[0], DSCP_HERE)).await, []);
             assert!(
-                is_reset(&node.exchange(other.sent_by(PEER_MACS[0], NOT_HERE)).await),
+                is_reset(&node.exchange(other.sent_by(PEER_MACS[0], DSCP_NOT_HERE)).await),
                 "no node tracks it"
             );
             // Signals count only from peers.
-            for signal in [QUERY, HERE, NOT_HERE, RETURN] {
+            for signal in [DSCP_QUERY, DSCP_HERE, DSCP_NOT_HERE, DSCP_RETURN] {
                 assert_eq!(
                     node.exchange(other.sent_by(FOREIGN_MAC, signal)).await,
                     [(PEER_MACS[1], 0, ACK)]
                 );
             }
 
-            // A UDP flow is claimed also if it was never answered. QUIC that begins with a short header began elsewhere.
+            // A UDP flow is claimed also if it was never answered. QUIC that begins with a short header began
+            // elsewhere.
             assert_eq!(
                 node.exchange(quic_datagram(family, 2004, 0xc3).sent_by(PEER_MACS[1], 0))
                     .await,
                 []
             );
             assert_eq!(
-                node.exchange(quic_datagram(family, 2004, 0xc3).sent_by(PEER_MACS[1], QUERY))
+                node.exchange(quic_datagram(family, 2004, 0xc3).sent_by(PEER_MACS[1], DSCP_QUERY))
                     .await,
-                [(PEER_MACS[1], HERE, 0xc3)]
+                [(PEER_MACS[1], DSCP_HERE, 0xc3)]
             );
             (0..2).for_each(|_| _ = socket.recv_from(&mut [0; 9]).unwrap());
             assert_eq!(
                 node.exchange(quic_datagram(family, 2005, 0x43).sent_by(PEER_MACS[1], 0))
                     .await,
-                [(PEER_MACS[1], RETURN, 0x43)]
+                [(PEER_MACS[1], DSCP_RETURN, 0x43)]
             );
             assert_eq!(
                 node.next_hop(dns_query(family, 2006).sent_by(PEER_MACS[1], 0)).await,
@@ -1038,7 +1049,7 @@ fn packets_of_peers_are_served_or_returned() {
             write_table(&table_with_pods(&[2]).remote_only());
             assert_eq!(
                 node.exchange(tcp_syn(family, 2007).sent_by(PEER_MACS[0], 0)).await,
-                [(PEER_MACS[0], RETURN, SYN)]
+                [(PEER_MACS[0], DSCP_RETURN, SYN)]
             );
         }
     });
@@ -1062,21 +1073,22 @@ fn icmp_errors_reach_serving_node() {
                 let kind = error.kind;
                 assert_eq!(node.exchange(error).await, [(PEER_MACS[1], 0, kind)], "{family:?}");
 
-                // Next hops are chosen by the router's address, so the error may come to a node that never saw the connection.
+                // Next hops are chosen by the router's address, so the error may come to a node that never saw the
+                // connection.
                 let error = icmp_too_big(ClientPacket { port: 7002, ..packet });
                 assert_eq!(node.exchange(error).await, [(PEER_MACS[0], 0, kind)]);
                 assert_eq!(
-                    node.exchange(error.sent_by(PEER_MACS[0], RETURN)).await,
+                    node.exchange(error.sent_by(PEER_MACS[0], DSCP_RETURN)).await,
                     [(PEER_MACS[1], 0, kind)]
                 );
                 assert_eq!(
-                    node.exchange(error.sent_by(PEER_MACS[1], RETURN)).await,
+                    node.exchange(error.sent_by(PEER_MACS[1], DSCP_RETURN)).await,
                     [],
                     "it does not go in circles"
                 );
                 assert_eq!(
                     node.exchange(error.sent_by(PEER_MACS[0], 0)).await,
-                    [(PEER_MACS[0], RETURN, kind)]
+                    [(PEER_MACS[0], DSCP_RETURN, kind)]
                 );
             }
 
@@ -1116,7 +1128,7 @@ async fn probe_with(node: &TestNode, family: Family, dscp: u8, passes: fn(u8) ->
         loop {
             for mut frame in node.tap.frames(node.far_ifindex, |frame| frame[..6] == PEER_MACS[0]) {
                 let (_, signal, flags) = summarize_frame(&frame);
-                assert_eq!(signal, QUERY);
+                assert_eq!(signal, DSCP_QUERY);
                 frame.splice(..12, [node.mac, PEER_MACS[0]].concat());
                 if family == Family::V4 {
                     (frame[15], frame[22], frame[24], frame[25]) = (dscp << 2, frame[22] - 1, 0, 0);
@@ -1146,12 +1158,12 @@ fn hop_probe_classifies_faults() {
         let node = TestNode::new();
         write_table(&table_with_pods(&[1]));
         for family in FAMILIES {
-            assert_eq!(probe_with(&node, family, NOT_HERE, |_| true).await, Ok(()));
+            assert_eq!(probe_with(&node, family, DSCP_NOT_HERE, |_| true).await, Ok(()));
             assert_eq!(
-                probe_with(&node, family, NOT_HERE, |_| false).await,
+                probe_with(&node, family, DSCP_NOT_HERE, |_| false).await,
                 Err(ProbeFault::Dropped)
             );
-            let only_syn = probe_with(&node, family, NOT_HERE, |flags| flags == SYN).await;
+            let only_syn = probe_with(&node, family, DSCP_NOT_HERE, |flags| flags == SYN).await;
             assert_eq!(only_syn, Err(ProbeFault::StatefulFirewall));
             assert_eq!(
                 probe_with(&node, family, 0, |_| true).await,
@@ -1305,17 +1317,17 @@ fn untracked_flood_is_rate_limited() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         node.wait_for_sent().await;
         let packet = tcp_ack(Family::V4, 1_000).sent_by(PEER_MACS[0], 0);
-        assert_eq!(node.exchange(packet).await, [(PEER_MACS[0], RETURN, ACK)]);
+        assert_eq!(node.exchange(packet).await, [(PEER_MACS[0], DSCP_RETURN, ACK)]);
     });
 }
 
-/// Measures the table's cost for a packet of a local connection. The kernel receives a packet within the call that sends it, so that call
-/// is timed. A noisy machine only shows that the cost is small.
+/// Measures the table's cost for a packet of a local connection. The kernel receives a packet within the call that
+/// sends it, so that call is timed. A noisy machine only shows that the cost is small.
 #[test]
 #[ignore = "a measurement: make bench-routing"]
-fn measured_a_packet_of_a_connection_of_this_node() {
+fn measured_a_packet_of_a_local_connection() {
     const ROUNDS: usize = 31;
-    const PACKETS: u32 = 20_000;
+    const PACKETS_PER_ROUND: u32 = 20_000;
     in_namespace(async || {
         let node = TestNode::new();
         let socket = UdpSocket::bind("10.200.0.1:443").unwrap();
@@ -1344,10 +1356,13 @@ fn measured_a_packet_of_a_connection_of_this_node() {
             ] {
                 write_table(desired);
                 let started_at = Instant::now();
-                for _ in 0..PACKETS {
+                for _ in 0..PACKETS_PER_ROUND {
                     node.send(packet).await;
                 }
-                times.entry(name).or_default().push(started_at.elapsed() / PACKETS);
+                times
+                    .entry(name)
+                    .or_default()
+                    .push(started_at.elapsed() / PACKETS_PER_ROUND);
             }
         }
 

@@ -1,4 +1,5 @@
-//! The table of the port filter against the real kernel, in a network namespace of its own. `e2e/tests/ports.rs` sends packets through it.
+//! The table of the port filter against the real kernel, in a network namespace of its own. `e2e/tests/ports.rs` sends
+//! packets through it.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 

@@ -7,11 +7,12 @@ use crds::ServiceKey;
 
 use super::context::Context;
 use super::effect_queue::EffectQueue;
-use crate::dataplane::bypass::{self, BypassedPorts, PodBypass, SuspectNodes};
+use crate::dataplane::bypass::{BypassedPorts, ELEMENT_TIMEOUT, PodBypass};
+use crate::liveness::dead_nodes::{DeadNodeDetector, SuspectNodes};
 
 #[derive(Debug, Default)]
 pub(super) struct BypassController {
-    detector: bypass::DeadNodeDetector,
+    detector: DeadNodeDetector,
     bypass: PodBypass,
     /// Ports with dead Pods. None while the table of the previous process stays in use.
     bypassed: Option<Arc<BypassedPorts>>,
@@ -57,8 +58,7 @@ impl BypassController {
         }
 
         let is_member = |name: &str| ctx.peer_view.live_members.contains_key(name) || name == ctx.node_name();
-        let has_full_view =
-            ctx.now.uptime > bypass::ELEMENT_TIMEOUT || cluster.nodes().all(|(name, _)| is_member(name));
+        let has_full_view = ctx.now.uptime > ELEMENT_TIMEOUT || cluster.nodes().all(|(name, _)| is_member(name));
         if let Some(desired) = self.bypass.desired_ports(has_full_view) {
             self.bypassed.take_if(|previous| *previous != desired);
             self.bypassed.get_or_insert(desired);
@@ -92,9 +92,8 @@ impl BypassController {
     fn update_dead_nodes(&mut self, ctx: &Context, effects: &mut EffectQueue) -> bool {
         let now = ctx.now.uptime;
         let reset_after = ctx.settings.reset_after.filter(|_| ctx.is_connected());
-        let (dead, recheck_in) = self
-            .detector
-            .find_dead_nodes(now, &ctx.job_results.suspect_answers, reset_after);
+        let results = &ctx.job_results.suspect_answers;
+        let (dead, recheck_in) = self.detector.find_dead_nodes(now, results, reset_after);
         if let Some(wait) = recheck_in {
             effects.requeue_all(now + wait);
         }

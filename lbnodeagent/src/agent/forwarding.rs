@@ -1,5 +1,6 @@
 //! Forwarding between nodes: passes the facts of a step to the [`Forwarder`], and reports its state.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -73,48 +74,40 @@ impl ForwardingController {
     ) {
         self.is_proxy_replaced = ctx.job_results.has_proxy_rules == Some(true) && !local_member.meta.has_proxy_rules;
 
+        let is_serving = !local_member.meta.is_drained && !local_member.meta.subnets.is_empty();
         let mut local = LocalNode {
-            node: BackendNode::new(
-                ctx.node_name(),
-                !local_member.meta.is_drained && !local_member.meta.subnets.is_empty(),
-            ),
+            node: BackendNode::new(ctx.node_name(), is_serving),
             ..LocalNode::default()
         };
         for (name, subnets) in plan::subnets_by_interface(kernel, config) {
             let Some(link) = kernel.link_by_name(&name) else {
                 continue;
             };
-            local
-                .subnets
-                .extend(subnets.into_iter().map(|subnet| (subnet, link.index)));
+            local.subnets.extend(subnets.into_iter().map(|net| (net, link.index)));
             local.links.insert(link.index);
             self.link_names.insert(link.index, name);
         }
 
-        let default_links = [Family::V4, Family::V6].map(|family| kernel.default_interfaces(family));
-        local
-            .links
-            .extend(default_links.iter().flatten().map(|link| link.index));
+        let defaults = [Family::V4, Family::V6].map(|family| kernel.default_interfaces(family));
+        local.links.extend(defaults.iter().flatten().map(|link| link.index));
 
         self.link_names.retain(|link, _| kernel.link(*link).is_some());
-        self.forwarder
-            .peers
-            .update(ctx.now.uptime, local, &ctx.peer_view.live_members);
+        let members = &ctx.peer_view.live_members;
+        self.forwarder.peers.update(ctx.now.uptime, local, members);
     }
 
     /// Updates which peers seem dead: new connections go to others.
     pub(super) fn mark_dead(&mut self, ctx: &Context, is_dead: impl Fn(&str) -> bool) {
         if ctx.is_connected() {
-            self.forwarder
-                .peers
-                .mark_dead(ctx.now.uptime, dead_timeout(ctx), is_dead);
+            let timeout = dead_timeout(ctx);
+            self.forwarder.peers.mark_dead(ctx.now.uptime, timeout, is_dead);
         }
     }
 
     /// Updates the VIPs of a step, and their previous owners.
-    pub(super) fn apply_plan(&mut self, ctx: &Context, decided: &VipDecision) {
-        self.update_vips(ctx, &decided.scope, &decided.plan.placements);
-        for (vip, takeover) in &decided.takeovers {
+    pub(super) fn apply_plan(&mut self, ctx: &Context, decision: &VipDecision) {
+        self.update_vips(ctx, &decision.scope, &decision.plan.placements);
+        for (vip, takeover) in &decision.takeovers {
             let is_previous_alive = matches!(takeover.cause, TakeoverCause::HandedOver | TakeoverCause::Elected);
             let previous_owner = is_previous_alive.then_some(takeover.previous_owner.as_str());
             self.forwarder.record_takeover(ctx.now.uptime, *vip, previous_owner);
@@ -128,19 +121,16 @@ impl ForwardingController {
         services: &BTreeSet<ServiceKey>,
         placements: &BTreeMap<IpAddr, Placement>,
     ) {
-        let announced = ctx.cluster.managed_services();
-        let moved = services.iter().filter_map(|key| announced.get(key));
+        let managed = ctx.cluster.managed_services();
+        let moved = services.iter().filter_map(|key| managed.get(key));
         let vips = moved.flat_map(|service| &service.vips);
 
         let placements: BTreeMap<IpAddr, Placement> = vips
             .filter_map(|vip| Some((*vip, placements.get(vip)?.clone())))
             .collect();
         if !placements.is_empty() {
-            self.update_vips(
-                ctx,
-                &ReconcileScope::Vips(placements.keys().copied().collect()),
-                &placements,
-            );
+            let scope = ReconcileScope::Vips(placements.keys().copied().collect());
+            self.update_vips(ctx, &scope, &placements);
         }
     }
 
@@ -207,7 +197,8 @@ impl ForwardingController {
         }
     }
 
-    /// Reports the state in the log and as a metric. If it has changed, other nodes may serve the ports, and the LBNode is outdated.
+    /// Reports the state in the log and as a metric. If it has changed, other nodes may serve the ports, and the LBNode
+    /// is outdated.
     pub(super) fn report_status(&mut self, ctx: &Context, effects: &mut EffectQueue) {
         let status = self.status(ctx);
         ctx.metrics.forwarding.set(status.active.into());
@@ -231,33 +222,25 @@ impl ForwardingController {
 
         let forwarder = &self.forwarder;
         let [is_auto, is_forced] = [ForwardingMode::Auto, ForwardingMode::Always].map(|mode| forwarder.has_mode(mode));
-        let (reason, message) = if !ctx.settings.forward_connections {
-            (Reason::Disabled, "lbnodeagent.sendFlowsOn is false".to_owned())
+        let (reason, message): (_, Cow<'_, str>) = if !ctx.settings.forward_connections {
+            (Reason::Disabled, "lbnodeagent.sendFlowsOn is false".into())
         } else if !is_auto && !is_forced && forwarder.has_mode(ForwardingMode::Never) {
-            (
-                Reason::Disabled,
-                "all addresses are of ServiceGroups with directServerReturn: false".to_owned(),
-            )
+            (Reason::Disabled, ALL_GROUPS_OFF_MESSAGE.into())
         } else if !is_auto && !is_forced {
-            (Reason::Idle, "no Service has an address".to_owned())
+            (Reason::Idle, "no Service has an address".into())
         } else if let Some(error) = forwarder.error() {
-            (
-                Reason::KernelRefused,
-                format!("the kernel refuses the table purelb-flows: {error}. {KERNEL_ADVICE}"),
-            )
+            let message = format!("the kernel refuses the table purelb-flows: {error}. {KERNEL_ADVICE}");
+            (Reason::KernelRefused, message.into())
         } else if self.lacks_kube_proxy(ctx) {
-            (
-                Reason::NoKubeProxy,
-                "kube-proxy does not serve on this node, as with eBPF in its place".to_owned(),
-            )
+            (Reason::NoKubeProxy, NO_KUBE_PROXY_MESSAGE.into())
         } else if forwarder.peers.iter().len() == 0 {
-            (Reason::Idle, "no other node shares a subnet with this one".to_owned())
+            (Reason::Idle, "no other node shares a subnet with this one".into())
         } else if let Some(failure) = forwarder.failure().filter(|_| is_auto) {
             self.describe_failure(failure)
         } else if !forwarder.has_table() || !(is_forced || forwarder.is_verified()) {
-            (Reason::Idle, "no other node has answered a probe yet".to_owned())
+            (Reason::Idle, "no other node has answered a probe yet".into())
         } else if !forwarder.has_room() {
-            (Reason::TableFull, TABLE_FULL_MESSAGE.to_owned())
+            (Reason::TableFull, TABLE_FULL_MESSAGE.into())
         } else {
             return ForwardingStatus::active();
         };
@@ -265,42 +248,43 @@ impl ForwardingController {
         ForwardingStatus::inactive(reason, &message)
     }
 
-    fn describe_failure(&self, failure: ForwardingFailure) -> (ForwardingReason, String) {
+    fn describe_failure(&self, failure: ForwardingFailure) -> (ForwardingReason, Cow<'static, str>) {
         let ForwardingFailure::HopProbe(HopProbe { hop, target }, fault) = failure else {
-            return (ForwardingReason::ConnectionsFail, CONNECTIONS_FAIL_MESSAGE.to_owned());
+            return (ForwardingReason::ConnectionsFail, CONNECTIONS_FAIL_MESSAGE.into());
         };
-        let peer = self
-            .forwarder
-            .peer_by_number(hop.peer)
-            .map_or("?", |peer| &peer.node.name);
+        let peer = self.forwarder.peer_by_number(hop.peer);
+        let peer = peer.map_or("?", |peer| &peer.node.name);
         let link = self.link_names.get(&hop.link).map_or("?", String::as_str);
 
         let (reason, outcome) = match fault {
             ProbeFault::Dropped => (
                 ForwardingReason::PacketsDropped,
-                "do not come back. Let the switch accept any source address from nodes, and their firewalls send untracked packets",
+                "do not come back. Let the switch accept any source address from nodes, and their firewalls send \
+                 untracked packets",
             ),
             ProbeFault::StatefulFirewall => (
                 ForwardingReason::StatefulFirewall,
-                "are dropped after the SYN. Let the firewall between the nodes, such as a hypervisor's, pass invalid packets",
+                "are dropped after the SYN. Let the firewall between the nodes, such as a hypervisor's, pass invalid \
+                 packets",
             ),
             ProbeFault::DscpRewritten => (
                 ForwardingReason::DscpRewritten,
                 "come back with another DSCP. Let the switch trust the DSCP of the nodes",
             ),
         };
-        (
-            reason,
-            format!("packets for {target} that are forwarded to node {peer} over {link} {outcome}"),
-        )
+        let message = format!("packets for {target} that are forwarded to node {peer} over {link} {outcome}");
+        (reason, message.into())
     }
 }
 
+const ALL_GROUPS_OFF_MESSAGE: &str = "all addresses are of ServiceGroups with directServerReturn: false";
+const NO_KUBE_PROXY_MESSAGE: &str = "kube-proxy does not serve on this node, as with eBPF in its place";
 const KERNEL_ADVICE: &str = "Use Linux 5.4 or later with CONFIG_NFT_DUP_IPV4 and CONFIG_NFT_DUP_IPV6";
-const TABLE_FULL_MESSAGE: &str = "the kernel's table has no room for all nodes and ports, so only some ports are forwarded. See the limits in the \
-                          manual's page Failover";
-const CONNECTIONS_FAIL_MESSAGE: &str = "forwarded connections completed clearly less often than those that this node served. Check that every \
-                                node can answer the clients directly: its routes, rp_filter, and rules that mark or filter outgoing packets";
+const TABLE_FULL_MESSAGE: &str = "the kernel's table has no room for all nodes and ports, so only some ports are \
+    forwarded. See the limits in the manual's page Failover";
+const CONNECTIONS_FAIL_MESSAGE: &str = "forwarded connections completed clearly less often than those that this node \
+    served. Check that every node can answer the clients directly: its routes, rp_filter, and rules that mark or \
+    filter outgoing packets";
 
 /// How long a node that seems dead may still be alive.
 fn dead_timeout(ctx: &Context) -> Duration {
@@ -349,10 +333,8 @@ impl<'a> PortFinder<'a> {
     /// The nodes that the group selects: those with the VIP's subnet, or all if it is routed.
     fn eligible_nodes(&mut self, peers: &PeerList, service: &'a ManagedService, vip: IpAddr) -> &BTreeSet<NodeId> {
         let groups = self.ctx.cluster.groups();
-        let (group, selector) = (
-            plan::group_of(groups, service, vip),
-            plan::fallback_selector(groups, service, vip),
-        );
+        let group = plan::group_of(groups, service, vip);
+        let selector = plan::fallback_selector(groups, service, vip);
         let local_subnets = || peers.local().subnets.keys();
         let subnets = self.subnets.get_or_insert_with(|| {
             let peer_subnets = peers.iter().flat_map(|peer| &peer.subnets);
@@ -361,19 +343,17 @@ impl<'a> PortFinder<'a> {
         let vip_subnets: Vec<IpNet> = subnets.iter().filter(|subnet| subnet.contains(&vip)).copied().collect();
         let is_routed = vip_subnets.is_empty();
 
-        self.eligible
-            .entry((vip_subnets, group, selector.map(|_| vip)))
-            .or_insert_with(|| {
-                let has_vip = |subnet: &IpNet| is_routed || subnet.contains(&vip);
-                let local_node = Some(&peers.local().node).filter(|_| local_subnets().any(has_vip));
-                let peers_with_subnet = peers.iter().filter(|peer| peer.subnets.iter().any(has_vip));
-                let ranking = group.and_then(|group| groups.ranking(group));
+        let key = (vip_subnets, group, selector.map(|_| vip));
+        self.eligible.entry(key).or_insert_with(|| {
+            let has_vip = |subnet: &IpNet| is_routed || subnet.contains(&vip);
+            let local_node = Some(&peers.local().node).filter(|_| local_subnets().any(has_vip));
+            let peers_with_subnet = peers.iter().filter(|peer| peer.subnets.iter().any(has_vip));
+            let ranking = group.and_then(|group| groups.ranking(group));
 
-                let nodes = peers_with_subnet.map(|peer| &peer.node).chain(local_node);
-                let selected = nodes.filter(|node| ranking.is_none_or(|ranking| ranking.tier_of(&node.name).is_some()));
-                let selected =
-                    selected.filter(|node| selector.is_none_or(|selector| groups.selects(selector, &node.name)));
-                selected.filter_map(|node| node.id).collect()
-            })
+            let nodes = peers_with_subnet.map(|peer| &peer.node).chain(local_node);
+            let selected = nodes.filter(|node| ranking.is_none_or(|ranking| ranking.tier_of(&node.name).is_some()));
+            let selected = selected.filter(|node| selector.is_none_or(|selector| groups.selects(selector, &node.name)));
+            selected.filter_map(|node| node.id).collect()
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! The ports that each VIP opens. [`PortFilter`] decides when the kernel's table is written; this part passes the Services on to it.
+//! The ports that each VIP opens. [`PortFilter`] decides when the kernel's table is written; this part passes the
+//! Services on to it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -44,9 +45,9 @@ impl PortFilterController {
         event: &Event<ExternalIpService>,
         effects: &mut EffectQueue,
     ) {
-        let was_ready = self.other_services.is_ready();
+        let was_synced = self.other_services.is_synced();
         requeue_vips(ctx, self.other_services.apply_other_event(event), effects);
-        if self.other_services.is_ready() != was_ready {
+        if self.other_services.is_synced() != was_synced {
             effects.requeue_all(ctx.now.uptime);
         }
     }
@@ -56,7 +57,7 @@ impl PortFilterController {
     pub(super) fn reconcile(&mut self, ctx: &Context, kernel: &KernelSnapshot, scope: &ReconcileScope) -> bool {
         match scope {
             // The end of the initial list triggers a full sync.
-            _ if !self.other_services.is_ready() => {}
+            _ if !self.other_services.is_synced() => {}
             ReconcileScope::All => self.reconcile_all(ctx, kernel),
             ReconcileScope::Vips(vips) => vips.iter().for_each(|vip| self.reconcile_vip(ctx, *vip)),
         }
@@ -66,9 +67,7 @@ impl PortFilterController {
     fn reconcile_all(&mut self, ctx: &Context, kernel: &KernelSnapshot) {
         let node_ips = || ctx.cluster.listed_node_addresses();
         self.node_addresses = kernel.foreign_addresses();
-        let local_ips = node_ips()
-            .filter(|(node, _)| *node == ctx.node_name())
-            .map(|(_, ip)| ip);
+        let local_ips = node_ips().filter_map(|(node, ip)| (node == ctx.node_name()).then_some(ip));
         self.node_addresses.extend(local_ips.chain([ctx.settings.host]));
 
         let subnets = ctx.other_members().flat_map(|member| &member.meta.subnets);
@@ -91,9 +90,9 @@ impl PortFilterController {
             return self.filter.unfilter_vip(vip);
         }
 
-        let are_all_read = vip_services().all(|service| service.ports.len() <= MAX_PORTS);
+        let are_ports_complete = vip_services().all(|service| service.ports.len() <= MAX_PORTS);
         let ports = vip_services().flat_map(|service| &service.ports);
-        let service_ports = are_all_read.then_some(ports.map(|port| (port.protocol, port.port)));
+        let service_ports = are_ports_complete.then_some(ports.map(|port| (port.protocol, port.port)));
         let external_ports = self.load_balancers.ports(vip).chain(self.other_services.ports(vip));
         self.filter
             .filter_vip(vip, service_ports, external_ports.take(MAX_PORTS));

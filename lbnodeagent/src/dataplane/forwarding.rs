@@ -10,12 +10,14 @@
 //! table, with time as a parameter, and [`nft`] writes it.
 
 pub mod backend_ids;
+pub mod counters;
 pub mod health;
 pub mod nft;
 pub mod peers;
 pub mod ports;
 pub mod probe;
 mod rules;
+pub mod sets;
 pub mod slots;
 mod vips;
 
@@ -29,8 +31,8 @@ use decisions::placement::plan::{ForwardingMode, Placement};
 use decisions::placement::scope::ReconcileScope;
 
 use self::backend_ids::BackendsId;
+use self::counters::{CounterValues, FlowCounter};
 use self::health::{ForwardingFailure, ForwardingHealth, HopProbe, PeerHop, ProbeFault};
-use self::nft::{CounterValues, FlowCounter};
 use self::peers::{ForwardingNodes, ForwardingPeer, MAX_PEERS, PeerList};
 use self::ports::ServedPort;
 use self::slots::BackendNodes;
@@ -90,7 +92,8 @@ pub struct PeerPaths {
     pub verified: BTreeSet<PeerHop>,
     /// The peers whose probes do not come back.
     pub unreachable: BTreeSet<u32>,
-    /// The peers that are queried for a flow, in their order. A search ends at a peer that does not answer, so the doubtful ones are last.
+    /// The peers that are queried for a flow, in their order. A search ends at a peer that does not answer, so the
+    /// doubtful ones are last.
     pub search_order: Vec<u32>,
 }
 
@@ -118,7 +121,7 @@ pub struct Forwarder {
     /// This node and its peers.
     pub peers: PeerList,
     vips: VipTable,
-    evidence: ForwardingHealth,
+    health: ForwardingHealth,
     /// The port of a VIP with which the peers of each link and family are probed, and when the next ones are chosen.
     probe_targets: BTreeMap<(u32, Family), SocketAddr>,
     rotate_targets_at: Duration,
@@ -198,19 +201,19 @@ impl Forwarder {
 
     /// Why this node forwards no new connection in mode Auto.
     pub(crate) fn failure(&self) -> Option<ForwardingFailure> {
-        self.evidence.failure(|hop| {
+        self.health.failure(|hop| {
             let is_alive = self.peer_by_number(hop.peer).is_some_and(|peer| !peer.seems_dead);
             is_alive && self.probe_targets.contains_key(&(hop.link, hop.family))
         })
     }
 
     pub(crate) fn has_recent_failure(&self) -> bool {
-        self.evidence.is_held_down() || self.failure().is_some()
+        self.health.is_held_down() || self.failure().is_some()
     }
 
     /// Whether any hop has passed its last probe.
     pub(crate) fn is_verified(&self) -> bool {
-        self.evidence.verified_hops().next().is_some()
+        self.health.verified_hops().next().is_some()
     }
 
     pub(crate) fn peer_by_number(&self, number: u32) -> Option<&ForwardingPeer> {
@@ -218,49 +221,39 @@ impl Forwarder {
     }
 
     fn peers_with_fault(&self, faults: &[ProbeFault]) -> BTreeSet<u32> {
-        let failed = self.evidence.faults().filter(|(_, fault)| faults.contains(fault));
+        let failed = self.health.faults().filter(|(_, fault)| faults.contains(fault));
         failed.map(|(probe, _)| probe.hop.peer).collect()
     }
 
     /// Begins a check, and returns its probes.
     pub(crate) fn begin_check(&mut self, now: Duration, may_probe: bool) -> Vec<HopProbe> {
-        self.expected_families = self
-            .last_applied
-            .as_ref()
-            .map(|last_applied| last_applied.families.clone())
-            .unwrap_or_default();
+        let applied = self.last_applied.as_ref();
+        self.expected_families = applied.map(|last| last.families.clone()).unwrap_or_default();
         if now >= self.rotate_targets_at {
             self.rotate_targets_at = now + PROBE_TARGET_INTERVAL;
-            self.probe_targets = self
-                .vips
-                .probe_targets(&self.peers.local().subnets, &self.probe_targets);
+            let subnets = &self.peers.local().subnets;
+            self.probe_targets = self.vips.probe_targets(subnets, &self.probe_targets);
         }
 
-        self.evidence
+        self.health
             .retain_hops(&self.peers.iter().flat_map(peer_hops).collect());
         let target_for = |hop: &PeerHop| self.probe_targets.get(&(hop.link, hop.family)).copied();
         let candidates = self.peers.probeable_peers().filter(|_| may_probe).flat_map(peer_hops);
         let candidates = candidates.filter(|hop| target_for(hop).is_some()).collect();
 
-        let due = self.evidence.due_probes(now, &candidates).into_iter();
+        let due = self.health.due_probes(now, &candidates).into_iter();
         let probes = due.filter_map(|(hop, failed_target)| {
-            let failed_target = failed_target.filter(|failed_target| self.vips.contains(failed_target.ip()));
-            Some(HopProbe {
-                hop,
-                target: failed_target.or(target_for(&hop))?,
-            })
+            let failed_target = failed_target.filter(|target| self.vips.contains(target.ip()));
+            let target = failed_target.or(target_for(&hop))?;
+            Some(HopProbe { hop, target })
         });
         probes.collect()
     }
 
     /// Records the result of a check. Returns the increase of the counters since the last one.
     pub(crate) fn finish_check(&mut self, now: Duration, check: &ForwardingCheck) -> CounterValues {
-        if self
-            .expected_families
-            .iter()
-            .any(|family| !check.counters.contains_key(family))
-            && self.last_applied.take().is_some()
-        {
+        let mut expected = self.expected_families.iter();
+        if expected.any(|family| !check.counters.contains_key(family)) && self.last_applied.take().is_some() {
             tracing::warn!("another program has removed the table purelb-flows: writing it again");
             self.early_renewal = Some(RENEW_INTERVAL_AFTER_REPAIR);
             self.last_counters = Some(BTreeMap::new());
@@ -269,20 +262,18 @@ impl Forwarder {
 
         self.are_peers_stale |= !check.probes.is_empty();
         for (probe, result) in check.probes.iter().copied() {
-            self.evidence.record_probe(now, probe, result);
+            self.health.record_probe(now, probe, result);
         }
 
         // The counters of a table that an earlier process wrote do not begin at 0.
-        let (previous, zero) = (
-            self.last_counters.as_ref().unwrap_or(&check.counters),
-            CounterValues::default(),
-        );
+        let previous = self.last_counters.as_ref().unwrap_or(&check.counters);
+        let zero = CounterValues::default();
         let tables = check.counters.iter();
         let counts: CounterValues = tables
             .flat_map(|(family, counts)| counts.increase_since(previous.get(family).unwrap_or(&zero)))
             .collect();
         self.last_counters = Some(check.counters.clone());
-        self.evidence.record_counts(now, &counts);
+        self.health.record_counts(now, &counts);
 
         self.helper_hold_until.take_if(|until| *until <= now);
         if counts.get(FlowCounter::WithHelper) > 0 {
@@ -358,14 +349,11 @@ impl Forwarder {
     }
 
     fn compute_paths(&self, nodes: &ForwardingNodes) -> PeerPaths {
-        let verified: BTreeSet<PeerHop> = self.evidence.verified_hops().collect();
+        let verified: BTreeSet<PeerHop> = self.health.verified_hops().collect();
         let unresponsive = self.peers_with_fault(&[ProbeFault::Dropped, ProbeFault::DscpRewritten]);
 
-        let queried = nodes
-            .peers
-            .iter()
-            .filter(|peer| peer.has_table && !unresponsive.contains(&peer.number));
-        let mut queried: Vec<&ForwardingPeer> = queried.collect();
+        let mut queried: Vec<&ForwardingPeer> = nodes.peers.iter().collect();
+        queried.retain(|peer| peer.has_table && !unresponsive.contains(&peer.number));
         queried.sort_by_key(|peer| (peer.seems_dead, !peer_hops(peer).any(|hop| verified.contains(&hop))));
         PeerPaths {
             search_order: queried.iter().map(|peer| peer.number).collect(),
@@ -375,11 +363,8 @@ impl Forwarder {
     }
 
     fn renew_at(&self) -> Option<Duration> {
-        let last_applied = self
-            .last_applied
-            .as_ref()
-            .filter(|last_applied| !last_applied.families.is_empty());
-        last_applied.map(|last_applied| last_applied.renew_at)
+        let applied = self.last_applied.as_ref()?;
+        (!applied.families.is_empty()).then_some(applied.renew_at)
     }
 
     pub fn record_applied(&mut self) {
@@ -413,9 +398,8 @@ impl Forwarder {
 }
 
 fn peer_hops(peer: &ForwardingPeer) -> impl Iterator<Item = PeerHop> {
-    peer.addresses
-        .keys()
-        .map(|(link, family)| PeerHop::new(*link, peer, *family))
+    let keys = peer.addresses.keys();
+    keys.map(|(link, family)| PeerHop::new(*link, peer, *family))
 }
 
 #[cfg(test)]

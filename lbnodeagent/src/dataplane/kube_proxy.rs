@@ -14,12 +14,15 @@ use std::time::Duration;
 
 use crds::Family;
 pub use decisions::placement::problem::KubeProxyFault;
+use nix::net::if_::if_nametoindex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::dataplane::netfilter::{NFT_MSG_GETRULE, attribute, dump, is_ipvs_mode, protocol};
-use crate::vips::kernel::KernelSnapshot;
+use crate::dataplane::netfilter::table::NftTable;
+use crate::dataplane::netfilter::uapi::*;
+use crate::dataplane::netfilter::{find_attr, find_string_attr, parse_attrs, parse_u32};
+use crate::vips::kernel::{IPVS_INTERFACE, KernelSnapshot};
 
 pub const DEFAULT_HEALTH_PORT: u16 = 10256;
 
@@ -30,13 +33,20 @@ pub const FAULT_REPORT_DELAY: Duration = Duration::from_secs(30);
 /// Time between two readings of the rules while there are none, and otherwise.
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RULES_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How long rules must be missing after they were there: kube-proxy removes those of another mode before it writes its own.
+/// How long rules must be missing after they were there: kube-proxy removes those of another mode before it writes its
+/// own.
 const RULES_LOSS_DELAY: Duration = Duration::from_secs(15);
 /// Time after the agent's start in which a proxy that has never worked is probed often.
 const STARTUP_PERIOD: Duration = Duration::from_mins(2);
 /// An interface that Cilium creates on each of its nodes.
 const CILIUM_INTERFACE: &str = "cilium_host";
 const MAX_STATUS_LINE_BYTES: usize = 64;
+
+/// The table and the chain with kube-proxy's mark for masquerading: in mode nftables, and in the modes iptables and
+/// IPVS. In mode nftables only older releases have a chain that sets the mark; all have this one, which clears it.
+const MASQUERADE_CHAINS: [(&str, &str); 2] = [("kube-proxy", "masquerading"), ("nat", "KUBE-MARK-MASQ")];
+/// See kube-proxy's `--iptables-masquerade-bit`.
+const DEFAULT_MASQUERADE_MARK: u32 = 0x4000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProxyProbeResult {
@@ -161,36 +171,71 @@ pub fn is_replaced(result: Option<ProxyProbeResult>, kernel: &KernelSnapshot) ->
 /// `host` is the node's address. kube-proxy always has rules of its family. IPv6 rules alone are leftovers: Cilium's
 /// guide removes only the IPv4 rules.
 pub async fn has_kernel_rules(host: IpAddr) -> Option<bool> {
-    let read = move || read_rules(Family::of(host));
+    let read = move || detect_rules(Family::of(host));
     tokio::task::spawn_blocking(read).await.ok().flatten()
 }
 
-fn read_rules(family: Family) -> Option<bool> {
-    // By nf_tables, and by the iptables that write into it. In IPVS mode kube-proxy has the second, too.
-    let chains = [
-        (&b"kube-proxy\0"[..], &b"masquerading\0"[..]),
-        (b"nat\0", b"KUBE-MARK-MASQ\0"),
-    ];
+fn detect_rules(family: Family) -> Option<bool> {
     let mut is_conclusive = true;
-    for (table, chain) in chains {
-        let mut has_rules = false;
-        let of = [attribute(1, table), attribute(2, chain)];
-        match dump(NFT_MSG_GETRULE, protocol(family), &of, |_| has_rules = true) {
-            Ok(()) if has_rules => return Some(true),
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(_) => is_conclusive = false,
+    for (table, chain) in MASQUERADE_CHAINS {
+        match NftTable::new(table, family).read_rules(chain) {
+            Ok(rules) if !rules.is_empty() => return Some(true),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => is_conclusive = false,
+            _ => {}
         }
     }
 
     if is_ipvs_mode() {
         return Some(true);
     }
-    // Legacy iptables cannot be listed here: their table `nat` may be kube-proxy's, or Docker's.
-    let is_legacy = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"]
-        .iter()
-        .any(|names| std::fs::read_to_string(names).is_ok_and(|names| names.lines().any(|name| name == "nat")));
-    (is_conclusive && !is_legacy).then_some(false)
+    // A legacy table `nat` may be kube-proxy's, or Docker's.
+    (is_conclusive && !has_legacy_nat_table(Family::V4) && !has_legacy_nat_table(Family::V6)).then_some(false)
+}
+
+/// The bits of a packet's mark by which this node's kube-proxy masquerades. None if no kube-proxy translates by
+/// `nf_tables` or iptables here, as in mode IPVS, or if eBPF replaces it.
+pub fn masquerade_mark(family: Family) -> Option<u32> {
+    if is_ipvs_mode() {
+        return None;
+    }
+
+    for (table, chain) in MASQUERADE_CHAINS {
+        let rules = NftTable::new(table, family).read_rules(chain).unwrap_or_default();
+        if !rules.is_empty() {
+            let mark = rules.iter().find_map(|rule| parse_mark(rule));
+            return mark.or(Some(DEFAULT_MASQUERADE_MARK));
+        }
+    }
+    has_legacy_nat_table(family).then_some(DEFAULT_MASQUERADE_MARK)
+}
+
+/// The bits that a rule sets in the mark.
+fn parse_mark(rule: &[u8]) -> Option<u32> {
+    parse_attrs(find_attr(rule, &[NFTA_RULE_EXPRESSIONS])?).find_map(|(_, expr)| {
+        let data = find_attr(expr, &[NFTA_EXPR_DATA])?;
+        match find_string_attr(expr, &[NFTA_EXPR_NAME])? {
+            // `struct xt_mark_tginfo2`: the mark, then the mask.
+            "target" if find_string_attr(data, &[NFTA_TARGET_NAME]) == Some("MARK") => {
+                parse_u32(find_attr(data, &[NFTA_TARGET_INFO])?)
+            }
+            // Clears some bits of the mark, then sets or inverts these.
+            "bitwise" => parse_u32(find_attr(data, &[NFTA_BITWISE_XOR, NFTA_DATA_VALUE])?).filter(|bits| *bits != 0),
+            _ => None,
+        }
+    })
+}
+
+fn is_ipvs_mode() -> bool {
+    if_nametoindex(IPVS_INTERFACE).is_ok()
+}
+
+/// Whether the legacy iptables translate here. Their rules cannot be listed through `nf_tables`.
+fn has_legacy_nat_table(family: Family) -> bool {
+    let path = match family {
+        Family::V4 => "/proc/net/ip_tables_names",
+        Family::V6 => "/proc/net/ip6_tables_names",
+    };
+    std::fs::read_to_string(path).is_ok_and(|names| names.lines().any(|name| name == "nat"))
 }
 
 pub async fn probe_health(port: u16) -> ProxyProbeResult {
@@ -283,7 +328,7 @@ mod tests {
         let (silent, unhealthy) = (Some(KubeProxyFault::StoppedAnswering), Some(KubeProxyFault::Unhealthy));
         for (name, changes, expected) in [
             ("nobody ever answered", vec![], vec![]),
-            ("well all the time", vec![(0, Healthy)], vec![]),
+            ("always healthy", vec![(0, Healthy)], vec![]),
             (
                 "it dies, and is back",
                 vec![(0, Healthy), (20, NoResponse), (100, Healthy)],
@@ -305,7 +350,7 @@ mod tests {
                 vec![(30, unhealthy)],
             ),
             (
-                "it starts, and says so",
+                "it is unhealthy while it starts",
                 vec![(20, Unhealthy), (40, Healthy), (60, Unhealthy), (80, Healthy)],
                 vec![],
             ),
@@ -377,24 +422,24 @@ mod tests {
         );
 
         for (name, responses, expected) in [
-            ("well", vec![("/healthz", ok)], ProxyProbeResult::Healthy),
+            ("healthy", vec![("/healthz", ok)], ProxyProbeResult::Healthy),
             (
                 "Cilium",
                 vec![("/healthz", ok), ("/livez", b"HTTP/1.1 404 Not Found\r\n".as_slice())],
                 ProxyProbeResult::Replacement,
             ),
             (
-                "ill",
+                "unhealthy",
                 vec![("/healthz", unavailable), ("/livez", unavailable)],
                 ProxyProbeResult::Unhealthy,
             ),
             (
-                "ill, and without livez",
+                "unhealthy, and without livez",
                 vec![("/healthz", unavailable)],
                 ProxyProbeResult::Unhealthy,
             ),
             (
-                "well on a node that is about to go",
+                "healthy on a node that is being deleted",
                 vec![("/healthz", unavailable), ("/livez", ok)],
                 ProxyProbeResult::Healthy,
             ),
@@ -419,6 +464,7 @@ mod tests {
     #[test]
     fn rules_appear_at_once_and_expire_late() {
         let (present, absent) = (Some(true), Some(false));
+
         for (name, readings, expected) in [
             (
                 "a node that has just booted",
@@ -441,7 +487,7 @@ mod tests {
                 absent,
             ),
             (
-                "the kernel does not tell",
+                "the reading is inconclusive",
                 vec![(0, present), (5, None), (60, None)],
                 present,
             ),
@@ -460,8 +506,9 @@ mod tests {
     fn fault_message_names_cause_and_command() {
         assert_eq!(
             KubeProxyFault::StoppedAnswering.message("w1", DEFAULT_HEALTH_PORT),
-            "kube-proxy of this node no longer answers on port 10256: connections to addresses that this node announces may fail. \
-             Check its Pod and its log: kubectl get pods -n kube-system -o wide --field-selector spec.nodeName=w1"
+            "kube-proxy of this node no longer answers on port 10256: connections to addresses that this node \
+             announces may fail. Check its Pod and its log: kubectl get pods -n kube-system -o wide --field-selector \
+             spec.nodeName=w1"
         );
         assert!(
             KubeProxyFault::Unhealthy

@@ -1,115 +1,144 @@
-//! Messages to and from the kernel's packet filter: the part of `nfnetlink` that our tables and connection tracking need
-//! (`linux/netfilter/nfnetlink.h`, `nf_tables.h`, `nfnetlink_conntrack.h`).
+//! Netlink messages to and from netfilter: the part of `nfnetlink` that `nf_tables` and connection tracking need.
+//!
+//! [`table`] and [`expr`] build tables and rules on it. [`uapi`] has the numbers of the kernel's headers.
 
+pub(crate) mod expr;
 pub(crate) mod table;
+pub(crate) mod uapi;
 
 use std::io;
 
 use crds::Family;
 use nix::errno::Errno;
-use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{setsockopt, sockopt};
 use rtnetlink::sys::Socket;
 
-use crate::vips::kernel::{IPVS_INTERFACE, connect_netlink};
+use self::uapi::*;
+use crate::vips::kernel::connect_netlink;
 
-/// `NETLINK_NETFILTER`.
-const NETLINK_NETFILTER: isize = 12;
-/// `nf_tables` in it.
-const NF_TABLES: u16 = 10;
-/// The first and last message of a batch.
-const BATCH_BEGIN: u16 = 0x10;
-const BATCH_END: u16 = 0x11;
-/// Messages of `nf_tables`.
-pub(crate) const NFT_MSG_NEWTABLE: u16 = NF_TABLES << 8;
-pub(crate) const NFT_MSG_DELTABLE: u16 = (NF_TABLES << 8) | 0x2;
-pub(crate) const NFT_MSG_NEWCHAIN: u16 = (NF_TABLES << 8) | 0x3;
-pub(crate) const NFT_MSG_NEWRULE: u16 = (NF_TABLES << 8) | 0x6;
-pub(crate) const NFT_MSG_GETRULE: u16 = (NF_TABLES << 8) | 0x7;
-pub(crate) const DELETE_RULE: u16 = (NF_TABLES << 8) | 0x8;
-pub(crate) const NEW_SET: u16 = (NF_TABLES << 8) | 0x9;
-pub(crate) const NEW_ELEMENTS: u16 = (NF_TABLES << 8) | 0xc;
-pub(crate) const GET_ELEMENTS: u16 = (NF_TABLES << 8) | 0xd;
-pub(crate) const DELETE_ELEMENTS: u16 = (NF_TABLES << 8) | 0xe;
-pub(crate) const NEW_OBJECT: u16 = (NF_TABLES << 8) | 0x12;
-pub(crate) const GET_OBJECT: u16 = (NF_TABLES << 8) | 0x13;
-/// Messages of connection tracking, which is subsystem 1.
-pub(crate) const GET_CONNECTION: u16 = 0x101;
-pub(crate) const DELETE_CONNECTION: u16 = 0x102;
-/// Flags of a netlink message.
-const REQUEST: u16 = 0x1;
-const ACK: u16 = 0x4;
-const DUMP: u16 = 0x300;
-pub(crate) const CREATE: u16 = 0x400;
-pub(crate) const APPEND: u16 = 0x800;
-/// `NLMSG_ERROR`: an error, or an acknowledgement if its number is 0; `NLMSG_DONE`: the end of a list.
-const ANSWER: u16 = 2;
-const DONE: u16 = 3;
-/// Length of a netlink message's header, after which an answer has its error number, and of `struct nfgenmsg`.
-const HEADER: usize = 16;
-const GENERAL: usize = 4;
-const NESTED: u16 = 0x8000;
-/// Elements in one message, whose attributes must not be longer than 64 KiB.
-pub(crate) const TOGETHER: usize = 500;
-/// Size of a read: the kernel puts no more into one answer of a list.
-const BUFFER: usize = 64 << 10;
+/// Size of `struct nfgenmsg`, which follows the header of each message.
+const NFGENMSG_BYTES: usize = 4;
+/// The kernel puts no more into one reply of a dump.
+const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 
-/// Register 0 takes verdicts. Sixteen registers of four bytes hold addresses and numbers.
-pub(crate) const VERDICT: u32 = 0;
+/// An encoded netlink attribute: `struct nlattr` and its value, padded to a multiple of four bytes.
+#[derive(Clone, Debug)]
+pub(crate) struct NetlinkAttr(Vec<u8>);
 
-/// The register of four bytes with this number.
-pub(crate) const fn register(number: u32) -> u32 {
-    8 + number
+pub(crate) fn bytes_attr(kind: u16, value: &[u8]) -> NetlinkAttr {
+    let length = u16::try_from(NLA_HDRLEN + value.len()).unwrap_or(u16::MAX);
+    let mut bytes = Vec::with_capacity(usize::from(length).next_multiple_of(4));
+    bytes.extend(length.to_ne_bytes());
+    bytes.extend(kind.to_ne_bytes());
+    bytes.extend(value);
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    NetlinkAttr(bytes)
 }
 
-/// Messages of which the kernel carries out all or none.
+fn string_attr(kind: u16, value: &str) -> NetlinkAttr {
+    bytes_attr(kind, &[value.as_bytes(), b"\0"].concat())
+}
+
+fn be32_attr(kind: u16, value: impl Into<u32>) -> NetlinkAttr {
+    bytes_attr(kind, &value.into().to_be_bytes())
+}
+
+fn nested_attr(kind: u16, children: &[NetlinkAttr]) -> NetlinkAttr {
+    bytes_attr(kind | NLA_F_NESTED, &concat_attrs(children))
+}
+
+/// `struct nft_data`: a constant, or the key or value of an element.
+fn data_attr(kind: u16, value: &[u8]) -> NetlinkAttr {
+    nested_attr(kind, &[bytes_attr(NFTA_DATA_VALUE, value)])
+}
+
+fn concat_attrs(attrs: &[NetlinkAttr]) -> Vec<u8> {
+    attrs.iter().map(|attr| &attr.0[..]).collect::<Vec<_>>().concat()
+}
+
+/// The kind, without its flags, and the value of each attribute.
+pub(crate) fn parse_attrs(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let length = usize::from(u16::from_ne_bytes(*bytes.first_chunk()?));
+        let kind = u16::from_ne_bytes(*bytes.get(2..)?.first_chunk()?);
+        let value = bytes.get(NLA_HDRLEN..length)?;
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((kind & !(NLA_F_NESTED | NLA_F_NET_BYTEORDER), value))
+    })
+}
+
+/// The value of the first attribute on a path of nested kinds.
+pub(crate) fn find_attr<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+    path.iter().try_fold(bytes, |bytes, wanted| {
+        parse_attrs(bytes).find_map(|(kind, value)| (kind == *wanted).then_some(value))
+    })
+}
+
+/// The same for a value of exactly `N` bytes.
+pub(crate) fn find_array_attr<const N: usize>(bytes: &[u8], path: &[u16]) -> Option<[u8; N]> {
+    find_attr(bytes, path)?.try_into().ok()
+}
+
+/// The same for a string.
+pub(crate) fn find_string_attr<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a str> {
+    str::from_utf8(find_attr(bytes, path)?.strip_suffix(b"\0")?).ok()
+}
+
+/// The number that these bytes begin with, in host byte order.
+pub(crate) fn parse_u32(bytes: &[u8]) -> Option<u32> {
+    bytes.first_chunk().copied().map(u32::from_ne_bytes)
+}
+
+/// `nf_tables` messages that the kernel applies atomically.
 #[derive(Debug)]
-pub(crate) struct Batch {
+pub(crate) struct NftBatch {
     bytes: Vec<u8>,
     sequence: u32,
 }
 
-impl Batch {
+impl NftBatch {
     pub(crate) fn new() -> Self {
-        let mut batch = Self {
-            bytes: Vec::new(),
-            sequence: 0,
-        };
-        batch.push(BATCH_BEGIN, REQUEST, 0, NF_TABLES, &[]);
+        let (bytes, sequence) = (Vec::new(), 0);
+        let mut batch = Self { bytes, sequence };
+        batch.push(NFNL_MSG_BATCH_BEGIN, 0, NFPROTO_UNSPEC, NFNL_SUBSYS_NFTABLES, &[]);
         batch
     }
 
-    /// Adds a message. The kernel answers it only if it refuses it: acknowledgements of thousands of messages do not fit the socket's
-    /// buffer.
-    pub(crate) fn add(&mut self, kind: u16, flags: u16, family: u8, attributes: &[Vec<u8>]) {
-        self.push(kind, REQUEST | flags, family, 0, attributes);
+    /// Adds a message without `NLM_F_ACK`: acknowledgements of thousands of messages do not fit the socket's buffer.
+    fn add(&mut self, message: u16, flags: u16, family: Family, attrs: &[NetlinkAttr]) {
+        self.push(NFNL_SUBSYS_NFTABLES << 8 | message, flags, nfproto(family), 0, attrs);
     }
 
-    fn push(&mut self, kind: u16, flags: u16, family: u8, resource: u16, attributes: &[Vec<u8>]) {
+    fn push(&mut self, kind: u16, flags: u16, family: u8, res_id: u16, attrs: &[NetlinkAttr]) {
         self.sequence += 1;
-        let message = message(kind, flags, self.sequence, family, resource, &attributes.concat());
+        let message = encode_request(kind, flags, self.sequence, family, res_id, attrs);
         self.bytes.extend(message);
     }
 
-    /// Has the kernel carry out the batch.
     pub(crate) fn commit(mut self) -> io::Result<()> {
-        self.push(BATCH_END, REQUEST, 0, NF_TABLES, &[]);
-        let socket = open(self.bytes.len())?;
+        self.push(NFNL_MSG_BATCH_END, 0, NFPROTO_UNSPEC, NFNL_SUBSYS_NFTABLES, &[]);
+
+        let socket = connect_netlink(NETLINK_NETFILTER)?;
+        // The whole batch has to fit the buffer, with the kernel's own data beside it.
+        if self.bytes.len() > RECEIVE_BUFFER_BYTES {
+            setsockopt(&socket, sockopt::SndBufForce, &(2 * self.bytes.len()))?;
+        }
         socket.set_non_blocking(true)?;
         // An error then does not repeat the message that it is about.
         socket.set_cap_ack(true)?;
+
         socket.send(&self.bytes, 0)?;
-        first_error(&socket)
+        read_first_error(&socket)
     }
 }
 
-/// Reads the errors of a batch; the kernel has sent all when `send` returns. If they did not fit the buffer, `ENOBUFS` comes before the
-/// first of them.
-fn first_error(socket: &Socket) -> io::Result<()> {
+/// Reads the errors of a batch; the kernel has sent all when `send` returns. If they did not fit the buffer, `ENOBUFS`
+/// comes before the first of them.
+fn read_first_error(socket: &Socket) -> io::Result<()> {
     let mut result = Ok(());
     loop {
         match socket.recv_from_full() {
-            Ok((answers, _)) => messages(&answers).try_for_each(|message| message.check())?,
+            Ok((replies, _)) => parse_replies(&replies).try_for_each(|reply| reply.check_error())?,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return result,
             Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => result = Err(error),
             Err(error) => return Err(error),
@@ -117,144 +146,97 @@ fn first_error(socket: &Socket) -> io::Result<()> {
     }
 }
 
-/// Sends a single request and reads whether it succeeded.
-pub(crate) fn request(kind: u16, family: u8, attributes: &[Vec<u8>]) -> io::Result<()> {
-    let socket = open(0)?;
-    socket.send(&message(kind, REQUEST | ACK, 1, family, 0, &attributes.concat()), 0)?;
-    let (answers, _) = socket.recv_from_full()?;
-    messages(&answers).try_for_each(|message| message.check())
+/// A subsystem of netfilter, and one of its messages.
+type MessageType = (u16, u16);
+
+fn send_request(kind: MessageType, flags: u16, family: Family, attrs: &[NetlinkAttr]) -> io::Result<Socket> {
+    let socket = connect_netlink(NETLINK_NETFILTER)?;
+    let request = encode_request(kind.0 << 8 | kind.1, flags, 1, nfproto(family), 0, attrs);
+    socket.send(&request, 0)?;
+    Ok(socket)
 }
 
-/// Requests a list and passes the attributes of each entry to `each`.
-pub(crate) fn dump(kind: u16, family: u8, attributes: &[Vec<u8>], mut each: impl FnMut(&[u8])) -> io::Result<()> {
-    let socket = open(0)?;
-    socket.send(&message(kind, REQUEST | DUMP, 1, family, 0, &attributes.concat()), 0)?;
-    let mut buffer = vec![0; BUFFER];
+/// Sends a single request and waits for its acknowledgement.
+pub(crate) fn execute_request(kind: MessageType, family: Family, attrs: &[NetlinkAttr]) -> io::Result<()> {
+    let (replies, _) = send_request(kind, NLM_F_ACK, family, attrs)?.recv_from_full()?;
+    parse_replies(&replies).try_for_each(|reply| reply.check_error())
+}
+
+/// Requests a dump, and passes the attributes of each entry to `on_entry`.
+pub(crate) fn dump_entries(
+    kind: MessageType,
+    family: Family,
+    attrs: &[NetlinkAttr],
+    mut on_entry: impl FnMut(&[u8]),
+) -> io::Result<()> {
+    let socket = send_request(kind, NLM_F_DUMP, family, attrs)?;
+    let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
+
     loop {
         let length = socket.recv(&mut &mut buffer[..], 0)?;
-        for message in messages(buffer.get(..length).unwrap_or_default()) {
-            message.check()?;
-            if message.kind == DONE {
+        for reply in parse_replies(buffer.get(..length).unwrap_or_default()) {
+            reply.check_error()?;
+            if reply.kind == NLMSG_DONE {
                 return Ok(());
             }
-            each(message.body.get(GENERAL..).unwrap_or_default());
+            on_entry(reply.body.get(NFGENMSG_BYTES..).unwrap_or_default());
         }
     }
 }
 
-fn open(to_send: usize) -> io::Result<Socket> {
-    let socket = connect_netlink(NETLINK_NETFILTER)?;
-    // The whole batch has to fit the buffer, with the kernel's own data beside it.
-    if to_send > BUFFER {
-        setsockopt(&socket, sockopt::SndBufForce, &(2 * to_send))?;
-    }
-    Ok(socket)
-}
+fn encode_request(kind: u16, flags: u16, sequence: u32, family: u8, res_id: u16, attrs: &[NetlinkAttr]) -> Vec<u8> {
+    let attrs = concat_attrs(attrs);
+    let length = NLMSG_HDRLEN + NFGENMSG_BYTES + attrs.len();
+    let mut bytes = Vec::with_capacity(length);
 
-fn message(kind: u16, flags: u16, sequence: u32, family: u8, resource: u16, attributes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADER + GENERAL + attributes.len()).unwrap_or(u32::MAX);
-    let mut bytes = Vec::with_capacity(HEADER + GENERAL + attributes.len());
-    bytes.extend(length.to_ne_bytes());
+    // struct nlmsghdr
+    bytes.extend(u32::try_from(length).unwrap_or(u32::MAX).to_ne_bytes());
     bytes.extend(kind.to_ne_bytes());
-    bytes.extend(flags.to_ne_bytes());
+    bytes.extend((NLM_F_REQUEST | flags).to_ne_bytes());
     bytes.extend(sequence.to_ne_bytes());
     bytes.extend(0_u32.to_ne_bytes());
+
     // struct nfgenmsg: family, version, and for batches the subsystem.
     bytes.extend([family, 0]);
-    bytes.extend(resource.to_be_bytes());
-    bytes.extend(attributes);
+    bytes.extend(res_id.to_be_bytes());
+    bytes.extend(attrs);
     bytes
 }
 
-/// A message of the kernel.
-struct Message<'a> {
+struct NetlinkReply<'a> {
     kind: u16,
     body: &'a [u8],
 }
 
-impl Message<'_> {
-    /// Fails if the message is an error.
-    fn check(&self) -> io::Result<()> {
-        let error = parse_u32(self.body).filter(|error| self.kind == ANSWER && *error != 0);
-        error.map_or(Ok(()), |error| {
-            Err(io::Error::from_raw_os_error(error.cast_signed().saturating_neg()))
-        })
+impl NetlinkReply<'_> {
+    /// `NLMSG_ERROR` with the number 0 is an acknowledgement.
+    fn check_error(&self) -> io::Result<()> {
+        match parse_u32(self.body).filter(|_| self.kind == NLMSG_ERROR) {
+            None | Some(0) => Ok(()),
+            Some(errno) => Err(io::Error::from_raw_os_error(errno.cast_signed().saturating_neg())),
+        }
     }
 }
 
-fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
+fn parse_replies(mut bytes: &[u8]) -> impl Iterator<Item = NetlinkReply<'_>> {
     std::iter::from_fn(move || {
         let length = usize::try_from(parse_u32(bytes)?).ok()?;
-        let kind = bytes.get(4..6)?.try_into().map(u16::from_ne_bytes).ok()?;
-        let body = bytes.get(HEADER..length)?;
+        let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
+        let body = bytes.get(NLMSG_HDRLEN..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(Message { kind, body })
+        Some(NetlinkReply { kind, body })
     })
 }
 
-/// The number that these bytes begin with, in the order of this machine.
-pub(crate) fn parse_u32(bytes: &[u8]) -> Option<u32> {
-    Some(u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?))
+const fn nfproto(family: Family) -> u8 {
+    match family {
+        Family::V4 => NFPROTO_IPV4,
+        Family::V6 => NFPROTO_IPV6,
+    }
 }
 
-/// The attributes one after the other: the kind of each, without its flags, and its value.
-pub(crate) fn parse_attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    std::iter::from_fn(move || {
-        let length = usize::from(bytes.get(..2)?.try_into().map(u16::from_ne_bytes).ok()?);
-        let kind = bytes.get(2..4)?.try_into().map(u16::from_ne_bytes).ok()?;
-        let value = bytes.get(4..length)?;
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((kind & 0x3fff, value))
-    })
-}
-
-/// Whether this node tracks connections. Any rule that looks at their state turns tracking on, such as kube-proxy's.
+/// Whether this node tracks connections. Any rule that matches their state turns tracking on, such as kube-proxy's.
 pub(crate) fn is_conntrack_active() -> bool {
     let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
     count.is_ok_and(|count| count.trim().parse().is_ok_and(|count: u64| count > 0))
-}
-
-/// Whether kube-proxy runs in mode IPVS here.
-pub(crate) fn is_ipvs_mode() -> bool {
-    if_nametoindex(IPVS_INTERFACE).is_ok()
-}
-
-/// The value of the first attribute of a kind, within that of another, and so on.
-pub(crate) fn find_attribute<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
-    path.iter().try_fold(bytes, |bytes, wanted| {
-        parse_attributes(bytes).find_map(|(kind, value)| (kind == *wanted).then_some(value))
-    })
-}
-
-/// `NFPROTO_IPV4` and `NFPROTO_IPV6`.
-pub(crate) const fn protocol(family: Family) -> u8 {
-    match family {
-        Family::V4 => 2,
-        Family::V6 => 10,
-    }
-}
-
-/// An expression of a rule.
-pub(crate) fn expression(name: &[u8], data: &[Vec<u8>]) -> Vec<u8> {
-    nested(1, &[attribute(1, name), nested(2, data)])
-}
-
-pub(crate) fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
-    attribute(kind | NESTED, &parts.concat())
-}
-
-/// `struct nlattr` and its value, filled up to a multiple of four.
-pub(crate) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
-    let mut bytes = Vec::with_capacity(usize::from(length).next_multiple_of(4));
-    bytes.extend(length.to_ne_bytes());
-    bytes.extend(kind.to_ne_bytes());
-    bytes.extend(value);
-    bytes.resize(bytes.len().next_multiple_of(4), 0);
-    bytes
-}
-
-/// A number as an attribute, in the order of the network.
-pub(crate) fn be32(kind: u16, value: u32) -> Vec<u8> {
-    attribute(kind, &value.to_be_bytes())
 }

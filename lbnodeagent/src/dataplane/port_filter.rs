@@ -1,7 +1,7 @@
 //! The port filter: a VIP opens the ports of its Services, and no other port of the node.
 //!
-//! A VIP is an address of the node. Without a filter, daemons that listen on all addresses answer on it, and so do node ports.
-//! [`PortFilter`] decides the content of the kernel's table and when to write it. [`nft`] has the rules.
+//! A VIP is an address of the node. Without a filter, daemons that listen on all addresses answer on it, and so do node
+//! ports. [`PortFilter`] decides the content of the kernel's table and when to write it. [`nft`] has the rules.
 //!
 //! Every node filters all VIPs, also those of other nodes. So a failover does not wait for a change of the table.
 
@@ -18,7 +18,10 @@ use std::time::Duration;
 use crds::Family;
 use decisions::placement::problem::{OPEN_PORTS_MARKER, join_or_none};
 
-/// Lifetime of a VIP in the kernel's table. A table that no agent maintains must not close ports that Services get later.
+use super::vip_families;
+
+/// Lifetime of a VIP in the kernel's table. A table that no agent maintains must not close ports that Services get
+/// later.
 pub const VIP_TIMEOUT: Duration = Duration::from_mins(15);
 /// Time after which the table is replaced, which renews its VIPs.
 const RENEW_INTERVAL: Duration = Duration::from_mins(5);
@@ -57,7 +60,8 @@ pub enum FilterChange {
     },
 }
 
-/// Identity of the kernel's tables, by family. It changes if another program removes a table, empties it or restores a saved one.
+/// Identity of the kernel's tables, by family. It changes if another program removes a table, empties it or restores a
+/// saved one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TableFingerprint([Option<nft::TableIdentity>; 2]);
 
@@ -108,9 +112,8 @@ impl PortFilter {
     ) {
         let current_extra = self.vips.get(&vip).map_or(0, |ports| count_extra_ports(ports));
         let room = GUARANTEED_PORTS + MAX_EXTRA_PORTS - (self.extra_ports - current_extra);
-        let service_ports: Option<Vec<OpenPort>> =
-            service_ports.map(|service_ports| service_ports.take(room + 1).collect());
-        let Some(mut ports) = service_ports.filter(|service_ports| service_ports.len() <= room) else {
+        let service_ports: Option<Vec<OpenPort>> = service_ports.map(|ports| ports.take(room + 1).collect());
+        let Some(mut ports) = service_ports.filter(|ports| ports.len() <= room) else {
             self.set_ports(vip, None);
             self.oversized_vips.insert(vip);
             return;
@@ -169,7 +172,7 @@ impl PortFilter {
 
         match &self.table {
             TableState::Rejected { .. } if !is_due => None,
-            TableState::Written { families, .. } if !is_due && *families == self.families() => {
+            TableState::Written { families, .. } if !is_due && *families == vip_families(&self.vips) => {
                 self.build_update(stale_vips, stale_nodes)
             }
             _ => Some(FilterChange::Replace(self.elements())),
@@ -183,7 +186,7 @@ impl PortFilter {
             Err(_) if !is_replacement => TableState::Unknown,
             Ok(fingerprint) => TableState::Written {
                 replaced_at: now,
-                families: self.families(),
+                families: vip_families(&self.vips),
                 fingerprint,
             },
             Err(error) => TableState::Rejected {
@@ -225,29 +228,20 @@ impl PortFilter {
             && !self.vips.is_empty()
         {
             return Some(format!(
-                "{OPEN_PORTS_MARKER} on the addresses of all Services, because nf_tables refuses the port filter: {error}. Use a kernel with \
-                 nf_tables and its modules nft_ct, nft_fib_ipv4 and nft_fib_ipv6, {opt_out_hint}"
+                "{OPEN_PORTS_MARKER} on the addresses of all Services, because nf_tables refuses the port filter: \
+                 {error}. Use a kernel with nf_tables and its modules nft_ct, nft_fib_ipv4 and nft_fib_ipv6, \
+                 {opt_out_hint}"
             ));
         }
 
         let oversized_vips: Vec<&IpAddr> = self.oversized_vips.iter().collect();
         (!oversized_vips.is_empty()).then(|| {
             format!(
-                "{OPEN_PORTS_MARKER} on {}, because the port filter has no room for the ports of their Services. Give Services fewer ports, \
-                 {opt_out_hint}",
+                "{OPEN_PORTS_MARKER} on {}, because the port filter has no room for the ports of their Services. Give \
+                 Services fewer ports, {opt_out_hint}",
                 join_or_none(&oversized_vips)
             )
         })
-    }
-
-    fn families(&self) -> BTreeSet<Family> {
-        // IPv4 addresses sort before all others.
-        let first_and_last = [self.vips.first_key_value(), self.vips.last_key_value()];
-        first_and_last
-            .into_iter()
-            .flatten()
-            .map(|(vip, _)| Family::of(*vip))
-            .collect()
     }
 
     fn elements(&self) -> FilterElements {
@@ -262,7 +256,7 @@ impl PortFilter {
 
     /// The addresses of those families that have a table.
     fn in_table_families<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) -> Vec<IpAddr> {
-        let families = self.families();
+        let families = vip_families(&self.vips);
         let addresses = addresses.copied();
         addresses.filter(|ip| families.contains(&Family::of(*ip))).collect()
     }
@@ -297,10 +291,9 @@ impl FilterElements {
             self.addresses.push(vip);
         }
 
-        let is_missing =
-            |port: &&OpenPort| other_ports.is_none_or(|other_ports| other_ports.binary_search(port).is_err());
-        self.ports
-            .extend(ports.iter().filter(is_missing).map(|port| (vip, *port)));
+        let other_ports = other_ports.unwrap_or_default();
+        let missing = ports.iter().filter(|port| other_ports.binary_search(port).is_err());
+        self.ports.extend(missing.map(|port| (vip, *port)));
     }
 }
 

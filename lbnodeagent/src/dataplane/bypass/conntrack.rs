@@ -8,23 +8,9 @@ use std::net::IpAddr;
 
 use crds::Family;
 
-use super::VipPort;
-use crate::dataplane::netfilter::table::TCP;
-use crate::dataplane::netfilter::{
-    DELETE_CONNECTION, GET_CONNECTION, attribute, dump, find_attribute, protocol, request,
-};
-
-/// Attributes of an entry: the directions of packets and of answers, its status, its number, and its zone.
-const ORIGINAL: u16 = 1;
-const REPLY: u16 = 2;
-const STATUS: u16 = 3;
-const ID: u16 = 12;
-const ZONE: u16 = 18;
-/// `IPS_SEEN_REPLY`.
-const ANSWERED: u32 = 0x2;
-
-/// A Pod behind a port of a VIP.
-pub type PodTarget = (VipPort, IpAddr);
+use super::{PodTarget, VipPort};
+use crate::dataplane::netfilter::uapi::*;
+use crate::dataplane::netfilter::{NetlinkAttr, bytes_attr, dump_entries, execute_request, find_array_attr, find_attr};
 
 /// Deletes all connections to `resetting` Pods, and those to `dead` Pods that are not open. Returns their number.
 ///
@@ -33,60 +19,56 @@ pub type PodTarget = (VipPort, IpAddr);
 pub fn delete_connections(dead: &BTreeSet<PodTarget>, resetting: &BTreeSet<PodTarget>) -> io::Result<usize> {
     let mut deleted = 0;
     for family in [Family::V4, Family::V6] {
-        if !dead
-            .iter()
-            .chain(resetting)
-            .any(|(port, _)| Family::of(port.vip) == family)
-        {
+        let mut targets = dead.iter().chain(resetting);
+        if !targets.any(|(port, _)| Family::of(port.vip) == family) {
             continue;
         }
 
         let mut entries = Vec::new();
-        dump(GET_CONNECTION, protocol(family), &[], |entry| {
-            if should_delete(entry, family, dead, resetting) {
-                entries.push(entry.to_vec());
+        dump_entries((NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_GET), family, &[], |entry| {
+            if let Some(target) = parse_pod_target(entry, family)
+                && (resetting.contains(&target) || (dead.contains(&target) && !is_open_tcp(entry, target.0)))
+            {
+                entries.push(identifying_attrs(entry));
             }
         })?;
 
-        for entry in entries {
-            let named = [ORIGINAL, ID, ZONE];
-            let named = named.iter().filter_map(|kind| {
-                // Bit 15 marks nested attributes.
-                let flag = if *kind == ORIGINAL { 0x8000 } else { 0 };
-                Some(attribute(kind | flag, find_attribute(&entry, &[*kind])?))
-            });
-            let named: Vec<Vec<u8>> = named.collect();
+        for attrs in entries {
+            let result = execute_request((NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_DELETE), family, &attrs);
             // The connection may have ended meanwhile.
-            deleted += usize::from(request(DELETE_CONNECTION, protocol(family), &named).is_ok());
+            deleted += usize::from(result.is_ok());
         }
     }
     Ok(deleted)
 }
 
-fn should_delete(entry: &[u8], family: Family, dead: &BTreeSet<PodTarget>, resetting: &BTreeSet<PodTarget>) -> bool {
-    // Source and destination among the addresses of a direction.
-    let (source, destination) = match family {
-        Family::V4 => (1, 2),
-        Family::V6 => (3, 4),
-    };
-    let target = || {
-        let port = VipPort {
-            vip: parse_address(find_attribute(entry, &[ORIGINAL, 1, destination])?)?,
-            protocol: *find_attribute(entry, &[ORIGINAL, 2, 1])?.first()?,
-            port: u16::from_be_bytes(find_attribute(entry, &[ORIGINAL, 2, 3])?.try_into().ok()?),
-        };
-        let pod = parse_address(find_attribute(entry, &[REPLY, 1, source])?)?;
-        Some((port, pod))
-    };
-    let status = find_attribute(entry, &[STATUS]).and_then(|value| value.try_into().ok());
-    let is_answered = status.is_some_and(|status| u32::from_be_bytes(status) & ANSWERED != 0);
-    target().is_some_and(|target| {
-        let is_open = target.0.protocol == TCP && is_answered;
-        resetting.contains(&target) || (!is_open && dead.contains(&target))
-    })
+fn identifying_attrs(entry: &[u8]) -> Vec<NetlinkAttr> {
+    let kinds = [(CTA_TUPLE_ORIG, NLA_F_NESTED), (CTA_ID, 0), (CTA_ZONE, 0)].into_iter();
+    let attrs = kinds.filter_map(|(kind, flags)| Some(bytes_attr(kind | flags, find_attr(entry, &[kind])?)));
+    attrs.collect()
 }
 
-fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
-    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from).ok();
-    ipv4.or_else(|| <[u8; 16]>::try_from(bytes).map(IpAddr::from).ok())
+fn parse_pod_target(entry: &[u8], family: Family) -> Option<PodTarget> {
+    let (source, destination) = match family {
+        Family::V4 => (CTA_IP_V4_SRC, CTA_IP_V4_DST),
+        Family::V6 => (CTA_IP_V6_SRC, CTA_IP_V6_DST),
+    };
+    let transport = find_attr(entry, &[CTA_TUPLE_ORIG, CTA_TUPLE_PROTO])?;
+
+    let port = VipPort {
+        vip: find_address(entry, &[CTA_TUPLE_ORIG, CTA_TUPLE_IP, destination])?,
+        protocol: *find_attr(transport, &[CTA_PROTO_NUM])?.first()?,
+        port: u16::from_be_bytes(find_array_attr(transport, &[CTA_PROTO_DST_PORT])?),
+    };
+    Some((port, find_address(entry, &[CTA_TUPLE_REPLY, CTA_TUPLE_IP, source])?))
+}
+
+fn is_open_tcp(entry: &[u8], port: VipPort) -> bool {
+    let status = find_array_attr(entry, &[CTA_STATUS]).map_or(0, u32::from_be_bytes);
+    port.protocol == IPPROTO_TCP && status & IPS_SEEN_REPLY != 0
+}
+
+fn find_address(entry: &[u8], path: &[u16]) -> Option<IpAddr> {
+    let ipv4 = find_array_attr::<4>(entry, path).map(IpAddr::from);
+    ipv4.or_else(|| find_array_attr::<16>(entry, path).map(IpAddr::from))
 }

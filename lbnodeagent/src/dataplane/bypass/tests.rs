@@ -1,10 +1,7 @@
-use super::*;
-use crate::liveness::detector::ProbeTarget;
-use crate::liveness::members::{Member, NodeMeta};
+use decisions::placement::endpoint_slice::NodeId;
 
-const NOW: Duration = Duration::from_secs(100);
-const SECOND: Duration = Duration::from_secs(1);
-const RESET_AFTER: Option<Duration> = Some(Duration::from_secs(30));
+use super::*;
+
 const VIP: &str = "10.31.188.64";
 
 fn ip(text: &str) -> IpAddr {
@@ -13,7 +10,7 @@ fn ip(text: &str) -> IpAddr {
 
 /// The Pods of a Service with a port 80, on nodes of these names. `!` before a name marks a terminating Pod.
 fn endpoint_slice(pods: &[(&str, &str)]) -> SliceEndpoints {
-    let endpoint = |(address, node): &(&str, &str)| endpoint_slice::Endpoint {
+    let endpoint = |(address, node): &(&str, &str)| Endpoint {
         address: ip(address),
         node: (!node.is_empty()).then(|| NodeId::from_name(node.trim_start_matches('!'))),
         is_ready: !node.starts_with('!'),
@@ -26,11 +23,11 @@ fn endpoint_slice(pods: &[(&str, &str)]) -> SliceEndpoints {
     }
 }
 
-fn http_port(http_port: u16) -> endpoint_slice::NamedPort {
-    endpoint_slice::NamedPort {
+fn http_port(port: u16) -> NamedPort {
+    NamedPort {
         name: "http".into(),
         protocol: 6,
-        port: http_port,
+        port,
     }
 }
 
@@ -99,23 +96,13 @@ fn new_connections_go_to_live_pods() {
         ),
         ("all are", &THREE_PODS, dead_nodes(&["a", "b", "c"], &["a"]), (0, 0, 0)),
         (
-            "nobody dies outside the cluster",
+            "external endpoints never die",
             &external,
             dead_nodes(&["a"], &[]),
             (1, 1, 0),
         ),
-        (
-            "what ends, as all do",
-            &all_terminating,
-            dead_nodes(&["a"], &[]),
-            (1, 1, 0),
-        ),
-        (
-            "what ends, as not all do",
-            &one_terminating,
-            dead_nodes(&["a"], &[]),
-            (1, 1, 0),
-        ),
+        ("all terminate", &all_terminating, dead_nodes(&["a"], &[]), (1, 1, 0)),
+        ("one terminates", &one_terminating, dead_nodes(&["a"], &[]), (1, 1, 0)),
         (
             "more than enough",
             &many,
@@ -212,12 +199,12 @@ fn forged_slice_does_not_affect_other_port() {
 
 /// A Service with so many ports, each with a name, and slices for all of them with 100 ports and 100 endpoints each.
 fn large_service(ports: u16) -> (ManagedService, Vec<SliceEndpoints>) {
-    let named = |number: u16| endpoint_slice::NamedPort {
+    let named = |number: u16| NamedPort {
         name: format!("p{number}").into(),
         protocol: 6,
         port: number,
     };
-    let all_ports: Vec<endpoint_slice::NamedPort> = (1..=ports).map(named).collect();
+    let all_ports: Vec<NamedPort> = (1..=ports).map(named).collect();
 
     let slices = all_ports.chunks(100).map(|ports| {
         let pods: Vec<String> = (0..100).map(|n| format!("10.1.0.{n}")).collect();
@@ -284,145 +271,6 @@ fn dead_pods_are_dropped_on_thousand_ports() {
     assert_eq!((bypassed.len(), count_pods(&bypassed)), (1_000, (0, 1_000, 1_000)));
 }
 
-fn live_members(names: &[&str]) -> LiveMembers {
-    let member = |name: &&str| {
-        let member = Member {
-            name: (*name).to_owned(),
-            addr: "10.0.0.1:7934".parse().unwrap(),
-            meta: NodeMeta::default(),
-        };
-        ((*name).to_owned(), member)
-    };
-    names.iter().map(member).collect()
-}
-
-fn peer_states(states: &[(&str, u32, PeerState)]) -> PeerStates {
-    let entry = |(node, link, state): &(&str, u32, PeerState)| {
-        let target = ProbeTarget {
-            node: (*node).to_owned(),
-            link: *link,
-            address: ip("10.0.0.1"),
-        };
-        (target, *state)
-    };
-    states.iter().map(entry).collect()
-}
-
-#[test]
-fn silent_node_without_probe_reply_is_dead() {
-    let silent = [("a", 1, PeerState::Silent)];
-    for (name, is_member, states, answer, expected) in [
-        ("a member", true, &[][..], None, false),
-        ("one that the watch hears no more", true, &silent, None, true),
-        ("which answers", true, &silent, Some(true), false),
-        ("which does not", true, &silent, Some(false), true),
-        (
-            "one that is heard elsewhere",
-            true,
-            &[("a", 1, PeerState::Silent), ("a", 2, PeerState::Node)],
-            None,
-            false,
-        ),
-        ("one that gossip has given up", false, &[], None, false),
-        ("whose kernel answers", false, &[], Some(true), false),
-        ("and whose does not", false, &[], Some(false), true),
-    ] {
-        let mut detector = DeadNodeDetector::default();
-        let node_exists = |_: &str| true;
-        detector.update_suspects(
-            NOW,
-            "this",
-            &live_members(&["this", "a"]),
-            &PeerStates::new(),
-            node_exists,
-        );
-
-        let member_names = if is_member { &["this", "a"][..] } else { &["this"] };
-        let now = NOW + SECOND;
-        detector.update_suspects(
-            now,
-            "this",
-            &live_members(member_names),
-            &peer_states(states),
-            node_exists,
-        );
-        let results = answer.map(|answer| ("a".to_owned(), (now, answer)));
-        let results: SuspectProbeResults = results.into_iter().collect();
-
-        let (dead, _) = detector.find_dead_nodes(now, &results, RESET_AFTER);
-        assert_eq!(detector.dead_names(&dead).eq(["a"]), expected, "{name}");
-        assert!(dead.resetting.is_empty(), "{name}");
-
-        // A deleted Node is no suspect.
-        detector.update_suspects(now, "this", &live_members(&["this"]), &peer_states(states), |_| false);
-        assert!(detector.suspects().is_empty(), "{name}");
-    }
-}
-
-#[test]
-fn reset_needs_delay_and_current_probe_result() {
-    let mut detector = DeadNodeDetector::default();
-    let node_exists = |_: &str| true;
-    let (all_members, only_local) = (live_members(&["this", "a"]), live_members(&["this"]));
-    detector.update_suspects(NOW, "this", &all_members, &PeerStates::new(), node_exists);
-    detector.update_suspects(NOW, "this", &only_local, &PeerStates::new(), node_exists);
-    let results = |since| SuspectProbeResults::from([("a".to_owned(), (since, false))]);
-
-    let (dead, recheck_in) = detector.find_dead_nodes(NOW + SECOND, &results(NOW), RESET_AFTER);
-    assert_eq!(
-        (dead.nodes.len(), dead.resetting.len(), recheck_in),
-        (1, 0, Some(SECOND * 29))
-    );
-    let (dead, recheck_in) = detector.find_dead_nodes(NOW + SECOND * 30, &results(NOW), RESET_AFTER);
-    assert_eq!((dead.resetting.len(), recheck_in), (1, None));
-    let (dead, recheck_in) = detector.find_dead_nodes(NOW + SECOND * 99, &results(NOW), None);
-    assert_eq!(
-        (dead.nodes.len(), dead.resetting.len(), recheck_in),
-        (1, 0, None),
-        "never, if so told"
-    );
-
-    // The node returns, and fails again.
-    detector.update_suspects(NOW + SECOND * 99, "this", &all_members, &PeerStates::new(), node_exists);
-    assert!(detector.suspects().is_empty());
-    detector.update_suspects(NOW + SECOND * 100, "this", &only_local, &PeerStates::new(), node_exists);
-    assert!(
-        detector
-            .find_dead_nodes(NOW + SECOND * 100, &results(NOW), RESET_AFTER)
-            .0
-            .is_empty()
-    );
-}
-
-#[test]
-fn dead_node_recovers_by_agent_or_after_delay() {
-    let mut detector = DeadNodeDetector::default();
-    let node_exists = |_: &str| true;
-    let (all_members, only_local) = (live_members(&["this", "a"]), live_members(&["this"]));
-    detector.update_suspects(NOW, "this", &all_members, &PeerStates::new(), node_exists);
-    detector.update_suspects(NOW, "this", &only_local, &PeerStates::new(), node_exists);
-    let results = |answer| SuspectProbeResults::from([("a".to_owned(), (NOW, answer))]);
-    let mut dead = |seconds, answer| {
-        let (dead, recheck_in) = detector.find_dead_nodes(NOW + SECOND * seconds, &results(answer), RESET_AFTER);
-        (dead.nodes.len(), dead.resetting.len(), recheck_in)
-    };
-
-    assert_eq!(dead(40, false), (1, 1, None));
-    assert_eq!(
-        dead(41, true),
-        (1, 0, Some(RECOVERY_DELAY)),
-        "nothing is reset any more"
-    );
-    assert_eq!(dead(50, false), (1, 1, None), "not for long");
-    assert_eq!(dead(51, true), (1, 0, Some(RECOVERY_DELAY)));
-    assert_eq!(dead(81, true), (0, 0, None));
-    assert_eq!(dead(82, true), (0, 0, None));
-    assert_eq!(dead(83, false), (1, 1, None));
-
-    detector.update_suspects(NOW + SECOND * 84, "this", &all_members, &PeerStates::new(), node_exists);
-    assert!(detector.suspects().is_empty() && detector.recovering.is_empty());
-}
-
 #[test]
 fn previous_table_stays_until_synced() {
     let key = ServiceKey::new("default", "web");
@@ -441,7 +289,7 @@ fn previous_table_stays_until_synced() {
     assert_eq!(count_pods(&bypassed), (1, 1, 0));
 
     // The dead Pod leaves the slice.
-    let without = self::endpoint_slice(&[("10.0.0.2", "b")]);
+    let without = endpoint_slice(&[("10.0.0.2", "b")]);
     assert!(bypass.reconcile_service(&key, Some(&service()), [&without].into_iter()));
     assert_eq!(bypass.desired_ports(false), Some(Arc::default()), "known to be nothing");
 

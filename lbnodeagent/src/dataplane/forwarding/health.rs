@@ -1,7 +1,7 @@
 //! Whether forwarding works on this network, from probes and from real connections. Time is a parameter.
 //!
-//! The kernel protects single connections by itself, as `rules` describes. This module decides when the whole node stops forwarding, and
-//! when it tries again.
+//! The kernel protects single connections by itself, as `rules` describes. This module decides when the whole node
+//! stops forwarding, and when it tries again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crds::Family;
 
-use super::nft::{CounterValues, FlowCounter};
+use super::counters::{CounterValues, FlowCounter};
 use super::peers::ForwardingPeer;
 
 /// Time between probes of hops that work, and how many of them are probed each time.
@@ -98,7 +98,7 @@ impl HopState {
     }
 
     /// Whether a hop that is new or has missed a probe is due.
-    fn is_urgent(&self, now: Duration) -> bool {
+    fn needs_probe_now(&self, now: Duration) -> bool {
         let backoff = match self.misses.checked_sub(MAX_MISSED_PROBES) {
             Some(failures) => Duration::from_secs(2 << failures.min(8)).min(MAX_PROBE_BACKOFF),
             None => Duration::ZERO,
@@ -127,8 +127,8 @@ impl FailureScore {
     }
 }
 
-/// Connections for hops without a recent success. The kernel forwards a random sample of them, and holds the others back. A SYN flood
-/// lowers the share of completed ones in both groups alike.
+/// Connections for hops without a recent success. The kernel forwards a random sample of them, and holds the others
+/// back. A SYN flood lowers the share of completed ones in both groups alike.
 #[derive(Debug, Default)]
 struct ConnectionSamples {
     since: Duration,
@@ -167,7 +167,8 @@ pub struct ForwardingHealth {
     next_round: Duration,
     /// Connections that completed on this node after their forwarded SYN got no answer.
     rescued: FailureScore,
-    /// Repeated SYNs that this node cannot serve. A client can cause them at will, so they only move the address to its Pods.
+    /// Repeated SYNs that this node cannot serve. A client can cause them at will, so they only move the address to its
+    /// Pods.
     unanswered: FailureScore,
     samples: ConnectionSamples,
     /// The last pause after failed connections: its length, and its end while it lasts.
@@ -182,7 +183,8 @@ impl ForwardingHealth {
         self.hops.retain(|hop, _| hops.contains(hop));
     }
 
-    /// The hops among `candidates` to probe now. A hop that has failed comes with the target of that probe: the fault may concern it alone.
+    /// The hops among `candidates` to probe now. A hop that has failed comes with the target of that probe: the fault
+    /// may concern it alone.
     pub(super) fn due_probes(
         &mut self,
         now: Duration,
@@ -192,7 +194,8 @@ impl ForwardingHealth {
             self.hops.entry(*hop).or_default();
         }
         let candidate_states = || self.hops.iter().filter(|(hop, _)| candidates.contains(hop));
-        let (mut due, mut others): (Vec<_>, Vec<_>) = candidate_states().partition(|(_, state)| state.is_urgent(now));
+        let (mut due, mut others): (Vec<_>, Vec<_>) =
+            candidate_states().partition(|(_, state)| state.needs_probe_now(now));
 
         if now >= self.next_round {
             self.next_round = now + PROBE_INTERVAL;
@@ -224,11 +227,9 @@ impl ForwardingHealth {
         }
         // The cause of a change usually concerns all hops.
         if (had_passed && result.is_err()) || (had_failed && result.is_ok()) {
-            let unchanged = self
-                .hops
-                .values_mut()
-                .filter(|state| state.has_passed != result.is_ok());
-            unchanged.for_each(|state| state.probed_at = None);
+            for state in self.hops.values_mut() {
+                state.probed_at.take_if(|_| state.has_passed != result.is_ok());
+            }
         }
     }
 
@@ -277,10 +278,8 @@ impl ForwardingHealth {
 
     /// The hops that have passed their last probe.
     pub(super) fn verified_hops(&self) -> impl Iterator<Item = PeerHop> {
-        self.hops
-            .iter()
-            .filter(|(_, state)| state.has_passed)
-            .map(|(hop, _)| *hop)
+        let passed = self.hops.iter().filter(|(_, state)| state.has_passed);
+        passed.map(|(hop, _)| *hop)
     }
 
     /// The last probes of the hops that have failed.
@@ -306,7 +305,7 @@ mod tests {
     /// [`ForwardingHealth`] in virtual time, with one check a second.
     #[derive(Default)]
     struct HealthFixture {
-        evidence: ForwardingHealth,
+        health: ForwardingHealth,
         now: Duration,
         probes: usize,
     }
@@ -314,9 +313,9 @@ mod tests {
     impl HealthFixture {
         fn run_probes(&mut self, seconds: u32, hops: &BTreeSet<PeerHop>, result: Result<(), ProbeFault>) {
             for _ in 0..seconds {
-                for (hop, _) in self.evidence.due_probes(self.now, hops) {
+                for (hop, _) in self.health.due_probes(self.now, hops) {
                     let target = ([10, 0, 0, 9], 80).into();
-                    self.evidence.record_probe(self.now, HopProbe { hop, target }, result);
+                    self.health.record_probe(self.now, HopProbe { hop, target }, result);
                     self.probes += 1;
                 }
                 self.advance(1, &[]);
@@ -326,13 +325,13 @@ mod tests {
         fn advance(&mut self, seconds: u32, each_second: &[(FlowCounter, u64)]) {
             for _ in 0..seconds {
                 self.now += SECOND;
-                self.evidence
+                self.health
                     .record_counts(self.now, &each_second.iter().copied().collect());
             }
         }
 
         fn is_forwarding(&self) -> bool {
-            self.evidence.failure(|_| true).is_none()
+            self.health.failure(|_| true).is_none()
         }
     }
 
@@ -340,12 +339,12 @@ mod tests {
     fn hundred_hops_fail_fast_with_few_probes() {
         let (mut fixture, hops) = (HealthFixture::default(), hops(100));
         fixture.run_probes(1, &hops, Ok(()));
-        assert_eq!(fixture.evidence.verified_hops().count(), 100);
+        assert_eq!(fixture.health.verified_hops().count(), 100);
         fixture.run_probes(60, &hops, Ok(()));
         assert!(fixture.probes <= 100 + 20 * PROBES_PER_ROUND, "{}", fixture.probes);
 
         fixture.run_probes(6, &hops, Err(ProbeFault::Dropped));
-        assert!(!fixture.is_forwarding() && fixture.evidence.verified_hops().count() == 0);
+        assert!(!fixture.is_forwarding() && fixture.health.verified_hops().count() == 0);
 
         fixture.run_probes(600, &hops, Err(ProbeFault::Dropped));
         fixture.probes = 0;
@@ -353,7 +352,7 @@ mod tests {
         assert!(fixture.probes <= 100 * 11, "{}", fixture.probes);
 
         fixture.run_probes(62, &hops, Ok(()));
-        assert!(fixture.is_forwarding() && fixture.evidence.verified_hops().count() == 100);
+        assert!(fixture.is_forwarding() && fixture.health.verified_hops().count() == 100);
     }
 
     #[test]
@@ -363,7 +362,7 @@ mod tests {
         fixture.advance(1, &[(FlowCounter::Rescued, 10)]);
         fixture.run_probes(3, &hops, Err(ProbeFault::Dropped));
         assert!(matches!(
-            fixture.evidence.failure(|_| true),
+            fixture.health.failure(|_| true),
             Some(ForwardingFailure::HopProbe(..))
         ));
 
@@ -376,10 +375,10 @@ mod tests {
         let (mut fixture, hops) = (HealthFixture::default(), hops(1));
         fixture.run_probes(3, &hops, Ok(()));
         fixture.run_probes(1, &hops, Err(ProbeFault::Dropped));
-        assert!(fixture.is_forwarding() && fixture.evidence.verified_hops().count() == 0);
+        assert!(fixture.is_forwarding() && fixture.health.verified_hops().count() == 0);
 
         fixture.run_probes(1, &hops, Ok(()));
-        assert!(fixture.evidence.verified_hops().count() == 1 && !fixture.evidence.is_held_down());
+        assert!(fixture.health.verified_hops().count() == 1 && !fixture.health.is_held_down());
     }
 
     #[test]
@@ -433,12 +432,12 @@ mod tests {
             fixture.advance(minutes * 60 - 1, &[]);
             assert!(!fixture.is_forwarding());
             fixture.advance(1, &[]);
-            assert!(fixture.is_forwarding() && fixture.evidence.is_held_down());
+            assert!(fixture.is_forwarding() && fixture.health.is_held_down());
         }
 
         fixture.advance(600, &[(FlowCounter::Completed, 1)]);
-        assert!(!fixture.evidence.is_held_down());
+        assert!(!fixture.health.is_held_down());
         fixture.advance(1, &[(FlowCounter::Unanswered, 10)]);
-        assert!(fixture.is_forwarding() && fixture.evidence.is_held_down());
+        assert!(fixture.is_forwarding() && fixture.health.is_held_down());
     }
 }

@@ -12,7 +12,8 @@ use sha2::{Digest, Sha256};
 use crate::liveness::members::{LiveMembers, Member};
 use crate::vips::neighbor::frame::Mac;
 
-/// How long a node without an agent stays a peer: less than its kernel's elements last, since clients get resets from a node without them.
+/// How long a node without an agent stays a peer: less than its kernel's elements last, since clients get resets from a
+/// node without them.
 pub(crate) const ABSENCE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Peers that packets are forwarded to. On larger segments the others serve only what they receive.
 pub const MAX_PEERS: usize = 128;
@@ -49,7 +50,8 @@ impl BackendNode {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForwardingPeer {
     pub node: BackendNode,
-    /// Its number in the kernel's table, never 0. It follows from the name, so remembered flows outlast a restart of the agent.
+    /// Its number in the kernel's table, never 0. It follows from the name, so remembered flows outlast a restart of
+    /// the agent.
     pub number: u32,
     /// Its address on each link of this node, by the link's index and the family.
     pub addresses: BTreeMap<(u32, Family), IpAddr>,
@@ -194,8 +196,8 @@ impl PeerList {
         (first..=u32::MAX).find(is_free).unwrap_or(first)
     }
 
-    /// Updates which peers seem dead. New connections go to others at once. Packets of open ones are still sent there until `timeout`, since
-    /// the peer may be alive; then clients get a reset.
+    /// Updates which peers seem dead. New connections go to others at once. Packets of open ones are still sent there
+    /// until `timeout`, since the peer may be alive; then clients get a reset.
     pub(crate) fn mark_dead(&mut self, now: Duration, timeout: Duration, is_dead: impl Fn(&str) -> bool) {
         self.dead_since.retain(|name, _| is_dead(name));
         for (name, entry) in &mut self.entries {
@@ -256,11 +258,8 @@ impl PeerList {
     /// When the next peer is removed. `timeout` is that of [`Self::mark_dead`].
     pub(super) fn next_removal(&self, timeout: Duration) -> Option<Duration> {
         let missing = self.entries.values().filter_map(|entry| entry.missing_since);
-        let dead = self
-            .dead_since
-            .iter()
-            .filter(|(name, _)| self.entries.contains_key(*name));
+        let dead = self.entries.keys().filter_map(|name| self.dead_since.get(name));
         let missing = missing.map(|since| since + ABSENCE_TIMEOUT);
-        missing.chain(dead.map(|(_, since)| *since + timeout)).min()
+        missing.chain(dead.map(|since| *since + timeout)).min()
     }
 }

@@ -8,6 +8,7 @@ use decisions::placement::endpoint_slice::{self, NodeId, SliceEndpoints, TCP, UD
 use decisions::placement::plan::{ForwardingMode, ManagedService};
 
 use super::slots::BackendNodes;
+use crate::dataplane::endpoints::{MAX_SLICE_SEARCHES, endpoints_in_family, target_port};
 
 /// Ports of a VIP. Authors of Services decide how many there are.
 pub const MAX_PORTS_PER_VIP: usize = crds::slim::MAX_PORTS;
@@ -15,8 +16,6 @@ pub const MAX_PORTS_PER_VIP: usize = crds::slim::MAX_PORTS;
 pub(super) const MAX_LOCAL_PODS: usize = 32;
 /// Nodes in the [`BackendNodes`] of all ports of a Service, and in all distinct ones.
 pub(super) const MAX_BACKEND_NODES: usize = 1 << 17;
-/// EndpointSlices that are searched for a Service, counted again for each port.
-pub(super) const MAX_SLICE_SEARCHES: usize = 1 << 14;
 const HTTP3_PORT: u16 = 443;
 
 /// The facts besides the Service that decide which nodes serve one of its VIPs.
@@ -56,7 +55,7 @@ struct SlicePods<'a> {
 pub fn served_ports<'a>(
     service: &'a ManagedService,
     slices: &[&SliceEndpoints],
-    context: &VipContext<'_>,
+    ctx: &VipContext<'_>,
 ) -> Vec<ServedPort<'a>> {
     let mut served = Vec::new();
     // Nearly always, all ports have the same slices. There may be thousands of ports and of endpoints.
@@ -67,7 +66,7 @@ pub fn served_ports<'a>(
     for port in ports.filter(|port| matches!(port.protocol, TCP | UDP)) {
         let mut entry = ServedPort {
             port,
-            mode: context.mode,
+            mode: ctx.mode,
             backends: None,
             local_pods: Vec::new(),
         };
@@ -82,10 +81,10 @@ pub fn served_ports<'a>(
             .filter_map(|slice| Some((*slice, target_port(slice, port)?)));
         let (port_slices, target_ports): (Vec<&SliceEndpoints>, Vec<u16>) = port_slices.unzip();
         cached.take_if(|cached| !are_same_slices(&cached.slices, &port_slices));
-        let pods = cached.get_or_insert_with(|| find_pods(service, port_slices, context));
+        let pods = cached.get_or_insert_with(|| find_pods(service, port_slices, ctx));
         node_count += pods.backends.weights.len();
 
-        if is_unsafe_to_forward(port, context.mode) && !pods.backends.is_remote_only {
+        if is_unsafe_to_forward(port, ctx.mode) && !pods.backends.is_remote_only {
             entry.backends = Some(BackendNodes::default());
         } else if node_count <= MAX_BACKEND_NODES {
             entry.backends = Some(pods.backends.clone());
@@ -106,54 +105,46 @@ pub(super) fn is_quic(port: &endpoint_slice::NamedPort) -> bool {
     port.protocol == UDP && (port.port == HTTP3_PORT || is_named)
 }
 
-/// Whether forwarding could break a port unnoticed. UDP has no handshake that shows a failure; clients of QUIC fall back to TCP, which has.
+/// Whether forwarding could break a port unnoticed. UDP has no handshake that shows a failure; clients of QUIC fall
+/// back to TCP, which has.
 fn is_unsafe_to_forward(port: &endpoint_slice::NamedPort, mode: ForwardingMode) -> bool {
     port.needs_conntrack_helper() || (mode == ForwardingMode::Auto && port.protocol == UDP && !is_quic(port))
-}
-
-/// The target port of a Service's port in a slice. A slice with many ports is truncated and may lack it.
-fn target_port(slice: &SliceEndpoints, port: &endpoint_slice::NamedPort) -> Option<u16> {
-    let mut ports = slice.ports.iter();
-    let found = ports.find(|slice_port| slice_port.name == port.name && slice_port.protocol == port.protocol);
-    found
-        .map(|slice_port| slice_port.port)
-        .or((!slice.is_complete).then_some(port.port))
 }
 
 fn are_same_slices(left: &[&SliceEndpoints], right: &[&SliceEndpoints]) -> bool {
     left.len() == right.len() && left.iter().zip(right).all(|(left, right)| std::ptr::eq(*left, *right))
 }
 
-fn find_pods<'a>(service: &ManagedService, slices: Vec<&'a SliceEndpoints>, context: &VipContext<'_>) -> SlicePods<'a> {
-    let pod_counts = count_pods(&slices, Family::of(context.vip));
+fn find_pods<'a>(service: &ManagedService, slices: Vec<&'a SliceEndpoints>, ctx: &VipContext<'_>) -> SlicePods<'a> {
+    let pod_counts = count_pods(&slices, Family::of(ctx.vip));
     let is_remote_only =
-        service.is_traffic_local && !pod_counts.is_empty() && !pod_counts.contains_key(&context.local_node);
+        service.is_traffic_local && !pod_counts.is_empty() && !pod_counts.contains_key(&ctx.local_node);
     // kube-proxy follows topology hints from the node that serves a connection. The policy Local ignores them.
     let has_hints = !service.is_traffic_local && slices.iter().any(|slice| slice.has_hints);
-    let forwards = match context.mode {
+    let forwards = match ctx.mode {
         ForwardingMode::Never => false,
         _ if has_hints || !slices.iter().any(|slice| slice.has_usable) => false,
         _ if service.has_other_proxy => is_remote_only,
         ForwardingMode::Always => true,
         // The fallback to this node would move a sticky client to another Pod.
-        ForwardingMode::Auto => is_remote_only || (context.has_evidence && !service.is_sticky),
+        ForwardingMode::Auto => is_remote_only || (ctx.has_evidence && !service.is_sticky),
     };
 
     let mut local_pods = Vec::new();
     let weights = if !forwards {
         BTreeMap::new()
     } else if service.is_traffic_local {
-        prefer_eligible(pod_counts, context.eligible)
-    } else if uses_local_pods(service, &slices, context) {
-        local_pods = find_local_pods(&slices, context);
+        prefer_eligible(pod_counts, ctx.eligible)
+    } else if uses_local_pods(service, &slices, ctx) {
+        local_pods = find_local_pods(&slices, ctx);
         pod_counts
     } else {
-        context.eligible.iter().map(|node| (*node, 1)).collect()
+        ctx.eligible.iter().map(|node| (*node, 1)).collect()
     };
 
     let backends = BackendNodes {
         is_sticky: forwards && service.is_sticky,
-        is_forced: forwards && context.mode == ForwardingMode::Always,
+        is_forced: forwards && ctx.mode == ForwardingMode::Always,
         is_remote_only,
         weights,
     };
@@ -162,11 +153,6 @@ fn find_pods<'a>(service: &ManagedService, slices: Vec<&'a SliceEndpoints>, cont
         backends,
         local_pods,
     }
-}
-
-fn endpoints_in_family(slice: &SliceEndpoints, family: Family) -> impl Iterator<Item = &endpoint_slice::Endpoint> {
-    let endpoints = slice.endpoints.iter();
-    endpoints.filter(move |endpoint| Family::of(endpoint.address) == family)
 }
 
 /// The number of Pods on each node. As with kube-proxy, terminating ones serve if none is ready.
@@ -199,37 +185,28 @@ fn prefer_eligible(mut pod_counts: BTreeMap<NodeId, u32>, eligible: &BTreeSet<No
     pod_counts
 }
 
-/// Whether each node serves the policy Cluster by its own Pods. Otherwise all nodes serve, and kube-proxy chooses among all Pods: only it
-/// knows which client belongs to which Pod and which clients are allowed, and only it reaches Pods of other nodes.
-fn uses_local_pods(service: &ManagedService, slices: &[&SliceEndpoints], context: &VipContext<'_>) -> bool {
-    let all_endpoints = || {
-        slices
-            .iter()
-            .flat_map(|slice| endpoints_in_family(slice, Family::of(context.vip)))
-    };
-    let is_eligible =
-        |endpoint: &endpoint_slice::Endpoint| endpoint.node.is_some_and(|node| context.eligible.contains(&node));
+/// Whether each node serves the policy Cluster by its own Pods. Otherwise all nodes serve, and kube-proxy chooses among
+/// all Pods: only it knows which client belongs to which Pod and which clients are allowed, and only it reaches Pods of
+/// other nodes.
+fn uses_local_pods(service: &ManagedService, slices: &[&SliceEndpoints], ctx: &VipContext<'_>) -> bool {
+    let family = Family::of(ctx.vip);
+    let all_endpoints = || slices.iter().flat_map(|slice| endpoints_in_family(slice, family));
 
     !service.is_sticky
         && !service.is_restricted
         && slices.iter().all(|slice| slice.is_complete)
-        && all_endpoints().all(is_eligible)
+        && all_endpoints().all(|endpoint| endpoint.node.is_some_and(|node| ctx.eligible.contains(&node)))
         && all_endpoints().any(|endpoint| endpoint.is_ready)
 }
 
-fn find_local_pods(slices: &[&SliceEndpoints], context: &VipContext<'_>) -> Vec<(usize, IpAddr)> {
-    let local_pods = slices.iter().enumerate().flat_map(|(index, slice)| {
-        let all_endpoints = endpoints_in_family(slice, Family::of(context.vip));
-        let local_pods =
-            all_endpoints.filter(|endpoint| endpoint.is_ready && endpoint.node == Some(context.local_node));
-        local_pods.map(move |endpoint| (index, endpoint.address))
+fn find_local_pods(slices: &[&SliceEndpoints], ctx: &VipContext<'_>) -> Vec<(usize, IpAddr)> {
+    let pods = slices.iter().enumerate().flat_map(|(index, slice)| {
+        let ready = endpoints_in_family(slice, Family::of(ctx.vip)).filter(|endpoint| endpoint.is_ready);
+        let local = ready.filter(|endpoint| endpoint.node == Some(ctx.local_node));
+        local.map(move |endpoint| (index, endpoint.address))
     });
-    let local_pods: Vec<_> = local_pods.take(MAX_LOCAL_PODS + 1).collect();
-    if local_pods.len() > MAX_LOCAL_PODS {
-        Vec::new()
-    } else {
-        local_pods
-    }
+    let pods: Vec<_> = pods.take(MAX_LOCAL_PODS + 1).collect();
+    if pods.len() > MAX_LOCAL_PODS { Vec::new() } else { pods }
 }
 
 #[cfg(test)]
@@ -287,14 +264,14 @@ mod tests {
         }
 
         fn served_ports(&self) -> Vec<ServedPort<'_>> {
-            let context = VipContext {
+            let ctx = VipContext {
                 vip: [10, 0, 0, 9].into(),
                 local_node: NodeId::from_name("a"),
                 eligible: &self.eligible.iter().map(|name| NodeId::from_name(name)).collect(),
                 mode: self.mode,
                 has_evidence: self.has_evidence,
             };
-            served_ports(&self.service, &self.slices.iter().collect::<Vec<_>>(), &context)
+            served_ports(&self.service, &self.slices.iter().collect::<Vec<_>>(), &ctx)
         }
 
         /// A letter for each share of a node, a `+` for each own Pod, and a `!` if this node cannot serve.
@@ -331,7 +308,7 @@ mod tests {
             (&[|fixture| fixture.slices = vec![http_slice(&[])]], ""),
             (
                 &[POLICY_LOCAL, |fixture| {
-                    fixture.slices = vec![http_slice(&[("c", false)])]
+                    fixture.slices = vec![http_slice(&[("c", false)])];
                 }],
                 "c!",
             ),
@@ -363,6 +340,7 @@ mod tests {
                 "b!",
             ),
         ];
+
         for (row, (changes, expected)) in rows.into_iter().enumerate() {
             let mut fixture = ServiceFixture::new();
             for change in changes {

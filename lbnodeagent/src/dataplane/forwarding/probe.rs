@@ -1,8 +1,9 @@
 //! Probes of the path to a peer and back, with packets like those of a forwarded connection.
 //!
-//! The agent sends a SYN and an ACK to its own loopback interface. They come from a dummy address and go to a port of a VIP. This node's
-//! table forwards them, the peer's table returns them, and this node's table notes them in a map. So they pass the same firewalls and
-//! switches as a client's packets, and reach no Pod. The ACK follows a SYN without an answer, as a firewall before this node sees it.
+//! The agent sends a SYN and an ACK to its own loopback interface. They come from a dummy address and go to a port of a
+//! VIP. This node's table forwards them, the peer's table returns them, and this node's table notes them in a map. So
+//! they pass the same firewalls and switches as a client's packets, and reach no Pod. The ACK follows a SYN without an
+//! answer, as a firewall before this node sees it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,11 +14,11 @@ use crds::Family;
 
 use super::health::{HopProbe, ProbeFault};
 use super::nft;
-use crate::dataplane::netfilter::table::{SYN, TCP, address_bytes, port_key};
+use crate::dataplane::netfilter::expr::{LOOPBACK_IFINDEX, TCP_SYN};
+use crate::dataplane::netfilter::table::{address_bytes, port_key};
+use crate::dataplane::netfilter::uapi::IPPROTO_TCP;
 use crate::vips::neighbor::NeighborAnnouncer;
 
-/// The index of the loopback interface in every network namespace.
-pub(super) const LOOPBACK_IFINDEX: u32 = 1;
 /// The TTL of a probe. Each node that forwards it takes one.
 pub(super) const PROBE_TTL: u8 = 64;
 /// Waits for the packets to return. Missing ones are sent again after each.
@@ -56,7 +57,7 @@ pub async fn run_probes(
     let mut results: Vec<_> = probes.iter().map(|probe| (*probe, Err(ProbeFault::Dropped))).collect();
     for wait in ECHO_TIMEOUTS {
         let missing = results.iter().filter(|(_, result)| result.is_err());
-        let frames = missing.flat_map(|(probe, _)| [SYN, TCP_ACK].map(|flags| packets.build_frame(probe, flags)));
+        let frames = missing.flat_map(|(probe, _)| [TCP_SYN, TCP_ACK].map(|flags| packets.build_frame(probe, flags)));
         let frames: Vec<Vec<u8>> = frames.collect();
         if frames.is_empty() {
             break;
@@ -75,7 +76,8 @@ pub async fn run_probes(
     Ok(results)
 }
 
-/// The packets of one run. The table reads the link from the acknowledgement number, and the peer from the sequence number.
+/// The packets of one run. The table reads the link from the acknowledgement number, and the peer from the sequence
+/// number.
 struct ProbePackets {
     source_port: u16,
     nonce: u16,
@@ -97,7 +99,7 @@ impl ProbePackets {
             ];
             echoes.get(&(hop.family, key.concat())).copied()
         };
-        match (echo(SYN), echo(TCP_ACK)) {
+        match (echo(TCP_SYN), echo(TCP_ACK)) {
             (None, _) => Err(ProbeFault::Dropped),
             (Some(false), _) | (_, Some(false)) => Err(ProbeFault::DscpRewritten),
             (Some(true), None) => Err(ProbeFault::StatefulFirewall),
@@ -118,16 +120,16 @@ impl ProbePackets {
             &self.window(flags).to_be_bytes(),
         ]
         .concat();
-        let sum = internet_checksum(&[&addresses[..], &[0, TCP, 0, 20], &before_checksum].concat());
+        let sum = internet_checksum(&[&addresses[..], &[0, IPPROTO_TCP, 0, 20], &before_checksum].concat());
         let segment = [&before_checksum[..], &sum, &[0, 0]].concat();
 
         let (ether_type, header) = match hop.family {
             Family::V4 => {
-                let start = [0x45, 0, 0, 40, 0, 0, 0x40, 0, PROBE_TTL, TCP];
+                let start = [0x45, 0, 0, 40, 0, 0, 0x40, 0, PROBE_TTL, IPPROTO_TCP];
                 let sum = internet_checksum(&[&start[..], &addresses].concat());
                 ([0x08, 0x00], [&start[..], &sum].concat())
             }
-            Family::V6 => ([0x86, 0xdd], vec![0x60, 0, 0, 0, 0, 20, TCP, PROBE_TTL]),
+            Family::V6 => ([0x86, 0xdd], vec![0x60, 0, 0, 0, 0, 20, IPPROTO_TCP, PROBE_TTL]),
         };
         [&[0; 12][..], &ether_type, &header, &addresses, &segment].concat()
     }

@@ -1,7 +1,7 @@
 //! The chains of the table `purelb-flows`. `nft list table ip purelb-flows` shows them.
 //!
-//! They run right after connection tracking, before any firewall could drop a packet of a connection that this node does not track, and
-//! before kube-proxy would choose a Pod for it.
+//! They run right after connection tracking, before any firewall could drop a packet of a connection that this node
+//! does not track, and before kube-proxy would choose a Pod for it.
 //!
 //! **New connections** go to the peer of their slot, over the link on which they arrived, and are remembered. In mode
 //! Auto the hop must have passed a probe. While no connection has completed over it in the last seconds, it gets one
@@ -13,54 +13,49 @@
 //! node then queries one peer after the other, and remembers the one that tracks it. If none does, kube-proxy rejects
 //! the packet.
 //!
-//! Rules keep a number in the packet's priority: first that of the port's backends, then that of a peer. `nft` cannot list a rule that looks
-//! up the result of another look-up. Each forwarding lowers the TTL, so no packet circles for ever.
+//! Rules keep a number in the packet's priority: first that of the port's backends, then that of a peer. `nft` cannot
+//! list a rule that looks up the result of another lookup. Each forwarding lowers the TTL, so no packet circles for
+//! ever.
 
 use std::collections::BTreeSet;
 
 use crds::Family;
 
 use super::backend_ids::BackendsId;
-use super::nft::{
-    EXTERNAL_LINKS_SET, FALLBACK_CLIENTS_SET, FLOWS_MAP, FlowCounter, HOP_ADDRESSES_MAP, LIVE_HOPS_SET, LIVE_PEERS_SET,
-    LOCAL_HANDSHAKES_MAP, LOCAL_PODS_MAP, MOVED_VIPS_SET, NEXT_PEER_MAP, PEER_ADDRESSES_MAP, PEER_MACS_SET,
-    PEERS_BY_MAC_MAP, PENDING_FLOWS_MAP, PREVIOUS_OWNERS_MAP, PROBE_ECHOES_MAP, PROVEN_HOPS_SET, QUIC_PORTS_SET,
-    SAMPLED_FLOWS_SET, SEARCHED_FLOWS_SET, SERVICES_MAP, SLOT_PEERS_MAP, STICKY_CLIENTS_MAP, TRIAL_HOPS_SET,
-    UNREACHABLE_PEERS_SET, VERIFIED_HOPS_SET,
-};
+use super::counters::FlowCounter;
 use super::probe;
-use crate::dataplane::netfilter::table::{
-    AT_MOST, ChainHook, EQUAL, LINK, MORE, NETWORK, NftTable, OF_INTERFACE, OF_INTERFACE_TYPE, OF_PRIORITY,
-    OF_PROTOCOL, OTHER, TCP, TRANSPORT, UDP, accept, address_bytes, bitwise, compare, compare_ct_expiration, copy_to,
-    count, delete_from_set, drop_packet, exceeds_byte_rate, exceeds_packet_rate, go_to, has_ct_helper, has_ct_state,
-    hash, is_ct_confirmed, is_in_set, is_not_in_set, is_protocol, is_tcp_without_syn, jump, load, lookup_map, meta,
-    payload, return_to_caller, sample_one_in, set_meta, update_set, write,
-};
-use crate::dataplane::netfilter::{Batch, register};
+use super::sets::*;
+use crate::dataplane::netfilter::NftBatch;
+use crate::dataplane::netfilter::expr::CmpOp::{AtMost, Equal, Greater, NotEqual};
+use crate::dataplane::netfilter::expr::PacketHeader::{Link, Network, Transport};
+use crate::dataplane::netfilter::expr::*;
+use crate::dataplane::netfilter::table::{ChainHook, NftTable, address_bytes};
+use crate::dataplane::netfilter::uapi::*;
 
-/// Declares the chains.
+/// Declares a constant for each chain without a hook, named as in `nft list`.
 macro_rules! chains {
     ($($constant:ident $name:literal)*) => {
-        $(const $constant: &[u8] = concat!($name, "\0").as_bytes();)*
-        const CHAINS: &[&[u8]] = &[$($constant),*];
+        $(const $constant: &str = $name;)*
+        const REGULAR_CHAINS: &[&str] = &[$($constant),*];
     };
 }
 
 chains! {
     PACKETS "packets" TRACKED "tracked" KEPT_COMPLETED "kept-completed" REPEATED "repeated" UNANSWERED "unanswered"
-    BEGIN "begin" BY_EVIDENCE "by-evidence" PLAIN "plain" FORCED "forced" REMOTE_ONLY "remote-only" ASSIGN "assign" CHOOSE "choose"
-    KNOWN_CLIENT "known-client" SLOT "slot" DATAGRAMS "datagrams" SESSION "session" UNREACHED "unreached" NEW_SESSION "new-session"
-    CONTINUING "continuing" REMEMBERED "remembered" COMPLETED "completed" SEARCH "search" ASK_NEXT "ask-next" ASK "ask" ASK_DEAD "ask-dead"
-    FOUND "found" NOT_FOUND "not-found" LOST "lost" FROM_PEERS "from-peers" RETURN "return" RETURNED "returned"
-    QUERIES "queries" AFFIRM "affirm" ERRORS "errors" ERRORS_FROM_PEERS "errors-from-peers" PROBES "probes"
+    BEGIN "begin" BY_EVIDENCE "by-evidence" PLAIN "plain" FORCED "forced" REMOTE_ONLY "remote-only" ASSIGN "assign"
+    CHOOSE "choose" KNOWN_CLIENT "known-client" SLOT "slot" DATAGRAMS "datagrams" SESSION "session"
+    UNREACHED "unreached" NEW_SESSION "new-session" CONTINUING "continuing" REMEMBERED "remembered"
+    COMPLETED "completed" SEARCH "search" ASK_NEXT "ask-next" ASK "ask" ASK_DEAD "ask-dead" FOUND "found"
+    NOT_FOUND "not-found" LOST "lost" FROM_PEERS "from-peers" RETURN "return" RETURNED "returned" QUERIES "queries"
+    AFFIRM "affirm" ERRORS "errors" ERRORS_FROM_PEERS "errors-from-peers" PROBES "probes"
     PROBES_FROM_PEERS "probes-from-peers" SEND "send" COPY "copy" SERVE "serve" HERE "here"
 }
 
-pub(super) const PREROUTING: &[u8] = b"prerouting\0";
-const OWN: &[u8] = b"own\0";
+pub(super) const PREROUTING: &str = "prerouting";
+const LOCAL_PODS_CHAIN: &str = "own";
 
-/// Packets and bytes a second that a node returns to peers: a sender outside must not have nodes multiply its traffic. Clients repeat what
-/// is dropped.
+/// Packets and bytes a second that a node returns to peers: a sender outside must not have nodes multiply its traffic.
+/// Clients repeat what is dropped.
 const MAX_RETURNED_PACKETS: u32 = 20_000;
 const MAX_RETURNED_BYTES: u64 = 10_000_000;
 /// A node sends only as many queries as this many peers can answer. Otherwise a flood would cost it a query for each
@@ -74,7 +69,8 @@ const MAX_SEARCHED_DATAGRAMS: u32 = 2_000;
 const SAMPLE_RATE: u32 = 8;
 /// Packets with a TTL up to this are not forwarded: 0 would wrap around to 255.
 const MIN_TTL: u8 = 5;
-/// The TTL at the start of a search. Each peer takes two. It is below 254, which proves to some protocols that a packet was not routed.
+/// The TTL at the start of a search. Each peer takes two. It is below 254, which proves to some protocols that a packet
+/// was not routed.
 const SEARCH_TTL: u8 = 250;
 
 /// The priority of a new flow for which kube-proxy chooses among all Pods.
@@ -83,25 +79,17 @@ const ANY_POD_PRIORITY: u32 = 1;
 const REASON_HELD: u32 = 1;
 const REASON_RESCUED: u32 = 2;
 
-/// The protocols ICMP for IPv4 and IPv6, and the errors among their types: "destination unreachable", which with IPv4 is also "fragmentation
-/// needed", and with IPv6 "packet too big" besides.
-const ICMP: u8 = 1;
+/// The ICMP errors that are passed on: "destination unreachable", which with IPv4 includes "fragmentation needed", and
+/// with IPv6 also "packet too big".
 const ICMP_DEST_UNREACH: u8 = 3;
-const ICMPV6: u8 = 58;
 const ICMPV6_PKT_TOOBIG: u8 = 2;
 
-const ARPHRD_ETHER: u16 = 1;
-/// States for `has_ct_state`.
-const INVALID: u32 = 0x1;
-const ESTABLISHED: u32 = 0x2;
-const RELATED: u32 = 0x4;
-const UNTRACKED: u32 = 0x40;
-/// Connection tracking keeps open connections for longer than so many milliseconds, and closing or closed ones for at most that time
-/// (`nf_conntrack_tcp_timeout_time_wait`).
+/// Connection tracking keeps open connections for longer than so many milliseconds, and closing or closed ones for at
+/// most that time (`nf_conntrack_tcp_timeout_time_wait`).
 const CLOSING_TIMEOUT_MS: u32 = 121_000;
 
-/// Messages between the kernels of nodes, in the DSCP of a packet: code points of pool 2, for local use (RFC 2474 section 6), that differ from
-/// each other in the same two bits. All releases use these values.
+/// Messages between the kernels of nodes, in the DSCP of a packet: code points of pool 2, for local use (RFC 2474
+/// section 6), that differ from each other in the same two bits. All releases use these values.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DscpSignal {
     /// No message.
@@ -110,7 +98,8 @@ enum DscpSignal {
     Query = 0b10_0011,
     /// Answers a query: the peer tracks the flow, and has served the packet.
     Here = 0b10_0111,
-    /// Answers a query: it does not. To a node that has not queried: no node does, so serve the packet and do not return it.
+    /// Answers a query: it does not. To a node that has not queried: no node does, so serve the packet and do not
+    /// return it.
     NotHere = 0b10_1011,
     /// Returns a forwarded packet: the peer does not track its connection, or cannot serve it.
     Return = 0b10_1111,
@@ -119,20 +108,12 @@ enum DscpSignal {
 /// The common bits of all messages, and their mask.
 const SIGNAL_BITS_AND_MASK: (u8, u8) = (0b10_0011, 0b11_0011);
 
-/// Registers: keys begin in the first, and may take eleven. A value or an address follows them. The last is for comparisons.
-const KEY: u32 = register(0);
-const VALUE: u32 = register(11);
-const SCRATCH: u32 = register(15);
-
-/// One or more expressions of a rule.
-type Expr = Vec<u8>;
-
 /// Appends rules to chains. A rule is a list of expressions, of which each must match for the next to run.
 macro_rules! rules {
     ($rules:ident, $chain:expr; $($($expression:expr),+;)+) => {
         $(
             let expressions = [$($expression),+];
-            $rules.table.add_rule($rules.batch, $chain, &expressions);
+            $rules.table.add_rule($rules.batch, $chain, expressions);
         )+
     };
 }
@@ -140,29 +121,25 @@ macro_rules! rules {
 /// Writes the chains of one family.
 pub(super) struct ChainWriter<'a> {
     table: NftTable,
-    batch: &'a mut Batch,
+    batch: &'a mut NftBatch,
 }
 
 impl<'a> ChainWriter<'a> {
-    pub(super) const fn new(table: NftTable, batch: &'a mut Batch) -> Self {
+    pub(super) const fn new(table: NftTable, batch: &'a mut NftBatch) -> Self {
         Self { table, batch }
     }
 
     pub(super) fn create_chains(&mut self) {
-        for name in CHAINS {
+        for name in REGULAR_CHAINS {
             self.table.add_chain(self.batch, name, None);
         }
 
-        let hook = |kind, priority| ChainHook {
-            kind,
-            number: 0,
-            priority,
-        };
         // Connection tracking is at -200.
-        self.table
-            .add_chain(self.batch, PREROUTING, Some(hook(b"filter\0", -199)));
+        let hook = ChainHook("filter", NF_INET_PRE_ROUTING, -199);
+        self.table.add_chain(self.batch, PREROUTING, Some(hook));
         // Before kube-proxy, and before new connections bypass Pods of dead nodes (-105).
-        self.table.add_chain(self.batch, OWN, Some(hook(b"nat\0", -106)));
+        let hook = ChainHook("nat", NF_INET_PRE_ROUTING, -106);
+        self.table.add_chain(self.batch, LOCAL_PODS_CHAIN, Some(hook));
     }
 
     /// Writes the chains that do not depend on Services.
@@ -181,40 +158,44 @@ impl<'a> ChainWriter<'a> {
 
     /// Writes the chain that replaces the number of backends by the peer of the packet's slot, or by 0 for this node.
     pub(super) fn write_slot_chain(&mut self, shapes: &BTreeSet<u32>) {
-        self.table.flush_chain(self.batch, SLOT);
+        self.table.flush_rules(self.batch, Some(SLOT));
         for shape in shapes.iter().rev().copied().map(BackendsId) {
-            let is_of_shape = has_priority_bits(BackendsId::STICKY_FLAG | BackendsId::SLOT_COUNT_MASK, shape.0);
-            rules! { self, SLOT; is_of_shape, lookup_priority(self.load_slot_key(shape), SLOT_PEERS_MAP), return_to_caller(); }
+            let has_shape = has_priority_bits(BackendsId::STICKY_FLAG | BackendsId::SLOT_COUNT_MASK, shape.0);
+            let load_peer = lookup_priority(self.load_slot_key(shape), SLOT_PEERS_MAP);
+            rules! { self, SLOT; has_shape, load_peer, return_to_caller(); }
         }
         rules! { self, SLOT; set_priority(0); }
     }
 
-    /// Writes the chain that sends the new connections that this node serves to its own Pods: a rule for each number of Pods.
+    /// Writes the chain that sends the new connections that this node serves to its own Pods: a rule for each number of
+    /// Pods.
     pub(super) fn write_local_pods_chain(&mut self, counts: &BTreeSet<usize>, mark: Option<u32>) {
-        self.table.flush_chain(self.batch, OWN);
-        rules! { self, OWN; compare_priority(EQUAL, ANY_POD_PRIORITY), set_priority(0), accept(); }
+        self.table.flush_rules(self.batch, Some(LOCAL_PODS_CHAIN));
+        rules! { self, LOCAL_PODS_CHAIN; compare_priority(Equal, ANY_POD_PRIORITY), set_priority(0), accept_packet(); }
         for (count, mark) in counts.iter().filter_map(|count| Some((*count, mark?))) {
-            let to_pod = self.table.dnat_to_pod(LOCAL_PODS_MAP, count, mark).concat();
-            rules! { self, OWN; meta(KEY, OF_INTERFACE), is_in_set(EXTERNAL_LINKS_SET, KEY), to_pod; }
+            let to_pod = self.table.dnat_to_pod(LOCAL_PODS_MAP, count, mark);
+            let load_link = load_meta(KEY_REG, MetaKey::InputInterface);
+            rules! { self, LOCAL_PODS_CHAIN; load_link, is_in_set(EXTERNAL_LINKS_SET), to_pod; }
         }
     }
 
     fn write_classify_chains(&mut self) {
         let probe_source = address_bytes(probe::source_address(self.table.family));
         rules! { self, PREROUTING;
-            self.table.load_source(KEY), compare(KEY, EQUAL, &probe_source), go_to(PROBES);
+            self.table.load_source(KEY_REG), compare(KEY_REG, Equal, &probe_source), go_to(PROBES);
             self.load_backends(), go_to(PACKETS);
-            self.is_icmp_error(), lookup_priority(self.load_icmp_port_key(0), SERVICES_MAP), go_to(ERRORS);
+            self.is_icmp_error(), lookup_priority(self.load_icmp_port_key(KEY_REG), SERVICES_MAP), go_to(ERRORS);
         }
+
         rules! { self, PACKETS;
             is_from_peer(), go_to(FROM_PEERS);
             self.has_any_signal(), self.set_signal(DscpSignal::None);
-            has_ct_state(ESTABLISHED | RELATED | UNTRACKED), go_to(TRACKED);
-            self.compare_ttl(AT_MOST, MIN_TTL), go_to(HERE);
+            has_ct_state(CT_ESTABLISHED | CT_RELATED | CT_UNTRACKED), go_to(TRACKED);
+            self.compare_ttl(AtMost, MIN_TTL), go_to(HERE);
             is_tcp_without_syn(), go_to(CONTINUING);
-            is_protocol(UDP), go_to(DATAGRAMS);
+            is_protocol(IPPROTO_UDP), go_to(DATAGRAMS);
             // The rest are SYNs. Those of Pods come by other interfaces.
-            has_ct_state(INVALID), go_to(HERE);
+            has_ct_state(CT_INVALID), go_to(HERE);
             is_ct_confirmed(), go_to(HERE);
             self.forget_flow(FLOWS_MAP);
             is_from_internal_link(), go_to(HERE);
@@ -227,30 +208,35 @@ impl<'a> ChainWriter<'a> {
     fn write_new_flow_chains(&mut self) {
         rules! { self, BEGIN;
             has_priority_bits(BackendsId::SLOT_COUNT_MASK, 0), go_to(SERVE);
-            has_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(REMOTE_ONLY);
+            has_backends_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(REMOTE_ONLY);
             // A helper expects the related connections on the node that has seen the first one.
             has_ct_helper(), go_to(SERVE);
-            has_flag(BackendsId::FORCED_FLAG), go_to(FORCED);
+            has_backends_flag(BackendsId::FORCED_FLAG), go_to(FORCED);
             go_to(BY_EVIDENCE);
         }
+
         rules! { self, FORCED;
             jump(CHOOSE);
-            load_hop_key(), is_in_set(LIVE_HOPS_SET, KEY), go_to(ASSIGN);
+            load_hop_key(), is_in_set(LIVE_HOPS_SET), go_to(ASSIGN);
             go_to(SERVE);
         }
-        // This node cannot serve the flow, so it forwards also without evidence, over another link, and with a full memory.
+
+        // This node cannot serve the flow, so it forwards also without evidence, over another link, and with a full
+        // map.
         rules! { self, REMOTE_ONLY;
             has_ct_helper(), increment(FlowCounter::WithHelper);
             jump(CHOOSE);
-            compare_priority(EQUAL, 0), self.forget_client(), self.load_backends(), jump(CHOOSE);
-            compare_priority(EQUAL, 0), go_to(SERVE);
-            is_protocol(TCP), self.remember_flow(PENDING_FLOWS_MAP);
-            is_protocol(UDP), self.remember_flow(FLOWS_MAP);
+            compare_priority(Equal, 0), self.forget_client(), self.load_backends(), jump(CHOOSE);
+            compare_priority(Equal, 0), go_to(SERVE);
+            is_protocol(IPPROTO_TCP), self.remember_flow(PENDING_FLOWS_MAP);
+            is_protocol(IPPROTO_UDP), self.remember_flow(FLOWS_MAP);
             increment(FlowCounter::Forwarded), go_to(SEND);
         }
+
         rules! { self, ASSIGN;
-            is_protocol(TCP), self.remember_flow(PENDING_FLOWS_MAP), increment(FlowCounter::Forwarded), go_to(SEND);
-            is_protocol(UDP), self.remember_flow(FLOWS_MAP), increment(FlowCounter::Forwarded), go_to(SEND);
+            is_protocol(IPPROTO_TCP), self.remember_flow(PENDING_FLOWS_MAP), increment(FlowCounter::Forwarded),
+                go_to(SEND);
+            is_protocol(IPPROTO_UDP), self.remember_flow(FLOWS_MAP), increment(FlowCounter::Forwarded), go_to(SEND);
             go_to(SERVE);
         }
     }
@@ -258,31 +244,36 @@ impl<'a> ChainWriter<'a> {
     /// Trials, samples and repeated SYNs, and the counters from which the agent learns how they end.
     fn write_evidence_chains(&mut self) {
         rules! { self, BY_EVIDENCE;
-            self.table.load_source(KEY), is_in_set(FALLBACK_CLIENTS_SET, KEY), go_to(SERVE);
+            self.table.load_source(KEY_REG), is_in_set(FALLBACK_CLIENTS_SET), go_to(SERVE);
             jump(SLOT);
-            is_protocol(UDP), load_hop_key(), is_not_in_set(PROVEN_HOPS_SET, KEY), go_to(PLAIN);
-            load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET, KEY), go_to(SERVE);
-            load_hop_key(), is_in_set(PROVEN_HOPS_SET, KEY), go_to(ASSIGN);
-            load_hop_key(), is_not_in_set(TRIAL_HOPS_SET, KEY), update_set(TRIAL_HOPS_SET, KEY, None), go_to(ASSIGN);
-            sample_one_in(SAMPLE_RATE), self.load_flow_key(), update_set(SAMPLED_FLOWS_SET, KEY, None), increment(FlowCounter::Sampled), go_to(ASSIGN);
+            is_protocol(IPPROTO_UDP), load_hop_key(), is_not_in_set(PROVEN_HOPS_SET), go_to(PLAIN);
+            load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET), go_to(SERVE);
+            load_hop_key(), is_in_set(PROVEN_HOPS_SET), go_to(ASSIGN);
+            load_hop_key(), is_not_in_set(TRIAL_HOPS_SET), update_set(TRIAL_HOPS_SET, None), go_to(ASSIGN);
+            sample_one_in(SAMPLE_RATE), self.load_flow_key(), update_set(SAMPLED_FLOWS_SET, None),
+                increment(FlowCounter::Sampled), go_to(ASSIGN);
             set_priority(REASON_HELD), self.remember_flow(LOCAL_HANDSHAKES_MAP), increment(FlowCounter::Held);
             go_to(SERVE);
         }
-        // Without any TCP traffic this lasts, and the own Pods must not get all flows.
+
+        // Without any TCP traffic this lasts, and the local Pods must not get all flows.
         rules! { self, PLAIN;
             self.has_any_signal(), self.set_signal(DscpSignal::None);
-            set_priority(ANY_POD_PRIORITY), accept();
+            set_priority(ANY_POD_PRIORITY), accept_packet();
         }
+
         // A SYN that was lost with a dead peer is no evidence.
         rules! { self, REPEATED;
             self.forget_flow(PENDING_FLOWS_MAP);
             is_live_peer(), jump(UNANSWERED);
-            self.load_backends(), has_flag(BackendsId::REMOTE_ONLY_FLAG | BackendsId::FORCED_FLAG), go_to(BEGIN);
+            self.load_backends(), has_backends_flag(BackendsId::REMOTE_ONLY_FLAG | BackendsId::FORCED_FLAG),
+                go_to(BEGIN);
             go_to(HERE);
         }
+
         rules! { self, UNANSWERED;
-            self.load_backends(), has_flag(BackendsId::FORCED_FLAG), return_to_caller();
-            has_flag(BackendsId::REMOTE_ONLY_FLAG), increment(FlowCounter::Unanswered), return_to_caller();
+            self.load_backends(), has_backends_flag(BackendsId::FORCED_FLAG), return_to_caller();
+            has_backends_flag(BackendsId::REMOTE_ONLY_FLAG), increment(FlowCounter::Unanswered), return_to_caller();
             set_priority(REASON_RESCUED), self.remember_flow(LOCAL_HANDSHAKES_MAP);
         }
 
@@ -290,20 +281,23 @@ impl<'a> ChainWriter<'a> {
         rules! { self, COMPLETED;
             self.remember_flow(FLOWS_MAP);
             self.forget_flow(PENDING_FLOWS_MAP), increment(FlowCounter::Completed);
-            load_hop_key(), update_set(PROVEN_HOPS_SET, KEY, None), delete_from_set(TRIAL_HOPS_SET, KEY, None);
-            self.load_flow_key(), is_in_set(SAMPLED_FLOWS_SET, KEY), increment(FlowCounter::SampledCompleted);
+            load_hop_key(), update_set(PROVEN_HOPS_SET, None), delete_from_set(TRIAL_HOPS_SET, None);
+            self.load_flow_key(), is_in_set(SAMPLED_FLOWS_SET), increment(FlowCounter::SampledCompleted);
             increment(FlowCounter::Forwarded), jump(COPY);
             // The priority is 0 now, as for the slots of this node.
-            load_hop_key(), update_set(PROVEN_HOPS_SET, KEY, None);
+            load_hop_key(), update_set(PROVEN_HOPS_SET, None);
             drop_packet();
         }
+
         rules! { self, TRACKED;
             is_tcp_without_syn(), lookup_priority(self.load_flow_key(), LOCAL_HANDSHAKES_MAP), go_to(KEPT_COMPLETED);
-            set_priority(0), accept();
+            set_priority(0), accept_packet();
         }
+
         rules! { self, KEPT_COMPLETED;
-            compare_priority(EQUAL, REASON_HELD), increment(FlowCounter::HeldCompleted);
-            compare_priority(EQUAL, REASON_RESCUED), increment(FlowCounter::Rescued), self.table.load_source(KEY), update_set(FALLBACK_CLIENTS_SET, KEY, None);
+            compare_priority(Equal, REASON_HELD), increment(FlowCounter::HeldCompleted);
+            compare_priority(Equal, REASON_RESCUED), increment(FlowCounter::Rescued), self.table.load_source(KEY_REG),
+                update_set(FALLBACK_CLIENTS_SET, None);
             self.forget_flow(LOCAL_HANDSHAKES_MAP), go_to(HERE);
         }
     }
@@ -316,8 +310,9 @@ impl<'a> ChainWriter<'a> {
             jump(SLOT);
             self.remember_client();
         }
+
         rules! { self, KNOWN_CLIENT;
-            compare_priority(EQUAL, 0), self.remember_client(), return_to_caller();
+            compare_priority(Equal, 0), self.remember_client(), return_to_caller();
             is_live_peer(), self.remember_client(), return_to_caller();
             self.forget_client(), self.load_backends(), jump(SLOT);
             self.remember_client();
@@ -327,13 +322,15 @@ impl<'a> ChainWriter<'a> {
     /// Packets from clients that connection tracking does not know.
     fn write_open_flow_chains(&mut self) {
         rules! { self, CONTINUING;
-            lookup_priority(self.load_flow_key(), FLOWS_MAP), load_priority(VALUE), update_set(FLOWS_MAP, KEY, Some(VALUE)), go_to(REMEMBERED);
+            lookup_priority(self.load_flow_key(), FLOWS_MAP), load_priority(VALUE_REG),
+                update_set(FLOWS_MAP, Some(VALUE_REG)), go_to(REMEMBERED);
             lookup_priority(self.load_flow_key(), PENDING_FLOWS_MAP), go_to(COMPLETED);
             jump(SLOT);
-            compare_priority(OTHER, 0), increment(FlowCounter::Forwarded), go_to(SEND);
+            compare_priority(NotEqual, 0), increment(FlowCounter::Forwarded), go_to(SEND);
             self.load_previous_owner(), increment(FlowCounter::Forwarded), go_to(SEND);
             go_to(SEARCH);
         }
+
         // SEND returns if the peer is gone.
         rules! { self, REMEMBERED;
             increment(FlowCounter::Forwarded), jump(SEND);
@@ -346,21 +343,25 @@ impl<'a> ChainWriter<'a> {
             lookup_priority(self.load_flow_key(), FLOWS_MAP), go_to(SESSION);
             go_to(NEW_SESSION);
         }
+
         // A client with a fixed port would keep a session alive that no longer reaches its peer.
         rules! { self, UNREACHED;
-            self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG | BackendsId::REMOTE_ONLY_FLAG, 0), self.forget_flow(FLOWS_MAP), go_to(NEW_SESSION);
+            self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG | BackendsId::REMOTE_ONLY_FLAG, 0),
+                self.forget_flow(FLOWS_MAP), go_to(NEW_SESSION);
             lookup_priority(self.load_flow_key(), FLOWS_MAP);
         }
+
         rules! { self, SESSION;
-            load_priority(KEY), is_in_set(UNREACHABLE_PEERS_SET, KEY), jump(UNREACHED);
+            load_priority(KEY_REG), is_in_set(UNREACHABLE_PEERS_SET), jump(UNREACHED);
             is_live_peer(), self.remember_flow(FLOWS_MAP), increment(FlowCounter::Forwarded), go_to(SEND);
             self.forget_flow(FLOWS_MAP), self.load_backends(), go_to(NEW_SESSION);
         }
+
         rules! { self, NEW_SESSION;
             is_ct_confirmed(), go_to(HERE);
             is_from_internal_link(), go_to(HERE);
-            self.table.load_destination(KEY), is_not_in_set(MOVED_VIPS_SET, KEY), go_to(BEGIN);
-            exceeds_packet_rate(MAX_SEARCHED_DATAGRAMS.into(), MAX_SEARCHED_DATAGRAMS), go_to(BEGIN);
+            self.table.load_destination(KEY_REG), is_not_in_set(MOVED_VIPS_SET), go_to(BEGIN);
+            exceeds_packet_rate(MAX_SEARCHED_DATAGRAMS), go_to(BEGIN);
             increment(FlowCounter::Searched), go_to(SEARCH);
         }
     }
@@ -368,15 +369,19 @@ impl<'a> ChainWriter<'a> {
     /// Queries one peer after the other for a flow.
     fn write_search_chains(&mut self) {
         rules! { self, SEARCH;
-            self.load_flow_key(), update_set(SEARCHED_FLOWS_SET, KEY, None), self.set_ttl(SEARCH_TTL), set_priority(0), go_to(ASK_NEXT);
+            self.load_flow_key(), update_set(SEARCHED_FLOWS_SET, None), self.set_ttl(SEARCH_TTL), set_priority(0),
+                go_to(ASK_NEXT);
             increment(FlowCounter::RateLimited), drop_packet();
         }
+
         rules! { self, ASK_NEXT;
-            lookup_priority(load_priority(KEY), NEXT_PEER_MAP), go_to(ASK);
+            lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), go_to(ASK);
             go_to(NOT_FOUND);
         }
+
         self.write_rate_limit(ASK, MAX_BUSY_PEERS);
-        // Peers that seem dead are last, and may never answer. A new flow must not wait for them, nor a port that is not forwarded.
+        // Peers that seem dead are last, and may never answer. A new flow must not wait for them, nor a port that is
+        // not forwarded.
         rules! { self, ASK;
             self.set_signal(DscpSignal::Query);
             is_live_peer(), increment(FlowCounter::Queried), go_to(SEND);
@@ -385,29 +390,35 @@ impl<'a> ChainWriter<'a> {
             self.is_quic_short_header(), go_to(ASK_DEAD);
             go_to(NOT_FOUND);
         }
+
         rules! { self, ASK_DEAD;
             set_priority(0);
             is_from_peer(), load_sender();
-            lookup_priority(load_priority(KEY), NEXT_PEER_MAP), increment(FlowCounter::Queried), go_to(SEND);
+            lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), increment(FlowCounter::Queried), go_to(SEND);
             go_to(NOT_FOUND);
         }
+
         rules! { self, FOUND;
-            is_protocol(UDP), increment(FlowCounter::Resolved);
+            is_protocol(IPPROTO_UDP), increment(FlowCounter::Resolved);
             self.forget_flow(FLOWS_MAP), increment(FlowCounter::Learned), self.remember_flow(FLOWS_MAP);
             drop_packet();
         }
+
         rules! { self, NOT_FOUND;
             self.set_signal(DscpSignal::NotHere), self.load_backends();
             is_tcp_without_syn(), go_to(LOST);
             self.is_quic_short_header(), go_to(LOST);
             increment(FlowCounter::Resolved), go_to(BEGIN);
         }
-        // An invalid packet may belong to a healthy connection. Any other node than the one that tracks it would reset it.
+
+        // An invalid packet may belong to a healthy connection. Any other node than the one that tracks it would reset
+        // it.
         rules! { self, LOST;
-            increment(FlowCounter::Untracked), lookup_priority(self.load_flow_key(), FLOWS_MAP), is_live_peer(), go_to(SEND);
-            has_ct_state(INVALID), go_to(SERVE);
+            increment(FlowCounter::Untracked), lookup_priority(self.load_flow_key(), FLOWS_MAP), is_live_peer(),
+                go_to(SEND);
+            has_ct_state(CT_INVALID), go_to(SERVE);
             // The previous owner may have no table that answers queries.
-            self.load_previous_owner(), load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET, KEY), go_to(SEND);
+            self.load_previous_owner(), load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET), go_to(SEND);
             self.load_backends(), has_priority_bits(BackendsId::REMOTE_ONLY_FLAG, 0), go_to(SERVE);
             jump(SLOT);
             is_live_peer(), go_to(SEND);
@@ -416,34 +427,37 @@ impl<'a> ChainWriter<'a> {
     }
 
     fn write_peer_reply_chains(&mut self) {
-        let is_searching = [self.load_flow_key(), is_in_set(SEARCHED_FLOWS_SET, KEY), load_sender()].concat();
+        let is_searching = sequence([self.load_flow_key(), is_in_set(SEARCHED_FLOWS_SET), load_sender()]);
         rules! { self, FROM_PEERS;
-            self.compare_ttl(AT_MOST, MIN_TTL), self.has_any_signal(), drop_packet();
+            self.compare_ttl(AtMost, MIN_TTL), self.has_any_signal(), drop_packet();
             self.has_signal(DscpSignal::Query), go_to(QUERIES);
             self.has_signal(DscpSignal::Return), go_to(RETURNED);
             self.has_signal(DscpSignal::NotHere), is_searching.clone(), go_to(ASK_NEXT);
             self.has_signal(DscpSignal::NotHere), go_to(SERVE);
             self.has_signal(DscpSignal::Here), is_searching, go_to(FOUND);
             self.has_signal(DscpSignal::Here), drop_packet();
-            has_ct_state(ESTABLISHED | RELATED | UNTRACKED), go_to(HERE);
-            self.compare_ttl(AT_MOST, MIN_TTL), go_to(HERE);
+            has_ct_state(CT_ESTABLISHED | CT_RELATED | CT_UNTRACKED), go_to(HERE);
+            self.compare_ttl(AtMost, MIN_TTL), go_to(HERE);
             is_tcp_without_syn(), go_to(RETURN);
             self.is_quic_short_header(), go_to(RETURN);
             is_ct_confirmed(), go_to(HERE);
-            has_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(RETURN);
+            has_backends_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(RETURN);
             go_to(HERE);
         }
 
         self.write_rate_limit(RETURN, 1);
-        rules! { self, RETURN; increment(FlowCounter::Answered), self.set_signal(DscpSignal::Return), load_sender(), go_to(SEND); }
+        rules! { self, RETURN;
+            increment(FlowCounter::Answered), self.set_signal(DscpSignal::Return), load_sender(), go_to(SEND);
+        }
 
         // A peer returns a new flow if its last Pod has gone. The flow gets one more chance.
         rules! { self, RETURNED;
-            has_ct_state(ESTABLISHED), go_to(SERVE);
+            has_ct_state(CT_ESTABLISHED), go_to(SERVE);
             is_tcp_without_syn(), go_to(SEARCH);
             self.is_quic_short_header(), go_to(SEARCH);
-            self.forget_flow(FLOWS_MAP), self.forget_flow(PENDING_FLOWS_MAP), self.forget_client(), self.set_signal(DscpSignal::NotHere);
-            has_flag(BackendsId::REMOTE_ONLY_FLAG | BackendsId::STICKY_FLAG), go_to(BEGIN);
+            self.forget_flow(FLOWS_MAP), self.forget_flow(PENDING_FLOWS_MAP), self.forget_client(),
+                self.set_signal(DscpSignal::NotHere);
+            has_backends_flag(BackendsId::REMOTE_ONLY_FLAG | BackendsId::STICKY_FLAG), go_to(BEGIN);
             go_to(SERVE);
         }
 
@@ -451,32 +465,37 @@ impl<'a> ChainWriter<'a> {
         self.write_rate_limit(QUERIES, 1);
         rules! { self, QUERIES;
             increment(FlowCounter::Answered), load_sender();
-            is_protocol(UDP), is_ct_confirmed(), go_to(AFFIRM);
-            has_ct_state(ESTABLISHED | RELATED), compare_ct_expiration(MORE, CLOSING_TIMEOUT_MS), go_to(AFFIRM);
+            is_protocol(IPPROTO_UDP), is_ct_confirmed(), go_to(AFFIRM);
+            has_ct_state(CT_ESTABLISHED | CT_RELATED), compare_ct_expiration(Greater, CLOSING_TIMEOUT_MS),
+                go_to(AFFIRM);
             self.set_signal(DscpSignal::NotHere), go_to(SEND);
         }
+
         rules! { self, AFFIRM;
             self.set_signal(DscpSignal::Here), jump(COPY);
             go_to(SERVE);
         }
     }
 
-    /// ICMP errors go to the remembered peer of the flow that they are about. Otherwise a copy passes all peers until one tracks the flow.
+    /// ICMP errors go to the remembered peer of the flow that they are about. Otherwise a copy passes all peers until
+    /// one tracks the flow.
     fn write_icmp_error_chains(&mut self) {
-        let to_first_peer = [set_priority(0), lookup_priority(load_priority(KEY), NEXT_PEER_MAP)].concat();
+        let to_first_peer = sequence([set_priority(0), lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP)]);
         rules! { self, ERRORS;
-            self.compare_ttl(AT_MOST, MIN_TTL), go_to(SERVE);
+            self.compare_ttl(AtMost, MIN_TTL), go_to(SERVE);
             is_from_peer(), go_to(ERRORS_FROM_PEERS);
             self.has_any_signal(), self.set_signal(DscpSignal::None);
-            has_ct_state(RELATED | UNTRACKED), go_to(HERE);
+            has_ct_state(CT_RELATED | CT_UNTRACKED), go_to(HERE);
             lookup_priority(self.load_icmp_flow_key(), FLOWS_MAP), increment(FlowCounter::Forwarded), jump(SEND);
             to_first_peer, self.set_ttl(SEARCH_TTL), increment(FlowCounter::Queried), jump(COPY);
             go_to(HERE);
         }
+
         self.write_rate_limit(ERRORS_FROM_PEERS, MAX_BUSY_PEERS);
         rules! { self, ERRORS_FROM_PEERS;
-            has_ct_state(RELATED), go_to(SERVE);
-            self.has_signal(DscpSignal::Return), load_sender(), lookup_priority(load_priority(KEY), NEXT_PEER_MAP), self.set_signal(DscpSignal::None), go_to(SEND);
+            has_ct_state(CT_RELATED), go_to(SERVE);
+            self.has_signal(DscpSignal::Return), load_sender(), lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP),
+                self.set_signal(DscpSignal::None), go_to(SEND);
             self.has_any_signal(), drop_packet();
             go_to(RETURN);
         }
@@ -485,36 +504,33 @@ impl<'a> ChainWriter<'a> {
     /// Forwards the agent's probes, returns those of peers, and records the local ones that have come back. The TTL
     /// distinguishes them, since a switch may have rewritten the DSCP.
     fn write_probe_chains(&mut self) {
-        let hop = [payload(KEY, TRANSPORT, 8, 4), payload(KEY + 1, TRANSPORT, 4, 4)].concat();
-        let is_local = [
-            meta(SCRATCH, OF_INTERFACE),
-            compare(SCRATCH, EQUAL, &probe::LOOPBACK_IFINDEX.to_ne_bytes()),
-        ]
-        .concat();
+        // A probe has the link in its acknowledgement number, and the peer in its sequence number.
+        let hop = sequence([
+            load_payload(KEY_REG, Transport, 8, 4),
+            load_payload(KEY_REG + 1, Transport, 4, 4),
+        ]);
+        let is_local = has_meta(SCRATCH_REG, MetaKey::InputInterface, &LOOPBACK_IFINDEX.to_ne_bytes());
         rules! { self, PROBES;
-            is_local, is_protocol(TCP), self.set_signal(DscpSignal::Query), hop.clone(), lookup_map(HOP_ADDRESSES_MAP, KEY, VALUE), copy_to(VALUE);
-            is_from_peer(), is_protocol(TCP), jump(PROBES_FROM_PEERS);
+            is_local, is_protocol(IPPROTO_TCP), self.set_signal(DscpSignal::Query), hop.clone(),
+                lookup_map(HOP_ADDRESSES_MAP, VALUE_REG), duplicate_to(VALUE_REG);
+            is_from_peer(), is_protocol(IPPROTO_TCP), jump(PROBES_FROM_PEERS);
             drop_packet();
         }
 
-        let is_request = self.compare_ttl(EQUAL, probe::PROBE_TTL - 1);
-        let is_echo = self.compare_ttl(EQUAL, probe::PROBE_TTL - 2);
-        let echo = [
-            is_protocol(TCP),
-            hop,
-            payload(KEY + 2, TRANSPORT, 14, 2),
-            load_priority(VALUE),
-        ]
-        .concat();
+        let is_request = self.compare_ttl(Equal, probe::PROBE_TTL - 1);
+        let is_echo = self.compare_ttl(Equal, probe::PROBE_TTL - 2);
+        let window = load_payload(KEY_REG + 2, Transport, 14, 2);
+        let echo = sequence([is_protocol(IPPROTO_TCP), hop, window, load_priority(VALUE_REG)]);
         self.write_rate_limit(PROBES_FROM_PEERS, 1);
         rules! { self, PROBES_FROM_PEERS;
-            is_request.clone(), self.has_signal(DscpSignal::Query), self.set_signal(DscpSignal::NotHere), load_sender(), go_to(SEND);
+            is_request.clone(), self.has_signal(DscpSignal::Query), self.set_signal(DscpSignal::NotHere),
+                load_sender(), go_to(SEND);
             is_request, self.set_signal(DscpSignal::None), load_sender(), go_to(SEND);
             // A peer without a table routes the packet back unchanged.
             self.has_signal(DscpSignal::Query), drop_packet();
             set_priority(0);
             self.has_signal(DscpSignal::NotHere), set_priority(1);
-            is_echo, echo, update_set(PROBE_ECHOES_MAP, KEY, Some(VALUE));
+            is_echo, echo, update_set(PROBE_ECHOES_MAP, Some(VALUE_REG));
         }
     }
 
@@ -522,22 +538,25 @@ impl<'a> ChainWriter<'a> {
     fn write_delivery_chains(&mut self) {
         for (chain, verdict) in [(SEND, drop_packet()), (COPY, return_to_caller())] {
             rules! { self, chain;
-                load_hop_key(), lookup_map(HOP_ADDRESSES_MAP, KEY, VALUE), set_priority(0), copy_to(VALUE), verdict.clone();
-                load_priority(KEY), lookup_map(PEER_ADDRESSES_MAP, KEY, VALUE), set_priority(0), copy_to(VALUE), verdict;
+                load_hop_key(), lookup_map(HOP_ADDRESSES_MAP, VALUE_REG), set_priority(0), duplicate_to(VALUE_REG),
+                verdict.clone();
+                load_priority(KEY_REG), lookup_map(PEER_ADDRESSES_MAP, VALUE_REG), set_priority(0),
+                duplicate_to(VALUE_REG), verdict;
             }
         }
+
         rules! { self, SERVE;
             self.has_any_signal(), self.set_signal(DscpSignal::None);
             go_to(HERE);
         }
-        rules! { self, HERE; set_priority(0), accept(); }
+        rules! { self, HERE; set_priority(0), accept_packet(); }
     }
 
     /// Drops packets beyond what so many peers return.
-    fn write_rate_limit(&mut self, chain: &[u8], peers: u32) {
+    fn write_rate_limit(&mut self, chain: &str, peers: u32) {
         let (packets, bytes) = (peers * MAX_RETURNED_PACKETS, u64::from(peers) * MAX_RETURNED_BYTES);
         rules! { self, chain;
-            exceeds_packet_rate(packets.into(), packets), increment(FlowCounter::RateLimited), drop_packet();
+            exceeds_packet_rate(packets), increment(FlowCounter::RateLimited), drop_packet();
             exceeds_byte_rate(bytes, MAX_GRO_PACKET_BYTES), increment(FlowCounter::RateLimited), drop_packet();
         }
     }
@@ -545,274 +564,241 @@ impl<'a> ChainWriter<'a> {
 
 /// Expressions that depend on the family.
 impl ChainWriter<'_> {
-    /// Loads the VIP, the protocol and the port, from the register with this index on.
-    fn load_port_key(&self, first: u32) -> Expr {
-        let after = register(first + self.table.address_registers());
-        let address = self.table.load_destination(register(first));
-        [address, meta(after, OF_PROTOCOL), payload(after + 1, TRANSPORT, 2, 2)].concat()
-    }
-
-    /// The same of the packet that an ICMP error is about: one that a node sent to the client.
-    fn load_icmp_port_key(&self, first: u32) -> Expr {
-        let after = register(first + self.table.address_registers());
+    /// Loads the port of the VIP from the packet that an ICMP error quotes: one that a node sent to the client.
+    fn load_icmp_port_key(&self, to: Register) -> NftExpr {
+        let after_vip = to + self.table.address_registers();
         let (address, protocol, port) = match self.table.family {
             Family::V4 => (20, 17, 28),
             Family::V6 => (16, 14, 48),
         };
-        [
-            payload(register(first), TRANSPORT, address, self.table.address_type().1),
-            payload(after, TRANSPORT, protocol, 1),
-            payload(after + 1, TRANSPORT, port, 2),
-        ]
-        .concat()
+        sequence([
+            load_payload(to, Transport, address, self.table.address_type().bytes),
+            load_payload(after_vip, Transport, protocol, 1),
+            load_payload(after_vip + 1, Transport, port, 2),
+        ])
     }
 
     /// Loads the key of a flow: the client's address and port, and the port of the VIP.
-    fn load_flow_key(&self) -> Expr {
-        let width = self.table.address_registers();
-        [
-            self.table.load_source(KEY),
-            payload(KEY + width, TRANSPORT, 0, 2),
-            self.load_port_key(width + 1),
-        ]
-        .concat()
+    fn load_flow_key(&self) -> NftExpr {
+        let after_client = KEY_REG + self.table.address_registers();
+        let vip_port = self.table.load_vip_port(after_client + 1);
+        sequence([
+            self.table.load_source(KEY_REG),
+            load_source_port(after_client),
+            vip_port,
+        ])
     }
 
-    fn load_icmp_flow_key(&self) -> Expr {
-        let width = self.table.address_registers();
+    /// The same from the packet that an ICMP error quotes.
+    fn load_icmp_flow_key(&self) -> NftExpr {
+        let after_client = KEY_REG + self.table.address_registers();
         let (address, port) = match self.table.family {
             Family::V4 => (24, 30),
             Family::V6 => (32, 50),
         };
-        let address = payload(KEY, TRANSPORT, address, self.table.address_type().1);
-        [
-            address,
-            payload(KEY + width, TRANSPORT, port, 2),
-            self.load_icmp_port_key(width + 1),
-        ]
-        .concat()
+        sequence([
+            load_payload(KEY_REG, Transport, address, self.table.address_type().bytes),
+            load_payload(after_client, Transport, port, 2),
+            self.load_icmp_port_key(after_client + 1),
+        ])
     }
 
     /// Loads the key of a sticky client: its address, and the port of the VIP.
-    fn load_client_key(&self) -> Expr {
-        [
-            self.table.load_source(KEY),
-            self.load_port_key(self.table.address_registers()),
-        ]
-        .concat()
+    fn load_client_key(&self) -> NftExpr {
+        let vip_port = self.table.load_vip_port(KEY_REG + self.table.address_registers());
+        sequence([self.table.load_source(KEY_REG), vip_port])
     }
 
     /// Loads the key of the packet's slot. The client's port does not count for sticky backends.
-    fn load_slot_key(&self, shape: BackendsId) -> Expr {
-        let from = register(4);
-        let (mut client, mut length) = (self.table.load_source(from), self.table.address_type().1);
+    fn load_slot_key(&self, shape: BackendsId) -> NftExpr {
+        let (client, mut length) = (Register(4), self.table.address_type().bytes);
+        let mut exprs = vec![load_priority(KEY_REG), self.table.load_source(client)];
         if !shape.has_flag(BackendsId::STICKY_FLAG) {
-            client.extend(payload(from + self.table.address_registers(), TRANSPORT, 0, 2));
+            exprs.push(load_source_port(client + self.table.address_registers()));
             length += 4;
         }
-        [
-            load_priority(KEY),
-            client,
-            hash(from, length, shape.slot_count().into(), KEY + 1),
-        ]
-        .concat()
+        exprs.push(load_hash(KEY_REG + 1, client, length, shape.slot_count().into()));
+        sequence(exprs)
     }
 
-    /// Sets the priority to the number of the port's backends. Matches only ports of Services.
-    fn load_backends(&self) -> Expr {
-        lookup_priority(self.load_port_key(0), SERVICES_MAP)
+    /// Sets the priority to the ID of the port's backends. Matches only ports of Services.
+    fn load_backends(&self) -> NftExpr {
+        lookup_priority(self.table.load_vip_port(KEY_REG), SERVICES_MAP)
     }
 
     /// Sets the priority to the VIP's previous owner. Matches if there is one that does not seem dead.
-    fn load_previous_owner(&self) -> Expr {
-        [
-            lookup_priority(self.table.load_destination(KEY), PREVIOUS_OWNERS_MAP),
-            is_live_peer(),
-        ]
-        .concat()
+    fn load_previous_owner(&self) -> NftExpr {
+        let owner = lookup_priority(self.table.load_destination(KEY_REG), PREVIOUS_OWNERS_MAP);
+        sequence([owner, is_live_peer()])
     }
 
-    /// Maps the flow to the priority, or restarts its timeout. Matches if the map has room.
-    fn remember_flow(&self, map: &[u8]) -> Expr {
-        [
-            self.load_flow_key(),
-            load_priority(VALUE),
-            update_set(map, KEY, Some(VALUE)),
-        ]
-        .concat()
+    fn remember_flow(&self, map: &str) -> NftExpr {
+        store_priority(self.load_flow_key(), map)
     }
 
-    fn forget_flow(&self, map: &[u8]) -> Expr {
-        [
-            self.load_flow_key(),
-            load_priority(VALUE),
-            delete_from_set(map, KEY, Some(VALUE)),
-        ]
-        .concat()
+    fn forget_flow(&self, map: &str) -> NftExpr {
+        delete_key(self.load_flow_key(), map)
     }
 
-    fn remember_client(&self) -> Expr {
-        [
-            self.load_client_key(),
-            load_priority(VALUE),
-            update_set(STICKY_CLIENTS_MAP, KEY, Some(VALUE)),
-        ]
-        .concat()
+    fn remember_client(&self) -> NftExpr {
+        store_priority(self.load_client_key(), STICKY_CLIENTS_MAP)
     }
 
-    fn forget_client(&self) -> Expr {
-        [
-            self.load_client_key(),
-            load_priority(VALUE),
-            delete_from_set(STICKY_CLIENTS_MAP, KEY, Some(VALUE)),
-        ]
-        .concat()
+    fn forget_client(&self) -> NftExpr {
+        delete_key(self.load_client_key(), STICKY_CLIENTS_MAP)
     }
 
-    fn compare_ttl(&self, op: u32, ttl: u8) -> Expr {
-        [self.table.load_ttl(SCRATCH), compare(SCRATCH, op, &[ttl])].concat()
+    fn compare_ttl(&self, op: CmpOp, ttl: u8) -> NftExpr {
+        let offset = if self.table.family == Family::V4 { 8 } else { 7 };
+        sequence([
+            load_payload(SCRATCH_REG, Network, offset, 1),
+            compare(SCRATCH_REG, op, &[ttl]),
+        ])
     }
 
     /// IPv4's checksum is corrected by words, so there this writes the byte after the TTL too.
-    fn set_ttl(&self, ttl: u8) -> Expr {
+    fn set_ttl(&self, ttl: u8) -> NftExpr {
         match self.table.family {
             Family::V4 => self.rewrite_header(8, [0, 0xff], [ttl, 0]),
-            Family::V6 => [load(SCRATCH, &[ttl]), write(SCRATCH, Family::V6, 7, 1)].concat(),
+            Family::V6 => sequence([
+                load_constant(SCRATCH_REG, &[ttl]),
+                write_ip_header(SCRATCH_REG, Family::V6, 7, 1),
+            ]),
         }
     }
 
     /// Changes two bytes of the IP header: keeps the bits of `mask`, and sets `bits`.
-    fn rewrite_header(&self, offset: u32, mask: [u8; 2], bits: [u8; 2]) -> Expr {
-        let write = write(SCRATCH, self.table.family, offset, 2);
-        [
-            payload(SCRATCH, NETWORK, offset, 2),
-            bitwise(SCRATCH, &mask, &bits),
-            write,
-        ]
-        .concat()
+    fn rewrite_header(&self, offset: u32, mask: [u8; 2], bits: [u8; 2]) -> NftExpr {
+        let read = load_payload(SCRATCH_REG, Network, offset, 2);
+        let write = write_ip_header(SCRATCH_REG, self.table.family, offset, 2);
+        sequence([read, bitwise(SCRATCH_REG, &mask, &bits), write])
     }
 
-    fn set_signal(&self, set_signal: DscpSignal) -> Expr {
+    fn set_signal(&self, signal: DscpSignal) -> NftExpr {
         match self.table.family {
-            Family::V4 => self.rewrite_header(0, [0xff, 0x03], [0, (set_signal as u8) << 2]),
-            Family::V6 => self.rewrite_header(0, [0xf0, 0x3f], ipv6_dscp_bytes(set_signal as u8)),
+            Family::V4 => self.rewrite_header(0, [0xff, 0x03], [0, (signal as u8) << 2]),
+            Family::V6 => self.rewrite_header(0, [0xf0, 0x3f], ipv6_dscp_bytes(signal as u8)),
         }
     }
 
-    fn has_signal(&self, signal: DscpSignal) -> Expr {
+    fn has_signal(&self, signal: DscpSignal) -> NftExpr {
         self.has_dscp(signal as u8, 0x3f)
     }
 
-    fn has_any_signal(&self) -> Expr {
+    fn has_any_signal(&self) -> NftExpr {
         self.has_dscp(SIGNAL_BITS_AND_MASK.0, SIGNAL_BITS_AND_MASK.1)
     }
 
-    fn has_dscp(&self, bits: u8, mask: u8) -> Expr {
-        let parts = match self.table.family {
-            Family::V4 => [
-                payload(SCRATCH, NETWORK, 1, 1),
-                bitwise(SCRATCH, &[mask << 2], &[0]),
-                compare(SCRATCH, EQUAL, &[bits << 2]),
-            ],
-            Family::V6 => [
-                payload(SCRATCH, NETWORK, 0, 2),
-                bitwise(SCRATCH, &ipv6_dscp_bytes(mask), &[0; 2]),
-                compare(SCRATCH, EQUAL, &ipv6_dscp_bytes(bits)),
-            ],
+    fn has_dscp(&self, bits: u8, mask: u8) -> NftExpr {
+        let (offset, length, comparison) = match self.table.family {
+            Family::V4 => (1, 1, compare_masked([mask << 2], Equal, [bits << 2])),
+            Family::V6 => (
+                0,
+                2,
+                compare_masked(ipv6_dscp_bytes(mask), Equal, ipv6_dscp_bytes(bits)),
+            ),
         };
-        parts.concat()
+        sequence([load_payload(SCRATCH_REG, Network, offset, length), comparison])
     }
 
-    fn is_icmp_error(&self) -> Expr {
-        let (protocol, op, kind) = match self.table.family {
-            Family::V4 => (ICMP, EQUAL, ICMP_DEST_UNREACH),
-            Family::V6 => (ICMPV6, AT_MOST, ICMPV6_PKT_TOOBIG),
+    fn is_icmp_error(&self) -> NftExpr {
+        let (protocol, is_error) = match self.table.family {
+            Family::V4 => (IPPROTO_ICMP, compare(SCRATCH_REG, Equal, &[ICMP_DEST_UNREACH])),
+            Family::V6 => (IPPROTO_ICMPV6, compare(SCRATCH_REG, AtMost, &[ICMPV6_PKT_TOOBIG])),
         };
-        [
+        sequence([
             is_protocol(protocol),
-            payload(SCRATCH, TRANSPORT, 0, 1),
-            compare(SCRATCH, op, &[kind]),
-        ]
-        .concat()
+            load_payload(SCRATCH_REG, Transport, 0, 1),
+            is_error,
+        ])
     }
 
     /// Matches a datagram of QUIC with a short header, which is not the first one (RFC 9000 section 17.3.1).
-    fn is_quic_short_header(&self) -> Expr {
-        [
-            is_protocol(UDP),
-            self.table.load_destination(KEY),
-            payload(KEY + self.table.address_registers(), TRANSPORT, 2, 2),
-            is_in_set(QUIC_PORTS_SET, KEY),
-            payload(SCRATCH, TRANSPORT, 8, 1),
-            bitwise(SCRATCH, &[0xc0], &[0]),
-            compare(SCRATCH, EQUAL, &[0x40]),
-        ]
-        .concat()
+    fn is_quic_short_header(&self) -> NftExpr {
+        sequence([
+            is_protocol(IPPROTO_UDP),
+            self.table.load_destination(KEY_REG),
+            load_destination_port(KEY_REG + self.table.address_registers()),
+            is_in_set(QUIC_PORTS_SET),
+            load_payload(SCRATCH_REG, Transport, 8, 1),
+            compare_masked([0xc0], Equal, [0x40]),
+        ])
     }
 }
 
-fn increment(counter: FlowCounter) -> Expr {
-    count(&counter.c_name())
+fn increment(counter: FlowCounter) -> NftExpr {
+    named_counter(counter.name())
 }
 
-fn load_priority(to: u32) -> Expr {
-    meta(to, OF_PRIORITY)
+fn load_priority(to: Register) -> NftExpr {
+    load_meta(to, MetaKey::Priority)
 }
 
-fn set_priority(value: u32) -> Expr {
-    [load(SCRATCH, &value.to_ne_bytes()), set_meta(OF_PRIORITY, SCRATCH)].concat()
+fn set_priority(value: u32) -> NftExpr {
+    let load = load_constant(SCRATCH_REG, &value.to_ne_bytes());
+    sequence([load, set_meta(MetaKey::Priority, SCRATCH_REG)])
 }
 
 /// Looks up the key that these expressions load, and sets the priority to the result. The key stays in its registers.
-fn lookup_priority(key: Expr, map: &[u8]) -> Expr {
-    [key, lookup_map(map, KEY, VALUE), set_meta(OF_PRIORITY, VALUE)].concat()
+fn lookup_priority(key: NftExpr, map: &str) -> NftExpr {
+    sequence([key, lookup_map(map, VALUE_REG), set_meta(MetaKey::Priority, VALUE_REG)])
 }
 
-fn compare_priority(op: u32, value: u32) -> Expr {
-    [load_priority(SCRATCH), compare(SCRATCH, op, &value.to_ne_bytes())].concat()
+/// Maps the key to the priority, or restarts its timeout. Matches if the map has room.
+fn store_priority(key: NftExpr, map: &str) -> NftExpr {
+    sequence([key, load_priority(VALUE_REG), update_set(map, Some(VALUE_REG))])
 }
 
-fn load_masked_priority(mask: u32) -> Expr {
-    [load_priority(SCRATCH), bitwise(SCRATCH, &mask.to_ne_bytes(), &[0; 4])].concat()
+fn delete_key(key: NftExpr, map: &str) -> NftExpr {
+    sequence([key, load_priority(VALUE_REG), delete_from_set(map, Some(VALUE_REG))])
+}
+
+fn compare_priority(op: CmpOp, value: u32) -> NftExpr {
+    sequence([
+        load_priority(SCRATCH_REG),
+        compare(SCRATCH_REG, op, &value.to_ne_bytes()),
+    ])
 }
 
 /// Matches if the priority has these bits under the mask.
-fn has_priority_bits(mask: u32, bits: u32) -> Expr {
-    [load_masked_priority(mask), compare(SCRATCH, EQUAL, &bits.to_ne_bytes())].concat()
+fn has_priority_bits(mask: u32, bits: u32) -> NftExpr {
+    let has_bits = compare_masked(mask.to_ne_bytes(), Equal, bits.to_ne_bytes());
+    sequence([load_priority(SCRATCH_REG), has_bits])
 }
 
-/// Matches if the number of the backends has any of these flags.
-fn has_flag(flags: u32) -> Expr {
-    [load_masked_priority(flags), compare(SCRATCH, OTHER, &[0; 4])].concat()
+/// Matches if the ID of the backends has any of these flags.
+fn has_backends_flag(flags: u32) -> NftExpr {
+    let is_set = compare_masked(flags.to_ne_bytes(), NotEqual, [0; 4]);
+    sequence([load_priority(SCRATCH_REG), is_set])
 }
 
 /// Loads the key of the hop to the peer in the priority, over the link on which the packet arrived.
-fn load_hop_key() -> Expr {
-    [meta(KEY, OF_INTERFACE), load_priority(KEY + 1)].concat()
+fn load_hop_key() -> NftExpr {
+    sequence([load_meta(KEY_REG, MetaKey::InputInterface), load_priority(KEY_REG + 1)])
 }
 
 /// Matches if the priority is a peer that does not seem dead.
-fn is_live_peer() -> Expr {
-    [load_priority(KEY), is_in_set(LIVE_PEERS_SET, KEY)].concat()
+fn is_live_peer() -> NftExpr {
+    sequence([load_priority(KEY_REG), is_in_set(LIVE_PEERS_SET)])
 }
 
-fn is_from_internal_link() -> Expr {
-    [meta(KEY, OF_INTERFACE), is_not_in_set(EXTERNAL_LINKS_SET, KEY)].concat()
+fn is_from_internal_link() -> NftExpr {
+    let link = load_meta(KEY_REG, MetaKey::InputInterface);
+    sequence([link, is_not_in_set(EXTERNAL_LINKS_SET)])
+}
+
+fn load_source_mac() -> NftExpr {
+    load_payload(KEY_REG, Link, 6, 6)
 }
 
 /// Sets the priority to the peer that sent the packet.
-fn load_sender() -> Expr {
-    lookup_priority(payload(KEY, LINK, 6, 6), PEERS_BY_MAC_MAP)
+fn load_sender() -> NftExpr {
+    lookup_priority(load_source_mac(), PEERS_BY_MAC_MAP)
 }
 
-fn is_from_peer() -> Expr {
-    [
-        meta(SCRATCH, OF_INTERFACE_TYPE),
-        compare(SCRATCH, EQUAL, &ARPHRD_ETHER.to_ne_bytes()),
-        payload(KEY, LINK, 6, 6),
-        is_in_set(PEER_MACS_SET, KEY),
-    ]
-    .concat()
+fn is_from_peer() -> NftExpr {
+    let is_ethernet = has_meta(SCRATCH_REG, MetaKey::InputInterfaceType, &ARPHRD_ETHER.to_ne_bytes());
+    sequence([is_ethernet, load_source_mac(), is_in_set(PEER_MACS_SET)])
 }
 
 /// The DSCP in the first two bytes of an IPv6 header.

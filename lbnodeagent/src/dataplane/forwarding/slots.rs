@@ -1,7 +1,8 @@
 //! The node that gets new connections in each slot: a pure function of the nodes' names, which all nodes compute alike.
 //!
-//! A hash of the client's address and port selects the slot. In a full table each node has a weight in each slot (rendezvous hashing), so a
-//! node that comes or goes changes only its own slots. A compact table has one slot for each Pod, and changes more when Pods do.
+//! A hash of the client's address and port selects the slot. In a full table each node has a weight in each slot
+//! (rendezvous hashing), so a node that comes or goes changes only its own slots. A compact table has one slot for each
+//! Pod, and changes more when Pods do.
 
 use std::collections::BTreeMap;
 
@@ -59,10 +60,8 @@ impl SlotCandidate<'_> {
     /// Its weight in a slot: the highest of its draws, so that it wins as many slots as it has Pods.
     fn weight(&self, slot: u8) -> u64 {
         let numbers = (0..self.draws).map(|draw| u64::from(draw) << 32 | u64::from(slot));
-        numbers
-            .map(|number| splitmix64(self.node.seed ^ splitmix64(number)))
-            .max()
-            .unwrap_or(0)
+        let draws = numbers.map(|number| splitmix64(self.node.seed ^ splitmix64(number)));
+        draws.max().unwrap_or(0)
     }
 }
 
@@ -74,7 +73,8 @@ const fn splitmix64(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// The peer of each of `count` slots; none for the slots of this node, and for all slots if no node can take new connections.
+/// The peer of each of `count` slots; none for the slots of this node, and for all slots if no node can take new
+/// connections.
 pub fn assign_slots<'a>(
     nodes: &'a ForwardingNodes,
     backends: &BackendNodes,
@@ -105,11 +105,8 @@ pub fn assign_slots<'a>(
 /// The nodes with Pods that packets of this family can reach, in an order that is the same on all nodes.
 fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, family: Family) -> Vec<SlotCandidate<'a>> {
     let is_reachable = |peer: &&ForwardingPeer| peer.has_table && peer.link_addresses(family).next().is_some();
-    let peers = nodes
-        .peers
-        .iter()
-        .filter(is_reachable)
-        .map(|peer| (&peer.node, Some(peer)));
+    let peers = nodes.peers.iter().filter(is_reachable);
+    let peers = peers.map(|peer| (&peer.node, Some(peer)));
 
     let mut candidates: Vec<SlotCandidate> = peers
         .chain([(&nodes.local, None)])
@@ -124,7 +121,8 @@ fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, fami
         .collect();
     candidates.sort_by_key(|candidate| candidate.node.seed);
 
-    // A sticky client stays with a node whose agent restarts. If no node with Pods should take traffic, one that does is better than none.
+    // A sticky client stays with a node whose agent restarts. If no node with Pods should take traffic, one that does
+    // is better than none.
     let is_serving =
         |candidate: &SlotCandidate| candidate.node.is_serving && (backends.is_sticky || !candidate.node.is_leaving);
     if candidates

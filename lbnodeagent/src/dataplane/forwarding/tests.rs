@@ -112,14 +112,14 @@ impl ForwarderFixture {
         fixture
     }
 
-    fn set_members(&mut self, set_members: impl IntoIterator<Item = Member>) {
+    fn set_members(&mut self, members: impl IntoIterator<Item = Member>) {
         let subnets = [("10.0.0.1/24", 2), ("2001:db8::1/64", 2), ("192.168.0.1/24", 3)];
         let local = LocalNode {
             node: BackendNode::new("this", true),
             subnets: subnets.map(|(net, link)| (net.parse().unwrap(), link)).into(),
             links: [2, 3].into(),
         };
-        let by_name = set_members.into_iter().map(|member| (member.name.clone(), member));
+        let by_name = members.into_iter().map(|member| (member.name.clone(), member));
         self.forwarder.peers.update(self.now, local, &by_name.collect());
     }
 
@@ -165,8 +165,8 @@ impl ForwarderFixture {
     }
 
     /// The address in the next update.
-    fn next_vip_update(&mut self, next_vip_update: &str) -> Option<ForwardedVip> {
-        self.apply_next_update()?.added.remove(&ip(next_vip_update))
+    fn next_vip_update(&mut self, vip: &str) -> Option<ForwardedVip> {
+        self.apply_next_update()?.added.remove(&ip(vip))
     }
 }
 
@@ -205,7 +205,7 @@ fn peer_survives_restart_until_absence_timeout() {
     let mut fixture = ForwarderFixture::new();
     let restarted = |is_starting, generation| {
         let restart = |meta: &mut NodeMeta| {
-            (meta.is_starting, meta.generation, meta.has_forwarding_table) = (is_starting, generation, false)
+            (meta.is_starting, meta.generation, meta.has_forwarding_table) = (is_starting, generation, false);
         };
         Some(with_meta(on_link_member(), restart))
     };

@@ -19,7 +19,8 @@ use super::ports::{MAX_PORTS_PER_VIP, ServedPort, is_quic};
 
 /// Ports of all VIPs together.
 pub(super) const MAX_PORTS: usize = 1 << 16;
-/// Pairs of a port and a Pod of this node, for all VIPs and for one. For further ports kube-proxy chooses among all Pods.
+/// Pairs of a port and a Pod of this node, for all VIPs and for one. For further ports kube-proxy chooses among all
+/// Pods.
 pub(super) const MAX_LOCAL_TARGETS: usize = 1 << 15;
 pub(super) const MAX_LOCAL_TARGETS_PER_VIP: usize = MAX_LOCAL_TARGETS / 8;
 /// How long peers are queried for unknown UDP flows after packets of a VIP have begun to arrive here.
@@ -39,7 +40,7 @@ pub struct ForwardedPort {
     pub mode: ForwardingMode,
     /// The nodes that serve it.
     pub backends: BackendsId,
-    /// This node's own Pods, each with its port. Empty if kube-proxy chooses the Pod.
+    /// This node's local Pods, each with its port. Empty if kube-proxy chooses the Pod.
     pub local_pods: Box<[(IpAddr, u16)]>,
 }
 
@@ -60,13 +61,12 @@ pub struct ForwardedVip {
 impl ForwardedVip {
     /// Whether it has a UDP port in mode Always.
     fn has_forced_udp(&self) -> bool {
-        self.ports
-            .iter()
-            .any(|port| port.protocol == UDP && port.mode == ForwardingMode::Always)
+        let mut ports = self.ports.iter();
+        ports.any(|port| port.protocol == UDP && port.mode == ForwardingMode::Always)
     }
 
-    /// Whether its UDP flows are searched when next hops change. A next hop usually leaves just before its node or Pod ends, and a search
-    /// there would lose new flows.
+    /// Whether its UDP flows are searched when next hops change. A next hop usually leaves just before its node or Pod
+    /// ends, and a search there would lose new flows.
     fn has_routed_udp(&self) -> bool {
         self.is_routed && self.has_forced_udp()
     }
@@ -75,7 +75,7 @@ impl ForwardedVip {
 /// Sums over the ports of all VIPs.
 #[derive(Debug, Default)]
 struct PortTotals {
-    /// The number of ports, by their number of own Pods.
+    /// The number of ports, by their number of local Pods.
     by_local_pods: BTreeMap<usize, usize>,
     by_mode: BTreeMap<ForwardingMode, usize>,
     without_room: usize,
@@ -129,7 +129,7 @@ impl VipTable {
             self.totals.adjust(vip, -1);
         }
 
-        for (ip, placement) in placements.iter().filter(|(_, placement)| is_announced(placement)) {
+        for (ip, placement) in placements.iter().filter(|(_, placement)| is_service_address(placement)) {
             let ports = self.fit_ports(ports(peers, *ip));
             if ports.is_empty() {
                 continue;
@@ -138,12 +138,10 @@ impl VipTable {
             let previous = previous_vips.remove(ip);
             let is_owned = matches!(placement, Placement::Local(_) | Placement::PendingProbe(_));
             let is_on_link = peers.local().subnets.keys().any(|subnet| subnet.contains(ip));
+            let previous_owner = previous.as_ref().and_then(|vip| vip.previous_owner);
             let mut vip = ForwardedVip {
                 ports,
-                previous_owner: previous
-                    .as_ref()
-                    .and_then(|previous| previous.previous_owner)
-                    .filter(|_| is_owned),
+                previous_owner: previous_owner.filter(|_| is_owned),
                 has_moved: self.move_deadlines.contains_key(ip),
                 is_routed: !is_on_link && !is_owned && !matches!(placement, Placement::OtherNode(_)),
                 is_owned,
@@ -165,35 +163,29 @@ impl VipTable {
     }
 
     /// The ports of a VIP that the table has room for.
-    fn fit_ports(&mut self, served: Vec<ServedPort<'_>>) -> Box<[ForwardedPort]> {
-        let room = MAX_PORTS
-            .saturating_sub(self.totals.port_count())
-            .min(MAX_PORTS_PER_VIP);
-        let mut local_room = MAX_LOCAL_TARGETS
-            .saturating_sub(self.totals.local_target_count())
-            .min(MAX_LOCAL_TARGETS_PER_VIP);
-        // Services on one VIP can have the same port until the allocator moves one. The kernel rejects a batch with both.
+    fn fit_ports(&mut self, mut served: Vec<ServedPort<'_>>) -> Box<[ForwardedPort]> {
+        // Services on one VIP can have the same port until the allocator moves one. The kernel rejects a batch with
+        // both.
         let mut seen_ports = BTreeSet::new();
-        let distinct = served
-            .into_iter()
-            .filter(|served| seen_ports.insert((served.port.protocol, served.port.port)));
+        served.retain(|served| seen_ports.insert((served.port.protocol, served.port.port)));
+        served.truncate(MAX_PORTS_PER_VIP.min(MAX_PORTS.saturating_sub(self.totals.port_count())));
 
-        let ports = distinct.take(room).map(|served| {
-            let local_pods = if served.local_pods.len() <= local_room {
-                served.local_pods
-            } else {
-                Vec::new()
-            };
-            local_room -= local_pods.len();
+        let local_room = MAX_LOCAL_TARGETS.saturating_sub(self.totals.local_target_count());
+        let mut local_room = local_room.min(MAX_LOCAL_TARGETS_PER_VIP);
+        let ports = served.into_iter().map(|mut served| {
+            if served.local_pods.len() > local_room {
+                served.local_pods.clear();
+            }
+            local_room -= served.local_pods.len();
+
+            let id = served.backends.map(|backends| self.backends.get_or_allocate(backends));
             ForwardedPort {
                 protocol: served.port.protocol,
                 port: served.port.port,
                 is_quic: is_quic(served.port),
                 mode: served.mode,
-                backends: served
-                    .backends
-                    .map_or(BackendsId::NO_ROOM, |backends| self.backends.get_or_allocate(backends)),
-                local_pods: local_pods.into(),
+                backends: id.unwrap_or(BackendsId::NO_ROOM),
+                local_pods: served.local_pods.into(),
             }
         });
         ports.collect()
@@ -212,19 +204,16 @@ impl VipTable {
         self.remove(vips);
     }
 
-    fn modify(&mut self, ip: IpAddr, modify: impl FnOnce(&mut ForwardedVip)) {
+    fn modify(&mut self, ip: IpAddr, change: impl FnOnce(&mut ForwardedVip)) {
         if let Some(vip) = self.vips.get_mut(&ip) {
             self.changed.entry(ip).or_insert_with(|| Some(vip.clone()));
-            modify(vip);
+            change(vip);
         }
     }
 
     fn filter_vips(&self, predicate: impl Fn(&ForwardedVip) -> bool) -> Vec<IpAddr> {
-        self.vips
-            .iter()
-            .filter(|(_, vip)| predicate(vip))
-            .map(|(ip, _)| *ip)
-            .collect()
+        let matching = self.vips.iter().filter(|(_, vip)| predicate(vip));
+        matching.map(|(ip, _)| *ip).collect()
     }
 
     /// Records that packets of a VIP begin to arrive here.
@@ -283,13 +272,7 @@ impl VipTable {
     }
 
     pub(super) fn families(&self) -> BTreeSet<Family> {
-        // IPv4 comes first.
-        let first_and_last = [self.vips.first_key_value(), self.vips.last_key_value()];
-        first_and_last
-            .into_iter()
-            .flatten()
-            .map(|(ip, _)| Family::of(*ip))
-            .collect()
+        crate::dataplane::vip_families(&self.vips)
     }
 
     /// The VIPs and backends of the next update: those that have changed, or all.
@@ -324,8 +307,8 @@ impl VipTable {
 
     /// Chooses a port for the probes of each link and family, on the VIP after that of the previous target.
     ///
-    /// Addresses that depend on forwarding come first, because this node has none of their Pods. A group that has turned forwarding off is
-    /// probed only after a move: its network may raise alarms for foreign source addresses.
+    /// Addresses that depend on forwarding come first, because this node has none of their Pods. A group that has
+    /// turned forwarding off is probed only after a move: its network may raise alarms for foreign source addresses.
     pub(super) fn probe_targets(
         &self,
         subnets: &BTreeMap<IpNet, u32>,
@@ -333,14 +316,9 @@ impl VipTable {
     ) -> BTreeMap<(u32, Family), SocketAddr> {
         let mut targets = BTreeMap::new();
         for key @ (link, family) in subnets.iter().map(|(subnet, link)| (*link, Family::of(subnet.addr()))) {
-            let is_on_link = |ip: &IpAddr| {
-                subnets
-                    .iter()
-                    .any(|(subnet, subnet_link)| *subnet_link == link && subnet.contains(ip))
-            };
-            let after = previous_targets
-                .get(&key)
-                .map_or(Bound::Unbounded, |target| Bound::Excluded(target.ip()));
+            let is_on_link = |ip: &IpAddr| subnets.iter().any(|(net, index)| *index == link && net.contains(ip));
+            let previous = previous_targets.get(&key);
+            let after = previous.map_or(Bound::Unbounded, |target| Bound::Excluded(target.ip()));
             let vips = self.vips.range((after, Bound::Unbounded)).chain(&self.vips);
             let vips = vips.filter(|(ip, vip)| Family::of(**ip) == family && (vip.is_routed || is_on_link(ip)));
             let ports = vips.flat_map(|(ip, vip)| vip.ports.iter().map(move |port| (*ip, vip, port)));
@@ -348,11 +326,8 @@ impl VipTable {
 
             let best = ports.min_by_key(|(_, vip, port)| {
                 let needs_forwarding = vip.is_owned && port.backends.has_flag(BackendsId::REMOTE_ONLY_FLAG);
-                (
-                    port.mode != ForwardingMode::Auto,
-                    !needs_forwarding,
-                    port.protocol != TCP,
-                )
+                let is_auto = port.mode == ForwardingMode::Auto;
+                (!is_auto, !needs_forwarding, port.protocol != TCP)
             });
             targets.extend(best.map(|(ip, _, port)| (key, SocketAddr::new(ip, port.port))));
         }
@@ -362,7 +337,7 @@ impl VipTable {
 
 /// Whether the address belongs to Services. A node that no longer announces it, or is isolated, still tracks its
 /// connections.
-const fn is_announced(placement: &Placement) -> bool {
+const fn is_service_address(placement: &Placement) -> bool {
     !matches!(
         placement,
         Placement::Conflict(..) | Placement::Unannounced(UnannouncedReason::InUse(_))

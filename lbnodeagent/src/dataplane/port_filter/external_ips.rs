@@ -1,4 +1,5 @@
-//! Ports that Services open on addresses by `spec.externalIPs`. Services of any type can, and those without such addresses take no memory.
+//! Ports that Services open on addresses by `spec.externalIPs`. Services of any type can, and those without such
+//! addresses take no memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -143,13 +144,13 @@ pub struct ExternalIpIndex {
     services_by_ip: BTreeMap<IpAddr, BTreeSet<ServiceKey>>,
     /// Services that the relist in progress has not returned yet.
     pending_relist: BTreeSet<ServiceKey>,
-    is_ready: bool,
+    is_synced: bool,
 }
 
 impl ExternalIpIndex {
     /// Whether the Services have been listed once.
-    pub const fn is_ready(&self) -> bool {
-        self.is_ready
+    pub const fn is_synced(&self) -> bool {
+        self.is_synced
     }
 
     /// The ports that Services open on an address.
@@ -186,7 +187,7 @@ impl ExternalIpIndex {
             Event::Apply(service) | Event::InitApply(service) => self.set_ports(key(service), read_ports(service)),
             Event::Delete(service) => self.set_ports(key(service), ExternalPorts::default()),
             Event::InitDone => {
-                self.is_ready = true;
+                self.is_synced = true;
                 let deleted = std::mem::take(&mut self.pending_relist).into_iter();
                 deleted
                     .flat_map(|key| self.set_ports(key, ExternalPorts::default()))

@@ -1,4 +1,4 @@
-//! The kernel's side: a table in `nf_tables` that drops packets to other ports of VIPs.
+//! The table `purelb-ports` in `nf_tables`, which drops packets to other ports of VIPs.
 //!
 //! For each family, in the language of `nft`:
 //!
@@ -20,11 +20,13 @@
 //! }
 //! ```
 //!
-//! The chain runs after connection tracking, and before anything translates or redirects the packet. So it sees the port that the client
-//! chose, whatever serves it: kube-proxy in any mode, a transparent proxy, or a Pod in the host's network. It also comes before node ports
-//! and host ports. `accept` ends only this chain: the node's own firewall still applies.
+//! The chain runs after connection tracking, and before anything translates or redirects the packet. So it sees the
+//! port that the client chose, whatever serves it: kube-proxy in any mode, a transparent proxy, or a Pod in the host's
+//! network. It also comes before node ports and host ports. `accept` ends only this chain: the node's own firewall
+//! still applies.
 //!
-//! `fib` limits the filter to addresses that the node has. Packets that it routes, such as those of its Pods, are left to their receiver.
+//! `fib` limits the filter to addresses that the node has. Packets that it routes, such as those of its Pods, are left
+//! to their receiver.
 
 use std::io;
 use std::net::IpAddr;
@@ -33,40 +35,25 @@ use std::time::Duration;
 use crds::Family;
 
 use super::{FilterChange, FilterElements, TableFingerprint};
+use crate::dataplane::netfilter::NftBatch;
+use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::table::{
-    ChainHook, EQUAL, NftTable, OF_INTERFACE, OF_PROTOCOL, PORT, PROTOCOL, SetSpec, TRANSPORT, accept, address_bytes,
-    compare, count_here, drop_packet, has_ct_state, is_in_set, is_not_in_set, is_protocol, joined, meta, payload,
-    port_key, set_element,
+    ChainHook, NftTable, SetElement, SetSpec, address_bytes, set_element, vip_port_key,
 };
-use crate::dataplane::netfilter::{
-    Batch, NFT_MSG_GETRULE, attribute, be32, dump, expression, find_attribute, protocol, register,
-};
+use crate::dataplane::netfilter::uapi::{IPPROTO_ICMP, IPPROTO_ICMPV6, NF_INET_PRE_ROUTING};
 use crate::liveness::{detector, members};
 
-const TABLE_NAME: &[u8] = b"purelb-ports\0";
-const ADDRESSES_SET: &[u8] = b"addresses\0";
-const PORTS_SET: &[u8] = b"ports\0";
-const NODES_SET: &[u8] = b"nodes\0";
-const PREROUTING_CHAIN: &[u8] = b"prerouting\0";
+const TABLE_NAME: &str = "purelb-ports";
+const ADDRESSES_SET: &str = "addresses";
+const PORTS_SET: &str = "ports";
+const NODES_SET: &str = "nodes";
+const PREROUTING_CHAIN: &str = "prerouting";
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 /// Ports on which agents probe each other.
 const AGENT_PORTS: [u16; 2] = [members::GOSSIP_PORT, detector::DETECTOR_PORT];
 /// After connection tracking (-200), before `mangle` (-150).
-const HOOK_PRIORITY: i32 = -160;
-
-// Numbers of the kernel's headers.
-const NFT_MSG_GETTABLE: u16 = 0xa01;
-const NFTA_TABLE_NAME: u16 = 1;
-const NFTA_TABLE_FLAGS: u16 = 2;
-const NFTA_TABLE_HANDLE: u16 = 4;
-const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
-const NFTA_FIB_F_DADDR: u32 = 0x2;
-const RTN_LOCAL: u32 = 2;
-const LOOPBACK_IFINDEX: u32 = 1;
-const IPPROTO_ICMP: u8 = 1;
-const IPPROTO_ICMPV6: u8 = 58;
-const CT_ESTABLISHED_OR_RELATED: u32 = 0x6;
+const FILTER_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -160);
 
 /// Identity of one family's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,10 +65,11 @@ pub(super) struct TableIdentity {
     rules: usize,
 }
 
-/// Makes a change of the table; VIPs last for `timeout`. The kernel does all of it or nothing.
+/// Applies a change atomically. VIPs last for `timeout`.
 ///
 /// # Errors
-/// If the right to do so, or a part of `nf_tables`, is missing; or if an update finds that somebody has changed the table.
+/// If the process lacks the permission, the kernel lacks a part of `nf_tables`, or an update finds that another program
+/// has changed the table.
 pub fn apply(change: &FilterChange, timeout: Duration) -> io::Result<TableFingerprint> {
     match change {
         FilterChange::Replace(elements) => replace_tables(elements, timeout).inspect_err(|_| {
@@ -94,46 +82,25 @@ pub fn apply(change: &FilterChange, timeout: Duration) -> io::Result<TableFinger
     }
 }
 
-/// Reads the fingerprint of the tables.
-///
-/// # Errors
-/// If `nf_tables` cannot be read.
 pub fn read_fingerprint() -> io::Result<TableFingerprint> {
-    Ok(TableFingerprint([
-        read_table_identity(Family::V4)?,
-        read_table_identity(Family::V6)?,
-    ]))
+    let [ipv4, ipv6] = FAMILIES.map(read_table_identity);
+    Ok(TableFingerprint([ipv4?, ipv6?]))
 }
 
 fn read_table_identity(family: Family) -> io::Result<Option<TableIdentity>> {
-    let mut found = None;
-    dump(NFT_MSG_GETTABLE, protocol(family), &[], |table| {
-        if find_attribute(table, &[NFTA_TABLE_NAME]) == Some(TABLE_NAME) {
-            let handle = find_attribute(table, &[NFTA_TABLE_HANDLE]).and_then(|bytes| bytes.try_into().ok());
-            let flags = find_attribute(table, &[NFTA_TABLE_FLAGS]).and_then(|bytes| bytes.try_into().ok());
-            found = Some(TableIdentity {
-                handle: handle.map_or(0, u64::from_be_bytes),
-                flags: flags.map_or(0, u32::from_be_bytes),
-                rules: 0,
-            });
-        }
-    })?;
-
-    if let Some(identity) = &mut found {
-        let chain = [attribute(1, TABLE_NAME), attribute(2, PREROUTING_CHAIN)];
-        dump(NFT_MSG_GETRULE, protocol(family), &chain, |_| identity.rules += 1)?;
-    }
-    Ok(found)
+    let table = NftTable::new(TABLE_NAME, family);
+    let Some((handle, flags)) = table.read_handle_and_flags()? else {
+        return Ok(None);
+    };
+    let rules = table.read_rules(PREROUTING_CHAIN)?.len();
+    Ok(Some(TableIdentity { handle, flags, rules }))
 }
 
 fn replace_tables(elements: &FilterElements, timeout: Duration) -> io::Result<TableFingerprint> {
     let has_vips = FAMILIES.map(|family| elements.addresses.iter().any(|ip| Family::of(*ip) == family));
-    let mut batch = Batch::new();
+    let mut batch = NftBatch::new();
     for (family, has_vips) in FAMILIES.into_iter().zip(has_vips) {
-        let table = NftTable {
-            name: TABLE_NAME,
-            family,
-        };
+        let table = NftTable::new(TABLE_NAME, family);
         table.delete_table(&mut batch);
         if has_vips {
             create_table(table, timeout, &mut batch);
@@ -152,12 +119,9 @@ fn replace_tables(elements: &FilterElements, timeout: Duration) -> io::Result<Ta
 }
 
 fn update_elements(removed: &FilterElements, added: &FilterElements) -> io::Result<()> {
-    let mut batch = Batch::new();
+    let mut batch = NftBatch::new();
     for family in FAMILIES {
-        let table = NftTable {
-            name: TABLE_NAME,
-            family,
-        };
+        let table = NftTable::new(TABLE_NAME, family);
         for (set, elements) in encode_elements(removed, family) {
             table.delete_elements(&mut batch, set, elements);
         }
@@ -168,99 +132,61 @@ fn update_elements(removed: &FilterElements, added: &FilterElements) -> io::Resu
     batch.commit()
 }
 
-fn create_table(table: NftTable, timeout: Duration, batch: &mut Batch) {
+fn create_table(table: NftTable, timeout: Duration, batch: &mut NftBatch) {
     table.add_table(batch);
 
     // Only VIPs expire: a port that expired before its VIP would be closed.
     let address = table.address_type();
-    let port_of_address = (joined(&[address.0, PROTOCOL, PORT]), address.1 + 8);
-    for (number, name, key, timeout) in [
-        (1, ADDRESSES_SET, address, timeout),
-        (2, PORTS_SET, port_of_address, Duration::ZERO),
-        (3, NODES_SET, address, Duration::ZERO),
-    ] {
-        let set = SetSpec {
-            name,
-            number,
-            key,
-            value: None,
-            timeout,
-            room: None,
-        };
-        table.add_set(batch, &set);
-    }
-
-    let hook = ChainHook {
-        kind: b"filter\0",
-        number: 0,
-        priority: HOOK_PRIORITY,
-    };
-    table.add_chain(batch, PREROUTING_CHAIN, Some(hook));
-    for condition in accept_conditions(table) {
-        table.add_rule(batch, PREROUTING_CHAIN, &[condition, accept()]);
-    }
-    table.add_rule(
+    table.add_set(
         batch,
-        PREROUTING_CHAIN,
-        &[is_local_destination(), count_here(), drop_packet()],
+        1,
+        SetSpec::new(ADDRESSES_SET, address, None).with_timeout(timeout),
     );
+    table.add_set(batch, 2, SetSpec::new(PORTS_SET, table.vip_port_type(), None));
+    table.add_set(batch, 3, SetSpec::new(NODES_SET, address, None));
+
+    table.add_chain(batch, PREROUTING_CHAIN, Some(FILTER_HOOK));
+    for condition in accept_conditions(table) {
+        table.add_rule(batch, PREROUTING_CHAIN, [condition, accept_packet()]);
+    }
+    let drop_rule = [is_local_destination(), rule_counter(), drop_packet()];
+    table.add_rule(batch, PREROUTING_CHAIN, drop_rule);
 }
 
 /// Conditions of the packets that pass, the most frequent first.
-fn accept_conditions(table: NftTable) -> Vec<Vec<u8>> {
-    let [first, second, third] = [0, table.address_registers(), table.address_registers() + 1].map(register);
-    let destination_port = |to| payload(to, TRANSPORT, 2, 2);
+fn accept_conditions(table: NftTable) -> Vec<NftExpr> {
     let icmp = match table.family {
         Family::V4 => IPPROTO_ICMP,
         Family::V6 => IPPROTO_ICMPV6,
     };
-
-    let mut rules = vec![
-        vec![has_ct_state(CT_ESTABLISHED_OR_RELATED)],
-        vec![table.load_destination(first), is_not_in_set(ADDRESSES_SET, first)],
-        vec![
-            table.load_destination(first),
-            meta(second, OF_PROTOCOL),
-            destination_port(third),
-            is_in_set(PORTS_SET, first),
-        ],
-        vec![is_protocol(icmp)],
-        vec![
-            meta(first, OF_INTERFACE),
-            compare(first, EQUAL, &LOOPBACK_IFINDEX.to_ne_bytes()),
-        ],
+    let mut conditions = vec![
+        has_ct_state(CT_ESTABLISHED | CT_RELATED),
+        sequence([table.load_destination(KEY_REG), is_not_in_set(ADDRESSES_SET)]),
+        sequence([table.load_vip_port(KEY_REG), is_in_set(PORTS_SET)]),
+        is_protocol(icmp),
+        has_meta(KEY_REG, MetaKey::InputInterface, &LOOPBACK_IFINDEX.to_ne_bytes()),
     ];
-    rules.extend(AGENT_PORTS.map(|number| {
-        vec![
-            table.load_source(first),
-            is_in_set(NODES_SET, first),
-            destination_port(first),
-            compare(first, EQUAL, &number.to_be_bytes()),
-        ]
-    }));
-    rules.iter().map(|rule| rule.concat()).collect()
-}
 
-/// Goes on if the destination is an address of this node.
-fn is_local_destination() -> Vec<u8> {
-    let at = register(0);
-    let fib = [be32(1, at), be32(2, NFT_FIB_RESULT_ADDRTYPE), be32(3, NFTA_FIB_F_DADDR)];
-    [expression(b"fib\0", &fib), compare(at, EQUAL, &RTN_LOCAL.to_ne_bytes())].concat()
+    for port in AGENT_PORTS {
+        let is_from_node = sequence([table.load_source(KEY_REG), is_in_set(NODES_SET)]);
+        let is_agent_port = compare(KEY_REG, CmpOp::Equal, &port.to_be_bytes());
+        conditions.push(sequence([is_from_node, load_destination_port(KEY_REG), is_agent_port]));
+    }
+    conditions
 }
 
 /// The elements of one family, by set.
-fn encode_elements(elements: &FilterElements, family: Family) -> [(&'static [u8], Vec<Vec<u8>>); 3] {
-    let addresses = |ips: &[IpAddr]| {
-        let of_family = ips.iter().filter(|ip| Family::of(**ip) == family);
-        of_family.map(|ip| set_element(&address_bytes(*ip), None)).collect()
-    };
+fn encode_elements(elements: &FilterElements, family: Family) -> [(&'static str, Vec<SetElement>); 3] {
     let ports = elements.ports.iter().filter(|(ip, _)| Family::of(*ip) == family);
-    let keys = ports
-        .map(|(ip, (protocol, number))| [&address_bytes(*ip)[..], &[*protocol, 0, 0, 0], &port_key(*number)].concat());
-
+    let ports = ports.map(|(ip, (protocol, port))| set_element(&vip_port_key(*ip, *protocol, *port)));
     [
-        (ADDRESSES_SET, addresses(&elements.addresses)),
-        (PORTS_SET, keys.map(|key| set_element(&key, None)).collect()),
-        (NODES_SET, addresses(&elements.nodes)),
+        (ADDRESSES_SET, address_elements(&elements.addresses, family)),
+        (PORTS_SET, ports.collect()),
+        (NODES_SET, address_elements(&elements.nodes, family)),
     ]
+}
+
+fn address_elements(ips: &[IpAddr], family: Family) -> Vec<SetElement> {
+    let in_family = ips.iter().filter(|ip| Family::of(**ip) == family);
+    in_family.map(|ip| set_element(&address_bytes(*ip))).collect()
 }

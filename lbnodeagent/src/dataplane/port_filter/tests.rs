@@ -28,13 +28,12 @@ fn write_next_change(filter: &mut PortFilter, now: Duration) -> Option<FilterCha
 fn changed_port_updates_only_two_elements() {
     let mut filter = PortFilter::default();
     let filter_all = |filter: &mut PortFilter| {
-        (0..10_000).for_each(|n| filter.filter_vip(vip(n), Some(tcp_ports([80, 443])), tcp_ports([])))
+        (0..10_000).for_each(|n| filter.filter_vip(vip(n), Some(tcp_ports([80, 443])), tcp_ports([])));
     };
     filter_all(&mut filter);
     assert!(filter.has_new_vips());
-    assert!(
-        matches!(write_next_change(&mut filter, NOW), Some(FilterChange::Replace(elements)) if elements.ports.len() == 20_000)
-    );
+    let change = write_next_change(&mut filter, NOW);
+    assert!(matches!(change, Some(FilterChange::Replace(elements)) if elements.ports.len() == 20_000));
 
     filter_all(&mut filter);
     assert_eq!(write_next_change(&mut filter, NOW), None);
@@ -151,7 +150,9 @@ fn apply_set_update<T: Ord>(set: &mut Vec<T>, removed: &[T], added: Vec<T>) {
 
 proptest! {
     #[test]
-    fn updates_converge_to_desired_table(steps in prop::collection::vec((0..4_u8, 0..4_usize, prop::collection::vec(1..5_u16, 0..4)), 0..60)) {
+    fn updates_converge_to_desired_table(
+        steps in prop::collection::vec((0..4_u8, 0..4_usize, prop::collection::vec(1..5_u16, 0..4)), 0..60),
+    ) {
         let addresses = ["10.0.0.1", "10.0.0.2", "fd00::1", "fd00::2"].map(|ip| ip.parse::<IpAddr>().unwrap());
         let (mut filter, mut kernel) = (PortFilter::default(), FilterElements::default());
 

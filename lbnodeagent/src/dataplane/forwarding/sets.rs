@@ -1,0 +1,124 @@
+//! The sets and maps of the table `purelb-flows`.
+
+use std::time::Duration;
+
+use crate::dataplane::netfilter::table::{NftDataType, NftTable, SetSpec};
+
+// Sets that the agent fills.
+
+/// Maps a port of a VIP to the ID of its backends.
+pub(super) const SERVICES_MAP: &str = "services";
+/// The UDP ports of VIPs that are QUIC's.
+pub(super) const QUIC_PORTS_SET: &str = "quic";
+/// Maps a port of a VIP and an index to a Pod of this node.
+pub(super) const LOCAL_PODS_MAP: &str = "pods";
+/// Maps a VIP to the peer that owned it before this node.
+pub(super) const PREVIOUS_OWNERS_MAP: &str = "former";
+/// VIPs whose packets have only just begun to arrive here.
+pub(super) const MOVED_VIPS_SET: &str = "moved";
+/// Maps backends and a slot to the peer that gets new connections. The slots of this node are missing.
+pub(super) const SLOT_PEERS_MAP: &str = "first";
+pub(super) const PEERS_BY_MAC_MAP: &str = "peers";
+/// The keys of that map. Older kernels cannot test whether a map has a key.
+pub(super) const PEER_MACS_SET: &str = "senders";
+/// Maps a link and a peer to the peer's address on that link.
+pub(super) const HOP_ADDRESSES_MAP: &str = "hops";
+/// Maps a peer to its address on any link.
+pub(super) const PEER_ADDRESSES_MAP: &str = "nodes";
+/// Peers that do not seem dead.
+pub(super) const LIVE_PEERS_SET: &str = "alive";
+/// The hops to these peers.
+pub(super) const LIVE_HOPS_SET: &str = "near";
+/// The hops among them that have passed their last probe.
+pub(super) const VERIFIED_HOPS_SET: &str = "verified";
+/// Peers whose probes do not come back.
+pub(super) const UNREACHABLE_PEERS_SET: &str = "unreachable-peers";
+/// Maps a peer, or 0, to the next peer to query for a flow.
+pub(super) const NEXT_PEER_MAP: &str = "next";
+/// The interfaces on which external clients arrive.
+pub(super) const EXTERNAL_LINKS_SET: &str = "links";
+
+// Sets that packets fill.
+
+/// Maps a forwarded flow to its peer.
+pub(super) const FLOWS_MAP: &str = "flows";
+/// The same for a connection whose handshake is not complete, so that a SYN flood does not displace open ones.
+pub(super) const PENDING_FLOWS_MAP: &str = "pending";
+/// Maps a connection that this node serves in place of a peer to the reason, until its handshake is complete.
+pub(super) const LOCAL_HANDSHAKES_MAP: &str = "kept";
+/// Pending connections that are random samples.
+pub(super) const SAMPLED_FLOWS_SET: &str = "samples";
+/// Flows for which peers are being queried.
+pub(super) const SEARCHED_FLOWS_SET: &str = "searches";
+/// Maps a sticky client and a port of a VIP to its peer, or to 0 for this node.
+pub(super) const STICKY_CLIENTS_MAP: &str = "clients";
+/// Clients whose connections this node serves, because a peer did not answer one of them.
+pub(super) const FALLBACK_CLIENTS_SET: &str = "fallbacks";
+/// Hops over which a connection has completed a moment ago. Peer 0 stands for any hop of the link.
+pub(super) const PROVEN_HOPS_SET: &str = "proven";
+/// Hops over which a connection is on trial.
+pub(super) const TRIAL_HOPS_SET: &str = "trials";
+/// Maps a returned probe packet to 1 if its DSCP is intact.
+pub(super) const PROBE_ECHOES_MAP: &str = "echoes";
+
+/// Remembered flows of a family. Further TCP connections are found by their slot and by queries; further UDP flows are
+/// served here.
+pub const MAX_FLOWS: u32 = 1 << 17;
+/// Elements of each other set that packets fill.
+const MAX_DYNAMIC_ELEMENTS: u32 = 1 << 16;
+/// How long an idle flow is remembered: longer than connection tracking keeps a UDP flow.
+const FLOW_TIMEOUT: Duration = Duration::from_mins(3);
+/// The longest `timeoutSeconds` of session affinity.
+const STICKY_CLIENT_TIMEOUT: Duration = Duration::from_hours(24);
+/// Longer than any client waits until it repeats a SYN.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a completed connection counts as evidence for its hop, and a failed trial against it.
+const HOP_EVIDENCE_TIMEOUT: Duration = Duration::from_secs(5);
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(10);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The elements of VIPs last for `vip_timeout`.
+pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 26] {
+    use NftDataType as Type;
+
+    // Numbers of peers and of backends have the type of the packet's priority, in which rules keep them.
+    let (address, number) = (table.address_type(), Type::CLASS_ID);
+    let hop = Type::concat(&[Type::INTERFACE_INDEX, number]);
+    let flow = Type::concat(&[address, Type::PORT, address, Type::PROTOCOL, Type::PORT]);
+    let client = Type::concat(&[address, address, Type::PROTOCOL, Type::PORT]);
+    let echo = Type::concat(&[Type::INTERFACE_INDEX, number, Type::PORT]);
+
+    [
+        SetSpec::new(SERVICES_MAP, table.vip_port_type(), Some(number)).with_timeout(vip_timeout),
+        SetSpec::new(QUIC_PORTS_SET, Type::concat(&[address, Type::PORT]), None).with_timeout(vip_timeout),
+        table.pod_map(LOCAL_PODS_MAP).with_timeout(vip_timeout),
+        SetSpec::new(PREVIOUS_OWNERS_MAP, address, Some(number)).with_timeout(vip_timeout),
+        SetSpec::new(MOVED_VIPS_SET, address, None).with_timeout(vip_timeout),
+        SetSpec::new(SLOT_PEERS_MAP, Type::concat(&[number, Type::MARK]), Some(number)),
+        SetSpec::new(PEERS_BY_MAC_MAP, Type::MAC_ADDRESS, Some(number)),
+        SetSpec::new(PEER_MACS_SET, Type::MAC_ADDRESS, None),
+        SetSpec::new(HOP_ADDRESSES_MAP, hop, Some(address)),
+        SetSpec::new(PEER_ADDRESSES_MAP, number, Some(address)),
+        SetSpec::new(LIVE_PEERS_SET, number, None),
+        SetSpec::new(LIVE_HOPS_SET, hop, None),
+        SetSpec::new(VERIFIED_HOPS_SET, hop, None),
+        SetSpec::new(UNREACHABLE_PEERS_SET, number, None),
+        SetSpec::new(NEXT_PEER_MAP, number, Some(number)),
+        SetSpec::new(EXTERNAL_LINKS_SET, Type::INTERFACE_INDEX, None),
+        dynamic_set(FLOWS_MAP, flow, Some(number), FLOW_TIMEOUT).with_dynamic_size(MAX_FLOWS),
+        dynamic_set(PENDING_FLOWS_MAP, flow, Some(number), HANDSHAKE_TIMEOUT),
+        dynamic_set(LOCAL_HANDSHAKES_MAP, flow, Some(number), HANDSHAKE_TIMEOUT),
+        dynamic_set(SAMPLED_FLOWS_SET, flow, None, HANDSHAKE_TIMEOUT),
+        dynamic_set(SEARCHED_FLOWS_SET, flow, None, SEARCH_TIMEOUT),
+        dynamic_set(STICKY_CLIENTS_MAP, client, Some(number), STICKY_CLIENT_TIMEOUT),
+        dynamic_set(FALLBACK_CLIENTS_SET, address, None, FALLBACK_TIMEOUT),
+        dynamic_set(PROVEN_HOPS_SET, hop, None, HOP_EVIDENCE_TIMEOUT),
+        dynamic_set(TRIAL_HOPS_SET, hop, None, HOP_EVIDENCE_TIMEOUT),
+        dynamic_set(PROBE_ECHOES_MAP, echo, Some(number), SEARCH_TIMEOUT),
+    ]
+}
+
+const fn dynamic_set(name: &'static str, key: NftDataType, value: Option<NftDataType>, timeout: Duration) -> SetSpec {
+    let set = SetSpec::new(name, key, value).with_timeout(timeout);
+    set.with_dynamic_size(MAX_DYNAMIC_ELEMENTS)
+}

@@ -1,0 +1,400 @@
+//! Typed expressions of `nf_tables` rules.
+//!
+//! The kernel evaluates a rule's expressions in order, and stops at the first that does not match. `load_*` functions
+//! fill a register. `is_*`, `has_*`, `compare*` and `exceeds_*` functions match packets.
+
+use std::ops::Add;
+
+use crds::Family;
+
+use super::uapi::*;
+use super::{NetlinkAttr, be32_attr, bytes_attr, data_attr, nested_attr, nfproto, string_attr};
+
+/// The index of the loopback interface in every network namespace.
+pub(crate) const LOOPBACK_IFINDEX: u32 = 1;
+pub(crate) const TCP_SYN: u8 = 0x2;
+const IPV4_CHECKSUM_OFFSET: u32 = 10;
+/// Without a seed each rule gets a random one, and nodes would compute different hashes.
+const HASH_SEED: u32 = 0x5eed;
+
+/// Bits for [`has_ct_state`]: `NF_CT_STATE_BIT` of each state.
+pub(crate) const CT_INVALID: u32 = 0x1;
+pub(crate) const CT_ESTABLISHED: u32 = 0x2;
+pub(crate) const CT_RELATED: u32 = 0x4;
+pub(crate) const CT_NEW: u32 = 0x8;
+pub(crate) const CT_UNTRACKED: u32 = 0x40;
+
+/// One of the sixteen registers of four bytes. A longer value continues in the next ones.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Register(pub(crate) u32);
+
+/// The first register of a key, which may take eleven.
+pub(crate) const KEY_REG: Register = Register(0);
+/// The first register of a map's value or of an address.
+pub(crate) const VALUE_REG: Register = Register(11);
+/// The register for comparisons.
+pub(crate) const SCRATCH_REG: Register = Register(15);
+
+impl Add<u32> for Register {
+    type Output = Self;
+
+    fn add(self, count: u32) -> Self {
+        Self(self.0 + count)
+    }
+}
+
+impl From<Register> for u32 {
+    fn from(register: Register) -> Self {
+        NFT_REG32_00 + register.0
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+#[repr(u32)]
+pub(crate) enum PacketHeader {
+    Link = NFT_PAYLOAD_LL_HEADER,
+    Network = NFT_PAYLOAD_NETWORK_HEADER,
+    Transport = NFT_PAYLOAD_TRANSPORT_HEADER,
+}
+
+#[derive(Clone, Copy, Debug)]
+#[repr(u32)]
+pub(crate) enum MetaKey {
+    Priority = NFT_META_PRIORITY,
+    Mark = NFT_META_MARK,
+    InputInterface = NFT_META_IIF,
+    InputInterfaceType = NFT_META_IIFTYPE,
+    L4Protocol = NFT_META_L4PROTO,
+}
+
+#[derive(Clone, Copy, Debug)]
+#[repr(u32)]
+pub(crate) enum CmpOp {
+    Equal = NFT_CMP_EQ,
+    NotEqual = NFT_CMP_NEQ,
+    AtMost = NFT_CMP_LTE,
+    Greater = NFT_CMP_GT,
+}
+
+/// One or more expressions of a rule.
+#[derive(Clone, Debug)]
+pub(crate) struct NftExpr(pub(super) Vec<NetlinkAttr>);
+
+impl NftExpr {
+    fn new(name: &str, data: &[NetlinkAttr]) -> Self {
+        let attrs = [string_attr(NFTA_EXPR_NAME, name), nested_attr(NFTA_EXPR_DATA, data)];
+        Self(vec![nested_attr(NFTA_LIST_ELEM, &attrs)])
+    }
+}
+
+/// Evaluates these expressions in order.
+pub(crate) fn sequence(exprs: impl IntoIterator<Item = NftExpr>) -> NftExpr {
+    NftExpr(exprs.into_iter().flat_map(|expr| expr.0).collect())
+}
+
+// Registers
+
+pub(crate) fn load_constant(to: Register, value: &[u8]) -> NftExpr {
+    let data = data_attr(NFTA_IMMEDIATE_DATA, value);
+    NftExpr::new("immediate", &[be32_attr(NFTA_IMMEDIATE_DREG, to), data])
+}
+
+/// Replaces the register's value by `(value & mask) ^ xor`.
+pub(crate) fn bitwise(register: Register, mask: &[u8], xor: &[u8]) -> NftExpr {
+    let attrs = [
+        be32_attr(NFTA_BITWISE_SREG, register),
+        be32_attr(NFTA_BITWISE_DREG, register),
+        be32_attr(NFTA_BITWISE_LEN, u32::try_from(mask.len()).unwrap_or(0)),
+        data_attr(NFTA_BITWISE_MASK, mask),
+        data_attr(NFTA_BITWISE_XOR, xor),
+    ];
+    NftExpr::new("bitwise", &attrs)
+}
+
+pub(crate) fn compare(register: Register, op: CmpOp, value: &[u8]) -> NftExpr {
+    let (register, op) = (be32_attr(NFTA_CMP_SREG, register), be32_attr(NFTA_CMP_OP, op as u32));
+    NftExpr::new("cmp", &[register, op, data_attr(NFTA_CMP_DATA, value)])
+}
+
+/// Compares the bits of [`SCRATCH_REG`] that are in `mask`.
+pub(crate) fn compare_masked<const N: usize>(mask: [u8; N], op: CmpOp, value: [u8; N]) -> NftExpr {
+    sequence([bitwise(SCRATCH_REG, &mask, &[0; N]), compare(SCRATCH_REG, op, &value)])
+}
+
+/// Hashes `length` bytes to a number below `modulus`. The result is the same on all nodes.
+pub(crate) fn load_hash(to: Register, from: Register, length: u32, modulus: u32) -> NftExpr {
+    let attrs = [
+        be32_attr(NFTA_HASH_SREG, from),
+        be32_attr(NFTA_HASH_DREG, to),
+        be32_attr(NFTA_HASH_LEN, length),
+        be32_attr(NFTA_HASH_MODULUS, modulus),
+        be32_attr(NFTA_HASH_SEED, HASH_SEED),
+        be32_attr(NFTA_HASH_TYPE, NFT_HASH_JENKINS),
+    ];
+    NftExpr::new("hash", &attrs)
+}
+
+/// Loads a random number below `modulus`, plus `offset`.
+pub(super) fn load_random(to: Register, modulus: u32, offset: Option<u32>) -> NftExpr {
+    let mut attrs = vec![be32_attr(NFTA_NG_DREG, to), be32_attr(NFTA_NG_MODULUS, modulus)];
+    attrs.push(be32_attr(NFTA_NG_TYPE, NFT_NG_RANDOM));
+    attrs.extend(offset.map(|offset| be32_attr(NFTA_NG_OFFSET, offset)));
+    NftExpr::new("numgen", &attrs)
+}
+
+// Packets
+
+pub(crate) fn load_payload(to: Register, header: PacketHeader, offset: u32, length: u32) -> NftExpr {
+    let attrs = [
+        be32_attr(NFTA_PAYLOAD_DREG, to),
+        be32_attr(NFTA_PAYLOAD_BASE, header as u32),
+        be32_attr(NFTA_PAYLOAD_OFFSET, offset),
+        be32_attr(NFTA_PAYLOAD_LEN, length),
+    ];
+    NftExpr::new("payload", &attrs)
+}
+
+/// Writes into the IP header and corrects IPv4's checksum.
+pub(crate) fn write_ip_header(from: Register, family: Family, offset: u32, length: u32) -> NftExpr {
+    let mut attrs = vec![
+        be32_attr(NFTA_PAYLOAD_SREG, from),
+        be32_attr(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER),
+        be32_attr(NFTA_PAYLOAD_OFFSET, offset),
+        be32_attr(NFTA_PAYLOAD_LEN, length),
+    ];
+    if family == Family::V4 {
+        attrs.push(be32_attr(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET));
+        attrs.push(be32_attr(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM_OFFSET));
+    }
+    NftExpr::new("payload", &attrs)
+}
+
+pub(crate) fn load_source_port(to: Register) -> NftExpr {
+    load_payload(to, PacketHeader::Transport, 0, 2)
+}
+
+pub(crate) fn load_destination_port(to: Register) -> NftExpr {
+    load_payload(to, PacketHeader::Transport, 2, 2)
+}
+
+pub(crate) fn load_meta(to: Register, key: MetaKey) -> NftExpr {
+    let key = be32_attr(NFTA_META_KEY, key as u32);
+    NftExpr::new("meta", &[be32_attr(NFTA_META_DREG, to), key])
+}
+
+pub(crate) fn set_meta(key: MetaKey, from: Register) -> NftExpr {
+    let key = be32_attr(NFTA_META_KEY, key as u32);
+    NftExpr::new("meta", &[be32_attr(NFTA_META_SREG, from), key])
+}
+
+/// Matches if the key has this value. Overwrites the register.
+pub(crate) fn has_meta(register: Register, key: MetaKey, value: &[u8]) -> NftExpr {
+    sequence([load_meta(register, key), compare(register, CmpOp::Equal, value)])
+}
+
+pub(crate) fn is_protocol(protocol: u8) -> NftExpr {
+    has_meta(SCRATCH_REG, MetaKey::L4Protocol, &[protocol])
+}
+
+pub(crate) fn is_tcp_without_syn() -> NftExpr {
+    // The byte of flags (RFC 9293).
+    let flags = load_payload(SCRATCH_REG, PacketHeader::Transport, 13, 1);
+    let lacks_syn = compare_masked([TCP_SYN], CmpOp::Equal, [0]);
+    sequence([is_protocol(IPPROTO_TCP), flags, lacks_syn])
+}
+
+/// Matches if the destination is an address of this node.
+pub(crate) fn is_local_destination() -> NftExpr {
+    let attrs = [
+        be32_attr(NFTA_FIB_DREG, KEY_REG),
+        be32_attr(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE),
+        be32_attr(NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR),
+    ];
+    let is_local = compare(KEY_REG, CmpOp::Equal, &RTN_LOCAL.to_ne_bytes());
+    sequence([NftExpr::new("fib", &attrs), is_local])
+}
+
+/// Matches one of `count` packets, at random.
+pub(crate) fn sample_one_in(count: u32) -> NftExpr {
+    let is_zero = compare(SCRATCH_REG, CmpOp::Equal, &[0; 4]);
+    sequence([load_random(SCRATCH_REG, count, None), is_zero])
+}
+
+pub(crate) fn exceeds_packet_rate(per_second: u32) -> NftExpr {
+    exceeds_limit(NFT_LIMIT_PKTS, per_second.into(), per_second)
+}
+
+pub(crate) fn exceeds_byte_rate(per_second: u64, burst: u32) -> NftExpr {
+    exceeds_limit(NFT_LIMIT_PKT_BYTES, per_second, burst)
+}
+
+fn exceeds_limit(limit_type: u32, per_second: u64, burst: u32) -> NftExpr {
+    let attrs = [
+        bytes_attr(NFTA_LIMIT_RATE, &per_second.to_be_bytes()),
+        bytes_attr(NFTA_LIMIT_UNIT, &1_u64.to_be_bytes()),
+        be32_attr(NFTA_LIMIT_BURST, burst),
+        be32_attr(NFTA_LIMIT_TYPE, limit_type),
+        be32_attr(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV),
+    ];
+    NftExpr::new("limit", &attrs)
+}
+
+// Connection tracking
+
+fn load_ct(to: Register, key: u32, direction: Option<u8>) -> NftExpr {
+    let mut attrs = vec![be32_attr(NFTA_CT_DREG, to), be32_attr(NFTA_CT_KEY, key)];
+    attrs.extend(direction.map(|direction| bytes_attr(NFTA_CT_DIRECTION, &[direction])));
+    NftExpr::new("ct", &attrs)
+}
+
+/// Loads the connection's destination address before any translation.
+pub(crate) fn load_original_destination(to: Register, family: Family) -> NftExpr {
+    match family {
+        Family::V4 => load_ct(to, NFT_CT_DST_IP, Some(IP_CT_DIR_ORIGINAL)),
+        Family::V6 => load_ct(to, NFT_CT_DST_IP6, Some(IP_CT_DIR_ORIGINAL)),
+    }
+}
+
+/// Loads the connection's destination port before any translation.
+pub(crate) fn load_original_port(to: Register) -> NftExpr {
+    load_ct(to, NFT_CT_PROTO_DST, Some(IP_CT_DIR_ORIGINAL))
+}
+
+fn has_any_ct_bit(key: u32, bits: u32) -> NftExpr {
+    let is_set = compare_masked(bits.to_ne_bytes(), CmpOp::NotEqual, [0; 4]);
+    sequence([load_ct(SCRATCH_REG, key, None), is_set])
+}
+
+/// Matches if the connection has one of these states.
+pub(crate) fn has_ct_state(states: u32) -> NftExpr {
+    has_any_ct_bit(NFT_CT_STATE, states)
+}
+
+/// Matches if connection tracking has seen an earlier packet of the connection.
+pub(crate) fn is_ct_confirmed() -> NftExpr {
+    has_any_ct_bit(NFT_CT_STATUS, IPS_CONFIRMED)
+}
+
+/// Matches if a rule has given the connection a helper, such as that for FTP.
+pub(crate) fn has_ct_helper() -> NftExpr {
+    has_any_ct_bit(NFT_CT_STATUS, IPS_HELPER)
+}
+
+/// Compares the time for which connection tracking will keep the connection.
+pub(crate) fn compare_ct_expiration(op: CmpOp, milliseconds: u32) -> NftExpr {
+    // `cmp` compares bytes, so the number must be in network byte order.
+    let to_network_order = [
+        be32_attr(NFTA_BYTEORDER_SREG, SCRATCH_REG),
+        be32_attr(NFTA_BYTEORDER_DREG, SCRATCH_REG),
+        be32_attr(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON),
+        be32_attr(NFTA_BYTEORDER_LEN, 4_u32),
+        be32_attr(NFTA_BYTEORDER_SIZE, 4_u32),
+    ];
+
+    sequence([
+        load_ct(SCRATCH_REG, NFT_CT_EXPIRATION, None),
+        NftExpr::new("byteorder", &to_network_order),
+        compare(SCRATCH_REG, op, &milliseconds.to_be_bytes()),
+    ])
+}
+
+// Sets and maps. Their key is in `KEY_REG`.
+
+fn lookup(set: &str, option: Option<NetlinkAttr>) -> NftExpr {
+    let mut attrs = vec![string_attr(NFTA_LOOKUP_SET, set), be32_attr(NFTA_LOOKUP_SREG, KEY_REG)];
+    attrs.extend(option);
+    NftExpr::new("lookup", &attrs)
+}
+
+pub(crate) fn is_in_set(set: &str) -> NftExpr {
+    lookup(set, None)
+}
+
+pub(crate) fn is_not_in_set(set: &str) -> NftExpr {
+    lookup(set, Some(be32_attr(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV)))
+}
+
+/// Loads the key's value. Matches if there is one.
+pub(crate) fn lookup_map(map: &str, to: Register) -> NftExpr {
+    lookup(map, Some(be32_attr(NFTA_LOOKUP_DREG, to)))
+}
+
+/// Adds the key to a set or map, or restarts its timeout. Matches if there is room.
+pub(crate) fn update_set(set: &str, value: Option<Register>) -> NftExpr {
+    dynset(NFT_DYNSET_OP_UPDATE, set, value)
+}
+
+/// Removes the key, and matches also if it was missing. A map needs a `value`, which is ignored.
+pub(crate) fn delete_from_set(set: &str, value: Option<Register>) -> NftExpr {
+    dynset(NFT_DYNSET_OP_DELETE, set, value)
+}
+
+fn dynset(op: u32, set: &str, value: Option<Register>) -> NftExpr {
+    let mut attrs = vec![string_attr(NFTA_DYNSET_SET_NAME, set), be32_attr(NFTA_DYNSET_OP, op)];
+    attrs.push(be32_attr(NFTA_DYNSET_SREG_KEY, KEY_REG));
+    attrs.extend(value.map(|value| be32_attr(NFTA_DYNSET_SREG_DATA, value)));
+    NftExpr::new("dynset", &attrs)
+}
+
+// Actions
+
+pub(super) fn dnat_to(family: Family, address: Register, port: Register) -> NftExpr {
+    let attrs = [
+        be32_attr(NFTA_NAT_TYPE, NFT_NAT_DNAT),
+        be32_attr(NFTA_NAT_FAMILY, nfproto(family)),
+        be32_attr(NFTA_NAT_REG_ADDR_MIN, address),
+        be32_attr(NFTA_NAT_REG_PROTO_MIN, port),
+    ];
+    NftExpr::new("nat", &attrs)
+}
+
+/// Sends a copy of the packet to the neighbor whose address is in the register.
+pub(crate) fn duplicate_to(address: Register) -> NftExpr {
+    NftExpr::new("dup", &[be32_attr(NFTA_DUP_SREG_ADDR, address)])
+}
+
+/// Counts the packet with a counter of the table.
+pub(crate) fn named_counter(name: &str) -> NftExpr {
+    let object_type = be32_attr(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_COUNTER);
+    NftExpr::new("objref", &[object_type, string_attr(NFTA_OBJREF_IMM_NAME, name)])
+}
+
+/// Counts the packet with a counter of the rule.
+pub(crate) fn rule_counter() -> NftExpr {
+    NftExpr::new("counter", &[])
+}
+
+pub(crate) fn reject_with_tcp_reset() -> NftExpr {
+    let reject_type = be32_attr(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST);
+    NftExpr::new("reject", &[reject_type, bytes_attr(NFTA_REJECT_ICMP_CODE, &[0])])
+}
+
+fn verdict(code: i32, chain: Option<&str>) -> NftExpr {
+    let mut attrs = vec![be32_attr(NFTA_VERDICT_CODE, code.cast_unsigned())];
+    attrs.extend(chain.map(|chain| string_attr(NFTA_VERDICT_CHAIN, chain)));
+    let data = nested_attr(NFTA_IMMEDIATE_DATA, &[nested_attr(NFTA_DATA_VERDICT, &attrs)]);
+    NftExpr::new("immediate", &[be32_attr(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT), data])
+}
+
+pub(crate) fn drop_packet() -> NftExpr {
+    verdict(NF_DROP, None)
+}
+
+pub(crate) fn accept_packet() -> NftExpr {
+    verdict(NF_ACCEPT, None)
+}
+
+/// Runs another chain, and continues with the next rule if that has no verdict.
+pub(crate) fn jump(chain: &str) -> NftExpr {
+    verdict(NFT_JUMP, Some(chain))
+}
+
+/// Continues after the last [`jump`].
+pub(crate) fn return_to_caller() -> NftExpr {
+    verdict(NFT_RETURN, None)
+}
+
+/// Continues in another chain and does not return.
+pub(crate) fn go_to(chain: &str) -> NftExpr {
+    verdict(NFT_GOTO, Some(chain))
+}

@@ -1,0 +1,137 @@
+//! Probes suspects with TCP connections, which their kernels answer even without an agent.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::{SuspectNode, SuspectNodes, SuspectProbeResults};
+use crate::timer::JobTimer;
+
+/// How long a suspect has to answer each probe. Its kernel needs a fraction of a millisecond, but a probe may get lost,
+/// and on busy machines packets wait for half a second. A wrong result would end connections.
+const CONNECT_TIMEOUTS: [Duration; 3] = [
+    Duration::from_millis(250),
+    Duration::from_millis(250),
+    Duration::from_millis(500),
+];
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A suspect that still answers after this time runs without an agent, and is probed less often.
+const SLOW_PROBE_AFTER: Duration = Duration::from_mins(2);
+const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Decides when suspects are probed.
+#[derive(Debug, Default)]
+pub struct SuspectProber {
+    /// Timer and start of the last probe, by node and start of the suspicion.
+    probes: BTreeMap<(String, Duration), (JobTimer, Duration)>,
+}
+
+impl SuspectProber {
+    /// The suspects to probe now. Removes the results of suspicions that are over.
+    pub fn start_due_probes(
+        &mut self,
+        now: Duration,
+        suspects: &SuspectNodes,
+        results: &mut SuspectProbeResults,
+    ) -> SuspectNodes {
+        let is_current = |name: &str, since: Duration| suspects.get(name).is_some_and(|suspect| suspect.since == since);
+        results.retain(|name, (since, _)| is_current(name, *since));
+        self.probes.retain(|(name, since), _| is_current(name, *since));
+
+        let mut due = SuspectNodes::new();
+        for (name, suspect) in suspects {
+            let (timer, started_at) = self.probes.entry((name.clone(), suspect.since)).or_default();
+            if timer.try_start(now, Some(now)) {
+                *started_at = now;
+                due.insert(name.clone(), *suspect);
+            }
+        }
+        due
+    }
+
+    /// Returns whether `results` have changed.
+    pub fn record_result(
+        &mut self,
+        name: String,
+        suspect: SuspectNode,
+        has_answered: bool,
+        results: &mut SuspectProbeResults,
+    ) -> bool {
+        let Some((timer, started_at)) = self.probes.get_mut(&(name.clone(), suspect.since)) else {
+            return false;
+        };
+
+        let is_slow = has_answered && *started_at > suspect.since + SLOW_PROBE_AFTER;
+        timer.finish(*started_at + if is_slow { SLOW_PROBE_INTERVAL } else { PROBE_INTERVAL });
+        let result = (suspect.since, has_answered);
+        results.insert(name, result) != Some(result)
+    }
+
+    pub fn next_deadline(&self) -> Option<Duration> {
+        let probes = self.probes.values();
+        probes.filter_map(|(timer, _)| timer.next_deadline()).min()
+    }
+}
+
+/// Whether a host answers; a refused connection is an answer.
+pub async fn probe_host(address: SocketAddr) -> bool {
+    for connect_timeout in CONNECT_TIMEOUTS {
+        match timeout(connect_timeout, TcpStream::connect(address)).await {
+            Ok(Ok(_)) => return true,
+            Ok(Err(error)) => return matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset),
+            Err(_) => {}
+        }
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn single_suspect(since: Duration) -> SuspectNodes {
+        let address = ([192, 0, 2, 1], 7934).into();
+        [("a".to_owned(), SuspectNode { address, since })].into()
+    }
+
+    #[test]
+    fn long_answering_suspect_is_probed_less_often() {
+        for (has_answered, now, interval) in [
+            (true, PROBE_INTERVAL, PROBE_INTERVAL),
+            (false, 2 * SLOW_PROBE_AFTER, PROBE_INTERVAL),
+            (true, 2 * SLOW_PROBE_AFTER, SLOW_PROBE_INTERVAL),
+        ] {
+            let (mut probes, mut results, suspects) = (
+                SuspectProber::default(),
+                SuspectProbeResults::new(),
+                single_suspect(PROBE_INTERVAL),
+            );
+            assert_eq!(probes.start_due_probes(now, &suspects, &mut results), suspects);
+            assert!(
+                probes.start_due_probes(now, &suspects, &mut results).is_empty(),
+                "one at a time"
+            );
+            assert!(probes.record_result("a".into(), suspects["a"], has_answered, &mut results));
+            assert!(probes.start_due_probes(now, &suspects, &mut results).is_empty());
+            assert_eq!(probes.next_deadline(), Some(now + interval));
+        }
+    }
+
+    #[test]
+    fn result_of_earlier_suspicion_is_ignored() {
+        let (mut probes, mut results) = (SuspectProber::default(), SuspectProbeResults::new());
+        let first = probes.start_due_probes(PROBE_INTERVAL, &single_suspect(PROBE_INTERVAL), &mut results);
+        assert_eq!(
+            probes
+                .start_due_probes(SLOW_PROBE_AFTER, &single_suspect(SLOW_PROBE_AFTER), &mut results)
+                .len(),
+            1
+        );
+        assert!(!probes.record_result("a".into(), first["a"], false, &mut results));
+        assert!(results.is_empty());
+    }
+}
