@@ -1,4 +1,5 @@
-//! Nodes and interfaces for addresses: [`api_cache`] and [`config`] → [`plan`] (by [`election`]) → changes of the [`kernel`].
+//! Nodes and interfaces for addresses: [`api_cache`] and [`config`] → [`plan`] (by [`election`]) → changes of the
+//! [`kernel`].
 
 pub mod api_cache;
 pub mod config;

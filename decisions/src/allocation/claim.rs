@@ -85,8 +85,8 @@ impl AddressClaim {
         }
     }
 
-    /// The obstacle to sharing an address, if there is one. `is_local`: it is announced on the interface of one node, which forwards connections to
-    /// the nodes with Pods.
+    /// The obstacle to sharing an address, if there is one. `is_local`: it is announced on the interface of one node,
+    /// which forwards connections to the nodes with Pods.
     pub(crate) fn sharing_obstacle(
         &self,
         key: &ServiceKey,

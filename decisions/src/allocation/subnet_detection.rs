@@ -1,7 +1,7 @@
 //! Subnets of pools that name none, and the IPv6 prefix that pools of host parts follow.
 //!
-//! The result goes into the status of the group, and counts only when it is read from there. So no Service gets an address of a prefix
-//! that the next allocator does not know.
+//! The result goes into the status of the group, and counts only when it is read from there. So no Service gets an
+//! address of a prefix that the next allocator does not know.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -17,8 +17,9 @@ pub struct ProbeTarget {
     pub address: IpAddr,
 }
 
-/// Probe to a node's kernel while its agent does not answer: does it hold an address? The probe goes to the MAC address that the node has
-/// reported by gossip, and only answers from there count. Another host with one of the addresses does not keep the node alive.
+/// Probe to a node's kernel while its agent does not answer: does it hold an address? The probe goes to the MAC address
+/// that the node has reported by gossip, and only answers from there count. Another host with one of the addresses does
+/// not keep the node alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NeighborProbe {
     /// The address that it must hold: its own while it is a member, then a VIP.

@@ -58,7 +58,8 @@ impl SharedVip<'_> {
         }
     }
 
-    /// Whether a node may route it: one with a ready endpoint where the traffic policy is Local. Endpoints without a node exclude no node.
+    /// Whether a node may route it: one with a ready endpoint where the traffic policy is Local. Endpoints without a
+    /// node exclude no node.
     pub(super) fn is_routed_by(&self, node: &str) -> bool {
         let needs_endpoint = |service: &&&ManagedService| service.is_traffic_local && !service.are_endpoints_nodeless;
         let local_services = || self.services.iter().filter(needs_endpoint);

@@ -1,0 +1,235 @@
+use super::*;
+use crate::allocation::ledger::tests::ip;
+
+fn grant(addresses: &[&str]) -> AddressGrant {
+    AddressGrant {
+        addresses: addresses.iter().map(|text| ip(text)).collect(),
+        origins: addresses.iter().map(|_| Some("g".into())).collect(),
+        groups: vec!["g".into()],
+        announce: Some(Announce::Local),
+        skip_ipv6_dad: true,
+        is_multi_pool: false,
+        selection: None,
+        shortfall: None,
+    }
+}
+
+/// A merge patch (RFC 7386), as the API server applies it.
+fn merge(target: &mut Value, patch: &Value) {
+    let Value::Object(patch) = patch else {
+        *target = patch.clone();
+        return;
+    };
+    if !target.is_object() {
+        *target = json!({});
+    }
+
+    let target = target.as_object_mut().unwrap();
+    for (key, value) in patch {
+        if value.is_null() {
+            target.remove(key);
+        } else {
+            merge(target.entry(key.clone()).or_insert(Value::Null), value);
+        }
+    }
+}
+
+fn patched(service: &Service, patch: &Value) -> Service {
+    let mut object = serde_json::to_value(service).unwrap();
+    merge(&mut object, patch);
+    serde_json::from_value(object).unwrap()
+}
+
+fn plain_service() -> Service {
+    serde_json::from_value(json!({
+        "metadata": {"namespace": "default", "name": "web", "annotations": {"a": "b", "purelb.io/service-group": "g"}},
+        "spec": {"type": "LoadBalancer"},
+        "status": {"conditions": [{
+            "type": "other.io/Other", "status": "True", "reason": "R", "message": "m",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        }]},
+    }))
+    .unwrap()
+}
+
+fn context(nodes: &NodeReports) -> PatchContext<'_> {
+    PatchContext {
+        namespace: "purelb",
+        nodes,
+        ledger: Box::leak(Box::default()),
+        now: Timestamp::now(),
+    }
+}
+
+fn assigned_service() -> Service {
+    let patch = assignment_patch(
+        &plain_service(),
+        false,
+        &grant(&["10.0.0.1", "fd00::1"]),
+        context(&NodeReports::default()),
+    )
+    .unwrap();
+    assert!(patch["status"]["loadBalancer"].is_object() && patch["status"]["conditions"].is_array());
+    patched(&plain_service(), &patch)
+}
+
+#[test]
+fn assignment_is_one_idempotent_patch() {
+    let assigned = assigned_service();
+    let record = Granted::read(&assigned).unwrap();
+    assert_eq!((record.announce, record.groups()), (Announce::Local, vec!["g"]));
+    assert_eq!(ingress(&assigned), [ip("10.0.0.1"), ip("fd00::1")]);
+
+    let again = assignment_patch(
+        &assigned,
+        false,
+        &grant(&["10.0.0.1", "fd00::1"]),
+        context(&NodeReports::default()),
+    );
+    assert_eq!(again, None);
+}
+
+#[test]
+fn removed_or_changed_fields_are_restored() {
+    let assigned = assigned_service();
+    let managed_keys = [
+        annotations::ALLOCATED_BY,
+        annotations::ALLOCATED_FROM,
+        annotations::POOL_TYPE,
+        annotations::SKIP_IPV6_DAD,
+    ];
+    let forms = managed_keys
+        .iter()
+        .flat_map(|key| [(*key, None), (*key, Some("forged"))]);
+    let corruptions = forms.map(|(key, value)| json!({"metadata": {"annotations": {key: value}}}));
+    let corruptions = corruptions.chain([
+        json!({"metadata": {"annotations": null}}),
+        json!({"status": {"loadBalancer": null}}),
+        json!({"status": {"loadBalancer": {"ingress": [{"ip": "fd00::1"}]}}}),
+        json!({"status": {"loadBalancer": {"ingress": [
+            {"ip": "10.0.0.1", "ipMode": "VIP"}, {"ip": "fd00::1", "ipMode": "Proxy"},
+        ]}}}),
+        json!({"status": {"conditions": null}}),
+        json!({"status": null}),
+    ]);
+
+    for corruption in corruptions {
+        let corrupted = patched(&assigned, &corruption);
+        let patch = assignment_patch(
+            &corrupted,
+            false,
+            &grant(&["10.0.0.1", "fd00::1"]),
+            context(&NodeReports::default()),
+        )
+        .unwrap();
+
+        let repaired = patched(&corrupted, &patch);
+        assert_eq!(ingress(&repaired), ingress(&assigned), "{corruption}");
+        assert_eq!(unserved(&repaired), [] as [IpAddr; 0], "{corruption}");
+        assert_eq!(Granted::read(&repaired), Granted::read(&assigned), "{corruption}");
+        assert!(condition::allocated_condition(&repaired).is_some(), "{corruption}");
+        for key in managed_keys {
+            assert_eq!(annotation(&repaired, key), annotation(&assigned, key), "{corruption}");
+        }
+    }
+}
+
+#[test]
+fn foreign_status_entries_are_left_alone() {
+    let foreign = json!({"status": {"loadBalancer": {"ingress": [{"hostname": "lb.example.org"}]}}});
+    let overwritten = patched(
+        &assigned_service(),
+        &with_metadata(&foreign, &json!({"metadata": {"annotations": null}})),
+    );
+    let grant = grant(&["10.0.0.1", "fd00::1"]);
+    let text = ConditionText::overwritten(&overwritten, &["lb.example.org".into()], &grant.addresses);
+
+    let patch = status_patch(&overwritten, &grant, &text, false, context(&NodeReports::default())).unwrap();
+    assert!(patch["status"]["loadBalancer"].is_null(), "{patch}");
+
+    let updated = patched(&overwritten, &patch);
+    assert_eq!(annotation(&updated, annotations::ALLOCATED_BY), Some("PureLB"));
+    assert_eq!(Granted::read(&updated), Granted::read(&assigned_service()));
+    assert_eq!(
+        status_patch(&updated, &grant, &text, false, context(&NodeReports::default())),
+        None
+    );
+}
+
+#[test]
+fn custom_class_records_serving_installation() {
+    let grant = grant(&["10.0.0.1"]);
+    let written = |service: &Service| {
+        let patch = assignment_patch(service, false, &grant, context(&NodeReports::default())).unwrap();
+        let written = patched(service, &patch);
+        assert_eq!(
+            assignment_patch(&written, false, &grant, context(&NodeReports::default())),
+            None
+        );
+        written
+    };
+
+    let with_class = patched(
+        &plain_service(),
+        &json!({"spec": {"loadBalancerClass": "example.org/lb"}}),
+    );
+    let with_class = written(&with_class);
+    assert_eq!(class::served_from(&with_class), Some("purelb"));
+
+    // Its type was changed twice, to get rid of the class.
+    let without = written(&patched(&with_class, &json!({"spec": {"loadBalancerClass": null}})));
+    assert_eq!(record::condition(&without, class::SERVED), None);
+}
+
+fn with_metadata(status: &Value, metadata: &Value) -> Value {
+    let mut patch = status.clone();
+    patch["metadata"] = metadata["metadata"].clone();
+    patch
+}
+
+#[test]
+fn cleanup_removes_only_managed_fields() {
+    let classes = Classes::default();
+    let managed_annotations = BTreeMap::from(annotations::WRITTEN_BY_US.map(|key| (key, "x")));
+    let mut conditions = assigned_service().status.unwrap().conditions.unwrap();
+    let condition_of_type = |type_: &str| {
+        record::replacing(
+            record::conditions(&plain_service()),
+            type_,
+            true,
+            "R",
+            "m".into(),
+            Timestamp::now(),
+        )
+    };
+    conditions.extend([record::ANNOUNCED, conflict::CONDITION, class::SERVED].map(condition_of_type));
+
+    let full = patched(
+        &assigned_service(),
+        &json!({"metadata": {"annotations": managed_annotations}, "status": {"conditions": conditions}}),
+    );
+
+    for (class, type_, left) in [
+        (None, "ClusterIP", Vec::new()),
+        // Its status is the other controller's.
+        (Some("example.org/lb"), "LoadBalancer", ingress(&full)),
+    ] {
+        let full = patched(&full, &json!({"spec": {"type": type_, "loadBalancerClass": class}}));
+        let cleaned = patched(&full, &cleanup_patch(&full, &classes).unwrap());
+
+        assert_eq!(cleaned.metadata.annotations, plain_service().metadata.annotations);
+        assert_eq!(
+            cleaned.status.as_ref().unwrap().conditions,
+            plain_service().status.unwrap().conditions
+        );
+        assert_eq!(ingress(&cleaned), left);
+        assert_eq!(cleanup_patch(&cleaned, &classes), None);
+
+        // Each of them alone is taken off, too.
+        for key in annotations::WRITTEN_BY_US {
+            let marked = patched(&cleaned, &json!({"metadata": {"annotations": {key: "x"}}}));
+            let cleaned = patched(&marked, &cleanup_patch(&marked, &classes).unwrap());
+            assert_eq!(annotation(&cleaned, key), None);
+        }
+    }
+}

@@ -1,0 +1,172 @@
+use serde_json::json;
+
+use super::*;
+
+fn agent(name: &str, spec: &serde_json::Value) -> LBNodeAgent {
+    serde_json::from_value(json!({
+        "apiVersion": "purelb.io/v2", "kind": "LBNodeAgent",
+        "metadata": {"namespace": "purelb", "name": name}, "spec": spec,
+    }))
+    .unwrap()
+}
+
+fn labels(text: &str) -> BTreeMap<String, String> {
+    text.split(',')
+        .filter_map(|label| label.split_once('='))
+        .map(|(key, value)| (key.into(), value.into()))
+        .collect()
+}
+
+#[test]
+fn matching_selector_beats_catch_all() {
+    let catch_all = agent("a-all", &json!({"local": {}}));
+    let rack = agent(
+        "rack",
+        &json!({"local": {}, "nodeSelector": {"matchLabels": {"rack": "1"}}}),
+    );
+    let empty = agent("nothing", &json!({}));
+    let agents = [&catch_all, &rack, &empty];
+
+    let name = |text: &str| select_agent(agents, &labels(text)).0.map(ResourceExt::name_any);
+    assert_eq!(name("rack=1").as_deref(), Some("rack"));
+    assert_eq!(name("rack=2").as_deref(), Some("a-all"));
+    assert_eq!(select_agent([&rack, &empty], &labels("rack=2")).0, None);
+}
+
+#[test]
+fn tied_agent_is_reported_as_ignored() {
+    let agents = [agent("b", &json!({"local": {}})), agent("a", &json!({"local": {}}))];
+    let rack = agent(
+        "rack",
+        &json!({"local": {}, "nodeSelector": {"matchLabels": {"rack": "1"}}}),
+    );
+
+    let (chosen, ignored) = select_agent(&agents, &labels("rack=1"));
+    assert_eq!(chosen.map(ResourceExt::name_any).as_deref(), Some("a"));
+    let ignored: Vec<_> = ignored
+        .iter()
+        .map(|(agent, error)| (agent.name_any(), error.to_string()))
+        .collect();
+    assert_eq!(
+        ignored,
+        [("b".to_owned(), "LBNodeAgent purelb/a takes precedence".to_owned())]
+    );
+    assert_eq!(select_agent([&agents[0], &rack], &labels("rack=1")).1, []);
+}
+
+#[test]
+fn invalid_selector_is_skipped_and_reported() {
+    let expression = json!([{"key": "rack", "operator": "Near", "values": ["1"]}]);
+    let bad = agent(
+        "bad",
+        &json!({"local": {}, "nodeSelector": {"matchExpressions": expression}}),
+    );
+
+    let (chosen, ignored) = select_agent([&bad], &labels("rack=1"));
+    assert_eq!(chosen, None);
+    assert!(
+        ignored[0]
+            .1
+            .to_string()
+            .starts_with("nodeSelector could not be evaluated (")
+    );
+}
+
+#[test]
+fn announcements_are_enabled_by_default() {
+    let schedule_for = |spec| {
+        NodeConfig::from_spec(&serde_json::from_value(spec).unwrap())
+            .unwrap()
+            .announcements
+    };
+
+    let defaults = schedule_for(json!({})).unwrap();
+    assert_eq!((defaults.initial_delay, defaults.count), (Duration::ZERO, 3));
+    assert!(
+        schedule_for(json!({"sendgarp": false})).is_some(),
+        "earlier releases stored false unasked"
+    );
+    assert!(schedule_for(json!({"garpConfig": {"enabled": false}})).is_none());
+
+    let custom = schedule_for(json!({"garpConfig": {"initialDelay": "100ms", "interval": "1s", "count": 5}})).unwrap();
+    assert_eq!(
+        (
+            custom.initial_delay.as_millis(),
+            custom.interval.as_secs(),
+            custom.count
+        ),
+        (100, 1, 5)
+    );
+}
+
+#[test]
+fn address_lifetimes_are_clamped() {
+    let settings_for = |options: serde_json::Value| {
+        let config = json!({"addressConfig": {"localInterface": options.clone(), "dummyInterface": options}});
+        let config = NodeConfig::from_spec(&serde_json::from_value(config).unwrap()).unwrap();
+        let local = config
+            .local_addresses
+            .apply_to_local(VipAddress::local(2, "fd00::1".parse().unwrap(), 64));
+        let routed = config
+            .routed_addresses
+            .apply_to_routed(VipAddress::routed(3, "fd00::1".parse().unwrap(), 64));
+
+        assert!(local.is_deprecated, "whatever is configured");
+        assert_eq!(local.valid, routed.valid);
+        let no_route = (local.no_prefix_route, routed.no_prefix_route);
+        (local.valid, local.preferred, routed.is_deprecated, no_route)
+    };
+
+    let (forever, seconds) = (AddressLifetime::Forever, AddressLifetime::Seconds);
+    for (name, options, expected) in [
+        ("nothing", json!({}), (forever, forever, true, (true, false))),
+        (
+            "never",
+            json!({"validLifetime": 0, "preferredLifetime": 0}),
+            (forever, forever, true, (true, false)),
+        ),
+        (
+            "upstream's",
+            json!({"validLifetime": 300}),
+            (seconds(300), seconds(300), true, (true, false)),
+        ),
+        (
+            "short",
+            json!({"validLifetime": 5}),
+            (seconds(60), seconds(60), true, (true, false)),
+        ),
+        (
+            "preferred for longer than valid",
+            json!({"validLifetime": 100, "preferredLifetime": 200}),
+            (seconds(100), seconds(100), false, (true, false)),
+        ),
+        (
+            "preferred for a while, valid for ever",
+            json!({"preferredLifetime": 200}),
+            (forever, seconds(200), false, (true, false)),
+        ),
+        (
+            "a route",
+            json!({"noPrefixRoute": false}),
+            (forever, forever, true, (false, false)),
+        ),
+        (
+            "no route",
+            json!({"noPrefixRoute": true}),
+            (forever, forever, true, (true, true)),
+        ),
+    ] {
+        assert_eq!(settings_for(options), expected, "{name}");
+    }
+}
+
+#[test]
+fn invalid_pattern_is_named_in_error() {
+    let error = NodeConfig::from_spec(&serde_json::from_value(json!({"localint": "eth["})).unwrap()).unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .starts_with("localInterface \"eth[\" is neither default nor"),
+        "{error}"
+    );
+}

@@ -1,0 +1,281 @@
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MAC: Mac = [2; 6];
+
+/// The probes that are due, and the time until the next.
+fn due_now(
+    detector: &mut ConflictDetector,
+    now: Duration,
+    owned: &BTreeSet<LinkAddress>,
+    pending: &BTreeSet<LinkAddress>,
+) -> (Vec<LinkAddress>, Option<Duration>) {
+    let (due, next_due) = detector.due_probes(now, &ReconcileScope::All, owned, pending);
+    (due, next_due.into_iter().map(|(_, wait)| wait).min())
+}
+
+fn link_addresses(hosts: &[u8]) -> BTreeSet<LinkAddress> {
+    hosts.iter().map(|host| (2, IpAddr::from([10, 0, 0, *host]))).collect()
+}
+
+#[test]
+fn probe_repeats_only_while_address_is_taken() {
+    let mut detector = ConflictDetector::default();
+    let both = link_addresses(&[1, 2]);
+    let (due, _) = due_now(&mut detector, SECOND, &both, &both);
+    assert_eq!(due.len(), 2);
+    assert_eq!(
+        due_now(&mut detector, SECOND, &both, &both),
+        (vec![], None),
+        "the question is under way"
+    );
+
+    detector.record_results(2 * SECOND, &due, &BTreeMap::from([(IpAddr::from([10, 0, 0, 2]), MAC)]));
+    assert_eq!(
+        detector.result_for(2, IpAddr::from([10, 0, 0, 1])),
+        Some(ProbeResult::Free)
+    );
+    assert_eq!(
+        detector.result_for(2, IpAddr::from([10, 0, 0, 2])),
+        Some(ProbeResult::Taken(MAC))
+    );
+
+    let (due, next_due) = due_now(&mut detector, 7 * SECOND, &both, &link_addresses(&[2]));
+    assert_eq!(
+        (due.len(), next_due),
+        (0, Some(DEFEND_INTERVAL.saturating_sub(5 * SECOND)))
+    );
+    let (due, _) = due_now(
+        &mut detector,
+        2 * SECOND + DEFEND_INTERVAL,
+        &both,
+        &link_addresses(&[2]),
+    );
+    assert_eq!(due.len(), 1);
+    let ip = IpAddr::from([10, 0, 0, 2]);
+    assert_eq!(
+        detector.result_for(2, ip),
+        Some(ProbeResult::Taken(MAC)),
+        "until it is answered"
+    );
+
+    detector.record_results(60 * SECOND, &due, &BTreeMap::new());
+    assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
+}
+
+#[test]
+fn announced_address_is_rechecked_periodically() {
+    let mut detector = ConflictDetector::default();
+    let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
+    let ip = IpAddr::from([10, 0, 0, 1]);
+    let mut now = SECOND;
+    assert_eq!(
+        due_now(&mut detector, now, &single, &none),
+        (vec![], Some(FIRST_PROBE_DELAY))
+    );
+
+    for (wait, is_taken) in [
+        (FIRST_PROBE_DELAY, false),
+        (RECHECK_INTERVAL, true),
+        (DEFEND_INTERVAL, true),
+        (DEFEND_INTERVAL, false),
+        (RECHECK_INTERVAL, false),
+    ] {
+        let (due, next_due) = due_now(&mut detector, now, &single, &none);
+        assert_eq!((due.len(), next_due), (0, Some(wait)));
+
+        now += wait;
+        let (due, _) = due_now(&mut detector, now, &single, &none);
+        assert_eq!(due.len(), 1, "after {wait:?}");
+        let taken = is_taken.then_some((ip, MAC));
+        detector.record_results(now, &due, &taken.into_iter().collect());
+        assert_eq!(detector.taken_addresses(&due), if is_taken { vec![ip] } else { vec![] });
+    }
+}
+
+#[test]
+fn claims_are_checked_once_per_defend_interval() {
+    let mut detector = ConflictDetector::default();
+    let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
+    let (address, ip) = ((2, IpAddr::from([10, 0, 0, 1])), IpAddr::from([10, 0, 0, 1]));
+    assert!(
+        !detector.record_claim(SECOND, address),
+        "this node does not announce it"
+    );
+    due_now(&mut detector, SECOND, &single, &none);
+
+    let mut checks = Vec::new();
+    for now in (2..=32).step_by(3) {
+        if detector.record_claim(now * SECOND, address) {
+            checks.push(now);
+            assert!(
+                !detector.record_claim(now * SECOND, address),
+                "the question is under way"
+            );
+            detector.record_results(now * SECOND, &[address], &BTreeMap::from([(ip, MAC)]));
+            assert_eq!(detector.taken_addresses(&[address]), [ip]);
+        }
+    }
+    assert_eq!(checks, [2, 14, 26]);
+
+    // The host answers no probe.
+    detector.record_results(40 * SECOND, &[address], &BTreeMap::new());
+    assert_eq!(
+        detector.taken_addresses(&[address]),
+        [ip],
+        "it claimed the address eight seconds ago"
+    );
+    detector.record_results(32 * SECOND + CLAIM_TTL, &[address], &BTreeMap::new());
+    assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
+
+    // A node took the address over.
+    assert!(detector.record_claim(200 * SECOND, address));
+    detector.record_results(201 * SECOND, &[address], &BTreeMap::new());
+    assert_eq!(detector.taken_addresses(&[address]), [] as [IpAddr; 0]);
+}
+
+#[test]
+fn probes_are_batched() {
+    let mut detector = ConflictDetector::default();
+    let (single, three) = (link_addresses(&[1]), link_addresses(&[1, 2, 3]));
+    assert_eq!(due_now(&mut detector, SECOND, &single, &single).0.len(), 1);
+    let later = SECOND + Duration::from_millis(100);
+    assert_eq!(
+        due_now(&mut detector, later, &three, &three),
+        (vec![], Some(Duration::from_millis(150)))
+    );
+    assert_eq!(
+        due_now(&mut detector, SECOND + BATCH_INTERVAL, &three, &three).0.len(),
+        2
+    );
+}
+
+#[test]
+fn early_result_is_used_and_rechecked() {
+    let mut detector = ConflictDetector::default();
+    let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
+    let ip = IpAddr::from([10, 0, 0, 1]);
+    let (due, _) = detector.due_upcoming_probes(SECOND, &single);
+    assert_eq!(due.len(), 1);
+    assert_eq!(
+        detector.due_upcoming_probes(SECOND, &single),
+        (vec![], None),
+        "the question is under way"
+    );
+
+    detector.record_results(2 * SECOND, &due, &BTreeMap::new());
+    assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
+    assert_eq!(
+        detector.due_upcoming_probes(3 * SECOND, &single),
+        (vec![], Some(UPCOMING_PROBE_INTERVAL.saturating_sub(SECOND)))
+    );
+    assert_eq!(
+        detector
+            .due_upcoming_probes(2 * SECOND + UPCOMING_PROBE_INTERVAL, &single)
+            .0
+            .len(),
+        1
+    );
+    detector.record_results(2 * SECOND + UPCOMING_PROBE_INTERVAL, &due, &BTreeMap::new());
+
+    let now = 60 * SECOND + UPCOMING_PROBE_INTERVAL;
+    assert_eq!(due_now(&mut detector, now, &single, &none).0.len(), 1);
+    assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free), "meanwhile");
+    assert_eq!(
+        detector.due_upcoming_probes(now, &single),
+        (vec![], None),
+        "a Service has it"
+    );
+    let mut refuted = ConflictDetector {
+        owned: detector.owned.clone(),
+        ..ConflictDetector::default()
+    };
+
+    detector.record_results(now, &due, &BTreeMap::new());
+    assert_eq!(
+        due_now(&mut detector, now, &single, &none),
+        (vec![], Some(RECHECK_INTERVAL))
+    );
+    assert_eq!(detector.refuting_host(2, ip), None);
+
+    // A host took the address between the two probes.
+    for now in [now, now + DEFEND_INTERVAL] {
+        refuted.record_results(now, &due, &BTreeMap::from([(ip, MAC)]));
+        assert_eq!(refuted.refuting_host(2, ip), Some(MAC));
+        assert_eq!(
+            due_now(&mut refuted, now, &single, &single),
+            (vec![], Some(DEFEND_INTERVAL))
+        );
+    }
+    refuted.record_results(now, &due, &BTreeMap::new());
+    assert_eq!(
+        (refuted.refuting_host(2, ip), refuted.result_for(2, ip)),
+        (None, Some(ProbeResult::Free))
+    );
+
+    // An answer about an address that was probed in advance does not end its announcement.
+    refuted.record_results(now, &due, &BTreeMap::from([(ip, MAC)]));
+    assert_eq!(refuted.refuting_host(2, ip), None);
+}
+
+#[test]
+fn assignment_waits_for_running_early_probe() {
+    let mut detector = ConflictDetector::default();
+    let single = link_addresses(&[1]);
+    let (due, _) = detector.due_upcoming_probes(SECOND, &single);
+    assert_eq!(due_now(&mut detector, 2 * SECOND, &single, &single), (vec![], None));
+    detector.record_results(2 * SECOND, &due, &BTreeMap::from([(IpAddr::from([10, 0, 0, 1]), MAC)]));
+    assert_eq!(
+        detector.result_for(2, IpAddr::from([10, 0, 0, 1])),
+        Some(ProbeResult::Taken(MAC))
+    );
+    assert_eq!(
+        due_now(&mut detector, 2 * SECOND, &single, &single),
+        (vec![], Some(DEFEND_INTERVAL))
+    );
+}
+
+#[test]
+fn early_result_expires() {
+    let mut detector = ConflictDetector::default();
+    let (single, ip) = (link_addresses(&[1]), IpAddr::from([10, 0, 0, 1]));
+    let (due, _) = detector.due_upcoming_probes(SECOND, &single);
+    detector.record_results(SECOND, &due, &BTreeMap::new());
+
+    detector.expire(UPCOMING_RESULT_TTL);
+    assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
+    detector.expire(SECOND + UPCOMING_RESULT_TTL);
+    assert_eq!(detector.result_for(2, ip), None);
+
+    assert_eq!(
+        detector
+            .due_upcoming_probes(SECOND + UPCOMING_RESULT_TTL, &single)
+            .0
+            .len(),
+        1
+    );
+    detector.record_results(SECOND + UPCOMING_RESULT_TTL, &due, &BTreeMap::new());
+    detector.due_upcoming_probes(SECOND + UPCOMING_RESULT_TTL, &link_addresses(&[2]));
+    assert_eq!(detector.result_for(2, ip), None, "it is not next any more");
+}
+
+#[test]
+fn result_is_dropped_when_owner_changes() {
+    let mut detector = ConflictDetector::default();
+    let single = link_addresses(&[1]);
+    let (due, _) = due_now(&mut detector, SECOND, &single, &single);
+    detector.record_results(SECOND, &due, &BTreeMap::new());
+
+    let (ip, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+    for (scope, has_result) in [
+        (ReconcileScope::Vips(BTreeSet::from([other])), true),
+        (ReconcileScope::Vips(BTreeSet::from([ip])), false),
+    ] {
+        detector.due_probes(SECOND, &scope, &link_addresses(&[]), &link_addresses(&[]));
+        assert_eq!(detector.result_for(2, ip).is_some(), has_result, "{scope:?}");
+    }
+
+    detector.record_results(SECOND, &due, &BTreeMap::new());
+    detector.due_probes(SECOND, &ReconcileScope::All, &link_addresses(&[]), &link_addresses(&[]));
+    assert_eq!(detector.result_for(2, ip), None);
+}

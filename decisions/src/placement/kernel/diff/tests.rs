@@ -1,0 +1,217 @@
+use super::*;
+use ipnet::IpNet;
+use proptest::prelude::*;
+
+fn managed(link: u32, text: &str) -> KernelAddress {
+    let net: IpNet = text.parse().unwrap();
+    KernelAddress {
+        is_managed: true,
+        ..KernelAddress::new(link, net.addr(), net.prefix_len())
+    }
+}
+
+fn vip(link: u32, text: &str) -> VipAddress {
+    let net: IpNet = text.parse().unwrap();
+    VipAddress::local(link, net.addr(), net.prefix_len())
+}
+
+fn remove(link: u32, text: &str) -> AddressChange {
+    removal(&managed(link, text))
+}
+
+fn snapshot(addresses: Vec<KernelAddress>) -> KernelSnapshot {
+    KernelSnapshot {
+        addresses,
+        ..KernelSnapshot::default()
+    }
+}
+
+/// Name of the row, desired addresses, present ones, and expected changes.
+type TestRow = (&'static str, Vec<VipAddress>, Vec<KernelAddress>, Vec<AddressChange>);
+
+#[test]
+fn diff_finds_missing_wrong_and_surplus() {
+    let foreign = KernelAddress {
+        is_managed: false,
+        ..managed(2, "10.0.0.5/24")
+    };
+    let deprecated = KernelAddress {
+        is_deprecated: true,
+        has_no_prefix_route: true,
+        ..managed(2, "fd00::5/64")
+    };
+    let claimed = KernelAddress {
+        is_adopted: true,
+        ..managed(2, "10.0.0.5/24")
+    };
+    let with_lifetime = |seconds| VipAddress {
+        valid: AddressLifetime::Seconds(seconds),
+        ..vip(2, "10.0.0.5/24")
+    };
+    let expiring_in = |seconds| KernelAddress {
+        expires_in: Some(seconds),
+        ..managed(2, "10.0.0.5/24")
+    };
+
+    let rows: [TestRow; 13] = [
+        ("at rest", vec![], vec![], vec![]),
+        (
+            "left by somebody else and wanted",
+            vec![vip(2, "10.0.0.5/24")],
+            vec![claimed],
+            vec![AddressChange::Refresh(vip(2, "10.0.0.5/24"))],
+        ),
+        (
+            "left by somebody else",
+            vec![],
+            vec![claimed],
+            vec![remove(2, "10.0.0.5/24")],
+        ),
+        (
+            "more than half of its lifetime left",
+            vec![with_lifetime(100)],
+            vec![expiring_in(50)],
+            vec![],
+        ),
+        (
+            "less than half of its lifetime left",
+            vec![with_lifetime(100)],
+            vec![expiring_in(49)],
+            vec![AddressChange::Refresh(with_lifetime(100))],
+        ),
+        (
+            "missing",
+            vec![vip(2, "10.0.0.5/24")],
+            vec![],
+            vec![AddressChange::Add(vip(2, "10.0.0.5/24"))],
+        ),
+        (
+            "there",
+            vec![vip(2, "10.0.0.5/24")],
+            vec![managed(2, "10.0.0.5/24")],
+            vec![],
+        ),
+        (
+            "surplus",
+            vec![],
+            vec![managed(2, "10.0.0.5/24")],
+            vec![remove(2, "10.0.0.5/24")],
+        ),
+        ("foreign stays", vec![], vec![foreign], vec![]),
+        (
+            "moved to another link: added first",
+            vec![vip(3, "10.0.0.5/24")],
+            vec![managed(2, "10.0.0.5/24")],
+            vec![AddressChange::Add(vip(3, "10.0.0.5/24")), remove(2, "10.0.0.5/24")],
+        ),
+        (
+            "wrong mask",
+            vec![vip(2, "10.0.0.5/24")],
+            vec![managed(2, "10.0.0.5/32")],
+            vec![AddressChange::Replace {
+                old_prefix_len: 32,
+                new: vip(2, "10.0.0.5/24"),
+            }],
+        ),
+        (
+            "twice with different masks",
+            vec![vip(2, "10.0.0.5/24")],
+            vec![managed(2, "10.0.0.5/24"), managed(2, "10.0.0.5/32")],
+            vec![remove(2, "10.0.0.5/32")],
+        ),
+        (
+            "IPv6 that should be deprecated and is",
+            vec![vip(2, "fd00::5/64")],
+            vec![deprecated],
+            vec![],
+        ),
+    ];
+
+    for (name, desired, actual, expected) in rows {
+        let desired: BTreeSet<VipAddress> = desired.into_iter().collect();
+        assert_eq!(diff_addresses(&desired, &snapshot(actual)), expected, "{name}");
+    }
+}
+
+#[test]
+fn ipv6_vip_without_deprecation_is_replaced() {
+    let new = vip(2, "fd00::5/64");
+    let desired = BTreeSet::from([new]);
+    let changes = diff_addresses(&desired, &snapshot(vec![managed(2, "fd00::5/64")]));
+    assert_eq!(
+        changes,
+        [AddressChange::Replace {
+            old_prefix_len: 64,
+            new
+        }]
+    );
+}
+
+/// A kernel as simple as can be: applies the changes one by one.
+fn apply_changes(mut addresses: Vec<KernelAddress>, changes: &[AddressChange]) -> Vec<KernelAddress> {
+    for change in changes {
+        let (link, ip) = change.key();
+        let removed_prefix = match change {
+            AddressChange::Add(_) => None,
+            AddressChange::Refresh(vip) => Some(vip.prefix_len),
+            AddressChange::Replace { old_prefix_len, .. } => Some(*old_prefix_len),
+            AddressChange::Remove { prefix_len, .. } => Some(*prefix_len),
+        };
+        addresses.retain(|address| {
+            !(address.link == link && address.ip == ip && Some(address.prefix_len) == removed_prefix)
+        });
+
+        if let AddressChange::Add(vip) | AddressChange::Refresh(vip) | AddressChange::Replace { new: vip, .. } = change
+        {
+            addresses.push(KernelAddress {
+                is_managed: true,
+                expires_in: match vip.valid {
+                    AddressLifetime::Forever => None,
+                    AddressLifetime::Seconds(seconds) => Some(seconds),
+                },
+                is_deprecated: vip.is_deprecated,
+                has_no_prefix_route: vip.no_prefix_route,
+                ..KernelAddress::new(vip.link, vip.ip, vip.prefix_len)
+            });
+        }
+    }
+    addresses
+}
+
+fn any_address() -> impl Strategy<Value = KernelAddress> {
+    (1..4u32, 0..6u8, 30..=32u8, any::<bool>()).prop_map(|(link, host, prefix_len, is_managed)| KernelAddress {
+        is_managed,
+        ..KernelAddress::new(link, IpAddr::from([10, 0, 0, host]), prefix_len)
+    })
+}
+
+proptest! {
+    #[test]
+    fn applied_diff_converges_and_keeps_foreign(
+        actual in proptest::collection::btree_set(any_address(), 0..12),
+        desired in proptest::collection::btree_map((1..4u32, 0..6u8), 30..=32u8, 0..12),
+    ) {
+        let desired: BTreeSet<VipAddress> = desired
+            .into_iter()
+            .map(|((link, host), len)| VipAddress::local(link, IpAddr::from([10, 0, 0, host]), len))
+            .collect();
+        let actual: Vec<KernelAddress> = actual.into_iter().collect();
+        // The kernel refuses the same address and mask twice on a link, whoever put it there.
+        let mut seen = BTreeSet::new();
+        let actual: Vec<KernelAddress> =
+            actual.into_iter().filter(|address| seen.insert((address.link, address.ip, address.prefix_len))).collect();
+
+        let before = snapshot(actual.clone());
+        let after = snapshot(apply_changes(actual.clone(), &diff_addresses(&desired, &before)));
+        prop_assert_eq!(diff_addresses(&desired, &after), vec![]);
+
+        let foreign = |addresses: &[KernelAddress]| -> Vec<KernelAddress> {
+            addresses.iter().filter(|address| !address.is_managed).copied().collect()
+        };
+        let untouched = foreign(&actual).into_iter().filter(|address| !desired.iter().any(|vip|
+            (vip.link, vip.ip) == (address.link, address.ip))).collect::<Vec<_>>();
+        for address in untouched {
+            prop_assert!(after.addresses.contains(&address));
+        }
+    }
+}

@@ -1,0 +1,1560 @@
+use crds::{ServiceGroupSpec, ServiceKey};
+use proptest::prelude::*;
+use serde_json::json;
+
+use super::interfaces::usable_interfaces;
+use super::*;
+use crate::placement::kernel::{DefaultRoute, KernelAddress, Link};
+
+const NODES: [&str; 3] = [
+    "tiny-cilium-master-188-1.k8s.tcinternal",
+    "tiny-cilium-worker-188-11.k8s.tcinternal",
+    "tiny-cilium-worker-188-12.k8s.tcinternal",
+];
+const W11: &str = NODES[1];
+
+/// eth0 (default route, 10.31.188.11/16 and `fd00::11/64`), eth1 (172.16.0.11/24), kube-lb0.
+fn kernel() -> KernelSnapshot {
+    let link = |index, name: &str| Link {
+        index,
+        name: name.into(),
+        is_up: true,
+        has_carrier: true,
+        ..Link::default()
+    };
+    let address = |link, text: &str| {
+        let net: IpNet = text.parse().unwrap();
+        KernelAddress::new(link, net.addr(), net.prefix_len())
+    };
+    let route = |family| DefaultRoute {
+        family,
+        link: 2,
+        metric: 0,
+    };
+
+    KernelSnapshot {
+        links: vec![link(2, "eth0"), link(3, "eth1"), link(9, "kube-lb0")],
+        addresses: vec![
+            address(2, "10.31.188.11/16"),
+            address(2, "fd00::11/64"),
+            address(3, "172.16.0.11/24"),
+        ],
+        default_routes: vec![route(Family::V4), route(Family::V6)],
+        ..KernelSnapshot::default()
+    }
+}
+
+struct TestCluster {
+    node: &'static str,
+    groups: GroupIndex,
+    candidates: BTreeMap<String, Candidate>,
+    election: ElectionCache,
+    kernel: KernelSnapshot,
+    config: NodeConfig,
+    peer_states: PeerStates,
+    isolated_families: BTreeSet<Family>,
+    uncontested: BTreeSet<IpAddr>,
+    conflicts: ConflictDetector,
+    reserved: BTreeMap<IpAddr, AddressUser>,
+}
+
+impl TestCluster {
+    /// Three nodes on one segment, seen from W11; a v1, a v2 local and a v2 remote group.
+    fn new() -> Self {
+        let candidate = |(name, number): (&&str, u8)| {
+            let addresses = [format!("10.31.188.{number}/16"), format!("fd00::{number}/64")];
+            let candidate = Candidate {
+                addresses: addresses.map(|text| text.parse().unwrap()).into(),
+                ..Candidate::default()
+            };
+            ((*name).to_owned(), candidate)
+        };
+        let group = |spec: &str| {
+            serde_saphyr::from_str::<ServiceGroupSpec>(spec)
+                .unwrap()
+                .parse()
+                .unwrap()
+        };
+
+        Self {
+            node: W11,
+            groups: GroupIndex::new(
+                BTreeMap::from([
+                    (
+                        "v1".to_owned(),
+                        group(
+                            "{announce: Auto, local: {v4pools: [{pool: 10.31.188.64/26, subnet: 10.31.188.64/26, aggregation: /32}, {pool: 10.189.0.0/16, subnet: 10.189.0.0/16, aggregation: /32}, {pool: 10.190.0.0/16, subnet: 10.190.0.0/16}]}}",
+                        ),
+                    ),
+                    (
+                        "local".to_owned(),
+                        group("local: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}"),
+                    ),
+                    (
+                        "remote".to_owned(),
+                        group("remote: {v6pool: {pool: 'fd00:9::/64', subnet: 'fd00:9::/64'}}"),
+                    ),
+                ]),
+                BTreeMap::new(),
+            ),
+            candidates: NODES.iter().zip([1, 11, 12]).map(candidate).collect(),
+            election: ElectionCache::for_nodes(NODES.map(ToOwned::to_owned).iter()),
+            peer_states: PeerStates::new(),
+            isolated_families: BTreeSet::new(),
+            uncontested: BTreeSet::new(),
+            conflicts: ConflictDetector::default(),
+            reserved: BTreeMap::new(),
+            kernel: kernel(),
+            config: NodeConfig::from_spec(&serde_json::from_value(json!({})).unwrap()).unwrap(),
+        }
+    }
+
+    /// The same cluster, with nodes that do not forward packets to each other.
+    fn without_forwarding(mut self) -> Self {
+        for candidate in self.candidates.values_mut() {
+            candidate.lacks_forwarding = true;
+        }
+        self
+    }
+
+    fn place(&self, group: &str, vip: &str) -> Placement {
+        self.place_service(&ManagedService {
+            vips: [vip.parse().unwrap()].into(),
+            groups: [group.into()].into(),
+            ..ManagedService::default()
+        })
+    }
+
+    fn place_service(&self, service: &ManagedService) -> Placement {
+        let services = BTreeMap::from([(ServiceKey::new("default", "web"), service.clone())]);
+        self.plan(&services).placements.into_values().next().unwrap()
+    }
+
+    fn plan(&self, services: &BTreeMap<ServiceKey, ManagedService>) -> VipPlan {
+        plan_all(&self.input(&services.clone().into_iter().collect()))
+    }
+
+    fn input<'a>(&'a self, services: &'a ServiceIndex) -> PlanInput<'a> {
+        PlanInput {
+            node: self.node,
+            services,
+            groups: &self.groups,
+            candidates: &self.candidates,
+            election: &self.election,
+            peer_states: &self.peer_states,
+            isolated_families: &self.isolated_families,
+            uncontested: &self.uncontested,
+            kernel: &self.kernel,
+            config: &self.config,
+            conflicts: &self.conflicts,
+            reserved: &self.reserved,
+        }
+    }
+}
+
+fn describe(placement: &Placement) -> String {
+    match placement {
+        Placement::Local(placed) => format!(
+            "local {}/{} {}",
+            placed.address.ip, placed.address.prefix_len, placed.interface
+        ),
+        Placement::Routed(placed) => format!(
+            "routed {}/{} {}",
+            placed.address.ip, placed.address.prefix_len, placed.interface
+        ),
+        Placement::PendingProbe(placed) => format!("unclear {} {}", placed.address.ip, placed.interface),
+        Placement::Conflict(placed, mac) => format!("taken {} {} {}", placed.address.ip, placed.interface, mac[5]),
+        Placement::OtherNode(node) => format!("other {node}"),
+        Placement::Unannounced(reason) => format!("nobody {reason:?}"),
+    }
+}
+
+#[test]
+fn unused_interfaces_have_a_reason() {
+    let unused_for = |local: &str, change: &dyn Fn(&mut KernelSnapshot)| {
+        let mut kernel = kernel();
+        change(&mut kernel);
+        let config = NodeConfig::from_spec(&serde_json::from_value(json!({"localInterface": local})).unwrap()).unwrap();
+        let unused = unused_interfaces(&kernel, &config).into_iter();
+        let unused = unused.map(|(link, reason)| format!("{}: {reason}", link.name));
+        unused.collect::<Vec<_>>()
+    };
+
+    let no_route = "eth1: localInterface is default, no default route leads there, and it has no address of the Node";
+    assert_eq!(unused_for("default", &|_| ()), [no_route]);
+    assert_eq!(
+        unused_for("^eth1$", &|_| ()),
+        ["eth0: localInterface \"^eth1$\" does not match it"]
+    );
+    assert_eq!(unused_for("^eth", &|_| ()), [""; 0]);
+
+    for (change, reason) in [
+        (
+            &(|kernel: &mut KernelSnapshot| kernel.links[1].is_up = false) as &dyn Fn(&mut KernelSnapshot),
+            "it is down",
+        ),
+        (&|kernel| kernel.links[1].has_carrier = false, "it has no carrier"),
+        (
+            &|kernel| kernel.addresses.truncate(2),
+            "the node has no address with a subnet on it",
+        ),
+        (
+            &|kernel| {
+                kernel.links[0].kind = "bridge".into();
+                kernel.links[1].master = Some(2);
+            },
+            "it is a part of eth0",
+        ),
+    ] {
+        assert_eq!(unused_for("^eth", change), [format!("eth1: {reason}")]);
+    }
+}
+
+#[test]
+fn vip_in_node_subnet_has_one_local_owner() {
+    let cluster = TestCluster::new();
+    assert_eq!(
+        describe(&cluster.place("v1", "10.31.188.64")),
+        "local 10.31.188.64/16 eth0"
+    );
+    assert_eq!(
+        describe(&cluster.place("v1", "10.31.188.65")),
+        format!("other {}", NODES[0])
+    );
+}
+
+#[test]
+fn vip_outside_subnets_is_routed_by_all() {
+    for node in NODES {
+        let cluster = TestCluster {
+            node,
+            ..TestCluster::new()
+        };
+        assert_eq!(
+            describe(&cluster.place("v1", "10.189.0.0")),
+            "routed 10.189.0.0/32 kube-lb0"
+        );
+        assert_eq!(
+            describe(&cluster.place("v1", "10.190.0.7")),
+            "routed 10.190.0.7/16 kube-lb0"
+        );
+        assert_eq!(
+            describe(&cluster.place("remote", "fd00:9::1")),
+            "routed fd00:9::1/64 kube-lb0"
+        );
+    }
+}
+
+#[test]
+fn local_group_without_subnet_is_unannounced() {
+    assert_eq!(
+        describe(&TestCluster::new().place("local", "10.9.0.1")),
+        "nobody NoSubnet"
+    );
+}
+
+#[test]
+fn one_node_in_subnet_makes_vip_local() {
+    let mut cluster = TestCluster::new();
+    let rack = "10.189.0.9/16".parse().unwrap();
+    let w12 = cluster.candidates.get_mut(NODES[2]).unwrap();
+    w12.addresses.insert(rack);
+    assert_eq!(
+        describe(&cluster.place("v1", "10.189.0.0")),
+        format!("other {}", NODES[2])
+    );
+}
+
+#[test]
+fn withdrawn_node_gets_no_vips() {
+    let mut cluster = TestCluster::new();
+    cluster.candidates.get_mut(W11).unwrap().is_withdrawn = true;
+    assert_eq!(
+        describe(&cluster.place("v1", "10.31.188.64")),
+        format!("other {}", NODES[2])
+    );
+    assert_eq!(describe(&cluster.place("v1", "10.189.0.0")), "nobody Withdrawn");
+    cluster.candidates.remove(NODES[2]);
+    cluster.candidates.remove(NODES[0]);
+    assert_eq!(describe(&cluster.place("local", "10.9.0.1")), "nobody NoSubnet");
+}
+
+#[test]
+fn deleted_group_keeps_vips_announced() {
+    let mut cluster = TestCluster::new();
+    cluster.groups = GroupIndex::default();
+    assert_eq!(
+        describe(&cluster.place("v1", "10.31.188.64")),
+        "local 10.31.188.64/16 eth0"
+    );
+    assert_eq!(
+        describe(&cluster.place("v1", "10.189.0.0")),
+        "routed 10.189.0.0/32 kube-lb0"
+    );
+    let service = ManagedService {
+        vips: ["10.189.0.0".parse().unwrap()].into(),
+        pool_type: Some(Announce::Local),
+        ..ManagedService::default()
+    };
+    assert_eq!(describe(&cluster.place_service(&service)), "nobody NoSubnet");
+}
+
+/// One group of each kind with these rules for nodes: the master is in zone a, and the workers are in zone b.
+fn with_rules(node: &'static str, rules: &str) -> TestCluster {
+    let group = |pools: &str| {
+        let spec = format!("{{{pools}, {rules}}}");
+        serde_saphyr::from_str::<ServiceGroupSpec>(&spec)
+            .unwrap()
+            .parse()
+            .unwrap()
+    };
+    let local = "local: {v4pool: {pool: 10.31.188.0/24, subnet: 10.31.0.0/16}}";
+    let remote = "remote: {v4pool: {pool: 10.189.0.0/16, subnet: 10.189.0.0/16, aggregation: /32}}";
+    let groups = [("local".to_owned(), group(local)), ("remote".to_owned(), group(remote))];
+
+    let labels = NODES.iter().zip(["a", "b", "b"]).map(|(node, zone)| {
+        let labels = [("zone", zone), ("name", *node)].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        ((*node).to_owned(), LabelDigests::from_labels(&labels.into()))
+    });
+
+    TestCluster {
+        node,
+        groups: GroupIndex::new(groups.into(), labels.collect()),
+        ..TestCluster::new()
+    }
+}
+
+/// The owner of each VIP, on which all nodes agree.
+fn owners(cluster: impl Fn(&'static str) -> TestCluster, service: &ManagedService) -> Vec<&'static str> {
+    let owner = |last: u8| {
+        let vip = IpAddr::from([10, 31, 188, last]);
+        let service = ManagedService {
+            vips: [vip].into(),
+            groups: ["local".into()].into(),
+            ..service.clone()
+        };
+
+        let placements = NODES.map(|node| cluster(node).place_service(&service));
+        let owner = NODES
+            .iter()
+            .zip(&placements)
+            .find(|(_, placement)| matches!(placement, Placement::Local(_)));
+        let owner = owner.map_or("nobody", |(node, _)| *node);
+
+        for (node, placement) in NODES.iter().zip(&placements).filter(|(node, _)| **node != owner) {
+            let expected = if owner == "nobody" {
+                Placement::Unannounced(UnannouncedReason::NotSelected)
+            } else {
+                Placement::OtherNode(owner.to_owned())
+            };
+            assert_eq!(*placement, expected, "{vip} at {node}");
+        }
+        owner
+    };
+
+    (64..84).map(owner).collect()
+}
+
+#[test]
+fn selected_and_preferred_nodes_announce_local_vips() {
+    let [master, w11, w12] = NODES;
+    let baseline = owners(|node| with_rules(node, "disabled: false"), &ManagedService::default());
+    let all_nodes = BTreeSet::from(NODES);
+    assert_eq!(baseline.iter().copied().collect::<BTreeSet<_>>(), all_nodes);
+
+    let preference =
+        |weight: u8, label: &str| format!("{{weight: {weight}, preference: {{matchLabels: {{{label}}}}}}}");
+    let (a, b) = (preference(10, "zone: a"), preference(10, "zone: b"));
+    let w12_more = preference(1, &format!("name: {w12}"));
+    let workers = &BTreeSet::from([w11, w12]);
+
+    for (rules, expected) in [
+        (
+            "nodeSelector: {matchLabels: {zone: a}}".to_owned(),
+            &BTreeSet::from([master]),
+        ),
+        ("nodeSelector: {matchLabels: {zone: b}}".to_owned(), workers),
+        ("nodeSelector: {}".to_owned(), &all_nodes),
+        (
+            "nodeSelector: {matchLabels: {zone: c}}".to_owned(),
+            &BTreeSet::from(["nobody"]),
+        ),
+        (format!("preferredNodes: [{a}]"), &BTreeSet::from([master])),
+        (format!("preferredNodes: [{b}]"), workers),
+        (format!("preferredNodes: [{b}, {w12_more}]"), &BTreeSet::from([w12])),
+        (format!("preferredNodes: [{}]", preference(1, "zone: c")), &all_nodes),
+    ] {
+        let elected = owners(|node| with_rules(node, &rules), &ManagedService::default());
+        assert_eq!(elected.iter().copied().collect::<BTreeSet<_>>(), *expected, "{rules}");
+        // VIPs that need not move stay.
+        for (before, elected) in baseline.iter().zip(&elected) {
+            assert!(before == elected || !expected.contains(before), "{rules}");
+        }
+    }
+}
+
+#[test]
+fn label_affinity_applies_within_group_selector() {
+    let [master, w11, w12] = NODES;
+    let selector = "nodeSelector: {matchLabels: {zone: b}}";
+
+    for (rules, labels, expected) in [
+        ("disabled: false", vec![("name", master)], BTreeSet::from([master])),
+        (
+            "disabled: false",
+            vec![("zone", "b"), ("name", w12)],
+            BTreeSet::from([w12]),
+        ),
+        (
+            "disabled: false",
+            vec![("zone", "a"), ("name", w12)],
+            BTreeSet::from(NODES),
+        ),
+        (selector, vec![("name", master)], BTreeSet::from([w11, w12])),
+        (selector, vec![("name", w11)], BTreeSet::from([w11])),
+    ] {
+        let preferred = labels.iter().map(|(name, value)| ((*name).into(), (*value).into()));
+        let mut service = ManagedService {
+            preferred_labels: preferred.collect(),
+            ..ManagedService::default()
+        };
+
+        let elected = owners(|node| with_rules(node, rules), &service);
+        assert_eq!(
+            elected.into_iter().collect::<BTreeSet<_>>(),
+            expected,
+            "{rules} {labels:?}"
+        );
+
+        // Endpoints come first if the traffic policy requires one on the node.
+        service.is_traffic_local = true;
+        service.endpoint_nodes = [w11.into()].into();
+        let elected = owners(|node| with_rules(node, rules).without_forwarding(), &service);
+        assert_eq!(elected.into_iter().collect::<BTreeSet<_>>(), BTreeSet::from([w11]));
+        let elected = owners(|node| with_rules(node, rules), &service);
+        assert_eq!(elected.into_iter().collect::<BTreeSet<_>>(), expected);
+    }
+}
+
+/// A Service of a group that is gone, and selected the nodes of a zone.
+fn service_of_deleted_group(vip: &str, zone: &'static str) -> ManagedService {
+    let vip = vip.parse().unwrap();
+    ManagedService {
+        vips: [vip].into(),
+        groups: ["deleted".into()].into(),
+        node_selectors: [(vip, Arc::new([("zone", zone)].into_iter().collect()))].into(),
+        owners: [(vip, W11.into())].into(),
+        ..ManagedService::default()
+    }
+}
+
+#[test]
+fn ungrouped_vip_uses_recorded_selector() {
+    let mut cluster = with_rules(W11, "disabled: false");
+    let owners = |cluster: &TestCluster| -> BTreeSet<String> {
+        let services = (1..40).map(|last| service_of_deleted_group(&format!("10.31.7.{last}"), "a"));
+        services
+            .map(|service| describe(&cluster.place_service(&service)))
+            .collect()
+    };
+    assert_eq!(owners(&cluster), [format!("other {}", NODES[0])].into());
+
+    let routed = |zone| describe(&cluster.place_service(&service_of_deleted_group("198.18.0.1", zone)));
+    assert_eq!(routed("a"), "nobody EndpointElsewhere");
+    assert_eq!(routed("b"), "routed 198.18.0.1/32 kube-lb0");
+
+    cluster.candidates.get_mut(NODES[2]).unwrap().ignores_recorded_selectors = true;
+    assert!(owners(&cluster).len() > 1, "all elect as the old agent does");
+}
+
+#[test]
+fn vip_lacks_successor_if_no_peer_is_selected() {
+    let mut cluster = with_rules(NODES[0], "disabled: false");
+    cluster.candidates.remove(NODES[0]);
+    for (vip, interface) in [("10.31.7.1", "eth0"), ("198.18.0.1", "kube-lb0")] {
+        let link = cluster.kernel.link_by_name(interface).unwrap().index;
+        let held = [KernelAddress::new(link, vip.parse().unwrap(), 32)];
+        for (zone, expected) in [("a", 1), ("b", 0)] {
+            let services = [(ServiceKey::new("default", "web"), service_of_deleted_group(vip, zone))];
+            let orphans = vips_without_successor(&cluster.input(&services.into_iter().collect()), &held);
+            assert_eq!(orphans.len(), expected, "{vip} in zone {zone}");
+        }
+        assert!(vips_without_successor(&cluster.input(&ServiceIndex::default()), &held).is_empty());
+    }
+}
+
+#[test]
+fn old_agent_disables_selectors_for_all() {
+    let baseline = owners(|node| with_rules(node, "disabled: false"), &ManagedService::default());
+    let selector = "nodeSelector: {matchLabels: {zone: a}}";
+
+    for (state, is_withdrawn, counts) in [
+        (MemberState::Member, false, true),
+        (MemberState::Departed(DepartureAge::Recently), false, true),
+        (MemberState::Departed(DepartureAge::LongAgo), false, false),
+        (MemberState::Member, true, false),
+    ] {
+        let cluster = |node| {
+            let mut cluster = with_rules(node, selector);
+            let old = Candidate {
+                ignores_selectors: true,
+                addresses: ["10.31.188.99/16".parse().unwrap()].into(),
+                state,
+                is_withdrawn,
+                ..Candidate::default()
+            };
+            cluster.candidates.insert("old".into(), old);
+            cluster
+        };
+
+        let service = ManagedService {
+            preferred_labels: [("zone".into(), "a".into())].into(),
+            ..ManagedService::default()
+        };
+        let elected = owners(cluster, &service);
+        let expected = if counts {
+            baseline.clone()
+        } else {
+            vec![NODES[0]; baseline.len()]
+        };
+        assert_eq!(elected, expected, "{state:?} {is_withdrawn}");
+    }
+}
+
+#[test]
+fn only_selected_nodes_route_vips() {
+    for (rules, expected) in [
+        (
+            "nodeSelector: {matchLabels: {zone: b}}",
+            "routed 10.189.0.1/32 kube-lb0",
+        ),
+        ("nodeSelector: {matchLabels: {zone: a}}", "nobody EndpointElsewhere"),
+        ("nodeSelector: {matchLabels: {zone: c}}", "nobody NotSelected"),
+        (
+            "preferredNodes: [{weight: 1, preference: {matchLabels: {zone: a}}}]",
+            "routed 10.189.0.1/32 kube-lb0",
+        ),
+    ] {
+        assert_eq!(
+            describe(&with_rules(W11, rules).place("remote", "10.189.0.1")),
+            expected,
+            "{rules}"
+        );
+    }
+}
+
+#[test]
+fn thousand_nodes_elect_same_stable_owners() {
+    const NODE_COUNT: u16 = 1_000;
+    let name = |index: u16| format!("node{index}");
+    let preferred =
+        "[{weight: 5, preference: {matchLabels: {zone: z1}}}, {weight: 3, preference: {matchLabels: {disk: fast}}}]";
+    let spec = format!(
+        "{{local: {{v4pool: {{pool: 10.31.255.0/24, subnet: 10.31.0.0/16}}}}, preferredNodes: {preferred}, \
+         nodeSelector: {{matchExpressions: [{{key: zone, operator: NotIn, values: [z0]}}]}}}}"
+    );
+    let group: Group = serde_saphyr::from_str::<ServiceGroupSpec>(&spec)
+        .unwrap()
+        .parse()
+        .unwrap();
+
+    // Of ten zones the first is excluded and the second preferred, most of all its nodes with a fast disk.
+    let labels = (0..NODE_COUNT).map(|index| {
+        let disk = if index % 4 == 1 { "fast" } else { "slow" };
+        let labels = [("zone", format!("z{}", index % 10)), ("disk", disk.to_owned())];
+        let labels = labels.map(|(name, value)| (name.to_owned(), value));
+        (name(index), LabelDigests::from_labels(&labels.into()))
+    });
+    let groups = GroupIndex::new([("local".to_owned(), group)].into(), labels.collect());
+
+    let candidates: BTreeMap<String, Candidate> = (0..NODE_COUNT)
+        .map(|index| {
+            let [high, low] = (index + 1).to_be_bytes();
+            let candidate = Candidate {
+                addresses: [IpNet::new(IpAddr::from([10, 31, high, low]), 16).unwrap()].into(),
+                ..Candidate::default()
+            };
+            (name(index), candidate)
+        })
+        .collect();
+
+    let services: ServiceIndex = (0..100)
+        .map(|last| {
+            let service = ManagedService {
+                vips: [IpAddr::from([10, 31, 255, last])].into(),
+                groups: ["local".into()].into(),
+                ..ManagedService::default()
+            };
+            (ServiceKey::new("default", format!("s{last}")), service)
+        })
+        .collect();
+
+    let base = TestCluster::new();
+    let config = NodeConfig {
+        detects_conflicts: false,
+        ..base.config.clone()
+    };
+    let election = ElectionCache::for_nodes(candidates.keys());
+
+    let elect = |node: &str, candidates: &BTreeMap<String, Candidate>| -> BTreeMap<IpAddr, String> {
+        let input = PlanInput {
+            node,
+            groups: &groups,
+            candidates,
+            election: &election,
+            config: &config,
+            ..base.input(&services)
+        };
+
+        let placements = plan_all(&input).placements.into_iter();
+        let owner = |placement| match placement {
+            Placement::Local(_) => node.to_owned(),
+            Placement::OtherNode(owner) => owner,
+            other => panic!("{node}: {other:?}"),
+        };
+        placements.map(|(ip, placement)| (ip, owner(placement))).collect()
+    };
+
+    let before = elect("node0", &candidates);
+    assert!(
+        (1..NODE_COUNT)
+            .step_by(7)
+            .all(|index| elect(&name(index), &candidates) == before)
+    );
+
+    // The best nodes are those of zone 1 with a fast disk: 1, 21, 41, …
+    let best: BTreeSet<String> = (1..NODE_COUNT).step_by(20).map(name).collect();
+    let owners: BTreeSet<String> = before.values().cloned().collect();
+    assert!(owners.is_subset(&best) && owners.len() > best.len() / 2, "{owners:?}");
+
+    for owned_by_peers in best.iter().take(5) {
+        let mut candidates = candidates.clone();
+        candidates.remove(owned_by_peers);
+        let after = elect("node0", &candidates);
+        for (ip, owner) in &before {
+            assert_eq!(after[ip] == *owner, owner != owned_by_peers, "{ip}");
+        }
+    }
+
+    // An ordinary node matters to none.
+    let mut fewer = candidates.clone();
+    fewer.remove("node2");
+    assert_eq!(elect("node0", &fewer), before);
+}
+
+#[test]
+fn local_policy_routes_only_on_endpoint_nodes() {
+    let mut service = ManagedService {
+        vips: ["10.189.0.0".parse().unwrap()].into(),
+        groups: ["v1".into()].into(),
+        is_traffic_local: true,
+        ..ManagedService::default()
+    };
+    assert_eq!(
+        describe(&TestCluster::new().place_service(&service)),
+        "nobody NoEndpoint"
+    );
+    service.endpoint_nodes = [W11.into()].into();
+    assert_eq!(
+        describe(&TestCluster::new().place_service(&service)),
+        "routed 10.189.0.0/32 kube-lb0"
+    );
+}
+
+#[test]
+fn local_policy_needs_endpoint_unless_forwarded() {
+    let mut service = ManagedService {
+        vips: ["10.31.188.64".parse().unwrap()].into(),
+        groups: ["v1".into()].into(),
+        is_traffic_local: true,
+        ..ManagedService::default()
+    };
+    let (local_placement, other_placement) = ("local 10.31.188.64/16 eth0", format!("other {}", NODES[0]));
+
+    assert_eq!(
+        describe(&TestCluster::new().without_forwarding().place_service(&service)),
+        local_placement
+    );
+    service.endpoint_nodes = [NODES[0].into()].into();
+    assert_eq!(
+        describe(&TestCluster::new().without_forwarding().place_service(&service)),
+        other_placement
+    );
+    assert_eq!(describe(&TestCluster::new().place_service(&service)), local_placement);
+
+    let port = |protocol| endpoint_slice::NamedPort {
+        name: "p".into(),
+        protocol,
+        port: 80,
+    };
+    for (protocol, expected) in [
+        (endpoint_slice::TCP, local_placement),
+        (endpoint_slice::UDP, &*other_placement),
+        (132, &*other_placement),
+    ] {
+        let service = ManagedService {
+            ports: [port(endpoint_slice::TCP), port(protocol)].into(),
+            ..service.clone()
+        };
+        assert_eq!(
+            describe(&TestCluster::new().place_service(&service)),
+            expected,
+            "{protocol}"
+        );
+    }
+
+    for (count, expected) in [(1_000, local_placement), (1_001, &*other_placement)] {
+        let service = ManagedService {
+            ports: vec![port(endpoint_slice::TCP); count].into(),
+            ..service.clone()
+        };
+        assert_eq!(
+            describe(&TestCluster::new().place_service(&service)),
+            expected,
+            "{count} ports"
+        );
+    }
+
+    let mut cluster = TestCluster::new();
+    let spec = "{directServerReturn: false, local: {v4pool: {pool: 10.31.188.64/26, subnet: 10.31.188.64/26}}}";
+    let group = serde_saphyr::from_str::<ServiceGroupSpec>(spec)
+        .unwrap()
+        .parse()
+        .unwrap();
+    cluster.groups = GroupIndex::new([("v1".to_owned(), group)].into(), BTreeMap::new());
+    assert_eq!(
+        describe(&cluster.place_service(&service)),
+        other_placement,
+        "the group wants no forwarding"
+    );
+
+    for (state, is_withdrawn, expected) in [
+        (MemberState::Member, false, &*other_placement),
+        (MemberState::Departed(DepartureAge::LongAgo), false, local_placement),
+        (MemberState::Member, true, local_placement),
+    ] {
+        let mut cluster = TestCluster::new();
+        let old = Candidate {
+            addresses: ["10.31.188.99/16".parse().unwrap()].into(),
+            lacks_forwarding: true,
+            state,
+            is_withdrawn,
+            ..Candidate::default()
+        };
+        cluster.candidates.insert("old".into(), old);
+        assert_eq!(
+            describe(&cluster.place_service(&service)),
+            expected,
+            "{state:?} {is_withdrawn}"
+        );
+    }
+}
+
+#[test]
+fn unreachable_pods_are_detected() {
+    let unreachable = |cluster: &TestCluster, nodes: &[&str]| {
+        let service = |node: &&str| {
+            let service = ManagedService {
+                vips: ["10.31.188.64".parse().unwrap()].into(),
+                groups: ["v1".into()].into(),
+                is_traffic_local: true,
+                has_endpoints: true,
+                endpoint_nodes: [(*node).into()].into(),
+                ..ManagedService::default()
+            };
+            (ServiceKey::new("default", *node), service)
+        };
+
+        let services = nodes.iter().map(service).collect();
+        let input = cluster.input(&services);
+        unreachable_services(&input, &plan_all(&input))
+            .into_values()
+            .collect::<Vec<_>>()
+    };
+
+    let mut cluster = TestCluster::new();
+    let nodes = [cluster.node, NODES[0]];
+    assert_eq!(unreachable(&cluster, &nodes), []);
+    assert_eq!(
+        unreachable(&TestCluster::new().without_forwarding(), &nodes),
+        [UnreachableReason::NoCommonNode]
+    );
+    assert_eq!(unreachable(&cluster, &[NODES[0]]), []);
+    cluster.candidates.get_mut(NODES[0]).unwrap().addresses = ["192.0.2.1/24".parse().unwrap()].into();
+    assert_eq!(unreachable(&cluster, &[NODES[0]]), [UnreachableReason::OtherSubnet]);
+}
+
+/// Some nodes by their numbers, as a Service has them: in order, each once.
+fn node_names(numbers: &[usize]) -> Box<[SmolStr]> {
+    let nodes: BTreeSet<SmolStr> = numbers.iter().map(|number| NODES[*number].into()).collect();
+    nodes.into_iter().collect()
+}
+
+/// Services that share addresses, lose them, and have each other's as their cluster addresses.
+fn any_change() -> impl Strategy<Value = (u8, Option<ManagedService>)> {
+    let address = |index: usize| -> IpAddr {
+        let addresses = ["10.31.188.64", "10.31.188.65", "10.189.0.0", "10.9.0.1", "fd00:9::1"];
+        addresses[index % addresses.len()].parse().unwrap()
+    };
+
+    let service = (
+        prop::collection::vec(0..5_usize, 1..4),
+        prop::option::weighted(0.2, 0..5_usize),
+        any::<(bool, bool, bool)>(),
+        prop::collection::vec(0..3_usize, 0..2),
+    );
+
+    let service = service.prop_map(
+        move |(vips, cluster_ip, (is_traffic_local, needs_endpoints, prefers_endpoints), endpoint_nodes)| {
+            ManagedService {
+                vips: vips.into_iter().map(address).collect(),
+                groups: ["v1".into()].into(),
+                is_traffic_local,
+                needs_endpoints,
+                prefers_endpoint_nodes: prefers_endpoints,
+                has_endpoints: !endpoint_nodes.is_empty(),
+                endpoint_nodes: node_names(&endpoint_nodes),
+                cluster_ips: cluster_ip.into_iter().map(address).collect(),
+                ..ManagedService::default()
+            }
+        },
+    );
+    (0..4_u8, prop::option::weighted(0.8, service))
+}
+
+proptest! {
+    #[test]
+    fn incremental_plan_equals_full_plan(
+        changes in prop::collection::vec(any_change(), 1..12),
+    ) {
+        let cluster = TestCluster::new();
+        let mut services = ServiceIndex::default();
+        let mut incremental = VipPlan::default();
+
+        for (name, service) in changes {
+            let key = ServiceKey::new("default", format!("web-{name}"));
+            let touched = match service {
+                Some(service) => services.insert(key, service),
+                None => services.remove(&key),
+            };
+
+            let update = plan_vips(&cluster.input(&services), touched.iter().copied());
+            incremental.merge(&touched, update);
+            let full = plan_all(&cluster.input(&services));
+            prop_assert_eq!(&incremental.placements, &full.placements);
+            for target in full.probe_targets.keys() {
+                prop_assert!(incremental.probe_targets.contains_key(target), "{:?} is not watched", target);
+            }
+        }
+
+        let same = services.iter().map(|(key, service)| (key.clone(), service.clone())).collect();
+        prop_assert_eq!(services, same, "what is left of what was forgotten");
+    }
+}
+
+#[test]
+fn interfaces_follow_configuration() {
+    let kernel = kernel();
+    let names = |config: serde_json::Value, family| {
+        let config = NodeConfig::from_spec(&serde_json::from_value(config).unwrap()).unwrap();
+        let found = usable_interfaces(&kernel, &config, family);
+        found
+            .into_iter()
+            .map(|link| link.name.clone())
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+
+    assert_eq!(names(json!({}), Family::V4), "eth0");
+    assert_eq!(names(json!({"localInterface": "eth"}), Family::V4), "eth0 eth1");
+    assert_eq!(names(json!({"localInterface": "eth1$"}), Family::V6), "eth1");
+    assert_eq!(
+        names(json!({"interfaces": ["eth1", "gone", "eth0"]}), Family::V4),
+        "eth0 eth1"
+    );
+    assert_eq!(
+        names(json!({"localInterface": "."}), Family::V4),
+        "eth0 eth1",
+        "never the dummy"
+    );
+}
+
+#[test]
+fn lost_default_route_uses_fallback_interfaces() {
+    let names = |kernel: &KernelSnapshot| {
+        let config = NodeConfig::from_spec(&serde_json::from_value(json!({})).unwrap()).unwrap();
+        let names_for = |family| {
+            usable_interfaces(kernel, &config, family)
+                .into_iter()
+                .map(|link| link.name.clone())
+        };
+        names_for(Family::V4)
+            .chain(names_for(Family::V6))
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+
+    let without_routes = |history: &mut DefaultRouteHistory, own: &str| {
+        let mut kernel = kernel();
+        kernel.default_routes.clear();
+        history.add_fallback_interfaces(&mut kernel, &[own.parse().unwrap()]);
+        names(&kernel)
+    };
+
+    let unknown_ip = "192.0.2.1";
+    let mut history = DefaultRouteHistory::default();
+    assert_eq!(without_routes(&mut history, unknown_ip), "");
+    assert_eq!(
+        without_routes(&mut history, "10.31.188.11"),
+        "eth0 eth0",
+        "for both families"
+    );
+
+    history.add_fallback_interfaces(&mut kernel(), &[]);
+    assert_eq!(without_routes(&mut history, unknown_ip), "eth0 eth0");
+    assert_eq!(without_routes(&mut history, "172.16.0.11"), "eth0 eth1 eth0 eth1");
+
+    let mut kernel = kernel();
+    kernel.default_routes[0].link = 3;
+    history.add_fallback_interfaces(&mut kernel, &[]);
+    assert_eq!(
+        names(&kernel),
+        "eth1 eth0",
+        "while there is a route its last interface does not count"
+    );
+}
+
+#[test]
+fn new_default_route_keeps_existing_subnets() {
+    let own = ["10.31.188.11".parse().unwrap()];
+    let route = |link, metric| DefaultRoute {
+        family: Family::V4,
+        link,
+        metric,
+    };
+    let before = kernel();
+
+    for (name, routes) in [
+        ("beside the one there was", vec![route(2, 100), route(3, 50)]),
+        ("in its place", vec![route(3, 50)]),
+    ] {
+        // The agent may have started since.
+        for mut history in [DefaultRouteHistory::default(), {
+            let mut history = DefaultRouteHistory::default();
+            history.add_fallback_interfaces(&mut before.clone(), &own);
+            history
+        }] {
+            let mut kernel = before.clone();
+            kernel.default_routes.retain(|route| route.family == Family::V6);
+            kernel.default_routes.extend(&routes);
+
+            history.add_fallback_interfaces(&mut kernel, &own);
+            let offered = subnets_by_interface(&kernel, &TestCluster::new().config);
+            assert!(
+                offered["eth0"].contains(&"10.31.188.11/16".parse().unwrap()),
+                "{name}: {offered:?}"
+            );
+            assert!(
+                offered["eth1"].contains(&"172.16.0.11/24".parse().unwrap()),
+                "{name}: {offered:?}"
+            );
+        }
+    }
+
+    // That of a second network that has no address of the Node counts as long as it is there.
+    let mut kernel = before.clone();
+    kernel.default_routes = vec![route(2, 50), route(3, 100)];
+    DefaultRouteHistory::default().add_fallback_interfaces(&mut kernel, &[]);
+    assert_eq!(subnets_by_interface(&kernel, &TestCluster::new().config).len(), 2);
+}
+
+#[test]
+fn interface_without_carrier_has_no_subnets() {
+    let mut cluster = TestCluster::new();
+    assert_eq!(subnets_by_interface(&cluster.kernel, &cluster.config)["eth0"].len(), 2);
+    cluster.kernel.links[0].has_carrier = false;
+    assert!(subnets_by_interface(&cluster.kernel, &cluster.config).is_empty());
+}
+
+#[test]
+fn vip_of_down_link_is_not_routed() {
+    let mut cluster = TestCluster::new();
+    cluster.candidates.clear();
+    cluster.kernel.links[0].has_carrier = false;
+    assert_eq!(describe(&cluster.place("v1", "10.31.188.64")), "nobody LinkDown");
+}
+
+#[test]
+fn shared_vip_prefers_node_serving_all() {
+    // Of .64 the order is W11, W12, master.
+    let service = |is_traffic_local, endpoint_nodes: &[usize]| ManagedService {
+        vips: ["10.31.188.64".parse().unwrap(), "10.189.0.0".parse().unwrap()].into(),
+        groups: ["v1".into()].into(),
+        is_traffic_local,
+        endpoint_nodes: node_names(endpoint_nodes),
+        ..ManagedService::default()
+    };
+    let other = |node: usize| format!("other {}", NODES[node]);
+    let (local_placement, routed) = ("local 10.31.188.64/16 eth0", "routed 10.189.0.0/32 kube-lb0");
+
+    for (name, a, b, local, remote) in [
+        (
+            "anywhere",
+            service(false, &[]),
+            service(false, &[0]),
+            local_placement,
+            routed,
+        ),
+        (
+            "one is particular",
+            service(true, &[0]),
+            service(false, &[1]),
+            &*other(0),
+            "nobody EndpointElsewhere",
+        ),
+        (
+            "both are",
+            service(true, &[0, 2]),
+            service(true, &[1, 2]),
+            &*other(2),
+            "nobody EndpointElsewhere",
+        ),
+        (
+            "both are, of different nodes",
+            service(true, &[0]),
+            service(true, &[1]),
+            local_placement,
+            routed,
+        ),
+        (
+            "one has none",
+            service(true, &[]),
+            service(true, &[2]),
+            &*other(2),
+            "nobody EndpointElsewhere",
+        ),
+        (
+            "one has none, the other does not mind",
+            service(true, &[]),
+            service(false, &[]),
+            local_placement,
+            routed,
+        ),
+        (
+            "the endpoints of one are on no node",
+            service(true, &[]),
+            ManagedService {
+                are_endpoints_nodeless: true,
+                ..service(true, &[])
+            },
+            local_placement,
+            routed,
+        ),
+        (
+            "neither has any",
+            service(true, &[]),
+            service(true, &[]),
+            local_placement,
+            "nobody NoEndpoint",
+        ),
+    ] {
+        let services = BTreeMap::from([
+            (ServiceKey::new("default", "a"), a),
+            (ServiceKey::new("default", "b"), b),
+        ]);
+
+        let unforwarded = TestCluster::new().without_forwarding().plan(&services).placements;
+        assert_eq!(
+            unforwarded.values().map(describe).collect::<Vec<_>>(),
+            [local, remote],
+            "{name}"
+        );
+        let forwarded = TestCluster::new().plan(&services).placements;
+        assert_eq!(
+            forwarded.values().map(describe).collect::<Vec<_>>(),
+            [local_placement, remote],
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn endpoint_affinity_applies_unless_shared() {
+    let service = ManagedService {
+        vips: ["10.31.188.64".parse().unwrap()].into(),
+        groups: ["v1".into()].into(),
+        prefers_endpoint_nodes: true,
+        endpoint_nodes: [NODES[0].into()].into(),
+        ..ManagedService::default()
+    };
+
+    let cluster = TestCluster::new();
+    assert_eq!(
+        describe(&cluster.place_service(&service)),
+        format!("other {}", NODES[0])
+    );
+
+    let services = BTreeMap::from([
+        (ServiceKey::new("default", "a"), service.clone()),
+        (ServiceKey::new("default", "b"), service),
+    ]);
+    for placement in cluster.plan(&services).placements.values() {
+        assert_eq!(describe(placement), "local 10.31.188.64/16 eth0");
+    }
+}
+
+#[test]
+fn vip_without_endpoints_announced_by_default() {
+    for (needs_endpoints, has_endpoints, expected) in [
+        (false, false, "local 10.31.188.64/16 eth0"),
+        (true, true, "local 10.31.188.64/16 eth0"),
+        (true, false, "nobody NoEndpoint"),
+    ] {
+        let service = ManagedService {
+            vips: ["10.31.188.64".parse().unwrap()].into(),
+            groups: ["v1".into()].into(),
+            needs_endpoints,
+            has_endpoints,
+            ..ManagedService::default()
+        };
+        assert_eq!(describe(&TestCluster::new().place_service(&service)), expected);
+    }
+}
+
+#[test]
+fn new_vip_is_probed_before_announcement() {
+    let ip: IpAddr = "10.31.188.64".parse().unwrap();
+    let (local_placement, pending) = ("local 10.31.188.64/16 eth0", "unclear 10.31.188.64 eth0");
+    let mut cluster = TestCluster::new();
+    cluster.kernel.links[0].mac = Some([2; 6]);
+    assert_eq!(describe(&cluster.place("v1", "10.31.188.64")), pending);
+    assert_eq!(
+        describe(&cluster.place("v1", "10.189.0.0")),
+        "routed 10.189.0.0/32 kube-lb0"
+    );
+
+    cluster
+        .conflicts
+        .record_results(std::time::Duration::ZERO, &[(2, ip)], &BTreeMap::from([(ip, [7; 6])]));
+    assert_eq!(
+        describe(&cluster.place("v1", "10.31.188.64")),
+        "taken 10.31.188.64 eth0 7"
+    );
+    assert_eq!(
+        describe(&cluster.place_service(&service_owned_by(NODES[0]))),
+        local_placement,
+        "it was announced before"
+    );
+    cluster
+        .conflicts
+        .record_results(std::time::Duration::ZERO, &[(2, ip)], &BTreeMap::new());
+    assert_eq!(describe(&cluster.place("v1", "10.31.188.64")), local_placement);
+
+    cluster.conflicts = ConflictDetector::default();
+    cluster.kernel.addresses.push(KernelAddress {
+        is_managed: true,
+        ..KernelAddress::new(2, ip, 16)
+    });
+    assert_eq!(
+        describe(&cluster.place("v1", "10.31.188.64")),
+        local_placement,
+        "this node has it"
+    );
+    cluster.kernel.addresses.last_mut().unwrap().is_managed = false;
+    assert_eq!(
+        describe(&cluster.place("v1", "10.31.188.64")),
+        "taken 10.31.188.64 eth0 2",
+        "it is the node's own"
+    );
+
+    cluster.kernel.addresses.pop();
+    cluster.config.detects_conflicts = false;
+    assert_eq!(describe(&cluster.place("v1", "10.31.188.64")), local_placement);
+    cluster.config.detects_conflicts = true;
+}
+
+#[test]
+fn skip_ipv6_dad_skips_only_ipv6_probes() {
+    let mut cluster = TestCluster::new();
+    cluster.kernel.links[0].mac = Some([2; 6]);
+    let group = |skips: bool| {
+        let spec = format!(
+            "local: {{skipIPv6DAD: {skips}, v4pool: {{pool: 10.31.188.0/24, subnet: 10.31.0.0/16}}, v6pool: {{pool: 'fd00::/64', subnet: 'fd00::/64'}}}}"
+        );
+        serde_saphyr::from_str::<ServiceGroupSpec>(&spec)
+            .unwrap()
+            .parse()
+            .unwrap()
+    };
+
+    for node in NODES {
+        cluster.node = node;
+        for (vip, may_skip) in [("fd00::64:1", true), ("10.31.188.64", false)] {
+            let placements = [false, true].map(|skips| {
+                cluster.groups = GroupIndex::new([("g".to_owned(), group(skips))].into(), BTreeMap::new());
+                cluster.place("g", vip)
+            });
+            let is_owner = matches!(placements[0], Placement::PendingProbe(_));
+            assert_eq!(
+                matches!(placements[1], Placement::Local(_)),
+                is_owner && may_skip,
+                "{placements:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn two_thousand_vips_are_planned_quickly() {
+    let mut cluster = TestCluster::new();
+    let vips: Vec<IpAddr> = (0..2_000_u16)
+        .map(|host| {
+            let [high, low] = host.to_be_bytes();
+            IpAddr::from([10, 31, high, low])
+        })
+        .collect();
+
+    cluster.kernel.addresses.extend(vips.iter().map(|ip| KernelAddress {
+        is_managed: true,
+        ..KernelAddress::new(2, *ip, 16)
+    }));
+
+    let services = vips.iter().enumerate().map(|(number, ip)| {
+        let service = ManagedService {
+            vips: [*ip].into(),
+            groups: ["v1".into()].into(),
+            owners: [(*ip, W11.into())].into(),
+            ..ManagedService::default()
+        };
+        (ServiceKey::new("default", format!("web-{number}")), service)
+    });
+    let services = services.collect();
+
+    let start = std::time::Instant::now();
+    let plan = cluster.plan(&services);
+    println!("2,000 VIPs decided about in {:?}", start.elapsed());
+    assert_eq!(plan.placements.len(), 2_000);
+    // A tenth of a second of computing, on a machine that may be busy with much else.
+    assert!(start.elapsed() < std::time::Duration::from_secs(30));
+}
+
+// Of 10.31.188.64 the order is W11, W12, master.
+
+fn service_owned_by(owner: &str) -> ManagedService {
+    let vip: IpAddr = "10.31.188.64".parse().unwrap();
+    ManagedService {
+        vips: [vip].into(),
+        groups: ["v1".into()].into(),
+        owners: [(vip, owner.into())].into(),
+        ..ManagedService::default()
+    }
+}
+
+fn target_on_eth0(node: &str) -> ProbeTarget {
+    let last = node.rsplit_once('-').unwrap().1;
+    ProbeTarget {
+        node: node.into(),
+        link: 2,
+        address: format!("10.31.188.{}", last.trim_end_matches(".k8s.tcinternal"))
+            .parse()
+            .unwrap(),
+    }
+}
+
+#[test]
+fn only_standby_probes_the_owner() {
+    let services = BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(W11))]);
+    for (node, expected) in [
+        (NODES[0], vec![]),
+        (NODES[1], vec![]),
+        (NODES[2], vec![target_on_eth0(W11)]),
+    ] {
+        let plan = TestCluster {
+            node,
+            ..TestCluster::new()
+        }
+        .plan(&services);
+        assert_eq!(plan.probe_targets.into_keys().collect::<Vec<_>>(), expected, "{node}");
+    }
+}
+
+#[test]
+fn one_probe_target_covers_vips_of_family() {
+    let v4: Vec<IpAddr> = (64..128).map(|last| IpAddr::from([10, 31, 188, last])).collect();
+    let v6 = (0..64).map(|last| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 9, last]));
+    let service = ManagedService {
+        vips: v4.into_iter().chain(v6).collect(),
+        ..service_owned_by(W11)
+    };
+    let services = BTreeMap::from([(ServiceKey::new("default", "web"), service)]);
+
+    let targets = TestCluster::new().plan(&services).probe_targets;
+    let addresses: Vec<String> = targets.keys().map(|target| target.address.to_string()).collect();
+    assert_eq!(addresses, ["10.31.188.1", "fd00::1", "10.31.188.12", "fd00::12"]);
+}
+
+#[test]
+fn address_in_use_is_never_announced() {
+    let mut cluster = TestCluster::new();
+    for (ip, user) in [
+        ("10.31.188.64", AddressUser::ApiServer),
+        ("10.189.0.3", AddressUser::Node),
+    ] {
+        cluster.reserved.insert(ip.parse().unwrap(), user);
+    }
+    cluster
+        .candidates
+        .get_mut(NODES[2])
+        .unwrap()
+        .addresses
+        .insert("10.190.0.9/24".parse().unwrap());
+
+    for (ip, expected) in [
+        ("10.31.188.64", "nobody InUse(ApiServer)"),
+        ("10.189.0.3", "nobody InUse(Node)"),
+        ("10.31.188.1", "nobody InUse(Node)"),
+        ("fd00::12", "nobody InUse(Node)"),
+        ("10.31.255.255", "nobody InUse(Broadcast)"),
+        ("10.190.0.255", "nobody InUse(Broadcast)"),
+        ("10.189.7.7", "nobody InUse(ClusterIp)"),
+        ("10.31.188.66", "local 10.31.188.66/16 eth0"),
+        ("10.189.255.255", "routed 10.189.255.255/32 kube-lb0"),
+    ] {
+        let vip: IpAddr = ip.parse().unwrap();
+        let service = ManagedService {
+            vips: [vip].into(),
+            groups: ["v1".into()].into(),
+            owners: [(vip, "x".into())].into(),
+            cluster_ips: ["10.189.7.7".parse().unwrap()].into(),
+            ..ManagedService::default()
+        };
+        assert_eq!(describe(&cluster.place_service(&service)), expected, "{ip}");
+    }
+
+    // The first address of a subnet is one like any other.
+    assert!(!describe(&cluster.place("v1", "10.31.0.0")).contains("InUse"));
+}
+
+#[test]
+fn probe_results_override_gossip() {
+    let departed = MemberState::Departed(DepartureAge::JustNow);
+    let recently = MemberState::Departed(DepartureAge::Recently);
+    let long_gone = MemberState::Departed(DepartureAge::LongAgo);
+    let (local_placement, other_placement) = ("local 10.31.188.64/16 eth0", &*format!("other {W11}"));
+
+    for (name, state, probed, owner, expected) in [
+        ("well", MemberState::Member, Some(Direct::Agent), W11, other_placement),
+        ("not watched yet", MemberState::Member, None, W11, other_placement),
+        (
+            "never heard",
+            MemberState::Member,
+            Some(Direct::Unheard),
+            W11,
+            other_placement,
+        ),
+        (
+            "agent killed",
+            MemberState::Member,
+            Some(Direct::Node),
+            W11,
+            other_placement,
+        ),
+        (
+            "cut off",
+            MemberState::Member,
+            Some(Direct::Silent),
+            W11,
+            local_placement,
+        ),
+        ("hearsay", departed, Some(Direct::Agent), NODES[2], other_placement),
+        (
+            "hearsay for long",
+            long_gone,
+            Some(Direct::Agent),
+            NODES[2],
+            other_placement,
+        ),
+        (
+            "agent killed, given up",
+            recently,
+            Some(Direct::Node),
+            W11,
+            other_placement,
+        ),
+        (
+            "agent killed, and not back in time",
+            long_gone,
+            Some(Direct::Node),
+            W11,
+            local_placement,
+        ),
+        (
+            "a VIP it never had",
+            recently,
+            Some(Direct::Node),
+            NODES[2],
+            local_placement,
+        ),
+        ("given up, not listened for yet", departed, None, W11, other_placement),
+        (
+            "given up, listening",
+            departed,
+            Some(Direct::Unknown),
+            W11,
+            other_placement,
+        ),
+        (
+            "given up and silent",
+            departed,
+            Some(Direct::Silent),
+            W11,
+            local_placement,
+        ),
+        (
+            "given up and never heard",
+            departed,
+            Some(Direct::Unheard),
+            W11,
+            local_placement,
+        ),
+        ("long gone", long_gone, None, W11, local_placement),
+    ] {
+        let mut cluster = TestCluster {
+            node: NODES[2],
+            ..TestCluster::new()
+        };
+        cluster.candidates.get_mut(W11).unwrap().state = state;
+
+        cluster
+            .peer_states
+            .extend(probed.map(|peer_state| (target_on_eth0(W11), peer_state)));
+        assert_eq!(
+            describe(&cluster.place_service(&service_owned_by(owner))),
+            expected,
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn isolated_node_withdraws_only_local_vips() {
+    let mut cluster = TestCluster::new();
+    cluster.isolated_families.insert(Family::V6);
+    assert_eq!(
+        describe(&cluster.place("v1", "10.31.188.64")),
+        "local 10.31.188.64/16 eth0"
+    );
+    cluster.isolated_families = BTreeSet::from([Family::V4]);
+    assert_eq!(describe(&cluster.place("v1", "10.31.188.64")), "nobody Isolated");
+    cluster.uncontested.insert("10.31.188.64".parse().unwrap());
+    assert!(!matches!(
+        cluster.place("v1", "10.31.188.64"),
+        Placement::Unannounced(_)
+    ));
+    assert_eq!(
+        describe(&cluster.place("v1", "10.189.0.0")),
+        "routed 10.189.0.0/32 kube-lb0"
+    );
+}
+
+#[test]
+fn silence_on_other_link_or_subnet_is_ignored() {
+    let other_addresses = ["fd00::11", "10.99.0.11"].map(|address| ProbeTarget {
+        address: address.parse().unwrap(),
+        ..target_on_eth0(W11)
+    });
+    for other_target in [ProbeTarget {
+        link: 3,
+        ..target_on_eth0(W11)
+    }]
+    .into_iter()
+    .chain(other_addresses)
+    {
+        let mut cluster = TestCluster {
+            node: NODES[2],
+            ..TestCluster::new()
+        };
+        cluster.peer_states.insert(other_target.clone(), Direct::Silent);
+        let description = describe(&cluster.place_service(&service_owned_by(W11)));
+        assert_eq!(description, format!("other {W11}"), "{other_target:?}");
+    }
+}
+
+#[test]
+fn probe_uses_vip_only_for_departed_owner() {
+    let services = BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(W11))]);
+    let own: IpAddr = "10.31.188.11".parse().unwrap();
+
+    for (name, state, owner, mac, expected) in [
+        ("a member", MemberState::Member, W11, true, Some("10.31.188.11")),
+        (
+            "departed",
+            MemberState::Departed(DepartureAge::Recently),
+            W11,
+            true,
+            Some("10.31.188.64"),
+        ),
+        (
+            "it announces nothing",
+            MemberState::Departed(DepartureAge::JustNow),
+            NODES[0],
+            true,
+            None,
+        ),
+        (
+            "it does not say its Ethernet address",
+            MemberState::Member,
+            W11,
+            false,
+            None,
+        ),
+    ] {
+        let mut cluster = TestCluster {
+            node: NODES[2],
+            ..TestCluster::new()
+        };
+        cluster.kernel.links[0].mac = Some([2, 0, 0, 0, 0, 12]);
+        let w11 = cluster.candidates.get_mut(W11).unwrap();
+        w11.state = state;
+        w11.macs.extend(mac.then_some((own, [2, 0, 0, 0, 0, 11])));
+        cluster.peer_states.insert(target_on_eth0(W11), Direct::Node);
+
+        let services = if owner == W11 {
+            services.clone()
+        } else {
+            BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(owner))])
+        };
+
+        let probe = cluster.plan(&services).probe_targets[&target_on_eth0(W11)];
+        assert_eq!(
+            probe.map(|probe| probe.ip),
+            expected.map(|ip| ip.parse().unwrap()),
+            "{name}"
+        );
+        assert!(probe.is_none_or(|probe| probe.mac == [2, 0, 0, 0, 0, 11]), "{name}");
+    }
+}
+
+#[test]
+fn third_node_probes_both_once_first_departs() {
+    let services = BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(W11))]);
+    let mut cluster = TestCluster {
+        node: NODES[0],
+        ..TestCluster::new()
+    };
+    cluster.candidates.get_mut(W11).unwrap().state = MemberState::Departed(DepartureAge::JustNow);
+    assert_eq!(cluster.plan(&services).probe_targets.len(), 2);
+
+    let w12 = cluster.candidates.get_mut(NODES[2]).unwrap();
+    w12.state = MemberState::Departed(DepartureAge::JustNow);
+    cluster.peer_states.insert(target_on_eth0(W11), Direct::Node);
+    cluster.peer_states.insert(target_on_eth0(NODES[2]), Direct::Silent);
+
+    let plan = cluster.plan(&services);
+    assert_eq!(plan.probe_targets.len(), 2, "both could come back");
+    assert_eq!(
+        describe(plan.placements.values().next().unwrap()),
+        format!("other {W11}"),
+        "its kernel holds it"
+    );
+}
