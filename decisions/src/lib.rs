@@ -2,4 +2,7 @@
 //! on every system.
 
 pub mod allocation;
+#[cfg(test)]
+mod fixtures;
+mod lists;
 pub mod placement;

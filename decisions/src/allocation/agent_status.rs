@@ -39,14 +39,15 @@ pub fn evaluate_agent(
     if namespace != install_namespace {
         let problem = format!("it is in namespace \"{namespace}\", and only those in \"{install_namespace}\" count");
         let message = format!(
-            "Ignored: LBNodeAgents are read only from the PureLB install namespace, and {namespace} is not it. Move it: kubectl get \
-             lbnodeagent {name} -n {namespace} -o yaml | sed 's/namespace: {namespace}/namespace: {install_namespace}/' | kubectl \
-             apply -f -"
+            "Ignored: LBNodeAgents are read only from the PureLB install namespace, and {namespace} is not it. Move \
+             it: kubectl get lbnodeagent {name} -n {namespace} -o yaml | sed 's/namespace: {namespace}/namespace: \
+             {install_namespace}/' | kubectl apply -f -"
         );
-        return (
-            status_with_problem(&problem),
-            Some(Notice::warning(Reason::LBNodeAgentOutOfScope, message)),
-        );
+        let status = LBNodeAgentStatus {
+            problem: Some(cut(&problem, LONGEST)),
+            ..LBNodeAgentStatus::default()
+        };
+        return (status, Some(Notice::warning(Reason::LBNodeAgentOutOfScope, message)));
     }
 
     let full_name = format!("{namespace}/{name}");
@@ -56,10 +57,7 @@ pub fn evaluate_agent(
         .collect();
 
     let interfaces: BTreeSet<&String> = users.values().flat_map(|usage| &usage.interfaces).collect();
-    let (problem, warning) = match find_problem(agent, nodes, usages, &users) {
-        Some((problem, warning)) => (Some(problem), warning),
-        None => (None, None),
-    };
+    let (problem, warning) = find_problem(agent, nodes, usages, &users).unzip();
 
     let status = LBNodeAgentStatus {
         nodes: i64::try_from(users.len()).unwrap_or(i64::MAX),
@@ -67,14 +65,7 @@ pub fn evaluate_agent(
             .filter(|names: &Vec<String>| !names.is_empty()),
         problem: problem.map(|problem| cut(&problem, LONGEST)),
     };
-    (status, warning)
-}
-
-fn status_with_problem(problem: &str) -> LBNodeAgentStatus {
-    LBNodeAgentStatus {
-        problem: Some(cut(problem, LONGEST)),
-        ..LBNodeAgentStatus::default()
-    }
+    (status, warning.flatten())
 }
 
 /// Problem of an LBNodeAgent in the install namespace.
@@ -94,27 +85,19 @@ fn find_problem(
     }
 
     let selector = match agent.spec.selector() {
-        Ok(selector) => selector,
+        Ok(Some(selector)) => selector,
+        Ok(None) => return problem_from_nodes(users),
         // The nodes emit events about it.
         Err(error) => return Some((format!("nodeSelector could not be evaluated ({error})"), None)),
     };
-    let Some(selector) = selector else {
-        return problem_from_nodes(users);
-    };
 
-    let selected: Vec<&String> = nodes
-        .iter()
-        .filter(|(_, labels)| selector.matches(labels))
-        .map(|(node, _)| node)
-        .collect();
     if let Some(problem) = check_selector_matches(&selector, nodes, "it applies nowhere") {
         return Some((problem.clone(), Some(Notice::warning(Reason::NoNodeSelected, problem))));
     }
 
     if users.is_empty() {
-        let others = selected
-            .iter()
-            .filter_map(|node| usages.get(*node)?.configuration.clone());
+        let selected = nodes.iter().filter(|(_, labels)| selector.matches(labels));
+        let others = selected.filter_map(|(node, _)| usages.get(node)?.configuration.clone());
         let others: Vec<String> = others.collect::<BTreeSet<_>>().into_iter().collect();
         if !others.is_empty() {
             let others = text::join_limited(&others, ", ");
@@ -135,8 +118,8 @@ pub fn check_selector_matches(
     let is_unmatched = !nodes.is_empty() && !nodes.values().any(|labels| selector.matches(labels));
     is_unmatched.then(|| {
         format!(
-            "its nodeSelector matches none of the {} nodes, so {effect}: no node has {selector}. List their labels with kubectl get \
-             nodes --show-labels",
+            "its nodeSelector matches none of the {} nodes, so {effect}: no node has {selector}. List their labels \
+             with kubectl get nodes --show-labels",
             nodes.len()
         )
     })

@@ -76,11 +76,7 @@ impl AddressClaim {
     /// Whether two Services have the same key, and each may share with the namespace of the other.
     pub(crate) fn is_sharing_partner(&self, key: &ServiceKey, other: &Self, other_key: &ServiceKey) -> bool {
         match (&self.sharing, &other.sharing) {
-            (Some(rules), Some(other_rules)) => {
-                rules.key == other_rules.key
-                    && rules.allows_namespace(key, other_key)
-                    && other_rules.allows_namespace(other_key, key)
-            }
+            (Some(rules), Some(other_rules)) => rules.obstacle(key, other_rules, other_key).is_none(),
             _ => false,
         }
     }
@@ -98,22 +94,17 @@ impl AddressClaim {
             return Some(SharingObstacle::Key);
         };
 
-        if rules.key != other_rules.key {
-            return Some(SharingObstacle::Key);
-        }
-        if !(rules.allows_namespace(key, other_key) && other_rules.allows_namespace(other_key, key)) {
-            return Some(SharingObstacle::Namespace);
+        if let Some(obstacle) = rules.obstacle(key, other_rules, other_key) {
+            return Some(obstacle);
         }
         if let Some(port) = other.ports.first_common(&self.ports) {
             return Some(SharingObstacle::Port(port.clone()));
         }
 
-        let same_endpoints = match (
-            rules.endpoints.local_selector(is_local),
-            other_rules.endpoints.local_selector(is_local),
-        ) {
-            (None, None) => true,
-            (Some(selector), Some(other_selector)) => {
+        let selectors = [rules, other_rules].map(|rules| rules.endpoints.local_selector(is_local));
+        let same_endpoints = match selectors {
+            [None, None] => true,
+            [Some(selector), Some(other_selector)] => {
                 key.namespace == other_key.namespace && !selector.is_empty() && selector == other_selector
             }
             _ => false,
@@ -121,17 +112,11 @@ impl AddressClaim {
         (!same_endpoints).then_some(SharingObstacle::Endpoints)
     }
 
-    /// How badly two Services on one address conflict.
-    pub(crate) fn conflict_severity(
-        &self,
-        key: &ServiceKey,
-        other: &Self,
-        other_key: &ServiceKey,
-        is_local: bool,
-    ) -> ConflictSeverity {
-        match self.sharing_obstacle(key, other, other_key, is_local) {
+    /// How badly it conflicts with another holder of its address.
+    fn conflict_severity(&self, key: &ServiceKey, other: &AddressHolder, is_local: bool) -> ConflictSeverity {
+        match self.sharing_obstacle(key, &other.claim, &other.service, is_local) {
             None => ConflictSeverity::None,
-            Some(_) if self.ports.is_disjoint(&other.ports) => ConflictSeverity::Tolerable,
+            Some(_) if self.ports.is_disjoint(&other.claim.ports) => ConflictSeverity::Tolerable,
             Some(_) => ConflictSeverity::PortClash,
         }
     }
@@ -153,9 +138,9 @@ impl AddressClaim {
     }
 }
 
-/// How much harm two Services on one address do each other.
+/// How badly two Services on one address conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ConflictSeverity {
+enum ConflictSeverity {
     /// They may share it.
     None,
     /// They may not share it, but all their ports differ.
@@ -165,6 +150,15 @@ pub(crate) enum ConflictSeverity {
 }
 
 impl SharingRules {
+    /// Compares the sharing keys and namespaces of two Services.
+    fn obstacle(&self, key: &ServiceKey, other: &Self, other_key: &ServiceKey) -> Option<SharingObstacle> {
+        if self.key != other.key {
+            return Some(SharingObstacle::Key);
+        }
+        let is_allowed = self.allows_namespace(key, other_key) && other.allows_namespace(other_key, key);
+        (!is_allowed).then_some(SharingObstacle::Namespace)
+    }
+
     fn allows_namespace(&self, key: &ServiceKey, other: &ServiceKey) -> bool {
         let is_named = |name: &SmolStr| name == "*" || *name == other.namespace;
         key.namespace == other.namespace || self.namespaces.iter().any(is_named)
@@ -262,12 +256,10 @@ impl HolderList {
         match self.search(service) {
             Ok(index) => {
                 let old_claim = &self.0.get(index)?.claim;
-                let conflicts_more = |other: &AddressHolder| {
-                    let severity =
-                        |claim: &AddressClaim| claim.conflict_severity(service, &other.claim, &other.service, is_local);
-                    other.service != *service && severity(&claim) > severity(old_claim)
-                };
-                let is_worse = *old_claim != claim && self.iter().any(conflicts_more);
+                let severity = |claim: &AddressClaim, other| claim.conflict_severity(service, other, is_local);
+                let mut others = self.0.iter().filter(|other| other.service != *service);
+                let is_worse =
+                    *old_claim != claim && others.any(|other| severity(&claim, other) > severity(old_claim, other));
 
                 let holder = self.0.get_mut(index)?;
                 holder.held_at_startup &= holder.claim.has_same_sharing(&claim);

@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::DynamicObject;
 
-use crate::allocation::reserved::{self, ServiceAddresses};
+use crate::allocation::reserved::{NodeAddresses, ServiceAddresses};
+use crate::lists::parse_valid;
 
 /// The networks of a `ServiceCIDR`.
 pub fn from_service_cidr(object: &DynamicObject) -> Vec<IpNet> {
@@ -18,34 +19,27 @@ pub fn from_service_cidr(object: &DynamicObject) -> Vec<IpNet> {
 }
 
 /// Addresses of a Node and networks of its Pods.
-pub fn from_node(node: &Node) -> reserved::NodeAddresses {
+pub fn from_node(node: &Node) -> NodeAddresses {
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     let addresses = addresses.filter(|address| matches!(address.type_.as_str(), "InternalIP" | "ExternalIP"));
-    let spec = node.spec.as_ref();
-    let pods = spec.and_then(|spec| spec.pod_cidrs.clone()).unwrap_or_default();
-    reserved::NodeAddresses {
-        addresses: addresses.filter_map(|address| address.address.parse().ok()).collect(),
-        pod_networks: pods.iter().filter_map(|net| net.parse().ok()).collect(),
+    let pod_cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    NodeAddresses {
+        addresses: parse_valid(addresses.map(|address| &address.address)).collect(),
+        pod_networks: parse_valid(pod_cidrs).collect(),
     }
 }
 
 /// The addresses in an EndpointSlice.
 pub fn from_endpoint_slice(slice: &EndpointSlice) -> Vec<IpAddr> {
-    let addresses = slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
-    addresses.filter_map(|address| address.parse().ok()).collect()
+    parse_valid(slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses)).collect()
 }
 
 /// Addresses of a Service that the allocator did not assign.
 pub fn from_service(service: &Service) -> ServiceAddresses {
-    let parse = |texts: Option<&Vec<String>>| -> Vec<IpAddr> {
-        let texts = texts.into_iter().flatten();
-        texts.filter_map(|text| text.parse().ok()).collect()
-    };
-
-    let spec = service.spec.as_ref();
+    let spec = service.spec.iter();
     let mut addresses = ServiceAddresses {
-        cluster_ips: parse(spec.and_then(|spec| spec.cluster_ips.as_ref())),
-        external_ips: parse(spec.and_then(|spec| spec.external_ips.as_ref())),
+        cluster_ips: parse_valid(spec.clone().flat_map(|spec| spec.cluster_ips.iter().flatten())).collect(),
+        external_ips: parse_valid(spec.flat_map(|spec| spec.external_ips.iter().flatten())).collect(),
     };
 
     // Its load-balancer address is not reserved, even if `externalIPs` lists it too.

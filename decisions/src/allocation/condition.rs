@@ -4,18 +4,19 @@
 //! requests, and otherwise `False` with a reason and a message. It is written together with the address, or alone if
 //! there is none. The condition also records across restarts which events were emitted, so that none is repeated.
 //!
-//! | status | reason | |
+//! | Status | Reason | Meaning |
 //! |---|---|---|
-//! | `True` | `Assigned` | it has all it asks for |
+//! | `True` | `Assigned` | it has all that it requests |
 //! | `True` | `Incomplete` | it has a part: `PreferDualStack` with one family, multi-pool with full ranges |
-//! | `False` | `UnknownPool`, `NoUsablePool` | no such ServiceGroup, or one that was rejected |
+//! | `False` | `UnknownPool`, `NoUsablePool` | the ServiceGroup does not exist, or is invalid |
 //! | `False` | `PoolExhausted`, `NoPoolOfFamily` | the group has no free address, or none of the family |
-//! | `False` | `InvalidAddresses`, `AddressNotInPool` | the address asked for cannot be had |
-//! | `False` | `PortConflict`, `SharingKeyConflict` | the address is another Service's |
-//! | `False` | `AddressReserved` | the address is something in the cluster, or can be no host's |
-//! | `False` | `NamespaceDenied`, `AmbiguousNamespaceDefault` | the group is not for this namespace |
-//! | `False` | `ProviderUnavailable`, `ProviderRefused`, `ProviderMistaken` | who gives out the group's addresses does not answer, says no, or answers what cannot be |
-//! | `False` | `MultiPoolRefused` | multi-pool does not go with what else is asked for |
+//! | `False` | `InvalidAddresses`, `AddressNotInPool` | the requested address is invalid, or in no pool |
+//! | `False` | `PortConflict`, `SharingKeyConflict` | another Service has the address |
+//! | `False` | `AddressReserved` | the cluster uses the address, or no host can have it |
+//! | `False` | `NamespaceDenied`, `AmbiguousNamespaceDefault` | the group does not serve this namespace |
+//! | `False` | `ProviderUnavailable`, `ProviderRefused` | the group's provider does not answer, or refuses |
+//! | `False` | `ProviderMistaken` | the provider's response is invalid |
+//! | `False` | `MultiPoolRefused` | multi-pool conflicts with another setting |
 //! | `False` | `StatusOverwritten` | another controller writes into its status, which is left alone |
 
 use std::net::IpAddr;
@@ -29,13 +30,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 
 use crate::allocation::refusal::Refusal;
-use crate::allocation::text::MAX_LISTED;
+use crate::allocation::text::{join_all, join_limited};
 
 pub const CONDITION_TYPE: &str = record::ALLOCATED;
 
 /// Reason of the condition while another controller writes into the Service's status.
 pub(crate) const REASON_OVERWRITTEN: &str = "StatusOverwritten";
 
+/// Advice if the status of a Service without a class is overwritten.
+const SERVICELB_ADVICE: &str = "K3s' servicelb does so: switch it off with --disable=servicelb, or create the Service \
+    again with spec.loadBalancerClass purelb.io/purelb";
+
+/// Status, reason and message of the condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConditionText {
     is_true: bool,
@@ -72,12 +78,8 @@ impl ConditionText {
 
     /// The Service does not have what it requests.
     pub fn refused(refusal: &Refusal) -> Self {
-        Self::new(
-            false,
-            refusal.condition_reason(),
-            &refusal.to_string(),
-            &refusal.message_prefix(),
-        )
+        let reason = refusal.condition_reason();
+        Self::new(false, reason, &refusal.to_string(), &refusal.message_prefix())
     }
 
     /// Another controller has replaced the `managed` addresses with `foreign` entries.
@@ -99,37 +101,23 @@ impl ConditionText {
 
     /// The condition to write. It is the Service's current one if that has the same cause.
     pub fn to_condition(&self, service: &Service, now: Timestamp) -> Condition {
-        match allocated_condition(service) {
-            Some(current) if self.is_set_on(service) => current.clone(),
-            _ => replacing(
-                record::conditions(service),
-                CONDITION_TYPE,
-                self.is_true,
-                self.reason,
-                self.message.clone(),
-                now,
-            ),
+        if let Some(current) = allocated_condition(service).filter(|_| self.is_set_on(service)) {
+            return current.clone();
         }
+        let (current, message) = (record::conditions(service), self.message.clone());
+        replacing(current, CONDITION_TYPE, self.is_true, self.reason, message, now)
     }
 }
 
 /// Message if another controller has written `foreign` entries into a status that should have the `managed` addresses.
 pub(crate) fn overwritten_message(service: &Service, foreign: &[String], managed: &[IpAddr]) -> String {
-    let managed: Vec<String> = managed.iter().map(ToString::to_string).collect();
-    let advice = class::of(service).map_or_else(
-        || {
-            "K3s' servicelb does so: switch it off with --disable=servicelb, or create the Service again with \
-             spec.loadBalancerClass purelb.io/purelb"
-                .to_owned()
-        },
-        class_conflict_advice,
-    );
+    let advice = class::of(service).map_or(SERVICELB_ADVICE.to_owned(), class_conflict_advice);
 
     format!(
-        "another controller wrote {} into the status, where {} was. {advice}. The allocator leaves the entry alone, keeps the address \
-         for this Service, and writes it again when the entry is gone",
-        join_first(foreign),
-        managed.join(" and ")
+        "another controller wrote {} into the status, where {} was. {advice}. The allocator leaves the entry alone, \
+         keeps the address for this Service, and writes it again when the entry is gone",
+        join_limited(foreign, ", "),
+        join_all(managed, " and ")
     )
 }
 
@@ -143,13 +131,6 @@ pub(crate) fn class_conflict_advice(class: &str) -> String {
     format!("Only one controller can serve the class {class}: switch the other one off{remove}")
 }
 
-/// Joins the first few texts with commas.
-pub(crate) fn join_first(texts: &[String]) -> String {
-    let more = if texts.len() > MAX_LISTED { ", …" } else { "" };
-    let texts: Vec<&str> = texts.iter().take(MAX_LISTED).map(String::as_str).collect();
-    format!("{}{more}", texts.join(", "))
-}
-
 /// The Service's condition of type [`CONDITION_TYPE`].
 pub fn allocated_condition(service: &Service) -> Option<&Condition> {
     record::condition(service, CONDITION_TYPE)
@@ -160,10 +141,8 @@ pub fn allocated_condition(service: &Service) -> Option<&Condition> {
 pub fn merge_conditions(service: &Service, updates: Vec<Condition>, removed_types: &[&str]) -> Option<Vec<Condition>> {
     let current = record::conditions(service);
     let mut conditions: Vec<Condition> = Vec::with_capacity(current.len() + updates.len());
-    for condition in current
-        .iter()
-        .filter(|existing| !removed_types.contains(&existing.type_.as_str()))
-    {
+    let is_retained = |existing: &&Condition| !removed_types.contains(&existing.type_.as_str());
+    for condition in current.iter().filter(is_retained) {
         let replacement = updates.iter().find(|update| update.type_ == condition.type_);
         conditions.push(replacement.unwrap_or(condition).clone());
     }
@@ -183,16 +162,16 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
     use super::*;
-    use crate::allocation::ledger::tests::service;
     use crate::allocation::text::OtherServices;
+    use crate::fixtures::service_key;
 
     fn exhausted(used: u64) -> ConditionText {
         ConditionText::refused(&Refusal::Exhausted {
             group: "g".into(),
             family: Family::V4,
-            service: service("a"),
+            service: service_key("a"),
             used,
-            holders: OtherServices::visible_to(&service("a"), [&service("b")]).into(),
+            holders: OtherServices::visible_to(&service_key("a"), [&service_key("b")]).into(),
             excluded: 0,
             foreign_hosts: [].into(),
         })
@@ -200,7 +179,8 @@ mod tests {
 
     fn service_with(text: &ConditionText) -> Service {
         let mut object: Service = serde_json::from_value(serde_json::json!({"status": {"conditions": [
-            {"type": "Other", "status": "True", "reason": "R", "message": "m", "lastTransitionTime": "2026-01-01T00:00:00Z"}
+            {"type": "Other", "status": "True", "reason": "R", "message": "m",
+                "lastTransitionTime": "2026-01-01T00:00:00Z"}
         ]}}))
         .unwrap();
         let conditions = merge_conditions(&object, vec![text.to_condition(&object, Timestamp::now())], &[]);

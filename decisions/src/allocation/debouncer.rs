@@ -28,13 +28,8 @@ impl<K: Ord + Clone> Debouncer<K> {
         }
 
         let since = *self.0.entry(key.clone()).or_insert(now);
-        match (since + DEBOUNCE_DELAY)
-            .checked_sub(now)
-            .filter(|remaining| !remaining.is_zero())
-        {
-            Some(remaining) => Err(remaining),
-            None => Ok(true),
-        }
+        let remaining = (since + DEBOUNCE_DELAY).saturating_sub(now);
+        if remaining.is_zero() { Ok(true) } else { Err(remaining) }
     }
 
     pub fn retain(&mut self, exists: impl Fn(&K) -> bool) {

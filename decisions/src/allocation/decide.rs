@@ -9,15 +9,19 @@ use crds::servicegroup::{Announce, Group};
 use crds::{Family, ServiceKey};
 
 use crate::allocation::ledger::Ledger;
-use crate::allocation::namespaces::SelectionRule;
+use crate::allocation::namespaces::{GroupCandidates, SelectionRule};
 use crate::allocation::refusal::{AmbiguousDefault, Refusal};
 use crate::allocation::request::AddressRequest;
 use crate::allocation::text::{self, OtherServices};
+use crate::lists::unique;
 
-/// The addresses a Service shall have.
+/// Addresses of one family for a Service, or the reason why it gets none.
+type AddressResult = Result<Vec<IpAddr>, Refusal>;
+
+/// The addresses that a Service gets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressGrant {
-    /// In the order of the families asked for, and within a family in that of the groups and their ranges.
+    /// In the order of the requested families, and within a family in that of the groups and their ranges.
     pub addresses: Vec<IpAddr>,
     /// The group of each address; `None` if no group contains it.
     pub origins: Vec<Option<String>>,
@@ -94,15 +98,12 @@ pub fn decide_addresses(
         return choose_addresses(ledger, request, current);
     };
     let grant = choose_addresses(ledger, &renumbered.request, &renumbered.current)?;
+    let addresses = renumbered.append_old_addresses(grant.addresses);
     Ok(AddressGrant {
         is_multi_pool: grant.is_multi_pool,
         selection: grant.selection,
         shortfall: grant.shortfall,
-        ..keep_addresses(
-            ledger,
-            &request.service,
-            renumbered.append_old_addresses(grant.addresses),
-        )
+        ..keep_addresses(ledger, &request.service, addresses)
     })
 }
 
@@ -144,22 +145,10 @@ fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr
         return Err(refusal);
     }
 
-    let is_shortfall = |refusal: &Refusal| {
-        // A group of one family does its part for a Service that has both.
-        let serves_other = refusal.condition_reason() == "NoPoolOfFamily"
-            && ctx.usable_groups().any(|candidate| {
-                refusal.group() == Some(candidate.name) && addresses.iter().any(|ip| ctx.contains(candidate, *ip))
-            });
-        !serves_other
-    };
-    let missing = notes.missing.into_iter().find(is_shortfall);
-
+    let mut missing = notes.missing.into_iter();
+    let missing = missing.find(|refusal| !ctx.serves_other_family(refusal, &addresses));
     let has_new = addresses.iter().any(|ip| !current.contains(ip));
-    let has_address = |candidate: &&CandidateGroup| addresses.iter().any(|ip| ctx.contains(candidate, *ip));
-    let candidate = ctx
-        .usable_groups()
-        .find(has_address)
-        .or_else(|| ctx.usable_groups().next());
+    let candidate = ctx.group_for(&addresses);
 
     Ok(AddressGrant {
         is_multi_pool: candidate.is_some_and(|candidate| candidate.is_multi_pool),
@@ -171,18 +160,9 @@ fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr
 
 /// The grant of a Service that keeps these addresses, whatever it requests.
 pub fn keep_addresses(ledger: &Ledger, service: &ServiceKey, addresses: Vec<IpAddr>) -> AddressGrant {
-    let origin = |ip: &IpAddr| {
-        let offered_by = ledger.offers().group_of(service, *ip);
-        let origin = offered_by.or_else(|| ledger.group_of(*ip));
-        origin.map(ToOwned::to_owned)
-    };
-    let origins: Vec<Option<String>> = addresses.iter().map(origin).collect();
-    let mut groups: Vec<String> = Vec::new();
-    for name in origins.iter().flatten() {
-        if !groups.contains(name) {
-            groups.push(name.clone());
-        }
-    }
+    let origin = |ip: IpAddr| ledger.offers().group_of(service, ip).or_else(|| ledger.group_of(ip));
+    let origins: Vec<Option<String>> = addresses.iter().map(|ip| origin(*ip).map(str::to_owned)).collect();
+    let groups = unique(origins.iter().flatten().cloned());
 
     let first_group = groups.first().and_then(|name| ledger.group(name));
     AddressGrant {
@@ -204,9 +184,8 @@ fn candidate_group<'a>(
     (name, rule): (&'a str, Option<SelectionRule>),
     pin: Option<IpAddr>,
 ) -> Result<CandidateGroup<'a>, Refusal> {
-    ledger
-        .namespaces()
-        .check_access(&request.service.namespace, name, pin)?;
+    let namespace = &request.service.namespace;
+    ledger.namespaces().check_access(namespace, name, pin)?;
     let Some(group) = ledger.group(name) else {
         if let Some(reason) = ledger.rejection_reason(name) {
             return Err(Refusal::Rejected {
@@ -248,29 +227,23 @@ impl<'a> AllocationContext<'a> {
             wants_each_group: false,
             ambiguity: None,
         };
+        let candidate = |name, rule, pin| candidate_group(ledger, request, (name, rule), pin);
 
         let pin = request.pinned.iter().find_map(|ip| Some((*ip, ledger.pool_of(*ip)?.0)));
         if let Some((ip, group)) = pin {
-            ctx.candidates = vec![candidate_group(ledger, request, (group, None), Some(ip))];
+            ctx.candidates = vec![candidate(group, None, Some(ip))];
         } else if !request.groups.is_empty() {
-            let named = request.groups.iter();
-            ctx.candidates = named
-                .map(|name| candidate_group(ledger, request, (name, None), None))
-                .collect();
+            ctx.candidates = request.groups.iter().map(|name| candidate(name, None, None)).collect();
             ctx.wants_each_group = ctx.candidates.len() > 1;
         } else {
             let namespaces = ledger.namespaces();
             match namespaces.candidate_groups(&request.service.namespace, &request.labels) {
-                Ok(choice) => {
-                    let groups = choice.groups.into_iter();
-                    let candidates =
-                        groups.map(|(name, rule)| candidate_group(ledger, request, (name, Some(rule)), None));
-                    ctx.candidates = candidates.collect();
-                    ctx.ambiguity = choice.ambiguity;
+                Ok(GroupCandidates { groups, ambiguity }) => {
+                    let candidates = groups.into_iter().map(|(name, rule)| candidate(name, Some(rule), None));
+                    (ctx.candidates, ctx.ambiguity) = (candidates.collect(), ambiguity);
                     // The group `default` need not exist if there are other candidates.
-                    if ctx.candidates.len() > 1 {
-                        ctx.candidates
-                            .pop_if(|last| matches!(last, Err(Refusal::UnknownGroup { .. })));
+                    if matches!(ctx.candidates.as_slice(), [_, .., Err(Refusal::UnknownGroup { .. })]) {
+                        ctx.candidates.pop();
                     }
                 }
                 Err(refusal) => ctx.candidates = vec![Err(refusal)],
@@ -280,6 +253,21 @@ impl<'a> AllocationContext<'a> {
         ctx
     }
 
+    /// The first usable group that contains one of the addresses, or else the first usable one.
+    fn group_for(&self, addresses: &[IpAddr]) -> Option<&CandidateGroup<'a>> {
+        let mut groups = self.usable_groups();
+        let containing = groups.find(|candidate| addresses.iter().any(|ip| self.contains(candidate, *ip)));
+        containing.or_else(|| self.usable_groups().next())
+    }
+
+    /// Whether a group that lacks one family has assigned an address of the other. That is no shortfall.
+    fn serves_other_family(&self, refusal: &Refusal, addresses: &[IpAddr]) -> bool {
+        refusal.condition_reason() == "NoPoolOfFamily"
+            && self.usable_groups().any(|candidate| {
+                refusal.group() == Some(candidate.name) && addresses.iter().any(|ip| self.contains(candidate, *ip))
+            })
+    }
+
     /// The groups that this Service may use.
     fn usable_groups(&self) -> impl Iterator<Item = &CandidateGroup<'a>> {
         self.candidates.iter().flatten()
@@ -287,10 +275,7 @@ impl<'a> AllocationContext<'a> {
 
     /// Checks that there is a group that may serve this Service.
     fn check_any_enabled(&self) -> Result<(), Refusal> {
-        let is_enabled = |candidate: &Result<CandidateGroup, Refusal>| {
-            candidate.as_ref().is_ok_and(|candidate| !candidate.group.is_disabled)
-        };
-        if self.candidates.iter().any(is_enabled) {
+        if self.usable_groups().any(|candidate| !candidate.group.is_disabled) {
             return Ok(());
         }
         match self.candidates.first() {
@@ -313,12 +298,7 @@ impl<'a> AllocationContext<'a> {
             return self.request.families.clone();
         }
 
-        let mut pinned_families: Vec<Family> = Vec::new();
-        for family in self.request.pinned.iter().map(|ip| Family::of(*ip)) {
-            if !pinned_families.contains(&family) {
-                pinned_families.push(family);
-            }
-        }
+        let pinned_families = unique(self.request.pinned.iter().map(|ip| Family::of(*ip)));
         if !pinned_families.is_empty() {
             return pinned_families;
         }
@@ -327,33 +307,20 @@ impl<'a> AllocationContext<'a> {
             return vec![Family::of(*ip)];
         }
 
-        let has_free = |family: &Family| {
-            self.usable_groups()
-                .any(|candidate| self.take_new(candidate, *family, &mut None).is_ok())
-        };
-        vec![
-            [Family::V6, Family::V4]
-                .into_iter()
-                .find(has_free)
-                .unwrap_or(Family::V4),
-        ]
+        let has_ipv6 = |candidate| self.take_new(candidate, Family::V6, &mut None).is_ok();
+        let can_use_ipv6 = self.usable_groups().any(has_ipv6);
+        vec![if can_use_ipv6 { Family::V6 } else { Family::V4 }]
     }
 
     /// Takes the pinned addresses. While one of several is unavailable, the Service also keeps its other addresses.
-    fn take_pinned(
-        &self,
-        pins: &[IpAddr],
-        held: Vec<IpAddr>,
-        notes: &mut AllocationNotes,
-    ) -> Result<Vec<IpAddr>, Refusal> {
+    fn take_pinned(&self, pins: &[IpAddr], held: Vec<IpAddr>, notes: &mut AllocationNotes) -> AddressResult {
         let (mut taken, mut missing) = (Vec::new(), None);
         for pin in pins {
-            let result = if held.contains(pin) {
-                Ok(())
-            } else {
-                self.check_pinned(*pin)
-            };
-            match result {
+            if held.contains(pin) {
+                taken.push(*pin);
+                continue;
+            }
+            match self.check_pinned(*pin) {
                 Ok(()) => taken.push(*pin),
                 Err(refusal @ Refusal::Awaited { .. }) => return Err(refusal),
                 Err(refusal) => missing = missing.or(Some(refusal)),
@@ -373,18 +340,7 @@ impl<'a> AllocationContext<'a> {
     fn check_pinned(&self, ip: IpAddr) -> Result<(), Refusal> {
         let Self { ledger, request, .. } = self;
         let Some((group, _)) = ledger.pool_of(ip) else {
-            if let Some(group) = ledger.group_of_host_part(ip) {
-                return Err(Refusal::NoPrefix(group.to_owned()));
-            }
-            let Some(candidate) = self.usable_groups().find(|candidate| candidate.group.is_elsewhere()) else {
-                let pools = ledger.pools(Family::of(ip));
-                return Err(Refusal::NotInAnyGroup {
-                    ip,
-                    pools: pools.map(|(group, pool)| format!("{} ({group})", pool.text)).collect(),
-                });
-            };
-            check_enabled(candidate.name, candidate.group)?;
-            return offered::take_offered(ledger, request, candidate.name, Family::of(ip), Some(ip)).map(drop);
+            return self.check_pinned_outside_pools(ip);
         };
 
         let namespaces = ledger.namespaces();
@@ -404,27 +360,34 @@ impl<'a> AllocationContext<'a> {
         }
 
         ledger.check_claim(ip, &request.service, &request.claim)?;
-        ledger
-            .group(group)
-            .map_or(Ok(()), |config| check_enabled(group, config))
+        let config = ledger.group(group);
+        config.map_or(Ok(()), |config| check_enabled(group, config))
+    }
+
+    /// Only an external provider can assign an address that no pool contains.
+    fn check_pinned_outside_pools(&self, ip: IpAddr) -> Result<(), Refusal> {
+        let Self { ledger, request, .. } = self;
+        if let Some(group) = ledger.group_of_host_part(ip) {
+            return Err(Refusal::NoPrefix(group.to_owned()));
+        }
+        let Some(candidate) = self.usable_groups().find(|candidate| candidate.group.is_elsewhere()) else {
+            let pools = ledger.pools(Family::of(ip));
+            let pools = pools.map(|(group, pool)| format!("{} ({group})", pool.text)).collect();
+            return Err(Refusal::NotInAnyGroup { ip, pools });
+        };
+
+        check_enabled(candidate.name, candidate.group)?;
+        offered::take_offered(ledger, request, candidate.name, Family::of(ip), Some(ip)).map(drop)
     }
 
     /// Takes an address of every group. Addresses of groups that the Service does not name come last, and stay until it
     /// is re-evaluated.
-    fn take_from_each_group(
-        &self,
-        family: Family,
-        held: Vec<IpAddr>,
-        notes: &mut AllocationNotes,
-    ) -> Result<Vec<IpAddr>, Refusal> {
+    fn take_from_each_group(&self, family: Family, held: Vec<IpAddr>, notes: &mut AllocationNotes) -> AddressResult {
         let (mut taken, mut refusals): (Vec<IpAddr>, Vec<Refusal>) = (Vec::new(), Vec::new());
         for candidate in &self.candidates {
             let result = candidate.as_ref().map_err(Clone::clone).and_then(|candidate| {
-                let mut held_in_group: Vec<IpAddr> = held
-                    .iter()
-                    .copied()
-                    .filter(|ip| self.contains(candidate, *ip))
-                    .collect();
+                let mut held_in_group = held.clone();
+                held_in_group.retain(|ip| self.contains(candidate, *ip));
                 if self.request.re_evaluate && !candidate.is_multi_pool {
                     held_in_group.truncate(1);
                 }
@@ -434,13 +397,12 @@ impl<'a> AllocationContext<'a> {
                     self.take_missing_ranges(candidate, family, held_in_group, &mut notes.shortfall)
                 }
             });
+
             match result {
-                Ok(addresses) => taken.extend(
-                    addresses
-                        .into_iter()
-                        .filter(|ip| !taken.contains(ip))
-                        .collect::<Vec<_>>(),
-                ),
+                Ok(mut addresses) => {
+                    addresses.retain(|ip| !taken.contains(ip));
+                    taken.extend(addresses);
+                }
                 Err(refusal @ Refusal::Awaited { .. }) => return Err(refusal),
                 Err(refusal) => refusals.push(refusal),
             }
@@ -464,18 +426,13 @@ impl<'a> AllocationContext<'a> {
         family: Family,
         mut held: Vec<IpAddr>,
         notes: &mut AllocationNotes,
-    ) -> Result<Vec<IpAddr>, Refusal> {
+    ) -> AddressResult {
         if self.request.re_evaluate {
             held = self.kept_on_reevaluation(family, &held);
         }
 
         if !held.is_empty() {
-            let has_address = |candidate: &&CandidateGroup| held.iter().any(|ip| self.contains(candidate, *ip));
-            let candidate = self
-                .usable_groups()
-                .find(has_address)
-                .or_else(|| self.usable_groups().next());
-            return match candidate {
+            return match self.group_for(&held) {
                 Some(candidate) => self.take_missing_ranges(candidate, family, held, &mut notes.shortfall),
                 None => Ok(held),
             };
@@ -483,10 +440,8 @@ impl<'a> AllocationContext<'a> {
 
         let mut refusals: Vec<Refusal> = Vec::new();
         for candidate in &self.candidates {
-            let result = candidate
-                .as_ref()
-                .map_err(Clone::clone)
-                .and_then(|candidate| Ok((candidate.rule, self.take_new(candidate, family, &mut notes.shortfall)?)));
+            let result = candidate.as_ref().map_err(Clone::clone);
+            let result = result.and_then(|group| Ok((group.rule, self.take_new(group, family, &mut notes.shortfall)?)));
             match result {
                 Ok((rule, addresses)) => {
                     if let (Some(rule), None) = (rule, &notes.selection) {
@@ -525,13 +480,8 @@ impl<'a> AllocationContext<'a> {
     }
 
     /// The refusal if no group can serve the Service.
-    fn combine_refusals(&self, mut refusals: Vec<Refusal>) -> Refusal {
-        let mut seen: Vec<Refusal> = Vec::new();
-        refusals.retain(|refusal| {
-            let is_new = !seen.contains(refusal);
-            seen.push(refusal.clone());
-            is_new
-        });
+    fn combine_refusals(&self, refusals: Vec<Refusal>) -> Refusal {
+        let mut refusals = unique(refusals);
         match refusals.pop() {
             Some(only) if refusals.is_empty() => only,
             last => Refusal::AllGroupsFailed {
@@ -542,60 +492,22 @@ impl<'a> AllocationContext<'a> {
     }
 
     /// New addresses of a group: one, or one of every range.
-    fn take_new(
-        &self,
-        candidate: &CandidateGroup,
-        family: Family,
-        shortfall: &mut Option<Refusal>,
-    ) -> Result<Vec<IpAddr>, Refusal> {
+    fn take_new(&self, candidate: &CandidateGroup, family: Family, shortfall: &mut Option<Refusal>) -> AddressResult {
         check_enabled(candidate.name, candidate.group)?;
         if candidate.is_multi_pool {
-            self.take_from_each_range(candidate, family, Vec::new(), shortfall)
+            self.take_missing_ranges(candidate, family, Vec::new(), shortfall)
         } else {
             self.take_one(candidate, family)
         }
     }
 
-    /// The addresses that a Service has, and new ones of ranges that it has none of, if it is to have one of each.
-    fn take_missing_ranges(
-        &self,
-        candidate: &CandidateGroup,
-        family: Family,
-        held: Vec<IpAddr>,
-        shortfall: &mut Option<Refusal>,
-    ) -> Result<Vec<IpAddr>, Refusal> {
-        if candidate.is_multi_pool && !candidate.group.is_disabled {
-            self.take_from_each_range(candidate, family, held, shortfall)
-        } else {
-            Ok(held)
-        }
-    }
-
-    fn take_one(&self, candidate: &CandidateGroup, family: Family) -> Result<Vec<IpAddr>, Refusal> {
+    fn take_one(&self, candidate: &CandidateGroup, family: Family) -> AddressResult {
         let Self { ledger, request, .. } = self;
-        let bound = || ledger.shared_addresses(&request.service, &request.claim, family);
-
+        let shared = || ledger.shared_addresses(&request.service, &request.claim, family);
+        let shared_in_group = shared().find(|ip| self.contains(candidate, *ip));
         // With several groups there is an address of each to share.
-        let bound_elsewhere = || bound().next().filter(|_| !self.wants_each_group);
-        if let Some(bound) = bound()
-            .find(|ip| self.contains(candidate, *ip))
-            .or_else(bound_elsewhere)
-        {
-            if let Some((group, _)) = ledger.pool_of(bound) {
-                let namespaces = ledger.namespaces();
-                namespaces.check_access(&request.service.namespace, group, Some(bound))?;
-            }
-            ledger.check_claim(bound, &request.service, &request.claim)?;
-            let origin = ledger.source_group(bound);
-            if let Some((name, group)) = origin.and_then(|name| Some((name, ledger.group(name)?))) {
-                check_enabled(name, group)?;
-                if group.is_elsewhere() {
-                    // The provider must record each Service that shares the address. The query names the shared
-                    // address.
-                    return offered::take_offered(ledger, request, name, family, None);
-                }
-            }
-            return Ok(vec![bound]);
+        if let Some(ip) = shared_in_group.or_else(|| shared().next().filter(|_| !self.wants_each_group)) {
+            return self.take_shared(ip);
         }
 
         if candidate.group.is_elsewhere() {
@@ -607,15 +519,39 @@ impl<'a> AllocationContext<'a> {
         Ok(vec![free])
     }
 
-    /// Takes one address of every range, and prefers those in `held`. Held addresses outside of all ranges come last.
-    /// `shortfall` is set if a range has no free address.
-    fn take_from_each_range(
+    /// Takes the address that the Service's sharing key is bound to.
+    fn take_shared(&self, ip: IpAddr) -> AddressResult {
+        let Self { ledger, request, .. } = self;
+        if let Some((group, _)) = ledger.pool_of(ip) {
+            let namespaces = ledger.namespaces();
+            namespaces.check_access(&request.service.namespace, group, Some(ip))?;
+        }
+        ledger.check_claim(ip, &request.service, &request.claim)?;
+
+        let origin = ledger.source_group(ip);
+        if let Some((name, group)) = origin.and_then(|name| Some((name, ledger.group(name)?))) {
+            check_enabled(name, group)?;
+            if group.is_elsewhere() {
+                // The provider must record each Service that shares the address. The query names the shared address.
+                return offered::take_offered(ledger, request, name, Family::of(ip), None);
+            }
+        }
+        Ok(vec![ip])
+    }
+
+    /// With multi-pool, adds to `held` one address of every range that has none. Held addresses outside of all ranges
+    /// come last. `shortfall` is set if a range has no free address.
+    fn take_missing_ranges(
         &self,
         candidate: &CandidateGroup,
         family: Family,
         held: Vec<IpAddr>,
         shortfall: &mut Option<Refusal>,
-    ) -> Result<Vec<IpAddr>, Refusal> {
+    ) -> AddressResult {
+        if !candidate.is_multi_pool || candidate.group.is_disabled {
+            return Ok(held);
+        }
+
         let (mut taken, mut full_ranges) = (Vec::new(), Vec::new());
         for (pool, free) in self.ledger.pools_with_lowest_free(candidate.name, family) {
             let before = taken.len();
@@ -628,10 +564,8 @@ impl<'a> AllocationContext<'a> {
             }
         }
 
-        taken.extend(
-            held.into_iter()
-                .filter(|ip| !candidate.group.pools().iter().any(|pool| pool.range.contains(*ip))),
-        );
+        let is_in_range = |ip: IpAddr| candidate.group.pools().iter().any(|pool| pool.range.contains(ip));
+        taken.extend(held.into_iter().filter(|ip| !is_in_range(*ip)));
 
         if taken.is_empty() {
             return Err(self.no_free_address(candidate, family));
@@ -658,14 +592,13 @@ impl<'a> AllocationContext<'a> {
 
         let usage = ledger.usage(candidate.name, family);
         let holders = ledger.holders_in(candidate.name, family, text::MAX_LISTED + 1);
+        let foreign_hosts = ledger.foreign_hosts_in(candidate.name, family, text::MAX_LISTED + 1);
         Refusal::Exhausted {
             family,
             used: usage.used,
             holders: OtherServices::visible_to(&service, &holders).into(),
             excluded: usage.excluded,
-            foreign_hosts: ledger
-                .foreign_hosts_in(candidate.name, family, text::MAX_LISTED + 1)
-                .into(),
+            foreign_hosts: foreign_hosts.into(),
             group,
             service,
         }
@@ -681,4 +614,4 @@ fn check_enabled(name: &str, group: &Group) -> Result<(), Refusal> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -14,7 +14,7 @@ use crate::allocation::foreign_hosts::QuarantineLimit;
 use crate::allocation::namespaces::SelectionRule;
 use crate::allocation::refusal::{self, Refusal};
 use crate::allocation::request::AddressRequest;
-use crate::allocation::text::join_limited;
+use crate::allocation::text::{join_all, join_limited};
 
 /// Events about new addresses.
 pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &AddressGrant) -> Vec<Notice> {
@@ -27,11 +27,8 @@ pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &A
     };
 
     let mut events = Vec::new();
-    if let Some(ambiguity) = grant
-        .selection
-        .as_ref()
-        .and_then(|selection| selection.ambiguity.as_ref())
-    {
+    let selection = grant.selection.as_ref();
+    if let Some(ambiguity) = selection.and_then(|selection| selection.ambiguity.as_ref()) {
         let message = format!("{ambiguity}; allocated from \"{pool}\" instead");
         events.push(Notice::warning(Reason::ConfigurationWarning, message));
     }
@@ -39,12 +36,8 @@ pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &A
     if added > 0 {
         let total = grant.addresses.len();
         let message = if !grant.is_multi_pool {
-            let entries = grant
-                .addresses
-                .iter()
-                .map(|ip| format!("{{IP:{ip} Hostname: Ports:[]}}"));
-            let entries: Vec<String> = entries.collect();
-            let suffix = grant.selection.as_ref().map(selection_suffix).unwrap_or_default();
+            let entries: Vec<String> = grant.addresses.iter().map(go_ingress_entry).collect();
+            let suffix = selection.map(selection_suffix).unwrap_or_default();
             format!("Assigned {{Ingress:[{}]}} from pool {pool}{suffix}", entries.join(" "))
         } else if before.is_empty() {
             format!("Multi-pool: assigned {added} IPs from pool {pool}")
@@ -55,41 +48,41 @@ pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &A
     }
 
     let is_requested = |ip: &IpAddr| request.families.is_empty() || request.families.contains(&Family::of(*ip));
-    let released = before
+    let (replaced, released): (Vec<IpAddr>, Vec<IpAddr>) = before
         .iter()
-        .filter(|ip| !grant.addresses.contains(ip) && !is_requested(ip));
-    let released: Vec<String> = released.map(ToString::to_string).collect();
+        .copied()
+        .filter(|ip| !grant.addresses.contains(ip))
+        .partition(is_requested);
     if !released.is_empty() {
-        let message = format!(
-            "Released addresses no longer needed after IP family transition: [{}]",
-            released.join(" ")
-        );
+        let released = join_all(&released, " ");
+        let message = format!("Released addresses no longer needed after IP family transition: [{released}]");
         events.push(Notice::normal(Reason::AddressReleased, message));
     }
 
-    let replaced = before
-        .iter()
-        .filter(|ip| !grant.addresses.contains(ip) && is_requested(ip));
-    let replaced: Vec<String> = replaced.map(ToString::to_string).collect();
     if request.re_evaluate && !replaced.is_empty() {
-        let message = format!("Released [{}], decided about again", replaced.join(" "));
+        let message = format!("Released [{}], decided about again", join_all(&replaced, " "));
         events.push(Notice::normal(Reason::AddressReleased, message));
     }
 
     events
 }
 
+/// An entry of `status.loadBalancer.ingress`, as PureLB's Go code prints it.
+fn go_ingress_entry(ip: &IpAddr) -> String {
+    format!("{{IP:{ip} Hostname: Ports:[]}}")
+}
+
 /// Suffix of the message that explains how the group was selected. Empty for the usual group.
-fn selection_suffix(selection_suffix: &GroupSelection) -> String {
-    let rule = match selection_suffix.rule {
+fn selection_suffix(selection: &GroupSelection) -> String {
+    let rule = match selection.rule {
         SelectionRule::Selector => ", whose serviceSelector selects this Service".to_owned(),
         SelectionRule::Order(order) => format!(", of order {order}"),
         SelectionRule::Namespace | SelectionRule::Default => String::new(),
     };
-    if selection_suffix.skipped.is_empty() {
+    if selection.skipped.is_empty() {
         return rule;
     }
-    format!("{rule}, because {}", refusal::summarize(&selection_suffix.skipped))
+    format!("{rule}, because {}", refusal::summarize(&selection.skipped))
 }
 
 /// A Service gets no address.
@@ -106,19 +99,16 @@ pub fn allocation_failed(service: &Service, refusal: &Refusal) -> Notice {
 
 /// A Service gets a part of what it requests.
 pub fn allocation_incomplete(shortfall: &Refusal) -> Notice {
-    Notice::warning(
-        Reason::AllocationIncomplete,
-        format!("Only some of the requested addresses are assigned: {shortfall}"),
-    )
+    let message = format!("Only some of the requested addresses are assigned: {shortfall}");
+    Notice::warning(Reason::AllocationIncomplete, message)
 }
 
 /// A Service must release an address. `instead` are its addresses from now on.
 pub fn address_conflict(ip: IpAddr, refusal: &Refusal, instead: &[IpAddr]) -> Notice {
-    let instead: Vec<String> = instead.iter().map(ToString::to_string).collect();
     let advice = if instead.is_empty() {
         "there is no other address for this Service now".to_owned()
     } else {
-        format!("this Service has {} instead", instead.join(" and "))
+        format!("this Service has {} instead", join_all(instead, " and "))
     };
 
     let message = match refusal {
@@ -166,8 +156,8 @@ pub fn addresses_out_of_range(message: String) -> Notice {
 /// Hosts outside the cluster have addresses that Services keep.
 pub fn foreign_hosts_message(host_list: &str) -> String {
     format!(
-        "hosts outside the cluster use too many addresses of this group: {host_list}. These Services keep their addresses, which are not \
-         announced. Remove the addresses from the hosts, or from the ranges"
+        "hosts outside the cluster use too many addresses of this group: {host_list}. These Services keep their \
+         addresses, which are not announced. Remove the addresses from the hosts, or from the ranges"
     )
 }
 
@@ -180,26 +170,25 @@ pub fn quarantine_limit_reached(ip: IpAddr, mac: Mac, node: &str, limit: Quarant
     };
 
     let message = format!(
-        "The host {mac} has {ip}, as node {node} found, but {cause}. The Service keeps the address, which is not announced. Remove \
-         it from that host, or from the pool. If a router answers for all addresses (proxy ARP), set detectConflicts: false in the \
-         LBNodeAgent"
+        "The host {mac} has {ip}, as node {node} found, but {cause}. The Service keeps the address, which is not \
+         announced. Remove it from that host, or from the pool. If a router answers for all addresses (proxy ARP), set \
+         detectConflicts: false in the LBNodeAgent"
     );
     Notice::warning(Reason::AddressConflict, message)
 }
 
 /// Another controller writes into the Service's status. `managed` are the addresses that the allocator assigned.
 pub fn status_overwritten(service: &Service, foreign: &[String], managed: &[IpAddr]) -> Notice {
-    Notice::warning(
-        Reason::StatusOverwritten,
-        condition::overwritten_message(service, foreign, managed),
-    )
+    let message = condition::overwritten_message(service, foreign, managed);
+    Notice::warning(Reason::StatusOverwritten, message)
 }
 
 /// Another controller changed how its addresses are served.
 pub fn ip_mode_changed(addresses: &[IpAddr]) -> Notice {
     let message = format!(
-        "Another controller changed the ipMode of {} in the status, so kube-proxy did not serve the address. The allocator set it \
-         back to VIP. Only one controller may handle a Service: turn the other one off for this Service",
+        "Another controller changed the ipMode of {} in the status, so kube-proxy did not serve the address. The \
+         allocator set it back to VIP. Only one controller may handle a Service: turn the other one off for this \
+         Service",
         join_limited(addresses, " and ")
     );
     Notice::warning(Reason::StatusOverwritten, message)
@@ -207,19 +196,14 @@ pub fn ip_mode_changed(addresses: &[IpAddr]) -> Notice {
 
 /// The status has addresses of another controller, though the class is served.
 pub fn foreign_status(service: &Service, entries: &[String]) -> Notice {
-    let advice = class::of(service).map_or_else(
-        || {
-            "Switch that controller off (K3s: --disable=servicelb), create the Service again with spec.loadBalancerClass \
-             purelb.io/purelb, or empty status.loadBalancer"
-                .to_owned()
-        },
-        condition::class_conflict_advice,
-    );
+    let without_class = "Switch that controller off (K3s: --disable=servicelb), create the Service again with \
+        spec.loadBalancerClass purelb.io/purelb, or empty status.loadBalancer";
+    let advice = class::of(service).map_or(without_class.to_owned(), condition::class_conflict_advice);
 
     let message = format!(
-        "The status has {}, which another controller or a person wrote, so this Service gets no address. {advice}. To take over the \
-         address: kubectl purelb move {}",
-        condition::join_first(entries),
+        "The status has {}, which another controller or a person wrote, so this Service gets no address. {advice}. To \
+         take over the address: kubectl purelb move {}",
+        join_limited(entries, ", "),
         ServiceKey::of(service)
     );
     Notice::warning(Reason::StatusOverwritten, message)
@@ -229,18 +213,17 @@ pub fn foreign_status(service: &Service, entries: &[String]) -> Notice {
 pub fn pods_marked_not_ready(node: &str, reporting: usize, total: usize, pods: usize) -> Notice {
     let pods = if pods == 1 { "the Pod" } else { "the Pods" };
     let message = format!(
-        "{reporting} of {total} agents cannot reach node {node}. The allocator marked {pods} on it as not ready (condition Ready, reason \
-         NodeDead), so Services send them no traffic. If the node returns, its kubelet marks them as ready again"
+        "{reporting} of {total} agents cannot reach node {node}. The allocator marked {pods} on it as not ready \
+         (condition Ready, reason NodeDead), so Services send them no traffic. If the node returns, its kubelet marks \
+         them as ready again"
     );
     Notice::warning(Reason::PodsMarkedNotReady, message)
 }
 
 /// The type of the Service has changed, and its addresses are released.
 pub fn type_changed(type_: &str) -> Notice {
-    Notice::normal(
-        Reason::AddressReleased,
-        format!("Service is Type {type_}, not LoadBalancer"),
-    )
+    let message = format!("Service is Type {type_}, not LoadBalancer");
+    Notice::normal(Reason::AddressReleased, message)
 }
 
 /// The Service is being deleted, and its addresses go back to their provider first.
@@ -253,13 +236,13 @@ pub fn service_deleted() -> Notice {
 pub fn release_impossible(group: &str, is_rejected: bool, finalizer: &str) -> Notice {
     let message = if is_rejected {
         format!(
-            "Addresses of ServiceGroup \"{group}\" cannot be returned, because the group is invalid. Correct it, or remove the \
-             finalizer {finalizer} from this Service and release them at the provider by hand"
+            "Addresses of ServiceGroup \"{group}\" cannot be returned, because the group is invalid. Correct it, or \
+             remove the finalizer {finalizer} from this Service and release them at the provider by hand"
         )
     } else {
         format!(
-            "ServiceGroup \"{group}\" is gone, or its addresses come from elsewhere now, so the allocator cannot return \
-             this Service's address to the provider: free it there by hand"
+            "ServiceGroup \"{group}\" is gone, or its addresses come from elsewhere now, so the allocator cannot \
+             return this Service's address to the provider: free it there by hand"
         )
     };
 
@@ -269,8 +252,8 @@ pub fn release_impossible(group: &str, is_rejected: bool, finalizer: &str) -> No
 /// A Service has forged IPAM finalizers, so it is unknown which providers reserve addresses for it.
 pub fn forged_finalizers() -> Notice {
     let message = format!(
-        "This Service has more than {MOST_RESERVED} finalizers that begin with {RESERVED}, which only the allocator writes. Remove them, \
-         and the Service gets its address"
+        "This Service has more than {MOST_RESERVED} finalizers that begin with {RESERVED}, which only the allocator \
+         writes. Remove them, and the Service gets its address"
     );
     Notice::warning(Reason::AllocationFailed, message)
 }
@@ -289,8 +272,8 @@ pub fn release_failed(refusal: &Refusal, is_deleted: bool) -> Notice {
 /// The API server refuses an update of a Service.
 pub fn update_failed(error: &impl std::fmt::Display) -> Notice {
     let message = format!(
-        "The allocator cannot update this Service, so its addresses do not change: {error}. It tries again at least once a minute. Look \
-         for the admission policy, webhook or role that refuses the update"
+        "The allocator cannot update this Service, so its addresses do not change: {error}. It tries again at least \
+         once a minute. Look for the admission policy, webhook or role that refuses the update"
     );
     Notice::warning(Reason::NotWritten, message)
 }
@@ -302,10 +285,9 @@ pub fn is_reported_by_allocator(reason: &str) -> bool {
 
 /// Addresses of a Service are not announced. Each comes with reason and message.
 pub fn not_announced(unannounced: &[(IpAddr, &str, &str)]) -> Notice {
-    let messages = unannounced
-        .iter()
-        .map(|(ip, _, message)| format!("{ip} is not announced: {message}"));
-    Notice::warning(Reason::NotAnnounced, messages.collect::<Vec<_>>().join(". "))
+    let describe = |(ip, _, message): &(IpAddr, &str, &str)| format!("{ip} is not announced: {message}");
+    let messages: Vec<String> = unannounced.iter().map(describe).collect();
+    Notice::warning(Reason::NotAnnounced, messages.join(". "))
 }
 
 #[cfg(test)]

@@ -26,15 +26,8 @@ const BASE_BLOCK_LIMIT: u64 = 4;
 
 /// How many of a pool's addresses one host, or all hosts of a subnet, may block: four or a twentieth, whichever is
 /// more. The result is at most a quarter, and at least one.
-pub const fn max_blocked_addresses(size: u64) -> u64 {
-    let twentieth = size / 20;
-    let limit = if twentieth > BASE_BLOCK_LIMIT {
-        twentieth
-    } else {
-        BASE_BLOCK_LIMIT
-    };
-    let quarter = if size / 4 > 1 { size / 4 } else { 1 };
-    if limit < quarter { limit } else { quarter }
+pub fn max_blocked_addresses(size: u64) -> u64 {
+    (size / 20).max(BASE_BLOCK_LIMIT).min(size / 4).max(1)
 }
 
 /// A host outside the cluster that has an address.
@@ -109,13 +102,11 @@ impl ForeignHosts {
         let is_in_subnet = |ip: &IpAddr| subnet.is_some_and(|subnet| subnet.contains(ip));
         let subnet_count = self.quarantined.keys().filter(|blocked| is_in_subnet(blocked)).count();
 
-        for (count, limit) in [
-            (host_count, QuarantineLimit::PerHost),
-            (subnet_count, QuarantineLimit::PerSubnet),
-        ] {
-            if u64::try_from(count).unwrap_or(u64::MAX) >= max_blocked {
-                return Err(limit);
-            }
+        if host_count as u64 >= max_blocked {
+            return Err(QuarantineLimit::PerHost);
+        }
+        if subnet_count as u64 >= max_blocked {
+            return Err(QuarantineLimit::PerSubnet);
         }
 
         self.moves.entry(service.clone()).or_default().push(now);

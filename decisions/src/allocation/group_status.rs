@@ -60,23 +60,20 @@ pub fn excluded_addresses_message(name: &str, ledger: &Ledger) -> Option<String>
     });
     let reasons: Vec<String> = reasons.take(text::MAX_LISTED + 1).collect();
 
-    (!reasons.is_empty()).then(|| {
-        let listed = text::join_limited(&reasons, "; ");
-        let held = ledger.held_reserved_addresses(name, text::MAX_LISTED + 1);
-        let held_note = match held.len() {
-            0 => String::new(),
-            1 => format!(
-                ". The Service that has {} already keeps it",
-                text::join_limited(&held, ", ")
-            ),
-            _ => format!(
-                ". Services that have one of these already keep it: {}",
-                text::join_limited(&held, ", ")
-            ),
-        };
+    if reasons.is_empty() {
+        return None;
+    }
 
-        format!("these addresses of its ranges are never assigned: {listed}{held_note}")
-    })
+    let held = ledger.held_reserved_addresses(name, text::MAX_LISTED + 1);
+    let held_note = match (held.len(), text::join_limited(&held, ", ")) {
+        (0, _) => String::new(),
+        (1, held) => format!(". The Service that has {held} already keeps it"),
+        (_, held) => format!(". Services that have one of these already keep it: {held}"),
+    };
+    let listed = text::join_limited(&reasons, "; ");
+    Some(format!(
+        "these addresses of its ranges are never assigned: {listed}{held_note}"
+    ))
 }
 
 /// The conditions of a group. Unchanged ones keep their time.
@@ -87,41 +84,19 @@ fn build_conditions(
     current: &[Condition],
     now: Timestamp,
 ) -> Vec<Condition> {
+    let excluded = excluded_addresses_message(name, ledger);
     let messages = [
-        (
-            ADDRESSES_LEFT_OUT,
-            "NotForServices",
-            excluded_addresses_message(name, ledger),
-        ),
-        (
-            FOREIGN_HOSTS,
-            "BudgetSpent",
-            warnings.foreign_hosts.map(ToOwned::to_owned),
-        ),
-        (
-            ADDRESSES_OUTSIDE,
-            "GroupEdited",
-            warnings.out_of_range.map(ToOwned::to_owned),
-        ),
-        (
-            NO_ROUTING_DAEMON,
-            "NoneKnown",
-            warnings.no_routing_daemon.map(ToOwned::to_owned),
-        ),
-        (
-            REMOTE_IN_SUBNET,
-            "NodesHaveIt",
-            warnings.remote_in_subnet.map(ToOwned::to_owned),
-        ),
-        (
-            NO_NODE_SELECTED,
-            "NoSuchLabels",
-            warnings.no_node_selected.map(ToOwned::to_owned),
-        ),
+        (ADDRESSES_LEFT_OUT, "NotForServices", excluded.as_deref()),
+        (FOREIGN_HOSTS, "BudgetSpent", warnings.foreign_hosts),
+        (ADDRESSES_OUTSIDE, "GroupEdited", warnings.out_of_range),
+        (NO_ROUTING_DAEMON, "NoneKnown", warnings.no_routing_daemon),
+        (REMOTE_IN_SUBNET, "NodesHaveIt", warnings.remote_in_subnet),
+        (NO_NODE_SELECTED, "NoSuchLabels", warnings.no_node_selected),
     ];
-    let messages = messages.into_iter();
+
     messages
-        .filter_map(|(type_, reason, message)| Some(replacing(current, type_, true, reason, message?, now)))
+        .into_iter()
+        .filter_map(|(type_, reason, message)| Some(replacing(current, type_, true, reason, message?.to_owned(), now)))
         .collect()
 }
 
@@ -143,9 +118,10 @@ pub fn build_status(
         };
     };
 
-    let current_conditions = current
-        .and_then(|current| current.conditions.as_deref())
-        .unwrap_or_default();
+    let conditions = current.and_then(|current| current.conditions.as_deref());
+    let conditions = build_conditions(name, ledger, warnings, conditions.unwrap_or_default(), now);
+    let problem = warnings.route_conflict.or(warnings.no_prefix);
+
     let [v4, v6] = [Family::V4, Family::V6].map(|family| ledger.usage(name, family));
     let to_i64 = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     let ipam = match &group.source {
@@ -175,11 +151,7 @@ pub fn build_status(
         available_ipv4: has_v4.then(|| to_i64(v4.free)),
         available_ipv6: has_v6.then(|| to_i64(v6.free)),
         detected: warnings.detected.cloned(),
-        problem: warnings
-            .route_conflict
-            .or(warnings.no_prefix)
-            .map(|problem| cut(problem, LONGEST)),
-        conditions: Some(build_conditions(name, ledger, warnings, current_conditions, now))
-            .filter(|conditions| !conditions.is_empty()),
+        problem: problem.map(|problem| cut(problem, LONGEST)),
+        conditions: (!conditions.is_empty()).then_some(conditions),
     }
 }

@@ -44,7 +44,8 @@ impl GroupValidity {
                 other_range,
                 own_range,
             } => Some(format!(
-                "Pool overlaps with already defined pool \"{older_group}\": {own_range} has addresses of {other_range} there, and the older group counts"
+                "Pool overlaps with already defined pool \"{older_group}\": {own_range} has addresses of {other_range} \
+                 there, and the older group counts"
             )),
             Self::OutOfScope { install_namespace, .. } => Some(format!(
                 "it is in namespace \"{namespace}\", and only those in \"{install_namespace}\" count"
@@ -65,9 +66,10 @@ impl GroupValidity {
             } => Notice::warning(
                 Reason::ServiceGroupOutOfScope,
                 format!(
-                    "Ignored: ServiceGroups are read only from the PureLB install namespace, and {namespace} is not it. \
-                     This group is {kind}, so its pool is not allocatable. Move it: kubectl get servicegroup {name} -n {namespace} -o yaml | \
-                     sed 's/namespace: {namespace}/namespace: {install_namespace}/' | kubectl apply -f -"
+                    "Ignored: ServiceGroups are read only from the PureLB install namespace, and {namespace} is not \
+                     it. This group is {kind}, so its pool is not allocatable. Move it: kubectl get servicegroup \
+                     {name} -n {namespace} -o yaml | sed 's/namespace: {namespace}/namespace: {install_namespace}/' | \
+                     kubectl apply -f -"
                 ),
             ),
         }
@@ -77,7 +79,7 @@ impl GroupValidity {
 /// Validates all ServiceGroups. Of two that overlap the older one is valid, so a new group never takes addresses from
 /// one in use.
 ///
-/// `netbox` returns why the Netbox at a URL cannot be used.
+/// `check_netbox` returns why the Netbox at a URL cannot be used.
 pub fn validate_groups(
     objects: &BTreeMap<GroupKey, Arc<ServiceGroup>>,
     install_namespace: &str,
@@ -96,20 +98,10 @@ pub fn validate_groups(
                     source: Source::Netbox(pool),
                     ..
                 }) if let Some(error) = check_netbox(&pool.url) => GroupValidity::Invalid(error),
-                Ok(group) => {
-                    let overlapped = valid.iter().find_map(|(older_key, older)| {
-                        let (other_range, own_range) = find_overlap(older, &group)?;
-                        Some(GroupValidity::Overlaps {
-                            older_group: older_key.1.to_string(),
-                            other_range,
-                            own_range,
-                        })
-                    });
-                    if overlapped.is_none() {
-                        valid.push((key, group.clone()));
-                    }
-                    overlapped.unwrap_or(GroupValidity::Valid(group))
-                }
+                Ok(group) => check_overlaps(&group, &valid).unwrap_or_else(|| {
+                    valid.push((key, group.clone()));
+                    GroupValidity::Valid(group)
+                }),
             }
         } else {
             GroupValidity::OutOfScope {
@@ -124,9 +116,8 @@ pub fn validate_groups(
     let fixed_ranges = valid.iter().flat_map(|(_, group)| group.pools());
     let fixed_ranges: Vec<_> = fixed_ranges.map(|pool| pool.range).collect();
     for (key, validity) in &mut validities {
-        let detected = objects
-            .get(key)
-            .and_then(|object| object.status.as_ref()?.detected.as_ref());
+        let status = objects.get(key).and_then(|object| object.status.as_ref());
+        let detected = status.and_then(|status| status.detected.as_ref());
         if let (GroupValidity::Valid(group), Some(detected)) = (validity, detected) {
             group.resolve(detected, &fixed_ranges);
         }
@@ -159,13 +150,21 @@ pub fn conflicting_routes(
     problems
 }
 
-/// Two ranges as written, one of each group, that have addresses in common.
-fn find_overlap(group: &Group, other: &Group) -> Option<(String, String)> {
-    group.pools().iter().chain(&group.following.pools).find_map(|pool| {
-        let mut others = other.pools().iter().chain(&other.following.pools);
-        let found = others.find(|other_pool| pool.range.overlaps(&other_pool.range))?;
-        Some((pool.text.clone(), found.text.clone()))
-    })
+/// The first overlap of a group's ranges with those of the `older` groups.
+fn check_overlaps(group: &Group, older: &[(&GroupKey, Group)]) -> Option<GroupValidity> {
+    let own_pools = group.pools().iter().chain(&group.following.pools);
+    for ((_, name), other) in older {
+        for other_pool in other.pools().iter().chain(&other.following.pools) {
+            if let Some(own) = own_pools.clone().find(|own| other_pool.range.overlaps(&own.range)) {
+                return Some(GroupValidity::Overlaps {
+                    older_group: name.to_string(),
+                    other_range: other_pool.text.clone(),
+                    own_range: own.text.clone(),
+                });
+            }
+        }
+    }
+    None
 }
 
 #[cfg(test)]

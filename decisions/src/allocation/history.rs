@@ -95,10 +95,8 @@ pub struct MoveReport {
 
 /// The name of an object of a ring.
 pub fn config_map_name(ring: usize, segment: usize) -> String {
-    format!(
-        "{CONFIG_MAP_PREFIX}{}-{segment}",
-        RING_NAMES.get(ring).copied().unwrap_or_default()
-    )
+    let ring = RING_NAMES.get(ring).copied().unwrap_or_default();
+    format!("{CONFIG_MAP_PREFIX}{ring}-{segment}")
 }
 
 /// The names of all objects.
@@ -160,10 +158,8 @@ impl RingSegment {
     }
 
     fn encode(&self) -> String {
-        let lines = self
-            .entries
-            .iter()
-            .filter_map(|entry| serde_json::to_string(entry).ok());
+        let entries = self.entries.iter();
+        let lines = entries.filter_map(|entry| serde_json::to_string(entry).ok());
         lines.fold(String::with_capacity(self.bytes), |text, line| text + &line + "\n")
     }
 }
@@ -190,26 +186,17 @@ impl HistoryRing {
 
     /// Whether entries were evicted.
     fn has_evicted(&self) -> bool {
-        let max_sequence = self
-            .segments
-            .iter()
-            .map(|segment| segment.sequence)
-            .max()
-            .unwrap_or_default();
-        max_sequence >= SEGMENTS_PER_RING as u64
+        let mut segments = self.segments.iter();
+        segments.any(|segment| segment.sequence >= SEGMENTS_PER_RING as u64)
     }
 
     /// Returns whether older entries were evicted.
     fn push(&mut self, entry: HistoryEntry) -> bool {
         let length = entry.encoded_len();
-        let has_room = |ring: &Self| {
-            let current = ring.segments.get(ring.current);
-            current.is_some_and(|segment| segment.has_room(length))
-        };
-
+        let current = self.segments.get(self.current);
         let mut has_evicted = false;
-        if !has_room(self) {
-            let sequence = self.segments.get(self.current).map_or(0, |segment| segment.sequence);
+        if !current.is_some_and(|segment| segment.has_room(length)) {
+            let sequence = current.map_or(0, |segment| segment.sequence);
             let next = (self.current + 1) % SEGMENTS_PER_RING;
             match self.segments.get_mut(next) {
                 Some(segment) if segment.entries.is_empty() => {
@@ -234,44 +221,15 @@ impl HistoryRing {
     fn evict(&mut self) {
         let mut segments: Vec<&mut RingSegment> = self.segments.iter_mut().collect();
         segments.sort_by_key(|segment| segment.sequence);
-        let entries = segments
-            .iter_mut()
-            .flat_map(|segment| std::mem::take(&mut segment.entries));
-        let entries: Vec<(HistoryEntry, usize)> = entries
-            .map(|entry| {
-                let length = entry.encoded_len();
-                (entry, length)
-            })
-            .collect();
-
-        // An entry counts against both limits of a segment: bytes and entries.
-        let size = |length: usize| length.max(MAX_SEGMENT_BYTES / MAX_SEGMENT_ENTRIES);
-        let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
-        for (entry, length) in &entries {
-            *sizes.entry(entry.owner().to_owned()).or_default() += size(*length);
-        }
-
-        let capacity = (SEGMENTS_PER_RING - 1) * MAX_SEGMENT_BYTES;
-        let mut share = capacity;
-        while sizes.values().map(|size| size.min(&share)).sum::<usize>() > capacity {
-            share -= (share / 64).max(1);
-        }
-
-        let remaining = entries.into_iter().filter(|(entry, length)| {
-            let Some(left) = sizes.get_mut(entry.owner()) else {
-                return true;
-            };
-            let is_in_share = *left <= share;
-            *left = left.saturating_sub(size(*length));
-            is_in_share
-        });
-        let remaining: Vec<(HistoryEntry, usize)> = remaining.collect();
-
+        let mut entries = Vec::new();
         for segment in &mut segments {
+            entries.extend(segment.entries.drain(..).map(|entry| (entry.encoded_len(), entry)));
             (segment.bytes, segment.is_unsaved) = (0, true);
         }
+        retain_fair_shares(&mut entries);
+
         let mut index = 0;
-        for (entry, length) in remaining {
+        for (length, entry) in entries {
             if segments.get(index).is_some_and(|segment| !segment.has_room(length)) {
                 index += 1;
             }
@@ -294,15 +252,37 @@ impl HistoryRing {
             segment.bytes = segment.encode().len();
         }
 
-        let current = ring
-            .segments
-            .iter()
-            .enumerate()
-            .rev()
-            .max_by_key(|(_, segment)| (segment.sequence, segment.entries.len()));
+        let segments = ring.segments.iter().enumerate().rev();
+        let current = segments.max_by_key(|(_, segment)| (segment.sequence, segment.entries.len()));
         ring.current = current.map_or(0, |(index, _)| index);
         ring
     }
+}
+
+/// Drops the oldest entries of the owners that have the most, until the rest fits into all segments but one. Each entry
+/// comes with its encoded length.
+fn retain_fair_shares(entries: &mut Vec<(usize, HistoryEntry)>) {
+    // An entry counts against both limits of a segment: bytes and entries.
+    let size = |length: usize| length.max(MAX_SEGMENT_BYTES / MAX_SEGMENT_ENTRIES);
+    let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
+    for (length, entry) in entries.iter() {
+        *sizes.entry(entry.owner().to_owned()).or_default() += size(*length);
+    }
+
+    let capacity = (SEGMENTS_PER_RING - 1) * MAX_SEGMENT_BYTES;
+    let mut share = capacity;
+    while sizes.values().map(|size| size.min(&share)).sum::<usize>() > capacity {
+        share -= (share / 64).max(1);
+    }
+
+    entries.retain(|(length, entry)| {
+        let Some(remaining) = sizes.get_mut(entry.owner()) else {
+            return true;
+        };
+        let is_in_share = *remaining <= share;
+        *remaining = remaining.saturating_sub(size(*length));
+        is_in_share
+    });
 }
 
 /// Index of a ring, and of a segment in it.
@@ -321,6 +301,12 @@ pub struct SegmentWrite {
 struct HeldAddresses {
     since: Option<Timestamp>,
     addresses: Vec<(IpAddr, Option<SmolStr>)>,
+}
+
+impl HeldAddresses {
+    fn contains(&self, ip: IpAddr) -> bool {
+        self.addresses.iter().any(|(held, _)| *held == ip)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -365,17 +351,21 @@ impl AddressHistory {
             return false;
         }
 
-        let contains = |held: &HeldAddresses, ip: IpAddr| held.addresses.iter().any(|(held_ip, _)| *held_ip == ip);
         let mut new_entries = Vec::new();
-        for (ip, _) in previous.addresses.iter().filter(|(ip, _)| !contains(&current, *ip)) {
+        for (ip, _) in previous.addresses.iter().filter(|(ip, _)| !current.contains(*ip)) {
             new_entries.push(released_entry(service, *ip, now, false));
         }
-        for (ip, group) in current.addresses.iter().filter(|(ip, _)| !contains(&previous, *ip)) {
+        for (ip, group) in current.addresses.iter().filter(|(ip, _)| !previous.contains(*ip)) {
             new_entries.push(assigned_entry(service, *ip, group.as_deref(), now, false));
         }
 
-        let has_changes = !new_entries.is_empty();
-        for entry in new_entries {
+        self.push_assignments(new_entries)
+    }
+
+    /// Returns whether there were any entries.
+    fn push_assignments(&mut self, entries: Vec<HistoryEntry>) -> bool {
+        let has_changes = !entries.is_empty();
+        for entry in entries {
             self.assignments.push(entry);
         }
         has_changes
@@ -467,13 +457,8 @@ impl AddressHistory {
                 if assigned_at.is_none() && has_evicted {
                     continue;
                 }
-                new_entries.push(assigned_entry(
-                    service,
-                    *ip,
-                    group.as_deref(),
-                    assigned_at.unwrap_or(now),
-                    true,
-                ));
+                let time = assigned_at.unwrap_or(now);
+                new_entries.push(assigned_entry(service, *ip, group.as_deref(), time, true));
             }
         }
 
@@ -483,11 +468,7 @@ impl AddressHistory {
         }
 
         new_entries.sort_by_key(|entry| entry.time);
-        let has_changes = !new_entries.is_empty();
-        for entry in new_entries {
-            self.assignments.push(entry);
-        }
-        has_changes
+        self.push_assignments(new_entries)
     }
 
     /// Whether there is nothing to write.
@@ -507,10 +488,8 @@ impl AddressHistory {
                         entries: segment.encode(),
                         version: segment.version.clone(),
                     };
-                    writes.push(SegmentWrite {
-                        slot: (ring, index),
-                        contents,
-                    });
+                    let slot = (ring, index);
+                    writes.push(SegmentWrite { slot, contents });
                 }
             }
         }
@@ -519,10 +498,9 @@ impl AddressHistory {
 
     /// Records the result of a write: the new resourceVersion, or `None` if it failed and must be retried.
     pub fn finish_write(&mut self, (ring, index): RingSlot, version: Option<String>) {
-        let ring = if ring == 0 {
-            &mut self.assignments
-        } else {
-            &mut self.moves
+        let ring = match ring {
+            0 => &mut self.assignments,
+            _ => &mut self.moves,
         };
         if let Some(segment) = ring.segments.get_mut(index) {
             match version {
@@ -539,11 +517,8 @@ impl AddressHistory {
 
     /// Assignments and releases, the latest first.
     pub fn latest_assignments(&self) -> impl Iterator<Item = &HistoryEntry> {
-        self.assignments
-            .segments_in_order()
-            .into_iter()
-            .rev()
-            .flat_map(|segment| segment.entries.iter().rev())
+        let segments = self.assignments.segments_in_order().into_iter().rev();
+        segments.flat_map(|segment| segment.entries.iter().rev())
     }
 }
 
@@ -555,18 +530,18 @@ fn assigned_entry(
     noticed: bool,
 ) -> HistoryEntry {
     let (service, group) = (service.to_string(), group.map(ToOwned::to_owned));
-    let event = HistoryEvent::Given {
+    let what = HistoryEvent::Given {
         service,
         group,
         noticed,
     };
-    HistoryEntry { time, ip, what: event }
+    HistoryEntry { time, ip, what }
 }
 
 fn released_entry(service: &ServiceKey, ip: IpAddr, time: Timestamp, noticed: bool) -> HistoryEntry {
     let service = service.to_string();
-    let event = HistoryEvent::Taken { service, noticed };
-    HistoryEntry { time, ip, what: event }
+    let what = HistoryEvent::Taken { service, noticed };
+    HistoryEntry { time, ip, what }
 }
 
 #[cfg(test)]

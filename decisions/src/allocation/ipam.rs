@@ -99,7 +99,8 @@ pub enum IpamError {
     },
     /// The certificate is not trusted.
     #[error(
-        "has a certificate at {endpoint} that is not trusted ({cause}); put the certificate of its authority into the Secret netbox-client, key ca.crt, and restart the allocator"
+        "has a certificate at {endpoint} that is not trusted ({cause}); put the certificate of its authority into the \
+         Secret netbox-client, key ca.crt, and restart the allocator"
     )]
     Untrusted {
         /// The URL.
@@ -123,7 +124,7 @@ pub enum IpamError {
     #[error("gave an answer that cannot be read ({0}); check its version")]
     MalformedResponse(String),
     /// No address, or more than a Service can have.
-    #[error("answered with {0} addresses, but only 1 to {most} are allowed", most = MAX_RESPONSE_ADDRESSES)]
+    #[error("answered with {0} addresses, but only 1 to {max} are allowed", max = MAX_RESPONSE_ADDRESSES)]
     BadAddressCount(usize),
     /// Something that is no address.
     #[error("answered with \"{0}\", which is not an IP address")]
@@ -134,13 +135,13 @@ pub enum IpamError {
     /// An address of a family that was not requested.
     #[error("answered with {ip}, an {family} address, which was not requested", ip = .0, family = Family::of(*.0))]
     WrongFamily(IpAddr),
-    /// Another address than the one asked for.
+    /// An address that was not requested.
     #[error("answered with {0}, which is not one of the requested addresses")]
     UnrequestedAddress(IpAddr),
-    /// An address asked for is missing.
+    /// A requested address is missing.
     #[error("did not assign the requested address {0}")]
     MissingAddress(IpAddr),
-    /// A family asked for is missing.
+    /// A requested family is missing.
     #[error("gave no {0} address; change spec.ipFamilyPolicy or spec.ipFamilies, or add some there")]
     MissingFamily(Family),
     /// An address another Service has.
@@ -172,11 +173,8 @@ impl IpamError {
             Self::Untrusted { endpoint, .. } => format!("has a certificate at {endpoint} that is not trusted"),
             Self::Exhausted(_) => "has no address left".to_owned(),
             Self::Refused(_) => "refused".to_owned(),
-            Self::UsedByForeignHost(ip, host) => {
-                format!(
-                    "gave {ip}, which is in use by a host outside the cluster, MAC {}",
-                    host.mac
-                )
+            Self::UsedByForeignHost(ip, ForeignHost { mac, .. }) => {
+                format!("gave {ip}, which is in use by a host outside the cluster, MAC {mac}")
             }
             Self::MalformedResponse(_) => "gave an answer that cannot be read".to_owned(),
             other => other.to_string(),
@@ -262,12 +260,12 @@ mod tests {
     use Family::{V4, V6};
 
     use super::*;
-    use crate::allocation::ledger::tests::{ip, service};
+    use crate::fixtures::{ip, service_key};
 
     fn query(requested: RequestedAddresses) -> IpamQuery {
         IpamQuery {
             pool: "ext".into(),
-            service: service("a"),
+            service: service_key("a"),
             sharing_key: None,
             shared: Vec::new(),
             requested,

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crds::conflict::Mac;
@@ -93,38 +94,47 @@ impl Ledger {
     }
 
     fn rebuild_pools(&mut self, groups: BTreeMap<String, Group>) {
-        let build_pools = |(name, group): (String, Group)| {
-            let pools = group.pools().iter();
-            let excluded: Vec<Vec<(AddressRange, ReservedReason)>> =
-                pools.map(|pool| self.reserved_in_range(&pool.range)).collect();
-            let build_space = |(pool, excluded): (&Pool, &Vec<(AddressRange, ReservedReason)>)| {
-                let mut space = PoolSpace::new(pool.range, excluded.iter().map(|(range, _)| *range));
-                let range = pool.range.first()..=pool.range.last();
-                for (ip, _) in self.foreign_hosts.by_address().range(range.clone()) {
-                    space.exclude(*ip);
-                }
-                for (ip, _) in self.holders.range(range) {
-                    space.mark_used(*ip);
-                }
-                space
-            };
-
-            let spaces = group.pools().iter().zip(&excluded).map(build_space).collect();
-            let group_pools = GroupPools {
-                group,
-                spaces,
-                excluded,
-            };
-            (name, group_pools)
-        };
-
-        self.groups = groups.into_iter().map(build_pools).collect();
+        let groups = groups.into_iter().map(|(name, group)| (name, self.build_pools(group)));
+        self.groups = groups.collect();
 
         if self.groups.values().any(|entry| !entry.group.following.old.is_empty()) {
             for ip in self.holders.keys().copied().collect::<Vec<_>>() {
                 self.update_usage(ip);
             }
         }
+    }
+
+    fn build_pools(&self, group: Group) -> GroupPools {
+        let (mut spaces, mut excluded) = (Vec::new(), Vec::new());
+        for pool in group.pools() {
+            let reserved = self.reserved_in_range(&pool.range);
+            let mut space = PoolSpace::new(pool.range, reserved.iter().map(|(range, _)| *range));
+            for (ip, _) in self.foreign_hosts.by_address().range(bounds(&pool.range)) {
+                space.exclude(*ip);
+            }
+            for (ip, _) in self.holders.range(bounds(&pool.range)) {
+                space.mark_used(*ip);
+            }
+            spaces.push(space);
+            excluded.push(reserved);
+        }
+
+        GroupPools {
+            group,
+            spaces,
+            excluded,
+        }
+    }
+
+    fn holders_of(&self, ip: IpAddr) -> impl Iterator<Item = &AddressHolder> {
+        self.holders.get(&ip).into_iter().flat_map(HolderList::iter)
+    }
+
+    /// The pools of a group in a family, in order, each with its free space.
+    fn pool_spaces(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, &PoolSpace)> {
+        let entry = self.groups.get(group).into_iter();
+        let pools = entry.flat_map(|entry| entry.group.pools().iter().zip(&entry.spaces));
+        pools.filter(move |(_, space)| space.family() == family)
     }
 
     /// Marks an address as used or free in its pool. An address of an old prefix occupies its successor.
@@ -219,27 +229,14 @@ impl Ledger {
     pub fn set_interface_addresses(&mut self, now: Duration, node: &str, addresses: &[IpAddr]) {
         self.reserved.set_interfaces(now, node, addresses.to_vec());
         for ip in addresses {
-            let mut holders = self.holders.get(ip).into_iter().flat_map(HolderList::iter);
-            if holders.any(|holder| holder.claim.is_foreign) {
+            if self.holders_of(*ip).any(|holder| holder.claim.is_foreign) {
                 self.reserved.mark_foreign_vip(*ip);
             }
         }
     }
 
     fn refresh_exclusions(&mut self) -> bool {
-        let is_current = |entry: &GroupPools| {
-            let mut pools = entry.group.pools().iter().zip(&entry.excluded);
-            pools.all(|(pool, cached)| {
-                let current = self.reserved.in_range(&pool.range);
-                current.len() == cached.len()
-                    && current
-                        .iter()
-                        .zip(cached)
-                        .all(|(current, cached)| current.0 == cached.0 && *current.1 == cached.1)
-            })
-        };
-
-        if self.groups.values().all(is_current) {
+        if self.groups.values().all(|entry| self.has_current_exclusions(entry)) {
             return false;
         }
 
@@ -248,12 +245,18 @@ impl Ledger {
         true
     }
 
+    fn has_current_exclusions(&self, entry: &GroupPools) -> bool {
+        let mut pools = entry.group.pools().iter().zip(&entry.excluded);
+        pools.all(|(pool, cached)| {
+            let cached = cached.iter().map(|(range, reason)| (*range, reason));
+            cached.eq(self.reserved.in_range(&pool.range))
+        })
+    }
+
     /// The Services that hold a reserved address which they must release.
     pub fn holders_of_reserved(&self) -> Vec<ServiceKey> {
-        let holders = self
-            .holders
-            .iter()
-            .flat_map(|(ip, holders)| holders.iter().map(move |holder| (ip, &holder.service)));
+        let by_address = self.holders.iter();
+        let holders = by_address.flat_map(|(ip, holders)| holders.iter().map(move |holder| (ip, &holder.service)));
         let found = holders.filter(|(ip, service)| self.reserved.reason_to_revoke(**ip, service).is_some());
         found.map(|(_, service)| service.clone()).collect()
     }
@@ -267,7 +270,7 @@ impl Ledger {
     /// Reserved addresses of a group's pools that their current holders keep; at most `limit`.
     pub fn held_reserved_addresses(&self, group: &str, limit: usize) -> Vec<IpAddr> {
         let held = self.excluded_ranges(group);
-        let held = held.flat_map(|(range, _)| self.holders.range(range.first()..=range.last()));
+        let held = held.flat_map(|(range, _)| self.holders.range(bounds(range)));
         let is_retained = |(ip, holders): &(&IpAddr, &HolderList)| {
             let mut holders = holders.iter();
             holders.any(|holder| self.reserved.reason_to_revoke(**ip, &holder.service).is_none())
@@ -304,7 +307,7 @@ impl Ledger {
 
     /// The group of an address: the one whose provider reserves it for a holder, or whose pool contains it.
     pub fn source_group(&self, ip: IpAddr) -> Option<&str> {
-        let mut holders = self.holders.get(&ip).into_iter().flat_map(HolderList::iter);
+        let mut holders = self.holders_of(ip);
         let offered_by = holders.find_map(|holder| self.offers.group_of(&holder.service, ip));
         offered_by.or_else(|| self.group_of(ip))
     }
@@ -337,9 +340,8 @@ impl Ledger {
     /// Services on a group's addresses of a family, in the addresses' order, each once; at most `limit`.
     pub(crate) fn holders_in(&self, group: &str, family: Family, limit: usize) -> Vec<ServiceKey> {
         let mut found: Vec<ServiceKey> = Vec::new();
-        let pools = self.group(group).map(Group::pools).unwrap_or_default();
-        for pool in pools.iter().filter(|pool| pool.range.family() == family) {
-            let held = self.holders.range(pool.range.first()..=pool.range.last());
+        for (pool, _) in self.pool_spaces(group, family) {
+            let held = self.holders.range(bounds(&pool.range));
             for holder in held.flat_map(|(_, holders)| holders.iter().map(|holder| &holder.service)) {
                 if found.len() == limit {
                     return found;
@@ -357,28 +359,21 @@ impl Ledger {
         if self.group(group).is_some_and(Group::is_elsewhere) {
             return self.offers.usage(group, family);
         }
-        self.groups
-            .get(group)
-            .into_iter()
-            .flat_map(|entry| &entry.spaces)
-            .filter(|space| space.family() == family)
-            .fold(PoolUsage::default(), |sum, space| PoolUsage {
-                used: sum.used.saturating_add(space.used_count()),
-                free: sum.free.saturating_add(space.free_count()),
-                excluded: sum.excluded.saturating_add(space.excluded_count()),
-            })
+        let spaces = self.pool_spaces(group, family);
+        spaces.fold(PoolUsage::default(), |sum, (_, space)| PoolUsage {
+            used: sum.used.saturating_add(space.used_count()),
+            free: sum.free.saturating_add(space.free_count()),
+            excluded: sum.excluded.saturating_add(space.excluded_count()),
+        })
     }
 
     /// The address that first-fit assigns next from a group in a family.
     pub(crate) fn lowest_free(&self, group: &str, family: Family) -> Option<IpAddr> {
-        let entry = self.groups.get(group)?;
-        let mut spaces = entry.spaces.iter().filter(|space| space.family() == family);
-        if entry.group.balance_pools {
+        let mut spaces = self.pool_spaces(group, family).map(|(_, space)| space);
+        if self.group(group)?.balance_pools {
             // min_by_key keeps the first of equals: ties go by order.
-            spaces
-                .filter(|space| space.free_count() > 0)
-                .min_by_key(|space| space.used_count())?
-                .lowest_free()
+            let with_room = spaces.filter(|space| space.free_count() > 0);
+            with_room.min_by_key(|space| space.used_count())?.lowest_free()
         } else {
             spaces.find_map(PoolSpace::lowest_free)
         }
@@ -386,11 +381,8 @@ impl Ledger {
 
     /// The pools of a group in a family, in order, each with its lowest free address.
     pub fn pools_with_lowest_free(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, Option<IpAddr>)> {
-        let groups = self.groups.get(group).into_iter();
-        let ranges = groups.flat_map(|entry| entry.group.pools().iter().zip(&entry.spaces));
-        ranges
-            .filter(move |(_, space)| space.family() == family)
-            .map(|(pool, space)| (pool, space.lowest_free()))
+        let pools = self.pool_spaces(group, family);
+        pools.map(|(pool, space)| (pool, space.lowest_free()))
     }
 
     /// The address that `service` must use because of its sharing key: the first in a family that a sharing partner
@@ -408,9 +400,8 @@ impl Ledger {
     ) -> impl Iterator<Item = IpAddr> {
         let key = claim.sharing_key().map(|key| (key.to_owned(), family));
         let bound = key.and_then(|key| self.by_sharing_key.get(&key)).into_iter().flatten();
-        let bound = bound
-            .copied()
-            .filter(|ip| self.has_sharing_partners(*ip, service, claim));
+        let bound = bound.copied();
+        let bound = bound.filter(|ip| self.has_sharing_partners(*ip, service, claim));
 
         // The others may not have followed a new prefix yet.
         let successors = bound.clone().filter_map(|ip| Some(self.retired_address(ip)?.successor));
@@ -420,7 +411,7 @@ impl Ledger {
 
     /// Whether an address has another holder that shares with `service`.
     pub(crate) fn has_sharing_partners(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> bool {
-        let mut holders = self.holders.get(&ip).into_iter().flat_map(HolderList::iter);
+        let mut holders = self.holders_of(ip);
         holders.any(|holder| {
             holder.service != *service && claim.is_sharing_partner(service, &holder.claim, &holder.service)
         })
@@ -438,13 +429,12 @@ impl Ledger {
         service: &ServiceKey,
         claim: &AddressClaim,
     ) -> impl Iterator<Item = (&AddressHolder, SharingObstacle)> {
-        let holders = self.holders.get(&ip);
-        let holder = holders.and_then(|holders| holders.get(service));
+        let holder = self.holders.get(&ip).and_then(|holders| holders.get(service));
         let held_at_startup =
             holder.is_some_and(|holder| holder.held_at_startup && holder.claim.has_same_sharing(claim));
         let is_local = self.is_local(ip);
-        let others = holders.into_iter().flat_map(HolderList::iter);
-        others.filter_map(move |other| {
+
+        self.holders_of(ip).filter_map(move |other| {
             let keeps_sharing = held_at_startup && other.held_at_startup && claim.may_keep_sharing(&other.claim);
             if other.service == *service || keeps_sharing {
                 return None;
@@ -461,8 +451,7 @@ impl Ledger {
 
     /// The Services that hold `ip`.
     pub fn services_holding(&self, ip: IpAddr) -> impl Iterator<Item = &ServiceKey> {
-        let holders = self.holders.get(&ip).into_iter();
-        holders.flat_map(|holders| holders.iter().map(|holder| &holder.service))
+        self.holders_of(ip).map(|holder| &holder.service)
     }
 
     /// Whether an address is announced on one node's interface for certain.
@@ -481,23 +470,24 @@ impl Ledger {
             return Err(Refusal::Reserved { ip, reason });
         }
 
-        let mut occupied = std::iter::once(ip).chain(self.predecessors(ip));
-        occupied
-            .find_map(|ip| self.refusal_for_obstacles(ip, service, self.sharing_obstacles(ip, service, claim)))
-            .map_or(Ok(()), Err)
+        for occupied in std::iter::once(ip).chain(self.predecessors(ip)) {
+            let obstacles: Vec<_> = self.sharing_obstacles(occupied, service, claim).collect();
+            if let Some(refusal) = self.refusal_for_obstacles(occupied, service, &obstacles) {
+                return Err(refusal);
+            }
+        }
+        Ok(())
     }
 
     /// The refusal for these obstacles: the one that would remain without the others.
-    fn refusal_for_obstacles<'a>(
+    fn refusal_for_obstacles(
         &self,
         ip: IpAddr,
         service: &ServiceKey,
-        obstacles: impl Iterator<Item = (&'a AddressHolder, SharingObstacle)>,
+        obstacles: &[(&AddressHolder, SharingObstacle)],
     ) -> Option<Refusal> {
-        let obstacles: Vec<(&AddressHolder, SharingObstacle)> = obstacles.collect();
         if obstacles.iter().any(|(_, obstacle)| *obstacle == SharingObstacle::Key) {
-            let others = self.holders.get(&ip).into_iter().flat_map(HolderList::iter);
-            let others = others.map(|holder| &holder.service).filter(|holder| *holder != service);
+            let others = self.services_holding(ip).filter(|holder| *holder != service);
             let holders = OtherServices::visible_to(service, others);
             return Some(Refusal::NotShared {
                 service: service.clone(),
@@ -541,41 +531,28 @@ impl Ledger {
     /// The allocator never assigns an address twice. Such a conflict comes from a status that was restored or written
     /// by hand, or from a changed claim. In the latter case the Service that changed gives way, whatever its age.
     pub fn contested_addresses(&self, service: &ServiceKey, claim: &AddressClaim) -> BTreeMap<IpAddr, HolderConflict> {
-        let mut contested = BTreeMap::new();
-        for &ip in self.addresses_of(service) {
-            if let Some(reason) = self.reserved.reason_to_revoke(ip, service) {
-                let reason = reason.message_for(service);
-                let refusal = Refusal::Reserved { ip, reason };
-                let is_tolerable = false;
-                contested.insert(ip, HolderConflict { refusal, is_tolerable });
-                continue;
-            }
+        let addresses = self.addresses_of(service).iter();
+        let conflicts = addresses.filter_map(|&ip| Some((ip, self.find_conflict(ip, service, claim)?)));
+        conflicts.collect()
+    }
 
-            let holder = self.holders.get(&ip).and_then(|holders| holders.get(service));
-            let Some(sequence) = holder.map(|holder| holder.sequence) else {
-                continue;
-            };
-            let has_priority = |other: &AddressHolder| other.claim.is_foreign || other.sequence < sequence;
-            let obstacles = || {
-                let obstacles = self.sharing_obstacles(ip, service, claim);
-                obstacles.filter(|(other, _)| has_priority(other))
-            };
-
-            if let Some(refusal) = self.refusal_for_obstacles(ip, service, obstacles()) {
-                let is_tolerable = obstacles().all(|(other, _)| other.claim.ports.is_disjoint(&claim.ports));
-                contested.insert(ip, HolderConflict { refusal, is_tolerable });
-            } else if let Some(host) = self.foreign_hosts.by_address().get(&ip) {
-                let refusal = Refusal::ForeignHost { ip, host: host.clone() };
-                contested.insert(
-                    ip,
-                    HolderConflict {
-                        refusal,
-                        is_tolerable: true,
-                    },
-                );
-            }
+    fn find_conflict(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> Option<HolderConflict> {
+        let conflict = |refusal, is_tolerable| Some(HolderConflict { refusal, is_tolerable });
+        if let Some(reason) = self.reserved.reason_to_revoke(ip, service) {
+            let reason = reason.message_for(service);
+            return conflict(Refusal::Reserved { ip, reason }, false);
         }
-        contested
+
+        let sequence = self.holders.get(&ip)?.get(service)?.sequence;
+        let mut obstacles: Vec<_> = self.sharing_obstacles(ip, service, claim).collect();
+        obstacles.retain(|(other, _)| other.claim.is_foreign || other.sequence < sequence);
+        if let Some(refusal) = self.refusal_for_obstacles(ip, service, &obstacles) {
+            let mut ports = obstacles.iter().map(|(other, _)| &other.claim.ports);
+            return conflict(refusal, ports.all(|ports| ports.is_disjoint(&claim.ports)));
+        }
+
+        let host = self.foreign_hosts.by_address().get(&ip)?.clone();
+        conflict(Refusal::ForeignHost { ip, host }, true)
     }
 
     /// Lets Services that share an address at startup continue to do so: earlier releases allowed more sharing.
@@ -668,15 +645,9 @@ impl Ledger {
 
     /// Quarantined addresses of a group in a family, at most `limit`.
     pub(crate) fn foreign_hosts_in(&self, group: &str, family: Family, limit: usize) -> Vec<(IpAddr, ForeignHost)> {
-        let pools = self.group(group).map(Group::pools).unwrap_or_default().iter();
-        let pools = pools.filter(|pool| pool.range.family() == family);
-        let hosts_in_pool = |pool: &Pool| {
-            self.foreign_hosts
-                .by_address()
-                .range(pool.range.first()..=pool.range.last())
-        };
-        let found = pools.flat_map(hosts_in_pool).take(limit);
-        found.map(|(ip, host)| (*ip, host.clone())).collect()
+        let (pools, hosts) = (self.pool_spaces(group, family), self.foreign_hosts.by_address());
+        let in_pools = pools.flat_map(|(pool, _)| hosts.range(bounds(&pool.range)));
+        in_pools.take(limit).map(|(ip, host)| (*ip, host.clone())).collect()
     }
 
     /// Releases all addresses of a Service. Returns whether it held any.
@@ -702,8 +673,10 @@ impl Ledger {
     /// Forgets that the claim's sharing key is in use on `ip`, unless another holder still has it.
     fn unbind_sharing_key(&mut self, ip: IpAddr, removed: &AddressClaim) {
         let Some(key) = removed.sharing_key() else { return };
-        let others = self.holders.get(&ip);
-        if others.is_some_and(|holders| holders.iter().any(|holder| holder.claim.sharing_key() == Some(key))) {
+        if self
+            .holders_of(ip)
+            .any(|holder| holder.claim.sharing_key() == Some(key))
+        {
             return;
         }
 
@@ -717,5 +690,9 @@ impl Ledger {
     }
 }
 
+fn bounds(range: &AddressRange) -> RangeInclusive<IpAddr> {
+    range.first()..=range.last()
+}
+
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

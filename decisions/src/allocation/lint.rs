@@ -25,9 +25,7 @@ pub fn lint_annotations(service: &Service) -> Option<Notice> {
         remarks.extend(match keys::unread(key) {
             // Left over from another load balancer, and the Service has the equivalent annotation too.
             Some(Unread::Foreign { ours: equivalent, .. }) if is_set(equivalent) => None,
-            Some(Unread::Misspelt {
-                meant: Some(suggestion),
-            }) if !key.contains('/') && is_set(suggestion) => None,
+            Some(Unread::Misspelt { meant: Some(meant) }) if !key.contains('/') && is_set(meant) => None,
             Some(unread) => Some(unknown_key_remark(key, unread)),
             None => value_remark(key, value, is_set(keys::ALLOW_SHARED_IP)),
         });
@@ -51,28 +49,13 @@ pub fn lint_annotations(service: &Service) -> Option<Notice> {
 /// Event about a misspelt load-balancer class. `classes` are those that are served.
 pub fn lint_class(service: &Service, classes: &Classes) -> Option<Notice> {
     let class = crds::class::of(service)?;
-    let normalize = |name: &str| {
-        let letters = name.chars().filter(char::is_ascii_alphanumeric);
-        letters.map(|letter| letter.to_ascii_lowercase()).collect::<String>()
-    };
-    let normalized = normalize(class);
-
-    // Short names resemble too many others.
-    let is_similar =
-        |served: &str| served.len() >= "purelb".len() && strsim::osa_distance(truncate(&normalized), served) <= 2;
-    let resembles_served = normalized.contains("purelb")
-        || is_similar("purelb")
-        || classes
-            .names()
-            .iter()
-            .any(|name| is_similar(truncate(&normalize(name))));
     let is_valid = classes.serves(Some(class)) || keys::LOAD_BALANCER_CLASSES.contains(&class);
-    let is_misspelled = resembles_served && !is_valid;
+    let is_misspelled = !is_valid && resembles_served_class(class, classes);
 
     is_misspelled.then(|| {
         let message = format!(
-            "spec.loadBalancerClass {:?} is not served, so this Service gets no address. Served classes: {}. A class cannot be changed: delete \
-             the Service and create it again",
+            "spec.loadBalancerClass {:?} is not served, so this Service gets no address. Served classes: {}. A class \
+             cannot be changed: delete the Service and create it again",
             truncate(class),
             join_limited(classes.names(), " and ")
         );
@@ -80,16 +63,26 @@ pub fn lint_class(service: &Service, classes: &Classes) -> Option<Notice> {
     })
 }
 
+fn resembles_served_class(class: &str, classes: &Classes) -> bool {
+    let class = normalize_class(class);
+    // Short names resemble too many others.
+    let is_similar =
+        |served: &str| served.len() >= "purelb".len() && strsim::osa_distance(truncate(&class), served) <= 2;
+    let mut served = classes.names().iter().map(|name| normalize_class(name));
+    class.contains("purelb") || is_similar("purelb") || served.any(|name| is_similar(truncate(&name)))
+}
+
+/// The letters and digits of a class, in lower case.
+fn normalize_class(name: &str) -> String {
+    let letters = name.chars().filter(char::is_ascii_alphanumeric);
+    letters.map(|letter| letter.to_ascii_lowercase()).collect()
+}
+
 fn unknown_key_remark(key: &str, unread: Unread) -> String {
     let key = truncate(key);
     match unread {
-        Unread::Foreign {
-            whose: product,
-            ours: equivalent,
-        } => format!("{key} is {product}'s and is not read here: use {equivalent}"),
-        Unread::Misspelt {
-            meant: Some(suggestion),
-        } => format!("unknown annotation {key}: did you mean {suggestion}?"),
+        Unread::Foreign { whose, ours } => format!("{key} is {whose}'s and is not read here: use {ours}"),
+        Unread::Misspelt { meant: Some(meant) } => format!("unknown annotation {key}: did you mean {meant}?"),
         Unread::Misspelt { meant: None } => format!("unknown annotation {key}"),
     }
 }
@@ -122,10 +115,8 @@ fn value_remark(key: &str, value: &str, has_sharing_key: bool) -> Option<String>
         _ => None,
     }?;
 
-    Some(format!(
-        "{key} is {:?} and has no effect: it has to be {expected}",
-        truncate(value)
-    ))
+    let value = truncate(value);
+    Some(format!("{key} is {value:?} and has no effect: it has to be {expected}"))
 }
 
 /// Remark on a sharing key that is valid, but probably not meant as it is.
@@ -150,21 +141,19 @@ fn namespaces_remark(key: &str, value: &str, has_sharing_key: bool) -> Option<St
         return Some(format!("{key} has no effect without {}", keys::ALLOW_SHARED_IP));
     }
 
-    let is_name = |name: &str| {
-        let is_name_char = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
-        name == "*" || (name.chars().all(is_name_char) && !name.starts_with('-') && !name.ends_with('-'))
-    };
-
     let mut items = value.split(',').flat_map(|item| item.trim_matches(' ').split(' '));
-    let invalid = items.find(|item| item.is_empty() || !is_name(item))?;
+    let invalid = items.find(|item| item.is_empty() || !is_namespace_pattern(item))?;
     Some(if invalid.is_empty() {
         format!("{key} is {:?}: is a name missing between the commas?", truncate(value))
     } else {
-        format!(
-            "{key} has {:?}, which is not a valid name for a namespace",
-            truncate(invalid)
-        )
+        let invalid = truncate(invalid);
+        format!("{key} has {invalid:?}, which is not a valid name for a namespace")
     })
+}
+
+fn is_namespace_pattern(name: &str) -> bool {
+    let is_name_char = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
+    name == "*" || (name.chars().all(is_name_char) && !name.starts_with('-') && !name.ends_with('-'))
 }
 
 /// Whether a value means no to its author.

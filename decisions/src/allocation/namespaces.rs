@@ -87,12 +87,21 @@ impl<'a> GroupCandidates<'a> {
 }
 
 /// Leaves out disabled groups, unless there is no other.
-fn without_disabled(rules: Vec<&GroupRule>) -> Vec<&GroupRule> {
-    let has_enabled = rules.iter().any(|rule| !rule.is_disabled);
-    rules
-        .into_iter()
-        .filter(|rule| !(has_enabled && rule.is_disabled))
-        .collect()
+fn without_disabled<'a>(rules: impl Iterator<Item = &'a GroupRule>) -> Vec<&'a GroupRule> {
+    let (enabled, disabled): (Vec<_>, Vec<_>) = rules.partition(|rule| !rule.is_disabled);
+    if enabled.is_empty() { disabled } else { enabled }
+}
+
+/// Why a namespace with several `unordered` groups has no group of its own; `None` if it has exactly one default.
+fn find_ambiguity(namespace: &str, defaults: &[&GroupRule], unordered: &[&GroupRule]) -> Option<AmbiguousDefault> {
+    let rules = if defaults.is_empty() { unordered } else { defaults };
+    let groups = rules.iter().map(|rule| rule.group.clone()).collect();
+    let namespace = namespace.to_owned();
+    match defaults {
+        [] => Some(AmbiguousDefault::NoDefault { namespace, groups }),
+        [_] => None,
+        _ => Some(AmbiguousDefault::SeveralDefaults { namespace, groups }),
+    }
 }
 
 impl NamespaceRules {
@@ -140,10 +149,8 @@ impl NamespaceRules {
         labels: &BTreeMap<String, String>,
     ) -> Result<GroupCandidates<'_>, Refusal> {
         let mut candidates = GroupCandidates::default();
-        let is_confined = self
-            .by_name
-            .get(namespace_name)
-            .is_some_and(|namespace| namespace.is_confined);
+        let binding = self.by_name.get(namespace_name);
+        let is_confined = binding.is_some_and(|namespace| namespace.is_confined);
         let is_served = |rule: &&GroupRule| rule.serves.namespaces.contains(namespace_name);
         let is_open = |rule: &&GroupRule| rule.serves.namespaces.is_empty() && !is_confined;
 
@@ -152,12 +159,12 @@ impl NamespaceRules {
             let selector = rule.serves.selector.as_ref();
             selector.is_some_and(|selector| selector.matches(labels))
         });
-        if candidates.add_in_order(without_disabled(selective.collect()), |_| SelectionRule::Selector) {
+        if candidates.add_in_order(without_disabled(selective), |_| SelectionRule::Selector) {
             return Ok(candidates);
         }
 
         let without_selector = || self.rules.iter().filter(|rule| rule.serves.selector.is_none());
-        let mut serving = without_disabled(without_selector().filter(is_served).collect());
+        let mut serving = without_disabled(without_selector().filter(is_served));
         let defaults: Vec<&GroupRule> = serving.iter().copied().filter(|rule| rule.serves.is_default).collect();
         if let ([default], [_, _, ..]) = (defaults.as_slice(), serving.as_slice()) {
             serving.retain(|rule| rule.group != default.group);
@@ -170,19 +177,7 @@ impl NamespaceRules {
             serving.into_iter().partition(|rule| rule.serves.order.is_some());
         candidates.add_in_order(ordered, |_| SelectionRule::Namespace);
         if unordered.len() > 1 {
-            let names = |rules: &[&GroupRule]| rules.iter().map(|rule| rule.group.clone()).collect();
-            let namespace = namespace_name.to_owned();
-            let ambiguity = match defaults.as_slice() {
-                [] => Some(AmbiguousDefault::NoDefault {
-                    namespace,
-                    groups: names(&unordered),
-                }),
-                [_] => None,
-                several => Some(AmbiguousDefault::SeveralDefaults {
-                    namespace,
-                    groups: names(several),
-                }),
-            };
+            let ambiguity = find_ambiguity(namespace_name, &defaults, &unordered);
 
             match ambiguity {
                 Some(ambiguity) if is_confined && candidates.groups.is_empty() => {
@@ -198,12 +193,8 @@ impl NamespaceRules {
             return Ok(candidates);
         }
 
-        let open = without_disabled(
-            without_selector()
-                .filter(is_open)
-                .filter(|rule| rule.serves.order.is_some())
-                .collect(),
-        );
+        let open = without_selector().filter(is_open);
+        let open = without_disabled(open.filter(|rule| rule.serves.order.is_some()));
         candidates.add_in_order(open, |serves| {
             serves.order.map_or(SelectionRule::Default, SelectionRule::Order)
         });
@@ -252,10 +243,8 @@ impl NamespaceRules {
             [(group, _)] => format!("no group named → group {group}"),
             several => {
                 let names: Vec<&str> = several.iter().map(|(group, _)| *group).collect();
-                format!(
-                    "no group named → the first that can serve it of {}",
-                    join_limited(&names, ", ")
-                )
+                let names = join_limited(&names, ", ");
+                format!("no group named → the first that can serve it of {names}")
             }
         }
     }

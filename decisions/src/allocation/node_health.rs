@@ -133,6 +133,22 @@ struct MonitoredNode {
     members_changed_at: Duration,
 }
 
+impl MonitoredNode {
+    fn is_alive(&self, now: Duration) -> bool {
+        let is_fresh = |written_at| now.saturating_sub(written_at) < ALIVE_TIMEOUT;
+        !self.health.is_withdrawn && self.written_at.is_some_and(is_fresh)
+    }
+
+    /// Whether this node is known to run while another one reaches no peer: it has written since, or it reported at the
+    /// same time fewer members than are `alive`.
+    fn confirms_isolation_of(&self, isolated: &Self, alive: usize) -> bool {
+        let wrote_since = self.written_at > Some(isolated.members_changed_at);
+        let lacks_members = usize::try_from(self.health.members).is_ok_and(|members| members < alive);
+        let is_simultaneous = self.members_changed_at.abs_diff(isolated.members_changed_at) < PARTITION_WINDOW;
+        wrote_since || (lacks_members && is_simultaneous)
+    }
+}
+
 /// A problem that is reported, or about to be.
 #[derive(Debug)]
 struct ProblemState {
@@ -143,6 +159,31 @@ struct ProblemState {
     was_reported: bool,
     /// When the problem ended.
     resolved_at: Option<Duration>,
+}
+
+impl ProblemState {
+    const fn new(message: String, since: Duration, is_reported: bool) -> Self {
+        Self {
+            message,
+            since,
+            is_reported,
+            was_reported: is_reported,
+            resolved_at: None,
+        }
+    }
+
+    /// Records that the problem still exists. Returns whether its event is due.
+    fn record_failure(&mut self, message: String, now: Duration, delay: Duration) -> bool {
+        self.resolved_at = None;
+        if self.message != message {
+            (self.message, self.since, self.is_reported) = (message, now, false);
+        }
+
+        let is_due = !self.is_reported && now.saturating_sub(self.since) >= delay;
+        self.is_reported |= is_due;
+        self.was_reported |= is_due;
+        is_due
+    }
 }
 
 /// The problems of all nodes. Times count from an arbitrary start.
@@ -175,13 +216,7 @@ impl NodeHealth {
     pub fn finish_initial_sync(&mut self, now: Duration) {
         for (node, check, result) in self.run_checks(now) {
             if let CheckResult::Failed(message) = result {
-                let state = ProblemState {
-                    message,
-                    since: now,
-                    is_reported: true,
-                    was_reported: true,
-                    resolved_at: None,
-                };
+                let state = ProblemState::new(message, now, true);
                 self.problems.entry(node).or_default().insert(check, state);
             }
         }
@@ -196,21 +231,9 @@ impl NodeHealth {
 
             match result {
                 CheckResult::Failed(message) => {
-                    let state = problems.entry(check).or_insert_with(|| ProblemState {
-                        message: message.clone(),
-                        since: now,
-                        is_reported: false,
-                        was_reported: false,
-                        resolved_at: None,
-                    });
-
-                    state.resolved_at = None;
-                    if state.message != message {
-                        (state.message, state.since, state.is_reported) = (message, now, false);
-                    }
-
-                    if !state.is_reported && now.saturating_sub(state.since) >= check.report_delay() {
-                        (state.is_reported, state.was_reported) = (true, true);
+                    let state = problems.entry(check);
+                    let state = state.or_insert_with(|| ProblemState::new(message.clone(), now, false));
+                    if state.record_failure(message, now, check.report_delay()) {
                         events.push((node, Notice::warning(begin_reason, state.message.clone())));
                     }
                 }
@@ -219,18 +242,12 @@ impl NodeHealth {
                         continue;
                     };
                     let resolved_at = *state.resolved_at.get_or_insert(now);
-                    let (was_reported, is_stable) = (
-                        state.was_reported,
-                        now.saturating_sub(resolved_at) >= check.resolve_delay(),
-                    );
-
-                    if !was_reported || is_stable {
-                        problems.remove(&check);
+                    if state.was_reported && now.saturating_sub(resolved_at) < check.resolve_delay() {
+                        continue;
                     }
-                    if was_reported
-                        && is_stable
-                        && let Some(monitored) = self.nodes.get(&node)
-                    {
+
+                    let was_reported = problems.remove(&check).is_some_and(|state| state.was_reported);
+                    if was_reported && let Some(monitored) = self.nodes.get(&node) {
                         let message = resolved_message(check, &node, &monitored.health);
                         events.push((node, Notice::normal(end_reason, message)));
                     }
@@ -280,45 +297,28 @@ impl NodeHealth {
         results
     }
 
-    /// Checks that an agent reaches its peers. A peer is known to run if it writes after the agent became isolated, or
-    /// reports missing members at the same time.
+    /// Checks that an agent reaches its peers.
     fn check_peers(&self, now: Duration, name: &str, node: &MonitoredNode) -> CheckResult {
-        let is_alive = |node: &MonitoredNode| !node.health.is_withdrawn && is_fresh(now, node);
-        if !is_alive(node) {
+        if !node.is_alive(now) {
             return CheckResult::Unknown;
         }
         if node.health.members > 1 {
             return CheckResult::Healthy;
         }
 
-        let alive = self.nodes.values().filter(|node| is_alive(node)).count();
-        let is_running = |other: &MonitoredNode| {
-            let is_after = other
-                .written_at
-                .is_some_and(|written_at| written_at > node.members_changed_at);
-            let lacks_members = usize::try_from(other.health.members).is_ok_and(|members| members < alive);
-            let is_simultaneous = other.members_changed_at.abs_diff(node.members_changed_at) < PARTITION_WINDOW;
-            is_alive(other) && (is_after || (lacks_members && is_simultaneous))
-        };
-
-        let running = self
-            .nodes
-            .iter()
-            .filter(|(other, node)| *other != name && is_running(node));
-        let running: Vec<&String> = running.map(|(other, _)| other).collect();
-        if running.is_empty() {
+        let alive = self.nodes.values().filter(|node| node.is_alive(now)).count();
+        let mut others = self.nodes.iter().filter(|(other, _)| *other != name);
+        if !others.any(|(_, other)| other.is_alive(now) && other.confirms_isolation_of(node, alive)) {
             return CheckResult::Unknown;
         }
 
         CheckResult::Failed(format!(
-            "The agent of node {name} reaches no other agent on ports 7934 and 7935, though they are running. An address may be on \
-             two nodes. Open TCP and UDP port 7934 and UDP port 7935 between {name} and the other nodes, in firewalls and network \
-             policies for hosts. Check that all agents have the same gossip key"
+            "The agent of node {name} reaches no other agent on ports 7934 and 7935, though they are running. An \
+             address may be on two nodes. Open TCP and UDP port 7934 and UDP port 7935 between {name} and the other \
+             nodes, in firewalls and network policies for hosts. Check that all agents have the same gossip key"
         ))
     }
-}
 
-impl NodeHealth {
     /// Checks that an agent still writes its LBNode. If no agent does, the API server is at fault.
     fn check_renewal(&self, now: Duration, name: &str, node: &MonitoredNode) -> CheckResult {
         let is_stale = |node: &MonitoredNode| now.saturating_sub(node.seen_at) >= SILENCE_TIMEOUT;
@@ -333,24 +333,17 @@ impl NodeHealth {
         }
 
         CheckResult::Failed(format!(
-            "The agent of node {name} has stopped updating its LBNode, so the LBNode may be outdated. The node keeps its addresses \
-             while it runs; if it is dead, other nodes have them. Check the node and its Pod: kubectl get pods -n NAMESPACE -o wide \
-             --field-selector spec.nodeName={name}"
+            "The agent of node {name} has stopped updating its LBNode, so the LBNode may be outdated. The node keeps \
+             its addresses while it runs; if it is dead, other nodes have them. Check the node and its Pod: kubectl \
+             get pods -n NAMESPACE -o wide --field-selector spec.nodeName={name}"
         ))
     }
 }
 
-fn is_fresh(now: Duration, node: &MonitoredNode) -> bool {
-    node.written_at
-        .is_some_and(|written_at| now.saturating_sub(written_at) < ALIVE_TIMEOUT)
-}
-
 /// Problem that the agent reports about its own node.
 fn check_node_problem(node: &MonitoredNode) -> CheckResult {
-    match &node.health.problem {
-        Some(problem) => CheckResult::Failed(problem.clone()),
-        None => CheckResult::Healthy,
-    }
+    let problem = node.health.problem.clone();
+    problem.map_or(CheckResult::Healthy, CheckResult::Failed)
 }
 
 fn check_forwarding(name: &str, node: &MonitoredNode) -> CheckResult {
@@ -372,7 +365,8 @@ fn check_routing_daemon(name: &str, node: &MonitoredNode) -> CheckResult {
             problem: Some(problem),
             ..
         }) => CheckResult::Failed(format!(
-            "{daemon} on node {name} does not answer, so it is unknown whether routers learn the node's addresses: {problem}"
+            "{daemon} on node {name} does not answer, so it is unknown whether routers learn the node's addresses: \
+             {problem}"
         )),
         Some(_) => CheckResult::Healthy,
     }
@@ -399,7 +393,8 @@ fn check_bgp_sessions(name: &str, node: &MonitoredNode) -> CheckResult {
         "the other routers still send traffic to this node"
     };
     CheckResult::Failed(format!(
-        "{} of {total} BGP sessions of {daemon_name} on node {name} {} down: {}: {effect}. Check that router and the link to it",
+        "{} of {total} BGP sessions of {daemon_name} on node {name} {} down: {}: {effect}. Check that router and the \
+         link to it",
         down.len(),
         if down.len() == 1 { "is" } else { "are" },
         text::join_limited(&down, ", ")
@@ -408,10 +403,8 @@ fn check_bgp_sessions(name: &str, node: &MonitoredNode) -> CheckResult {
 
 /// Message when a problem is resolved.
 fn resolved_message(check: HealthCheck, node: &str, health: &HealthReport) -> String {
-    let daemon = health
-        .daemon
-        .as_ref()
-        .map_or("the routing daemon", |daemon| &daemon.name);
+    let daemon = health.daemon.as_ref();
+    let daemon = daemon.map_or("the routing daemon", |daemon| &daemon.name);
 
     match check {
         HealthCheck::Isolated => {

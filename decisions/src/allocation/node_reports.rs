@@ -11,12 +11,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use crds::conflict::{self, Conflict, Mac};
-use crds::lbnode::{
-    LBNodeStatus, MOST_ADDRESSES, MOST_DEAD, MOST_MOVES, MOST_VIPS, Silence, Unannounced, split_problems,
-};
+use crds::lbnode::{LBNodeStatus, MOST_ADDRESSES, MOST_DEAD, MOST_MOVES, MOST_VIPS, Silence, split_problems};
+use crds::lbnodeagent::DUMMY_INTERFACE;
 use crds::record::{self, Announced, Granted, Voice};
 use crds::servicegroup::Group;
-use crds::{Announce, LBNode, Pool, annotations};
+use crds::{Announce, Family, LBNode, Pool, annotations};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -27,6 +26,7 @@ use crate::allocation::agent_status::AgentUsage;
 use crate::allocation::history::MoveReport;
 use crate::allocation::node_health::HealthReport;
 use crate::allocation::text::{self, truncate_node_text};
+use crate::lists::parse_valid;
 
 /// The longest name of an interface: IFNAMSIZ less one (linux/if.h).
 const MAX_INTERFACE_NAME_LEN: usize = 15;
@@ -103,24 +103,21 @@ impl NodeReport {
         };
         let subnets = status.interfaces.iter().flat_map(|interface| &interface.subnets);
         let deprecated = status.deprecated_prefixes.iter().take(MAX_SUBNETS);
+        let problem = status.problem.as_deref().and_then(configuration_problem);
 
         Self {
-            deprecated_prefixes: deprecated.filter_map(|net| net.parse().ok()).collect(),
+            deprecated_prefixes: parse_valid(deprecated).collect(),
             renewed: status.renewed.as_ref().map(|time| time.0),
             is_withdrawn: status.withdrawn,
             is_routing: status.routed > 0,
-            subnets: subnets.filter_map(|net| net.parse().ok()).take(MAX_SUBNETS).collect(),
+            subnets: parse_valid(subnets).take(MAX_SUBNETS).collect(),
             addresses: parse_addresses(status),
             reports: parse_reports(status),
             uid: object.metadata.uid.clone(),
             agent_usage: AgentUsage {
                 configuration: status.configuration.as_deref().map(truncate_node_text),
                 interfaces: parse_interfaces(status),
-                problem: status
-                    .problem
-                    .as_deref()
-                    .and_then(configuration_problem)
-                    .map(truncate_node_text),
+                problem: problem.map(truncate_node_text),
                 has_routing_daemon: status.routing_daemon.is_some(),
             },
             health: HealthReport::from_status(status),
@@ -169,8 +166,7 @@ impl NodeReport {
 
 /// The valid addresses on a node's interfaces that its agent did not add.
 pub fn parse_addresses(status: &LBNodeStatus) -> Vec<IpAddr> {
-    let addresses = status.addresses.iter().take(MOST_ADDRESSES);
-    addresses.filter_map(|ip| ip.parse().ok()).collect()
+    parse_valid(status.addresses.iter().take(MOST_ADDRESSES)).collect()
 }
 
 /// The latest moves to a node. Malformed ones are skipped.
@@ -189,50 +185,34 @@ fn parse_moves(status: &LBNodeStatus) -> Vec<MoveReport> {
 
 fn parse_interfaces(status: &LBNodeStatus) -> Vec<String> {
     let names = status.interfaces.iter().map(|interface| &interface.name);
-    names
-        .filter(|name| is_valid_interface_name(name))
-        .take(MAX_SUBNETS)
-        .cloned()
-        .collect()
+    let valid = names.filter(|name| is_valid_interface_name(name));
+    valid.take(MAX_SUBNETS).cloned().collect()
 }
 
 fn parse_reports(status: &LBNodeStatus) -> Vec<(IpAddr, AddressReport)> {
     let mut reports = Vec::new();
-    for announcing in status
-        .announcing
-        .iter()
-        .filter(|announcing| is_valid_interface_name(&announcing.interface))
-    {
+    let announcing = status.announcing.iter();
+    for announcing in announcing.filter(|entry| is_valid_interface_name(&entry.interface)) {
         let interface = SmolStr::from(announcing.interface.as_str());
         let ips = announcing.addresses.iter().filter_map(|held| held.ip.parse().ok());
         reports.extend(ips.map(|ip| (ip, AddressReport::Announced(interface.clone()))));
     }
     reports.truncate(MOST_VIPS);
 
-    let conflicts = status.conflicts.iter().take(MOST_VIPS);
-    reports.extend(conflicts.filter_map(|conflict| {
-        Some((
-            conflict.ip.parse().ok()?,
-            AddressReport::Conflict(conflict.mac.parse().ok()?),
-        ))
-    }));
-
-    let parse_entry =
-        |unannounced: &Unannounced| Some((unannounced.ip.parse().ok()?, truncate_node_text(&unannounced.message)));
-    let unannounced = status.unannounced.iter().take(MOST_VIPS);
-    reports.extend(unannounced.filter_map(|entry| {
-        let (ip, message) = parse_entry(entry)?;
-        Some((ip, AddressReport::Unannounced(Silence::of(&entry.reason)?, message)))
-    }));
-
-    let unadvertised = status.unadvertised.iter().take(MOST_VIPS);
-    reports.extend(unadvertised.filter_map(|entry| {
-        let (ip, message) = parse_entry(entry)?;
-        Some((
-            ip,
-            AddressReport::Unadvertised(UnadvertisedReason::from_reason(&entry.reason), message),
-        ))
-    }));
+    for conflict in status.conflicts.iter().take(MOST_VIPS) {
+        let report = conflict.mac.parse().ok().map(AddressReport::Conflict);
+        reports.extend(conflict.ip.parse().ok().zip(report));
+    }
+    for entry in status.unannounced.iter().take(MOST_VIPS) {
+        let message = truncate_node_text(&entry.message);
+        let report = Silence::of(&entry.reason).map(|reason| AddressReport::Unannounced(reason, message));
+        reports.extend(entry.ip.parse().ok().zip(report));
+    }
+    for entry in status.unadvertised.iter().take(MOST_VIPS) {
+        let reason = UnadvertisedReason::from_reason(&entry.reason);
+        let report = AddressReport::Unadvertised(reason, truncate_node_text(&entry.message));
+        reports.extend(entry.ip.parse().ok().map(|ip| (ip, report)));
+    }
 
     reports
 }
@@ -318,27 +298,22 @@ impl NodeReports {
     pub fn apply_report(
         &mut self,
         node: &str,
-        node_report: NodeReport,
+        lbnode: NodeReport,
         is_held: impl Fn(IpAddr) -> bool,
     ) -> AffectedAddresses {
         if self.is_synced {
-            return self.store_report(node, node_report, is_held);
+            return self.store_report(node, lbnode, is_held);
         }
-        self.pending.insert(node.to_owned(), node_report);
+        self.pending.insert(node.to_owned(), lbnode);
         AffectedAddresses::default()
     }
 
-    fn store_report(
-        &mut self,
-        name: &str,
-        node_report: NodeReport,
-        is_held: impl Fn(IpAddr) -> bool,
-    ) -> AffectedAddresses {
+    fn store_report(&mut self, name: &str, lbnode: NodeReport, is_held: impl Fn(IpAddr) -> bool) -> AffectedAddresses {
         let node = self.nodes.entry(name.to_owned()).or_default();
         let mut ips = BTreeSet::new();
         let mut previous = std::mem::take(&mut node.reports);
 
-        for (ip, report) in node_report.reports {
+        for (ip, report) in lbnode.reports {
             match previous.remove(&ip) {
                 Some(same) if same.1 == report => _ = node.reports.insert(ip, same),
                 old => {
@@ -352,9 +327,8 @@ impl NodeReports {
         }
 
         ips.extend(previous.into_keys());
-        node.has_routing_daemon = node_report.agent_usage.has_routing_daemon;
-        (node.is_withdrawn, node.is_routing, node.subnets) =
-            (node_report.is_withdrawn, node_report.is_routing, node_report.subnets);
+        node.has_routing_daemon = lbnode.agent_usage.has_routing_daemon;
+        (node.is_withdrawn, node.is_routing, node.subnets) = (lbnode.is_withdrawn, lbnode.is_routing, lbnode.subnets);
         self.update_summary(ips)
     }
 
@@ -368,9 +342,9 @@ impl NodeReports {
     /// Applies the listed LBNodes in the order of their renewal.
     pub fn finish_initial_sync(&mut self, is_held: impl Fn(IpAddr) -> bool) {
         let mut pending: Vec<_> = std::mem::take(&mut self.pending).into_iter().collect();
-        pending.sort_by_key(|(_, node_report)| node_report.renewed);
-        for (node, node_report) in pending {
-            self.store_report(&node, node_report, &is_held);
+        pending.sort_by_key(|(_, lbnode)| lbnode.renewed);
+        for (node, lbnode) in pending {
+            self.store_report(&node, lbnode, &is_held);
         }
         self.is_synced = true;
     }
@@ -441,20 +415,9 @@ impl NodeReports {
         (owner, conflict): (Option<&(String, String)>, Option<&Conflict>),
         conflicts: &mut BTreeMap<IpAddr, Conflict>,
     ) -> Option<Voice> {
-        let mut report_conflict = |conflict: Conflict| {
-            let message = conflict.sentence(ip);
-            conflicts.insert(ip, conflict);
-            announced_by_nobody(conflict::REASON, &message)
-        };
-
         match self.latest_report(ip) {
-            Some(LatestReport::Announced(node, interface)) => {
-                return Some(Voice::Local {
-                    node: node.to_owned(),
-                    interface: interface.to_owned(),
-                });
-            }
-            Some(LatestReport::Conflict(conflict)) => return Some(report_conflict(conflict)),
+            Some(LatestReport::Announced(node, interface)) => return Some(announced_by_node(node, interface)),
+            Some(LatestReport::Conflict(conflict)) => return Some(record_conflict(conflicts, ip, conflict)),
             Some(LatestReport::Unannounced(reason, message)) => {
                 return Some(announced_by_nobody(reason.word(), message));
             }
@@ -463,57 +426,48 @@ impl NodeReports {
 
         // An earlier release has no LBNodes, so the owner may be a node without a report.
         if let Some((node, interface)) = owner.filter(|(node, _)| !self.nodes.contains_key(node)) {
-            return Some(Voice::Local {
-                node: node.clone(),
-                interface: interface.clone(),
-            });
+            return Some(announced_by_node(node, interface));
         }
-
-        let ClusterSummary {
-            has_agent,
-            subnets,
-            routing_count,
-        } = &self.summary;
-        if !has_agent {
-            return Some(announced_by_nobody(
-                "NoAgent",
-                "no node can announce addresses. Start the Pods of the DaemonSet lbnodeagent, and check whether nodes are excluded",
-            ));
+        if !self.summary.has_agent {
+            let message = "no node can announce addresses. Start the Pods of the DaemonSet lbnodeagent, and check \
+                whether nodes are excluded";
+            return Some(announced_by_nobody("NoAgent", message));
         }
 
         let is_routed = match announce {
             Announce::Remote => true,
             Announce::Local => false,
-            Announce::Auto => !subnets.iter().any(|net| net.contains(&ip)),
+            Announce::Auto => !self.summary.subnets.iter().any(|net| net.contains(&ip)),
         };
-
-        let problem = self.first_problem(ip);
         if is_routed {
-            let causes = self.reports_about(ip).filter_map(|(_, (_, report))| match report {
-                AddressReport::Unadvertised(cause, _) => Some(*cause),
-                _ => None,
-            });
-            let causes: Vec<UnadvertisedReason> = causes.collect();
-            let remark = problem.map(|(node, message)| format!("on node {node}: {message}"));
-            return Some(match (remark, causes.first()) {
-                (Some(message), Some(cause)) if causes.len() >= *routing_count => {
-                    announced_by_nobody(cause.as_str(), &message)
-                }
-                (remark, _) => Voice::Routed { remark },
-            });
+            return Some(self.routed_status(ip));
         }
 
         // The address is moving or being probed: the last report holds.
         if let Some(conflict) = conflict {
-            return Some(report_conflict(conflict.clone()));
+            return Some(record_conflict(conflicts, ip, conflict.clone()));
         }
-        match (self.first_local_problem(ip), owner) {
-            (Some((reason, message)), _) => Some(announced_by_nobody(reason.word(), message)),
-            (None, Some((node, interface))) => Some(Voice::Local {
-                node: node.clone(),
-                interface: interface.clone(),
-            }),
-            (None, None) => None,
+        match self.first_local_problem(ip) {
+            Some((reason, message)) => Some(announced_by_nobody(reason.word(), message)),
+            None => owner.map(|(node, interface)| announced_by_node(node, interface)),
+        }
+    }
+
+    /// A routed address counts as announced unless all routing nodes report that it is not advertised.
+    fn routed_status(&self, ip: IpAddr) -> Voice {
+        let causes = self.reports_about(ip).filter_map(|(_, (_, report))| match report {
+            AddressReport::Unadvertised(cause, _) => Some(*cause),
+            _ => None,
+        });
+        let causes: Vec<UnadvertisedReason> = causes.collect();
+
+        let problem = self.first_problem(ip);
+        let remark = problem.map(|(node, message)| format!("on node {node}: {message}"));
+        match (remark, causes.first()) {
+            (Some(message), Some(cause)) if causes.len() >= self.summary.routing_count => {
+                announced_by_nobody(cause.as_str(), &message)
+            }
+            (remark, _) => Voice::Routed { remark },
         }
     }
 
@@ -524,19 +478,17 @@ impl NodeReports {
             return None;
         }
 
-        let found = group.pools().iter().find_map(|pool| {
+        let (range, net) = group.pools().iter().find_map(|pool| {
             let (first, last) = (pool.range.first(), pool.range.last());
             let overlaps =
                 |net: &&IpNet| net.contains(&first) || net.contains(&last) || pool.range.contains(net.network());
             Some((&pool.text, self.summary.subnets.iter().find(overlaps)?))
-        });
+        })?;
 
-        found.map(|(range, net)| {
-            format!(
-                "its range {range} has addresses of {net}, a subnet of the nodes. One node announces each of them there, and no \
-                 router learns them. Make the group local, or use a range outside of the nodes' subnets"
-            )
-        })
+        Some(format!(
+            "its range {range} has addresses of {net}, a subnet of the nodes. One node announces each of them there, \
+             and no router learns them. Make the group local, or use a range outside of the nodes' subnets"
+        ))
     }
 
     /// A warning if a group's addresses are routed, and no agent has found a routing daemon.
@@ -550,42 +502,27 @@ impl NodeReports {
             return None;
         }
 
-        let is_in_subnet = |pool: &&Pool| {
-            subnets
-                .iter()
-                .any(|net| net.contains(&pool.range.first()) || net.contains(&pool.range.last()))
-        };
+        let contains_end =
+            |net: &IpNet, pool: &Pool| net.contains(&pool.range.first()) || net.contains(&pool.range.last());
         let message = match group.announce {
             Announce::Local => return None,
-            Announce::Remote => format!(
-                "its addresses are routed: they are on {} of every node",
-                crds::lbnodeagent::DUMMY_INTERFACE
-            ),
+            Announce::Remote => format!("its addresses are routed: they are on {DUMMY_INTERFACE} of every node, and"),
             Announce::Auto => {
-                let pool = group.pools().iter().find(|pool| !is_in_subnet(pool))?;
-                let listed_subnets: Vec<String> = subnets
-                    .iter()
-                    .take(text::MAX_LISTED + 1)
-                    .map(ToString::to_string)
-                    .collect();
+                let mut pools = group.pools().iter();
+                let pool = pools.find(|pool| !subnets.iter().any(|net| contains_end(net, pool)))?;
+                let listed: Vec<&IpNet> = subnets.iter().take(text::MAX_LISTED + 1).collect();
                 format!(
-                    "no node has an interface in the subnet of its range {} (nodes have {}), so these addresses are routed: they are on {} \
-                     of every node. Is the range mistyped",
+                    "no node has an interface in the subnet of its range {} (nodes have {}), so these addresses are \
+                     routed: they are on {DUMMY_INTERFACE} of every node. Is the range mistyped? If not, they",
                     pool.text,
-                    text::join_limited(&listed_subnets, ", "),
-                    crds::lbnodeagent::DUMMY_INTERFACE
+                    text::join_limited(&listed, ", ")
                 )
             }
         };
 
-        let conjunction = if group.announce == Announce::Auto {
-            "? If not, they"
-        } else {
-            ", and"
-        };
         Some(format!(
-            "{message}{conjunction} need a routing daemon, but no agent has found one. Set bird.enabled or frr.enabled in the chart. Ignore this \
-             warning if Calico or GoBGP advertises them: agents cannot query these"
+            "{message} need a routing daemon, but no agent has found one. Set bird.enabled or frr.enabled in the \
+             chart. Ignore this warning if Calico or GoBGP advertises them: agents cannot query these"
         ))
     }
 
@@ -612,7 +549,7 @@ impl NodeReports {
             Some((*sequence, latest))
         });
 
-        let latest = applicable.max_by(|(left, _), (right, _)| left.cmp(right));
+        let latest = applicable.max_by_key(|(sequence, _)| *sequence);
         latest.map(|(_, latest)| latest)
     }
 
@@ -635,6 +572,17 @@ impl NodeReports {
     }
 }
 
+fn record_conflict(conflicts: &mut BTreeMap<IpAddr, Conflict>, ip: IpAddr, conflict: Conflict) -> Voice {
+    let message = conflict.sentence(ip);
+    conflicts.insert(ip, conflict);
+    announced_by_nobody(conflict::REASON, &message)
+}
+
+fn announced_by_node(node: &str, interface: &str) -> Voice {
+    let (node, interface) = (node.to_owned(), interface.to_owned());
+    Voice::Local { node, interface }
+}
+
 fn announced_by_nobody(reason: &'static str, message: &str) -> Voice {
     Voice::Nobody {
         reason,
@@ -645,13 +593,11 @@ fn announced_by_nobody(reason: &'static str, message: &str) -> Voice {
 impl ServiceReports {
     /// The addresses that are not announced, each with reason and message.
     pub fn unannounced(&self) -> impl Iterator<Item = (IpAddr, &'static str, &str)> {
-        self.announced
-            .0
-            .iter()
-            .filter_map(|(ip, announced_by)| match announced_by {
-                Voice::Nobody { reason, why: message } => Some((*ip, *reason, message.as_str())),
-                _ => None,
-            })
+        let reports = self.announced.0.iter();
+        reports.filter_map(|(ip, announced_by)| match announced_by {
+            Voice::Nobody { reason, why: message } => Some((*ip, *reason, message.as_str())),
+            _ => None,
+        })
     }
 
     /// The conditions for these reports by type; `None` for one that must be removed.
@@ -666,31 +612,33 @@ impl ServiceReports {
     /// The annotations for these reports. With `is_short`, for groups of PureLB's v1, a single address is not named, as
     /// in PureLB.
     pub fn annotations(&self, is_short: bool) -> [(&'static str, Option<String>); 3] {
-        let announcing = |is_v4: bool| {
-            let reports = self.announced.0.iter().filter(|(ip, _)| ip.is_ipv4() == is_v4);
-            let local: Vec<_> = reports
-                .filter_map(|(ip, announced_by)| match announced_by {
-                    Voice::Local { node, interface } => Some((ip, node, interface)),
-                    _ => None,
-                })
-                .collect();
-            match local.as_slice() {
-                [] => None,
-                [(_, node, interface)] if is_short => Some(format!("{node},{interface}")),
-                several => {
-                    let entries = several
-                        .iter()
-                        .map(|(ip, node, interface)| format!("{node},{interface},{ip}"));
-                    Some(entries.collect::<Vec<_>>().join(" "))
-                }
-            }
-        };
-
         [
-            (annotations::ANNOUNCING_IPV4, announcing(true)),
-            (annotations::ANNOUNCING_IPV6, announcing(false)),
+            (
+                annotations::ANNOUNCING_IPV4,
+                self.announcing_value(Family::V4, is_short),
+            ),
+            (
+                annotations::ANNOUNCING_IPV6,
+                self.announcing_value(Family::V6, is_short),
+            ),
             (annotations::ADDRESS_CONFLICT, conflict::write(&self.conflicts)),
         ]
+    }
+
+    fn announcing_value(&self, family: Family, is_short: bool) -> Option<String> {
+        let local = self.announced.0.iter().filter_map(|(ip, report)| match report {
+            Voice::Local { node, interface } if Family::of(*ip) == family => Some((format!("{node},{interface}"), ip)),
+            _ => None,
+        });
+
+        match local.collect::<Vec<_>>().as_slice() {
+            [] => None,
+            [(owner, _)] if is_short => Some(owner.clone()),
+            several => {
+                let entries: Vec<String> = several.iter().map(|(owner, ip)| format!("{owner},{ip}")).collect();
+                Some(entries.join(" "))
+            }
+        }
     }
 }
 

@@ -69,8 +69,8 @@ impl OutOfRangeTracker {
             count => format!("{count} Services keep"),
         };
         Some(format!(
-            "{subject} addresses outside of its ranges: {}. They stay and go on working. To move a Service into the ranges: kubectl \
-             annotate service NAME purelb.io/re-evaluate=true; or put the range back",
+            "{subject} addresses outside of its ranges: {}. They stay and go on working. To move a Service into the \
+             ranges: kubectl annotate service NAME purelb.io/re-evaluate=true; or put the range back",
             text::join_limited(&ips, ", ")
         ))
     }
@@ -78,13 +78,8 @@ impl OutOfRangeTracker {
     /// Marks a group's addresses as reported, and returns whether some are new and need an event. `is_in_status`: the
     /// group's status has the condition, so a previous allocator emitted the event.
     pub fn mark_reported(&mut self, group: &str, is_in_status: bool) -> bool {
-        let services = self.groups.get(group);
-        let current: BTreeSet<IpAddr> = services
-            .into_iter()
-            .flat_map(BTreeMap::values)
-            .flatten()
-            .copied()
-            .collect();
+        let services = self.groups.get(group).into_iter().flat_map(BTreeMap::values);
+        let current: BTreeSet<IpAddr> = services.flatten().copied().collect();
 
         if current.is_empty() {
             self.reported.remove(group);
@@ -101,7 +96,7 @@ mod tests {
     use crds::Announce;
 
     use super::*;
-    use crate::allocation::ledger::tests::{groups, ip};
+    use crate::fixtures::{groups, ip};
 
     fn ledger(pool: &str) -> Ledger {
         let mut ledger = Ledger::default();

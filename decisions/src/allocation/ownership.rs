@@ -17,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::allocation::condition;
 use crate::allocation::ledger::Ledger;
+use crate::lists::parse_valid;
 
 /// Ownership of a Service's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,18 +40,18 @@ pub enum Ownership {
 }
 
 impl Ownership {
-    /// Ownership of a Service's addresses; `may_adopt` if its class is served. Without a record they are adopted
-    /// where
+    /// Ownership of a Service's addresses. `may_adopt` is whether its class is served. Addresses without a record are
+    /// adopted if all of these are true:
     ///
-    /// - the annotation `allocated-by` says `PureLB`, or the condition `purelb.io/Allocated` is `True`, or of all
-    ///   conditions only `purelb.io/Served` is left,
-    /// - every entry of the status is an IP address, and
-    /// - each lies in a pool of a group: of the groups that `allocated-from` names where there are any of them, else of
-    ///   any; or a finalizer says that an external group's provider reserves it; or no pool has it and
-    ///   - `allocated-from` names a group whose addresses come from elsewhere, or one that does not count, since it is in another
-    ///     namespace or was rejected: PureLB gave out its addresses, or
-    ///   - the condition is `True`, which an earlier release wrote and no author can, so that a Service keeps an address whose
-    ///     group is gone.
+    /// - The annotation `allocated-by` is `PureLB`, or the condition `purelb.io/Allocated` is `True`, or
+    ///   `purelb.io/Served` is the only condition left.
+    /// - Every entry of the status is an IP address.
+    /// - Each address that is in a pool belongs to a group that `allocated-from` names, if any of those has pools.
+    /// - For each other address, one of these is true:
+    ///   - A finalizer shows that an external group's provider reserves it.
+    ///   - `allocated-from` names a group that is external, invalid or in another namespace: PureLB assigned it.
+    ///   - The condition is `True`, which an earlier release wrote and no author can. So a Service keeps an address
+    ///     whose group is gone.
     ///
     /// A class cannot be removed, so the addresses of a Service of another class are always foreign. If another
     /// installation serves it, or this one did, those of its record are in use as well.
@@ -94,12 +95,11 @@ impl Ownership {
 
     /// The addresses that the Service uses, managed or foreign.
     pub fn addresses_in_use(&self) -> Vec<IpAddr> {
-        let parsed = |foreign: &[String]| foreign.iter().filter_map(|text| text.parse().ok()).collect::<Vec<_>>();
         match self {
             Self::NoAddress => Vec::new(),
             Self::Managed(managed) | Self::Adopted(managed) => managed.clone(),
-            Self::Overwritten { managed, foreign } => managed.iter().copied().chain(parsed(foreign)).collect(),
-            Self::Foreign(foreign) => parsed(foreign),
+            Self::Overwritten { managed, foreign } => managed.iter().copied().chain(parse_valid(foreign)).collect(),
+            Self::Foreign(foreign) => parse_valid(foreign).collect(),
         }
     }
 
@@ -155,14 +155,11 @@ pub fn stale_record_time(service: &Service, ledger: &Ledger) -> Option<Time> {
 
 /// Invalidates the record of this time in a cached Service. The condition stays, so that the next patch replaces it.
 pub fn invalidate_record(service: &mut Service, stale_time: &Time) {
-    let conditions = service
-        .status
-        .iter_mut()
-        .flat_map(|status| status.conditions.iter_mut().flatten());
-    for condition in
-        conditions.filter(|condition| condition.type_ == GRANTED && condition.last_transition_time == *stale_time)
-    {
-        "False".clone_into(&mut condition.status);
+    let status = service.status.iter_mut();
+    for condition in status.flat_map(|status| status.conditions.iter_mut().flatten()) {
+        if condition.type_ == GRANTED && condition.last_transition_time == *stale_time {
+            "False".clone_into(&mut condition.status);
+        }
     }
 }
 
@@ -191,10 +188,8 @@ pub fn foreign_entries(service: &Service) -> Vec<LoadBalancerIngress> {
         let ip: Option<IpAddr> = entry.ip.as_deref().and_then(|ip| ip.parse().ok());
         ip.is_some_and(|ip| granted.as_ref().is_some_and(|granted| granted.contains(ip)))
     };
-    ingress_entries(service)
-        .filter(|entry| !is_recorded(entry))
-        .cloned()
-        .collect()
+    let foreign = ingress_entries(service).filter(|entry| !is_recorded(entry));
+    foreign.cloned().collect()
 }
 
 fn entry_text(entry: &LoadBalancerIngress) -> String {
@@ -217,11 +212,9 @@ fn is_adoptable(service: &Service, addresses: &[IpAddr], ledger: &Ledger) -> boo
         .any(|name| ledger.group(name).is_some_and(Group::is_elsewhere) || ledger.rejection_reason(name).is_some());
     let is_reserved = is_reserved_by_provider(service, ledger) || is_from_purelb;
 
-    addresses.iter().all(|ip| {
-        let group = ledger.pool_of(*ip).map(|(group, _)| group);
-        group.map_or(is_reserved || is_allocated, |group| {
-            named.is_empty() || named.contains(&group)
-        })
+    addresses.iter().all(|ip| match ledger.pool_of(*ip) {
+        Some((group, _)) => named.is_empty() || named.contains(&group),
+        None => is_reserved || is_allocated,
     })
 }
 

@@ -18,15 +18,16 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::node_reports::NodeReports;
 use crate::allocation::ownership::foreign_entries;
 
-/// The types of the conditions that the allocator writes.
-const MANAGED_CONDITIONS: [&str; 6] = [
-    condition::CONDITION_TYPE,
+/// The types of the conditions that a Service has only while it has addresses.
+const ADDRESS_CONDITIONS: [&str; 4] = [
     record::GRANTED,
     record::ANNOUNCED,
     record::NODE_SELECTOR,
     conflict::CONDITION,
-    class::SERVED,
 ];
+
+/// New values of annotations; `None` removes one.
+type AnnotationChanges<'a> = BTreeMap<&'a str, Option<String>>;
 
 /// Sources of a patch, besides the Service and the decision.
 #[derive(Clone, Copy, Debug)]
@@ -65,61 +66,23 @@ pub fn status_patch(
     re_evaluated: bool,
     ctx: PatchContext<'_>,
 ) -> Option<Value> {
-    let PatchContext {
-        namespace,
-        nodes,
-        ledger,
-        now,
-    } = ctx;
-
-    let (mut conditions, mut removed_types) = (vec![text.to_condition(service, now)], Vec::new());
-    match class::condition(service, namespace, now) {
-        Some(condition) => conditions.push(condition),
-        None => removed_types.push(class::SERVED),
-    }
-
-    let mut changes: BTreeMap<&str, Option<String>> = BTreeMap::new();
+    let mut updates = vec![
+        (condition::CONDITION_TYPE, Some(text.to_condition(service, ctx.now))),
+        (class::SERVED, class::condition(service, ctx.namespace, ctx.now)),
+    ];
+    let mut changes = AnnotationChanges::new();
     if grant.addresses.is_empty() {
-        removed_types.extend([
-            record::GRANTED,
-            record::ANNOUNCED,
-            record::NODE_SELECTOR,
-            conflict::CONDITION,
-        ]);
+        updates.extend(ADDRESS_CONDITIONS.map(|type_| (type_, None)));
         changes.extend(annotations::WRITTEN_BY_US.map(|key| (key, None)));
     } else {
         let granted = grant_record(service, grant);
-        conditions.push(granted.condition(service, now));
-        match node_selectors(service, &granted, ledger).condition(service, now) {
-            Some(condition) => conditions.push(condition),
-            None => removed_types.push(record::NODE_SELECTOR),
-        }
-
-        changes.insert(annotations::ALLOCATED_BY, Some(annotations::BRAND.to_owned()));
-        let groups = granted.groups();
-        // If no group is known, the annotation stays as it is.
-        if !groups.is_empty() {
-            changes.insert(annotations::ALLOCATED_FROM, Some(groups.join(", ")));
-        }
-        let pool_type = match granted.announce {
-            Announce::Local => Some("local"),
-            Announce::Remote => Some("remote"),
-            Announce::Auto => None,
-        };
-        changes.insert(annotations::POOL_TYPE, pool_type.map(ToOwned::to_owned));
-
-        if let Some(reports) = nodes.for_service(service, &granted) {
+        let selectors = node_selectors(service, &granted, ctx.ledger);
+        updates.push((record::GRANTED, Some(granted.condition(service, ctx.now))));
+        updates.push((record::NODE_SELECTOR, selectors.condition(service, ctx.now)));
+        changes.extend(grant_annotations(grant, &granted));
+        if let Some(reports) = ctx.nodes.for_service(service, &granted) {
+            updates.extend(reports.conditions(service, ctx.now));
             changes.extend(reports.annotations(granted.announce == Announce::Auto));
-            for (type_, condition) in reports.conditions(service, now) {
-                match condition {
-                    Some(condition) => conditions.push(condition),
-                    None => removed_types.push(type_),
-                }
-            }
-        }
-        if grant.announce.is_some() {
-            let skip_dad = grant.skip_ipv6_dad.then(|| "true".to_owned());
-            changes.insert(annotations::SKIP_IPV6_DAD, skip_dad);
         }
     }
 
@@ -134,12 +97,39 @@ pub fn status_patch(
     if (ingress(service) != grant.addresses || !unserved(service).is_empty()) && !is_overwritten {
         status.insert("loadBalancer".into(), load_balancer_status(&grant.addresses));
     }
+
+    let removed = updates.iter().filter(|(_, condition)| condition.is_none());
+    let removed_types: Vec<&str> = removed.map(|(type_, _)| *type_).collect();
+    let conditions = updates.into_iter().filter_map(|(_, condition)| condition).collect();
     if let Some(conditions) = condition::merge_conditions(service, conditions, &removed_types) {
         status.insert("conditions".into(), json!(conditions));
     }
 
     let is_unchanged = changes.is_empty() && status.is_empty();
     (!is_unchanged).then(|| guarded_patch(service, &changes, (!status.is_empty()).then(|| status.into())))
+}
+
+/// The annotations that show a grant to users and to PureLB's tools.
+fn grant_annotations(grant: &AddressGrant, granted: &Granted) -> AnnotationChanges<'static> {
+    let pool_type = match granted.announce {
+        Announce::Local => Some("local"),
+        Announce::Remote => Some("remote"),
+        Announce::Auto => None,
+    };
+    let mut changes = AnnotationChanges::new();
+    changes.insert(annotations::ALLOCATED_BY, Some(annotations::BRAND.to_owned()));
+    changes.insert(annotations::POOL_TYPE, pool_type.map(ToOwned::to_owned));
+
+    // If no group is known, these annotations stay as they are.
+    let groups = granted.groups();
+    if !groups.is_empty() {
+        changes.insert(annotations::ALLOCATED_FROM, Some(groups.join(", ")));
+    }
+    if grant.announce.is_some() {
+        let skip_dad = grant.skip_ipv6_dad.then(|| "true".to_owned());
+        changes.insert(annotations::SKIP_IPV6_DAD, skip_dad);
+    }
+    changes
 }
 
 /// The record of a grant. If a group is gone, the values of the previous record stay.
@@ -190,14 +180,10 @@ pub fn load_balancer_status(addresses: &[IpAddr]) -> Value {
 /// The patch that removes all that the allocator wrote from a Service that it does not manage; `None` if there is
 /// nothing. Entries of other controllers stay. `classes` are those that are served.
 pub fn cleanup_patch(service: &Service, classes: &Classes) -> Option<Value> {
-    let is_set = |key: &&str| annotation(service, key).is_some();
-    let removals: BTreeMap<&str, Option<String>> = annotations::WRITTEN_BY_US
-        .into_iter()
-        .filter(is_set)
-        .map(|key| (key, None))
-        .collect();
-
-    let conditions = condition::merge_conditions(service, Vec::new(), &MANAGED_CONDITIONS);
+    let mut removals = AnnotationChanges::from(annotations::WRITTEN_BY_US.map(|key| (key, None)));
+    removals.retain(|key, _| annotation(service, key).is_some());
+    let managed_types = [&ADDRESS_CONDITIONS[..], &[condition::CONDITION_TYPE, class::SERVED]].concat();
+    let conditions = condition::merge_conditions(service, Vec::new(), &managed_types);
     if removals.is_empty() && conditions.is_none() {
         return None;
     }
@@ -212,11 +198,8 @@ pub fn cleanup_patch(service: &Service, classes: &Classes) -> Option<Value> {
         status.insert("loadBalancer".into(), json!({"ingress": foreign}));
     }
 
-    Some(guarded_patch(
-        service,
-        &removals,
-        (!status.is_empty()).then(|| status.into()),
-    ))
+    let status = (!status.is_empty()).then(|| status.into());
+    Some(guarded_patch(service, &removals, status))
 }
 
 /// A merge patch of annotations and, if given, the status. It fails with 409 if the Service has changed since it was

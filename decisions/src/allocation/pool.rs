@@ -95,9 +95,7 @@ impl PoolSpace {
             if let Some(inside) = range.common(&excluded_range) {
                 let (first, last) = (number(inside.first()), number(inside.last()));
                 space.excluded.insert_range(first, last);
-                space.unavailable_count = space
-                    .unavailable_count
-                    .saturating_add(space.unavailable.insert_range(first, last));
+                space.make_unavailable(first, last);
             }
         }
         space
@@ -144,9 +142,7 @@ impl PoolSpace {
         let is_new = if self.excluded.contains(n) {
             self.used_excluded.insert(n)
         } else {
-            let added = self.unavailable.insert_range(n, n);
-            self.unavailable_count = self.unavailable_count.saturating_add(added);
-            added > 0
+            self.make_unavailable(n, n)
         };
 
         self.used += u64::from(is_new);
@@ -177,9 +173,7 @@ impl PoolSpace {
         }
 
         self.excluded.insert_range(n, n);
-        let added = self.unavailable.insert_range(n, n);
-        self.unavailable_count = self.unavailable_count.saturating_add(added);
-        if added == 0 {
+        if !self.make_unavailable(n, n) {
             self.used_excluded.insert(n);
         }
     }
@@ -190,6 +184,13 @@ impl PoolSpace {
         if self.range.contains(ip) && self.excluded.remove(n) && !self.used_excluded.remove(&n) {
             self.make_available(n);
         }
+    }
+
+    /// Returns whether any of the addresses was available.
+    fn make_unavailable(&mut self, first: u128, last: u128) -> bool {
+        let added = self.unavailable.insert_range(first, last);
+        self.unavailable_count = self.unavailable_count.saturating_add(added);
+        added > 0
     }
 
     fn make_available(&mut self, n: u128) -> bool {

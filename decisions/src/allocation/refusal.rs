@@ -10,20 +10,19 @@ use crds::{Family, ServiceKey};
 use crate::allocation::claim::ServicePort;
 use crate::allocation::foreign_hosts::ForeignHost;
 use crate::allocation::ipam::IpamError;
-use crate::allocation::text::{MAX_LISTED, OtherServices, join_limited};
+use crate::allocation::text::{OtherServices, join_limited};
 
 /// A reason to refuse. Its message names the object and, if there is one, the fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The group asked for does not exist or was rejected.
+    /// The requested group does not exist or was rejected.
     #[error("unknown pool \"{group}\"{}", existing_groups_hint(existing))]
     UnknownGroup {
-        /// The name asked for.
         group: String,
         /// The names that exist.
         existing: Vec<String>,
     },
-    /// The group asked for is there, but was rejected.
+    /// The requested group is there, but was rejected.
     #[error("no usable pool: ServiceGroup \"{group}\" assigns no addresses: {reason}")]
     Rejected { group: String, reason: String },
     /// The group's addresses come from a provider, which has not answered yet.
@@ -38,12 +37,12 @@ pub enum Refusal {
     },
     /// Every address is in use.
     #[error(
-        "pool \"{group}\" exhausted: no available addresses for {service} ({}; add a range to the ServiceGroup or delete a Service)",
+        "pool \"{group}\" exhausted: no available addresses for {service} ({}; add a range to the ServiceGroup or \
+         delete a Service)",
         describe_usage(group, *family, *used, holders, *excluded, foreign_hosts)
     )]
     Exhausted {
         group: String,
-        /// The family asked for.
         family: Family,
         service: ServiceKey,
         /// How many are in use.
@@ -57,11 +56,11 @@ pub enum Refusal {
     },
     /// The group has no range of a family.
     #[error(
-        "pool \"{group}\" has no {family} range for {service}: add one to the ServiceGroup, or change spec.ipFamilyPolicy or spec.ipFamilies"
+        "pool \"{group}\" has no {family} range for {service}: add one to the ServiceGroup, or change \
+         spec.ipFamilyPolicy or spec.ipFamilies"
     )]
     NoFamily {
         group: String,
-        /// The family asked for.
         family: Family,
         service: ServiceKey,
     },
@@ -73,12 +72,14 @@ pub enum Refusal {
     Disabled(String),
     /// The Service names no group, and the group `default` is for others.
     #[error(
-        "no ServiceGroup is open to this Service: the serviceSelector of \"{0}\" does not select it; name a group in purelb.io/service-group"
+        "no ServiceGroup is open to this Service: the serviceSelector of \"{0}\" does not select it; name a group in \
+         purelb.io/service-group"
     )]
     NotSelected(String),
     /// None of the groups of a Service that names none can serve it.
     #[error(
-        "no ServiceGroup can serve {service}: {}; name another one in purelb.io/service-group, or add a range to one of these",
+        "no ServiceGroup can serve {service}: {}; name another one in purelb.io/service-group, or add a range to one \
+         of these",
         summarize(refusals)
     )]
     AllGroupsFailed {
@@ -86,20 +87,20 @@ pub enum Refusal {
         /// The reason of each group, two at least.
         refusals: Vec<Self>,
     },
-    /// The address asked for is in no group.
+    /// The requested address is in no group.
     #[error("\"{ip}\" does not belong to any group{}", ranges_hint(pools, Family::of(*ip)))]
     NotInAnyGroup {
         ip: IpAddr,
         /// Ranges of its family, each with its group.
         pools: Vec<String>,
     },
-    /// The address asked for with the annotation is no address.
+    /// The requested address with the annotation is no address.
     #[error("invalid user-specified address: \"{0}\" in purelb.io/addresses: write IP addresses, separated by commas")]
     InvalidAddress(String),
-    /// The address asked for with `spec.loadBalancerIP` is no address.
+    /// The requested address with `spec.loadBalancerIP` is no address.
     #[error("invalid spec.loadBalancerIP \"{0}\": write one IPv4 or IPv6 address")]
     InvalidLoadBalancerIp(String),
-    /// The address asked for is of a family the Service does not have.
+    /// The requested address is of a family the Service does not have.
     #[error(
         "\"{ip}\" is an {} address, but spec.ipFamilies has no {0}: request another address, or add the family",
         Family::of(*ip)
@@ -107,8 +108,8 @@ pub enum Refusal {
     FamilyNotRequested { ip: IpAddr },
     /// Others hold the address without sharing it.
     #[error(
-        "can't change sharing key for \"{service}\", address also in use by {} (request another address; to share {ip}, use the same \
-         purelb.io/allow-shared-ip and different ports)",
+        "can't change sharing key for \"{service}\", address also in use by {} (request another address; to share \
+         {ip}, use the same purelb.io/allow-shared-ip and different ports)",
         holders.join(",")
     )]
     NotShared {
@@ -128,18 +129,20 @@ pub enum Refusal {
     },
     /// The address is shared in another namespace.
     #[error(
-        "can't change sharing key for \"{service}\", address also in use by a Service of another namespace (to share {ip}, each of the two has to name the other's namespace in purelb.io/allow-shared-ip-namespaces)"
+        "can't change sharing key for \"{service}\", address also in use by a Service of another namespace (to share \
+         {ip}, each of the two has to name the other's namespace in purelb.io/allow-shared-ip-namespaces)"
     )]
     OtherNamespace { service: ServiceKey, ip: IpAddr },
     /// The address is shared, and one of the two takes traffic on the nodes of its own endpoints only.
     #[error(
-        "{ip} cannot be shared with {holder}: if one Service has externalTrafficPolicy Local, all must have it and select the same \
-         Pods. Use Cluster, or another key in purelb.io/allow-shared-ip"
+        "{ip} cannot be shared with {holder}: if one Service has externalTrafficPolicy Local, all must have it and \
+         select the same Pods. Use Cluster, or another key in purelb.io/allow-shared-ip"
     )]
     OtherEndpoints { ip: IpAddr, holder: OtherServices },
     /// The address is shared, but the port is not free.
     #[error(
-        "port {port} on \"{ip}\" is already in use by {holder}: use another port, or another key in purelb.io/allow-shared-ip"
+        "port {port} on \"{ip}\" is already in use by {holder}: use another port, or another key in \
+         purelb.io/allow-shared-ip"
     )]
     PortInUse {
         port: ServicePort,
@@ -153,14 +156,16 @@ pub enum Refusal {
         key: String,
         /// Its address.
         bound: IpAddr,
-        /// The address asked for.
         requested: IpAddr,
     },
     /// The group serves a confined namespace, and not the Service's.
-    #[error("{}namespace denied: ServiceGroup \"{group}\" serves a confined namespace and does not serve \"{namespace}\": add it to the group's spec.namespaces, or use another group", pinned_prefix(*pinned))]
+    #[error(
+        "{}namespace denied: ServiceGroup \"{group}\" serves a confined namespace and does not serve \"{namespace}\": \
+         add it to the group's spec.namespaces, or use another group",
+        pinned_prefix(*pinned)
+    )]
     GroupClosed {
         group: String,
-        /// The Service's namespace.
         namespace: String,
         /// The pinned address that selected this group.
         pinned: Option<IpAddr>,
@@ -171,11 +176,9 @@ pub enum Refusal {
         pinned_prefix(*pinned), allowed_groups.join(" ")
     )]
     NamespaceConfined {
-        /// The Service's namespace.
         namespace: String,
         /// The groups that serve it.
         allowed_groups: Vec<String>,
-        /// The group asked for.
         group: String,
         /// The pinned address that selected this group.
         pinned: Option<IpAddr>,
@@ -185,16 +188,21 @@ pub enum Refusal {
     Ambiguous(AmbiguousDefault),
     /// Multi-pool and `balancePools` are both set.
     #[error(
-        "multi-pool and balancePools allocation are mutually exclusive for pool {0}: unset balancePools there, or purelb.io/multi-pool here"
+        "multi-pool and balancePools allocation are mutually exclusive for pool {0}: unset balancePools there, or \
+         purelb.io/multi-pool here"
     )]
     MultiPoolBalanced(String),
     /// Multi-pool and a sharing key are both set.
     #[error(
-        "multi-pool allocation cannot be combined with IP sharing (annotation purelb.io/allow-shared-ip): remove it, or set purelb.io/multi-pool to \"false\""
+        "multi-pool allocation cannot be combined with IP sharing (annotation purelb.io/allow-shared-ip): remove it, \
+         or set purelb.io/multi-pool to \"false\""
     )]
     MultiPoolShared,
     /// Multi-pool, and some of the ranges have no free address.
-    #[error("no free address in {} of pool \"{group}\"; add a range to the ServiceGroup or delete a Service", ranges.join(", "))]
+    #[error(
+        "no free address in {} of pool \"{group}\"; add a range to the ServiceGroup or delete a Service",
+        ranges.join(", ")
+    )]
     RangesFull {
         group: String,
         /// The ranges as written.
@@ -206,7 +214,10 @@ pub enum Refusal {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AmbiguousDefault {
     /// None sets `namespaceDefault`.
-    #[error("namespace \"{namespace}\" is served by [{}] and none sets namespaceDefault; exactly one must", groups.join(" "))]
+    #[error(
+        "namespace \"{namespace}\" is served by [{}] and none sets namespaceDefault; exactly one must",
+        groups.join(" ")
+    )]
     NoDefault {
         namespace: String,
         /// The groups that serve it.
@@ -335,10 +346,8 @@ impl Refusal {
 
     /// The refusal that represents several: that of a full group, or else the first.
     fn most_relevant(refusals: &[Self]) -> Option<&Self> {
-        let mut full = refusals
-            .iter()
-            .filter(|refusal| refusal.condition_reason() == "PoolExhausted");
-        full.next().or_else(|| refusals.first())
+        let is_full = |refusal: &&Self| refusal.condition_reason() == "PoolExhausted";
+        refusals.iter().find(is_full).or_else(|| refusals.first())
     }
 
     /// The label `reason` of `purelb_address_pool_allocation_rejected_total`.
@@ -390,9 +399,7 @@ fn existing_groups_hint(existing: &[String]) -> String {
     if existing.is_empty() {
         return ": there is no ServiceGroup yet".into();
     }
-    let more = if existing.len() > MAX_LISTED { ", …" } else { "" };
-    let names: Vec<&str> = existing.iter().take(MAX_LISTED).map(String::as_str).collect();
-    format!(": the ServiceGroups are {}{more}", names.join(", "))
+    format!(": the ServiceGroups are {}", join_limited(existing, ", "))
 }
 
 fn pinned_prefix(ip: Option<IpAddr>) -> String {
@@ -435,9 +442,7 @@ fn ranges_hint(pools: &[String], family: Family) -> String {
     if pools.is_empty() {
         return format!(": there is no {family} range yet");
     }
-    let more = if pools.len() > MAX_LISTED { ", …" } else { "" };
-    let pools: Vec<&str> = pools.iter().take(MAX_LISTED).map(String::as_str).collect();
-    format!(": request one of {}{more}", pools.join(", "))
+    format!(": request one of {}", join_limited(pools, ", "))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use smol_str::SmolStr;
 
 use crate::allocation::claim::{AddressClaim, EndpointPolicy, PortSet, ServicePort, SharingRules};
 use crate::allocation::refusal::Refusal;
+use crate::lists::unique;
 
 /// The group of Services that name none, in namespaces that no group serves.
 pub(crate) const DEFAULT_GROUP: &str = "default";
@@ -104,20 +105,13 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
     if (annotated.is_some() || deprecated.is_some()) && !groups.is_empty() {
         events.push(Notice::normal(
             Reason::ConfigurationWarning,
-            "Both the addresses annotation and the service-group annotation were provided. service-group will be ignored.",
+            "Both the addresses annotation and the service-group annotation were provided. service-group will be \
+             ignored.",
         ));
     }
 
-    let families: Vec<Family> = spec
-        .ip_families
-        .iter()
-        .flatten()
-        .filter_map(|family| match family.as_str() {
-            "IPv4" => Some(Family::V4),
-            "IPv6" => Some(Family::V6),
-            _ => None,
-        })
-        .collect();
+    let families = spec.ip_families.iter().flatten();
+    let families: Vec<Family> = families.filter_map(|name| parse_family(name)).collect();
 
     Ok(AddressRequest {
         service: key,
@@ -136,17 +130,25 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
     })
 }
 
+fn parse_family(name: &str) -> Option<Family> {
+    match name {
+        "IPv4" => Some(Family::V4),
+        "IPv6" => Some(Family::V6),
+        _ => None,
+    }
+}
+
 /// The claim of a Service, even if its request is invalid.
 pub fn parse_claim(service: &Service) -> AddressClaim {
+    let sharing = sharing_key(service).map(|key| SharingRules {
+        key,
+        namespaces: annotation_list(service, annotations::ALLOW_SHARED_IP_NAMESPACES)
+            .map(SmolStr::from)
+            .collect(),
+        endpoints: endpoint_policy(service),
+    });
     AddressClaim {
-        sharing: sharing_key(service).map(|key| {
-            SharingRules {
-                key,
-                namespaces: annotation_names(service, annotations::ALLOW_SHARED_IP_NAMESPACES).collect(),
-                endpoints: endpoint_policy(service),
-            }
-            .into()
-        }),
+        sharing: sharing.map(Box::new),
         ports: service.spec.as_ref().map(parse_ports).unwrap_or_default(),
         is_foreign: false,
     }
@@ -158,20 +160,14 @@ fn split_list(text: &str) -> impl Iterator<Item = &str> {
     values.filter(|value| !value.is_empty())
 }
 
-/// The names in an annotation.
-fn annotation_names(service: &Service, key: &str) -> impl Iterator<Item = SmolStr> {
-    split_list(annotation(service, key).unwrap_or_default()).map(SmolStr::from)
+/// The values in an annotation that is a list.
+fn annotation_list<'a>(service: &'a Service, key: &str) -> impl Iterator<Item = &'a str> {
+    split_list(annotation(service, key).unwrap_or_default())
 }
 
 /// The groups that a Service names, each once.
 pub fn named_groups(service: &Service) -> Vec<String> {
-    let mut groups: Vec<String> = Vec::new();
-    for name in split_list(annotation(service, annotations::SERVICE_GROUP).unwrap_or_default()) {
-        if !groups.iter().any(|existing| existing == name) {
-            groups.push(name.to_owned());
-        }
-    }
-    groups
+    unique(annotation_list(service, annotations::SERVICE_GROUP).map(str::to_owned))
 }
 
 /// Whether a Service has more ports than one that shares its address may have.
@@ -198,14 +194,11 @@ fn sharing_key(service: &Service) -> Option<String> {
 }
 
 fn parse_ports(spec: &ServiceSpec) -> PortSet {
-    spec.ports
-        .iter()
-        .flatten()
-        .map(|port| ServicePort {
-            protocol: port.protocol.as_deref().unwrap_or("TCP").into(),
-            number: port.port,
-        })
-        .collect()
+    let ports = spec.ports.iter().flatten().map(|port| ServicePort {
+        protocol: port.protocol.as_deref().unwrap_or("TCP").into(),
+        number: port.port,
+    });
+    ports.collect()
 }
 
 /// Reads addresses of families that the Service has, each once.
@@ -220,11 +213,9 @@ fn parse_pinned(
         if !families.is_empty() && !families.contains(&Family::of(ip)) {
             return Err(Refusal::FamilyNotRequested { ip });
         }
-        if !addresses.contains(&ip) {
-            addresses.push(ip);
-        }
+        addresses.push(ip);
     }
-    Ok(addresses)
+    Ok(unique(addresses))
 }
 
 #[cfg(test)]

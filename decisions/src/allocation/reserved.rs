@@ -174,7 +174,7 @@ pub struct ReservedAddresses {
     services: BTreeMap<ServiceKey, ServiceAddresses>,
     /// Addresses on each node's interfaces that its agent did not add.
     interfaces: BTreeMap<String, Vec<IpAddr>>,
-    /// Addresses that were removed from interfaces, with node and time.
+    /// Addresses that were removed from interfaces, with the node and the end of the grace period.
     recently_removed: BTreeMap<IpAddr, (String, Duration)>,
     /// Addresses on interfaces that another load balancer added for a Service. The Service may keep them when it
     /// migrates.
@@ -222,6 +222,15 @@ pub struct ServiceAddresses {
     pub cluster_ips: Vec<IpAddr>,
     /// Its `spec.externalIPs`.
     pub external_ips: Vec<IpAddr>,
+}
+
+impl ServiceAddresses {
+    fn with_reasons(&self, service: &ServiceKey) -> Vec<(IpAddr, ReservedReason)> {
+        let (cluster, external) = (self.cluster_ips.iter(), self.external_ips.iter());
+        let cluster = cluster.map(|ip| (*ip, ReservedReason::ClusterIp(service.clone())));
+        let external = external.map(|ip| (*ip, ReservedReason::ExternalIp(service.clone())));
+        cluster.chain(external).collect()
+    }
 }
 
 impl ReservedAddresses {
@@ -279,15 +288,12 @@ impl ReservedAddresses {
         }
 
         let present: BTreeSet<&IpAddr> = self.interfaces.values().flatten().collect();
-        let mut remaining = MOST_ADDRESSES.saturating_sub(
-            self.recently_removed
-                .values()
-                .filter(|(owner, _)| owner == node)
-                .count(),
-        );
+        let removed_here = self.recently_removed.values().filter(|(owner, _)| owner == node);
+        let mut remaining = MOST_ADDRESSES.saturating_sub(removed_here.count());
         for ip in before {
             if remaining > 0 && !present.contains(&ip) && !self.foreign_vips.contains(&ip) {
-                self.recently_removed.insert(ip, (node.to_owned(), now));
+                let expires_at = now + MOVE_GRACE_PERIOD;
+                self.recently_removed.insert(ip, (node.to_owned(), expires_at));
                 remaining -= 1;
             }
         }
@@ -300,13 +306,9 @@ impl ReservedAddresses {
     /// Forgets addresses that left the interfaces [`MOVE_GRACE_PERIOD`] ago. Returns the next deadline.
     pub fn expire_removed(&mut self, now: Duration) -> Option<Duration> {
         let count = self.recently_removed.len();
-        self.recently_removed
-            .retain(|_, (_, removed_at)| now < *removed_at + MOVE_GRACE_PERIOD);
+        self.recently_removed.retain(|_, (_, expires_at)| now < *expires_at);
         self.is_stale |= self.recently_removed.len() != count;
-        self.recently_removed
-            .values()
-            .map(|(_, removed_at)| *removed_at + MOVE_GRACE_PERIOD)
-            .min()
+        self.recently_removed.values().map(|(_, expires_at)| *expires_at).min()
     }
 
     /// Records that a Service of another load balancer has an address, which explains it on a node's interface.
@@ -330,19 +332,7 @@ impl ReservedAddresses {
             return Vec::new();
         }
 
-        let to_reasons = |addresses: &ServiceAddresses| {
-            let cluster = addresses
-                .cluster_ips
-                .iter()
-                .map(|ip| (*ip, ReservedReason::ClusterIp(service.clone())));
-            let external = addresses
-                .external_ips
-                .iter()
-                .map(|ip| (*ip, ReservedReason::ExternalIp(service.clone())));
-            cluster.chain(external).collect::<Vec<(IpAddr, ReservedReason)>>()
-        };
-
-        let (before, after) = (to_reasons(&cached), to_reasons(&addresses));
+        let (before, after) = (cached.with_reasons(service), addresses.with_reasons(service));
         if after.is_empty() {
             self.services.remove(service);
         } else {
@@ -372,90 +362,69 @@ impl ReservedAddresses {
             return false;
         }
 
-        let mut single_addresses: Vec<(IpAddr, ReservedReason)> = Vec::new();
-        let special = SPECIAL_NETWORKS.map(|(net, description)| (net, ReservedReason::Special(description)));
-        let unusual = UNUSUAL_NETWORKS.map(|(net, description)| (net, ReservedReason::Unusual(description)));
-        let service_networks = self.service_networks.values().flatten();
-        let service_networks = service_networks.map(|net| (net.trunc(), ReservedReason::ServiceNetwork(*net)));
-        let mut networks: Vec<(IpNet, ReservedReason)> =
-            special.into_iter().chain(unusual).chain(service_networks).collect();
+        self.single_addresses = lowest_reasons(self.list_single_addresses());
+        self.networks = lowest_reasons(self.list_networks());
+        let networks = self.networks.keys();
+        self.prefix_lengths = networks.map(|net| (Family::of(net.addr()), net.prefix_len())).collect();
+
+        // Later entries win: a present address over a removed one, and the first node over others.
+        let removed = self.recently_removed.iter().map(|(ip, (node, _))| (ip, node));
+        let present = self.interfaces.iter().rev();
+        let present = present.flat_map(|(node, ips)| ips.iter().map(move |ip| (ip, node)));
+        let present = present.filter(|(ip, _)| !self.foreign_vips.contains(ip));
+        let with_reason = |(ip, node): (&IpAddr, &String)| (*ip, ReservedReason::Interface(node.clone()));
+        self.interface_ips = removed.chain(present).map(with_reason).collect();
+        true
+    }
+
+    fn list_single_addresses(&self) -> Vec<(IpAddr, ReservedReason)> {
+        let api_server = self.api_server.values().flatten();
+        let mut addresses: Vec<_> = api_server.map(|ip| (*ip, ReservedReason::ApiServer)).collect();
+        addresses.extend(self.subnets.iter().filter_map(|net| special_address(net.trunc())));
 
         for (name, node) in &self.nodes {
-            let initial = self.initial_addresses.get(name);
-            single_addresses.extend(node.addresses.iter().take(MAX_NODE_ADDRESSES).map(|ip| {
-                let is_initial = initial.is_some_and(|first| first.contains(ip));
-                let first_seen = if is_initial {
-                    FirstSeen::AtRegistration
-                } else {
-                    FirstSeen::Later
+            for ip in node.addresses.iter().take(MAX_NODE_ADDRESSES) {
+                let first_seen = match self.initial_addresses.get(name) {
+                    Some(initial) if initial.contains(ip) => FirstSeen::AtRegistration,
+                    _ => FirstSeen::Later,
                 };
-                (*ip, ReservedReason::Node(name.clone(), first_seen))
-            }));
+                addresses.push((*ip, ReservedReason::Node(name.clone(), first_seen)));
+            }
+        }
+        addresses
+    }
+
+    fn list_networks(&self) -> Vec<(IpNet, ReservedReason)> {
+        let mut networks = Vec::new();
+        networks.extend(SPECIAL_NETWORKS.map(|(net, description)| (net, ReservedReason::Special(description))));
+        networks.extend(UNUSUAL_NETWORKS.map(|(net, description)| (net, ReservedReason::Unusual(description))));
+        networks.extend(self.subnets.iter().filter_map(|net| anycast_network(net.trunc())));
+
+        let service_networks = self.service_networks.values().flatten();
+        networks.extend(service_networks.map(|net| (net.trunc(), ReservedReason::ServiceNetwork(*net))));
+        for (name, node) in &self.nodes {
             let pods = node.pod_networks.iter().filter(|net| is_plausible_pod_network(net));
             networks.extend(pods.map(|net| (net.trunc(), ReservedReason::PodNetwork(*net, name.clone()))));
         }
-
-        for net in self.subnets.iter().map(IpNet::trunc) {
-            match net {
-                IpNet::V4(v4) if v4.prefix_len() <= 30 => {
-                    single_addresses.push((v4.broadcast().into(), ReservedReason::Broadcast(net)))
-                }
-                // Links between two routers have no such address (RFC 6164).
-                IpNet::V6(v6) if v6.prefix_len() <= 126 => {
-                    single_addresses.push((v6.network().into(), ReservedReason::SubnetRouterAnycast(net)));
-                    networks.extend(anycast_network(v6).map(|reserved| (reserved, ReservedReason::Anycast(net))));
-                }
-                IpNet::V4(_) | IpNet::V6(_) => {}
-            }
-        }
-
-        single_addresses.extend(
-            self.api_server
-                .values()
-                .flatten()
-                .map(|ip| (*ip, ReservedReason::ApiServer)),
-        );
-
-        let interface_ips = self.interfaces.iter().rev().flat_map(|(node, addresses)| {
-            let addresses = addresses.iter().filter(|ip| !self.foreign_vips.contains(ip));
-            addresses.map(|ip| (*ip, ReservedReason::Interface(node.clone())))
-        });
-        let recently_removed = self
-            .recently_removed
-            .iter()
-            .map(|(ip, (node, _))| (*ip, ReservedReason::Interface(node.clone())));
-        self.interface_ips = recently_removed.chain(interface_ips).collect();
-
-        // Of several reasons for one address, the lowest wins.
-        single_addresses.sort_by(|left, right| right.cmp(left));
-        self.single_addresses = single_addresses.into_iter().collect();
-        networks.sort_by(|left, right| right.cmp(left));
-        self.networks = networks.into_iter().collect();
-
-        self.prefix_lengths = self
-            .networks
-            .keys()
-            .map(|net| (Family::of(net.addr()), net.prefix_len()))
-            .collect();
-        true
+        networks
     }
 
     /// Why an address must not be assigned to `service`; `None` if it may.
     pub fn reason_to_refuse(&self, ip: IpAddr, service: &ServiceKey) -> Option<&ReservedReason> {
-        let applies =
-            |reason: &&ReservedReason| !matches!(reason, ReservedReason::ExternalIp(owner) if owner == service);
-        let service_ip = || self.service_ips.get(&ip)?.iter().find(applies);
-        let network = || {
-            let lengths = self
-                .prefix_lengths
-                .iter()
-                .filter(|(family, _)| *family == Family::of(ip));
-            let enclosing = lengths.filter_map(|(_, length)| IpNet::new(ip, *length).ok());
-            enclosing.filter_map(|net| self.networks.get(&net.trunc())).min()
-        };
+        let is_own = |reason: &ReservedReason| matches!(reason, ReservedReason::ExternalIp(owner) if owner == service);
+        self.single_addresses
+            .get(&ip)
+            .or_else(|| self.service_ips.get(&ip)?.iter().find(|reason| !is_own(reason)))
+            .or_else(|| self.interface_ips.get(&ip))
+            .or_else(|| self.network_reason(ip))
+    }
 
-        let single = self.single_addresses.get(&ip).or_else(service_ip);
-        single.or_else(|| self.interface_ips.get(&ip)).or_else(network)
+    /// The lowest reason among the reserved networks that contain an address.
+    fn network_reason(&self, ip: IpAddr) -> Option<&ReservedReason> {
+        let lengths = self.prefix_lengths.iter();
+        let lengths = lengths.filter(|(family, _)| *family == Family::of(ip));
+        let enclosing = lengths.filter_map(|(_, length)| IpNet::new(ip, *length).ok());
+        enclosing.filter_map(|net| self.networks.get(&net.trunc())).min()
     }
 
     /// Why `service` must release an address; `None` if it may keep it.
@@ -470,14 +439,9 @@ impl ReservedAddresses {
     pub(crate) fn in_range(&self, range: &AddressRange) -> Vec<(AddressRange, &ReservedReason)> {
         let mut claimed: BTreeMap<(bool, &str), u64> = BTreeMap::new();
         let limit = crate::allocation::foreign_hosts::max_blocked_addresses(range.size());
-        let mut found: Vec<(AddressRange, &ReservedReason)> = Vec::new();
         let bounds = range.first()..=range.last();
-
-        found.extend(
-            self.single_addresses
-                .range(bounds.clone())
-                .map(|(ip, reason)| ((*ip).into(), reason)),
-        );
+        let single = self.single_addresses.range(bounds.clone());
+        let mut reserved: Vec<(AddressRange, _)> = single.map(|(ip, reason)| ((*ip).into(), reason)).collect();
 
         let service_ips = self.service_ips.range(bounds.clone());
         let service_ips = service_ips.filter_map(|(ip, reasons)| Some((ip, reasons.first()?)));
@@ -497,21 +461,39 @@ impl ReservedAddresses {
                     continue;
                 }
             }
-            found.push(((*ip).into(), reason));
+            reserved.push(((*ip).into(), reason));
         }
 
         let networks = self.networks.iter();
-        found.extend(networks.filter_map(|(net, reason)| Some((AddressRange::from(*net).common(range)?, reason))));
-        found.sort();
-        found
+        reserved.extend(networks.filter_map(|(net, reason)| Some((AddressRange::from(*net).common(range)?, reason))));
+        reserved.sort();
+        reserved
+    }
+}
+
+/// Indexes reasons by address or network. Of several for one key, the lowest wins.
+fn lowest_reasons<K: Ord>(mut reasons: Vec<(K, ReservedReason)>) -> BTreeMap<K, ReservedReason> {
+    reasons.sort_by(|left, right| right.cmp(left));
+    reasons.into_iter().collect()
+}
+
+/// The broadcast or router address of a subnet. Links between two routers have none (RFC 6164).
+fn special_address(subnet: IpNet) -> Option<(IpAddr, ReservedReason)> {
+    match subnet {
+        IpNet::V4(_) if subnet.prefix_len() <= 30 => Some((subnet.broadcast(), ReservedReason::Broadcast(subnet))),
+        IpNet::V6(_) if subnet.prefix_len() <= 126 => {
+            Some((subnet.network(), ReservedReason::SubnetRouterAnycast(subnet)))
+        }
+        IpNet::V4(_) | IpNet::V6(_) => None,
     }
 }
 
 /// Addresses that RFC 2526 reserves in a subnet whose hosts have interface identifiers of 64 bits.
-fn anycast_network(subnet: Ipv6Net) -> Option<IpNet> {
-    let first = u128::from(subnet.network()) | 0xfdff_ffff_ffff_ff80;
+fn anycast_network(subnet: IpNet) -> Option<(IpNet, ReservedReason)> {
+    let IpNet::V6(v6) = subnet else { return None };
+    let first = u128::from(v6.network()) | 0xfdff_ffff_ffff_ff80;
     let reserved = Ipv6Net::new(first.into(), 121).ok()?;
-    (subnet.prefix_len() == 64).then_some(reserved.into())
+    (subnet.prefix_len() == 64).then_some((reserved.into(), ReservedReason::Anycast(subnet)))
 }
 
 fn set_or_remove<T: PartialEq>(map: &mut BTreeMap<String, Vec<T>>, name: &str, values: Vec<T>) -> bool {
@@ -527,11 +509,8 @@ fn set_or_remove<T: PartialEq>(map: &mut BTreeMap<String, Vec<T>>, name: &str, v
 }
 
 fn is_plausible_pod_network(net: &IpNet) -> bool {
-    net.prefix_len()
-        >= match net {
-            IpNet::V4(_) => MIN_POD_PREFIX_LEN.0,
-            IpNet::V6(_) => MIN_POD_PREFIX_LEN.1,
-        }
+    let (v4, v6) = MIN_POD_PREFIX_LEN;
+    net.prefix_len() >= if net.addr().is_ipv4() { v4 } else { v6 }
 }
 
 #[cfg(test)]

@@ -10,6 +10,11 @@ use crds::lbnode::MOST_TEXT;
 /// At most this many names are listed.
 pub const MAX_LISTED: usize = 8;
 
+pub(crate) fn join_all<T: ToString>(items: &[T], separator: &str) -> String {
+    let texts: Vec<String> = items.iter().map(ToString::to_string).collect();
+    texts.join(separator)
+}
+
 /// Joins the first [`MAX_LISTED`] items, with an ellipsis if there are more.
 pub fn join_limited<T: ToString>(items: &[T], separator: &str) -> String {
     let is_truncated = items.len() > MAX_LISTED;

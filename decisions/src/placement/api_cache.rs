@@ -19,9 +19,14 @@ use kube::runtime::watcher;
 use kube::{Resource, ResourceExt};
 use smol_str::SmolStr;
 
+use self::node::{CachedNode, WireNode};
+use crate::lists::parse_valid;
+use crate::placement::config;
+use crate::placement::endpoint_slice::{
+    CachedSlice, NamedPort, NodeId, SliceEndpoints, WireSlice, is_api_server_slice, protocol_number,
+};
 use crate::placement::plan::{self, AddressUser, GroupIndex, ManagedService, ServiceIndex};
 use crate::placement::scope::ReconcileScope;
-use crate::placement::{config, endpoint_slice};
 
 /// A watch event of one of the kinds that an agent caches.
 #[derive(Debug)]
@@ -32,8 +37,8 @@ pub enum WatchEvent {
     Group(watcher::Event<ServiceGroup>),
     /// An LBNodeAgent of the install namespace.
     Agent(watcher::Event<LBNodeAgent>),
-    Node(watcher::Event<node::WireNode>),
-    Slice(watcher::Event<endpoint_slice::WireSlice>),
+    Node(watcher::Event<WireNode>),
+    Slice(watcher::Event<WireSlice>),
 }
 
 /// Addresses of the peers by node name.
@@ -42,6 +47,9 @@ pub type PeerAddresses = BTreeMap<String, Vec<IpAddr>>;
 /// Label selector of the EndpointSlices that matter: no load balancer is headless. kube-proxy leaves out the same.
 pub const SLICE_LABEL_SELECTOR: &str = "!service.kubernetes.io/headless";
 
+/// The label of Services that another program than kube-proxy handles.
+const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+
 /// How many addresses of a Node are reserved. The allocator has the same limit.
 const MAX_RESERVED_PER_NODE: usize = 8;
 
@@ -49,14 +57,14 @@ const MAX_RESERVED_PER_NODE: usize = 8;
 #[derive(Clone, Debug)]
 struct CachedService {
     version: u64,
-    identity: u64,
+    uid_hash: u64,
     uid: Option<Arc<str>>,
-    unrecorded: Unrecorded,
+    pending_adoption: PendingAdoption,
 }
 
 /// Whether a Service has addresses that the allocator has neither recorded nor refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Unrecorded {
+enum PendingAdoption {
     No,
     Yes,
     /// Yes, if all of these are in a pool.
@@ -67,8 +75,8 @@ impl From<crds::SlimService> for CachedService {
     fn from(crds::SlimService(service): crds::SlimService) -> Self {
         Self {
             version: crds::store::resource_version(&service),
-            identity: crds::store::uid_hash(&service),
-            unrecorded: parse_unrecorded(&service),
+            uid_hash: crds::store::uid_hash(&service),
+            pending_adoption: pending_adoption(&service),
             uid: service.metadata.uid.map(Into::into),
         }
     }
@@ -80,7 +88,7 @@ impl StoredObject<crds::SlimService> for CachedService {
     }
 
     fn uid_hash(&self) -> Option<u64> {
-        Some(self.identity)
+        Some(self.uid_hash)
     }
 }
 
@@ -94,16 +102,16 @@ pub struct ApiCache {
     services: Store<crds::SlimService, CachedService>,
     groups: Store<ServiceGroup>,
     agents: Store<LBNodeAgent>,
-    nodes: Store<node::WireNode, Arc<node::CachedNode>>,
-    slices: Store<endpoint_slice::WireSlice, Arc<endpoint_slice::CachedSlice>>,
+    nodes: Store<WireNode, Arc<CachedNode>>,
+    slices: Store<WireSlice, Arc<CachedSlice>>,
     managed: ServiceIndex,
     valid_groups: GroupIndex,
     /// This node's labels.
     local_labels: BTreeMap<String, String>,
     /// The nodes that exist, as slices name them.
-    node_names: BTreeMap<endpoint_slice::NodeId, SmolStr>,
+    node_names: BTreeMap<NodeId, SmolStr>,
     /// Slices with usable endpoints, by Service and name.
-    endpoints: BTreeMap<ServiceKey, BTreeMap<SmolStr, Arc<endpoint_slice::CachedSlice>>>,
+    endpoints: BTreeMap<ServiceKey, BTreeMap<SmolStr, Arc<CachedSlice>>>,
     /// What [`Self::take_removed`] returns next.
     removed: RemovedObjects,
     /// What [`Self::take_dirty_scope`] returns next.
@@ -137,6 +145,14 @@ where
     before != specs(store) || changes.iter().any(|change| matches!(change, StoreChange::Synced))
 }
 
+/// The object that an event adds or updates.
+const fn applied_object<K>(event: &watcher::Event<K>) -> Option<&K> {
+    match event {
+        watcher::Event::Apply(object) | watcher::Event::InitApply(object) => Some(object),
+        _ => None,
+    }
+}
+
 impl ApiCache {
     /// Creates an empty cache for the agent of this node and of the installation in `namespace`.
     pub fn new(local_node: &str, namespace: &str) -> Self {
@@ -167,10 +183,10 @@ impl ApiCache {
         let services = self.services.objects().values();
         let pools: Vec<_> = self.valid_groups.values().flat_map(Group::pools).collect();
         let is_pooled = |ip: IpAddr| pools.iter().any(|pool| pool.range.contains(ip));
-        let is_pending = |cached: &&CachedService| match &cached.unrecorded {
-            Unrecorded::No => false,
-            Unrecorded::Yes => true,
-            Unrecorded::IfInPool(ips) => ips.iter().all(|ip| is_pooled(*ip)),
+        let is_pending = |cached: &&CachedService| match &cached.pending_adoption {
+            PendingAdoption::No => false,
+            PendingAdoption::Yes => true,
+            PendingAdoption::IfInPool(ips) => ips.iter().all(|ip| is_pooled(*ip)),
         };
         services.filter(is_pending).count()
     }
@@ -197,10 +213,8 @@ impl ApiCache {
 
     /// The uid of the Service that has this name now.
     pub fn service_uid(&self, key: &ServiceKey) -> Option<Arc<str>> {
-        self.services
-            .get(&(key.namespace.clone(), key.name.clone()))?
-            .uid
-            .clone()
+        let cached = self.services.get(&(key.namespace.clone(), key.name.clone()))?;
+        cached.uid.clone()
     }
 
     /// Addresses that no Service may have: those of nodes and of the API server.
@@ -208,25 +222,16 @@ impl ApiCache {
     /// A kubelet without `--node-ip` may list an address of a Service, so these do not count. Only the allocator knows
     /// which of the two had an address first. If the Node had, the allocator takes the address from the Service.
     pub fn reserved_addresses(&self) -> BTreeMap<IpAddr, AddressUser> {
-        let listed = self
-            .listed_node_addresses()
-            .filter(|(_, ip)| !self.managed.has_vip(*ip));
-        let listed = listed.map(|(_, ip)| (ip, AddressUser::Node));
-        listed
-            .chain(self.api_server_addresses().map(|ip| (ip, AddressUser::ApiServer)))
-            .collect()
+        let listed = self.listed_node_addresses().map(|(_, ip)| (ip, AddressUser::Node));
+        let listed = listed.filter(|(ip, _)| !self.managed.has_vip(*ip));
+        let api_servers = self.api_server_addresses().map(|ip| (ip, AddressUser::ApiServer));
+        listed.chain(api_servers).collect()
     }
 
     /// The first few addresses that each Node lists. The limit protects against a compromised kubelet.
     pub fn listed_node_addresses(&self) -> impl Iterator<Item = (&str, IpAddr)> {
-        self.nodes().flat_map(|(name, node)| {
-            let ips = node
-                .internal_ips
-                .iter()
-                .chain(&node.external_ips)
-                .take(MAX_RESERVED_PER_NODE);
-            ips.map(move |ip| (name, *ip))
-        })
+        let nodes = self.nodes();
+        nodes.flat_map(|(name, node)| node.addresses().take(MAX_RESERVED_PER_NODE).map(move |ip| (name, ip)))
     }
 
     /// The addresses of the API servers, but for those of Services in front of them.
@@ -251,12 +256,12 @@ impl ApiCache {
         &self.local_labels
     }
 
-    pub fn node(&self, name: &str) -> Option<&node::CachedNode> {
+    pub fn node(&self, name: &str) -> Option<&CachedNode> {
         self.nodes.get(&(SmolStr::default(), name.into())).map(AsRef::as_ref)
     }
 
     /// All Nodes, by name.
-    pub fn nodes(&self) -> impl Iterator<Item = (&str, &node::CachedNode)> {
+    pub fn nodes(&self) -> impl Iterator<Item = (&str, &CachedNode)> {
         let nodes = self.nodes.objects().iter();
         nodes.map(|((_, name), node)| (name.as_str(), node.as_ref()))
     }
@@ -264,7 +269,7 @@ impl ApiCache {
     /// Whether a node is to carry no load balancer's traffic. The LBNodeAgent that applies to it may have it ignore the
     /// label.
     pub fn is_excluded(&self, node: &str) -> bool {
-        let ignores_label = |node: &node::CachedNode| {
+        let ignores_label = |node: &CachedNode| {
             let (agent, _) = config::select_agent_by(self.agents(), |selector| node.labels.match_selector(selector));
             agent.is_some_and(|agent| agent.spec.ignore_exclude_label == Some(true))
         };
@@ -293,12 +298,10 @@ impl ApiCache {
 
     /// All addresses of all Nodes, by name; `None` before they were read.
     pub fn node_addresses(&self) -> Option<PeerAddresses> {
-        let addresses = |node: &node::CachedNode| node.internal_ips.iter().chain(&node.external_ips).copied().collect();
-        self.nodes.is_synced().then(|| {
-            self.nodes()
-                .map(|(name, node)| (name.to_owned(), addresses(node)))
-                .collect()
-        })
+        let nodes = self
+            .nodes()
+            .map(|(name, node)| (name.to_owned(), node.addresses().collect()));
+        self.nodes.is_synced().then(|| nodes.collect())
     }
 
     /// Returns and clears the objects that were removed since the last call.
@@ -318,33 +321,14 @@ impl ApiCache {
     }
 
     /// Where the endpoints of a Service are, slice by slice.
-    pub fn endpoints(&self, key: &ServiceKey) -> impl Iterator<Item = &endpoint_slice::SliceEndpoints> {
+    pub fn endpoints(&self, key: &ServiceKey) -> impl Iterator<Item = &SliceEndpoints> {
         let slices = self.endpoints.get(key).into_iter().flat_map(BTreeMap::values);
         slices.map(|slice| &slice.usable)
     }
 
     pub fn apply_event(&mut self, watch_event: WatchEvent) {
         match watch_event {
-            WatchEvent::Service(event) => {
-                let managed = match &event {
-                    watcher::Event::Apply(service) | watcher::Event::InitApply(service) => {
-                        parse_service(&service.0, &self.namespace)
-                    }
-                    _ => None,
-                };
-
-                for change in self.services.apply_event(event) {
-                    match change {
-                        StoreChange::Set((namespace, name), _) => {
-                            self.update_service(ServiceKey::new(namespace, name), managed.clone());
-                        }
-                        StoreChange::Deleted((namespace, name), _) => {
-                            self.update_service(ServiceKey::new(namespace, name), None)
-                        }
-                        StoreChange::Synced => self.dirty_scope = ReconcileScope::All,
-                    }
-                }
-            }
+            WatchEvent::Service(event) => self.apply_service_event(event),
             WatchEvent::Group(event) => {
                 if apply_and_compare_specs(&mut self.groups, event, |group| &group.spec) {
                     self.rebuild_groups();
@@ -378,6 +362,21 @@ impl ApiCache {
         is_changed
     }
 
+    fn apply_service_event(&mut self, event: watcher::Event<crds::SlimService>) {
+        let managed = applied_object(&event).and_then(|service| parse_service(&service.0, &self.namespace));
+        for change in self.services.apply_event(event) {
+            match change {
+                StoreChange::Set((namespace, name), _) => {
+                    self.update_service(ServiceKey::new(namespace, name), managed.clone());
+                }
+                StoreChange::Deleted((namespace, name), _) => {
+                    self.update_service(ServiceKey::new(namespace, name), None);
+                }
+                StoreChange::Synced => self.dirty_scope = ReconcileScope::All,
+            }
+        }
+    }
+
     fn update_service(&mut self, key: ServiceKey, managed: Option<ManagedService>) {
         if managed.is_some() || self.managed.get(&key).is_some() {
             self.changed_services.insert(key.clone());
@@ -391,61 +390,44 @@ impl ApiCache {
         }
     }
 
-    fn apply_node_event(&mut self, event: watcher::Event<node::WireNode>) {
-        let labels = match &event {
-            watcher::Event::Apply(node) | watcher::Event::InitApply(node) if node.name_any() == self.local_node => {
-                Some(node.labels().clone())
+    fn apply_node_event(&mut self, event: watcher::Event<WireNode>) {
+        let applied = applied_object(&event);
+        let local_node = applied.filter(|node| node.name_any() == self.local_node);
+        let labels = local_node.map(|node| node.labels().clone());
+        let before = applied.and_then(|node| self.nodes.get(&(SmolStr::default(), node.name_any().into())).cloned());
+        let changes = self.nodes.apply_event(event);
+
+        let (mut labels_changed, mut state_changed) = (false, false);
+        for change in &changes {
+            if let (StoreChange::Set(_, node), Some(before)) = (change, &before) {
+                labels_changed |= node.labels != before.labels;
+                state_changed |= !node.has_same_state(before);
+            } else {
+                (labels_changed, state_changed) = (true, true);
             }
-            _ => None,
-        };
+        }
+
+        // A listing is ranked at its end. Most labels select no node for anything.
+        let rankings_changed = self.nodes.is_synced() && labels_changed && self.rebuild_groups();
+        let local_labels_changed = labels.as_ref().is_some_and(|labels| *labels != self.local_labels);
+        if rankings_changed || state_changed || local_labels_changed {
+            self.dirty_scope = ReconcileScope::All;
+        }
 
         let mut same_nodes = true;
-        let before = match &event {
-            watcher::Event::Apply(node) | watcher::Event::InitApply(node) => {
-                self.nodes.get(&(SmolStr::default(), node.name_any().into())).cloned()
-            }
-            _ => None,
-        };
-
-        let changes = self.nodes.apply_event(event);
-        let is_same = |change: &StoreChange<Arc<node::CachedNode>>| match (change, &before) {
-            (StoreChange::Set(_, node), Some(before)) => node.has_same_state(before),
-            _ => false,
-        };
-
-        // A listing is ranked at its end.
-        let is_listed = self.nodes.is_synced();
-        let labels_of = |node: &Arc<node::CachedNode>| node.labels.clone();
-        let labels_changed = changes.iter().any(|change| match change {
-            StoreChange::Set(_, node) => before.as_ref().map(labels_of) != Some(labels_of(node)),
-            StoreChange::Deleted(..) | StoreChange::Synced => true,
-        });
-        // Most labels select no node for anything.
-        if is_listed && labels_changed && self.rebuild_groups() {
-            self.dirty_scope = ReconcileScope::All;
-        }
-
-        let local_labels_changed = labels.as_ref().is_some_and(|labels| *labels != self.local_labels);
-        if changes.iter().any(|change| !is_same(change)) || local_labels_changed {
-            self.dirty_scope = ReconcileScope::All;
-        }
-
         for change in changes {
             match change {
                 StoreChange::Set((_, name), _) => {
                     if let Some(labels) = labels.as_ref().filter(|_| name == self.local_node) {
                         self.local_labels.clone_from(labels);
                     }
-                    same_nodes &= self
-                        .node_names
-                        .insert(endpoint_slice::NodeId::from_name(&name), name)
-                        .is_some();
+                    same_nodes &= self.node_names.insert(NodeId::from_name(&name), name).is_some();
                 }
                 StoreChange::Deleted((_, name), _) => {
                     if name == self.local_node {
                         self.local_labels.clear();
                     }
-                    self.node_names.remove(&endpoint_slice::NodeId::from_name(&name));
+                    self.node_names.remove(&NodeId::from_name(&name));
                     self.removed.nodes.push(name);
                     same_nodes = false;
                 }
@@ -462,27 +444,19 @@ impl ApiCache {
     }
 
     /// A slice may belong to another Service than before.
-    fn apply_slice_event(&mut self, event: watcher::Event<endpoint_slice::WireSlice>) {
-        let before = match &event {
-            watcher::Event::Apply(slice) | watcher::Event::InitApply(slice) => {
-                let key = (slice.namespace().unwrap_or_default().into(), slice.name_any().into());
-                self.slices.get(&key).and_then(|cached| cached.service.clone())
-            }
-            _ => None,
-        };
+    fn apply_slice_event(&mut self, event: watcher::Event<WireSlice>) {
+        let before = applied_object(&event).and_then(|slice| {
+            let key = (slice.namespace().unwrap_or_default().into(), slice.name_any().into());
+            self.slices.get(&key)?.service.clone()
+        });
 
-        let changes = self.slices.apply_event(event);
-        let is_api_server = |change: &StoreChange<_>| match change {
-            StoreChange::Set(key, _) | StoreChange::Deleted(key, _) => {
-                endpoint_slice::is_api_server_slice(&key.0, &key.1)
+        for change in self.slices.apply_event(event) {
+            if let StoreChange::Set(key, _) | StoreChange::Deleted(key, _) = &change
+                && is_api_server_slice(&key.0, &key.1)
+            {
+                self.dirty_scope = ReconcileScope::All;
             }
-            StoreChange::Synced => false,
-        };
-        if changes.iter().any(is_api_server) {
-            self.dirty_scope = ReconcileScope::All;
-        }
 
-        for change in changes {
             match change {
                 StoreChange::Set((namespace, name), slice) => {
                     if let Some(before) = before.as_ref().filter(|before| slice.service.as_ref() != Some(before)) {
@@ -528,7 +502,7 @@ impl ApiCache {
 
     fn with_endpoints(&self, key: &ServiceKey, service: ManagedService) -> ManagedService {
         let has_endpoints = self.endpoints(key).any(|slice| slice.has_usable);
-        let is_nodeless = |slice: &endpoint_slice::SliceEndpoints| slice.ready.is_empty() && slice.serving.is_empty();
+        let is_nodeless = |slice: &SliceEndpoints| slice.ready.is_empty() && slice.serving.is_empty();
         ManagedService {
             endpoint_nodes: self.endpoint_nodes(key).into_iter().collect(),
             has_endpoints,
@@ -540,24 +514,17 @@ impl ApiCache {
     /// Nodes with a ready endpoint. Where there is none at all, those with one that still serves while it terminates:
     /// like kube-proxy (KEP-1669), but for all nodes, so that traffic has moved elsewhere before the endpoint ends.
     fn endpoint_nodes(&self, key: &ServiceKey) -> BTreeSet<SmolStr> {
-        let slices = || self.endpoints.get(key).into_iter().flat_map(BTreeMap::values);
-        let node_name = |id: &endpoint_slice::NodeId| self.node_names.get(id).cloned();
-
-        if slices().all(|slice| slice.usable.ready.is_empty()) {
-            let serving = slices().flat_map(|slice| &slice.usable.serving);
-            return serving.filter_map(node_name).collect();
-        }
-        slices()
-            .flat_map(|slice| &slice.usable.ready)
-            .filter_map(node_name)
-            .collect()
+        let has_ready = self.endpoints(key).any(|slice| !slice.ready.is_empty());
+        let slices = self.endpoints(key);
+        let nodes = slices.flat_map(|slice| if has_ready { &slice.ready } else { &slice.serving });
+        nodes.filter_map(|id| self.node_names.get(id).cloned()).collect()
     }
 }
 
 /// Whether a Service has addresses that the allocator has neither recorded nor refused. The annotation, which its
 /// author may write, counts only for addresses in a pool: the allocator records or refuses those, but maybe never those
 /// of another controller.
-fn parse_unrecorded(service: &Service) -> Unrecorded {
+fn pending_adoption(service: &Service) -> PendingAdoption {
     let ingress = ingress(service);
     let is_marked = annotation(service, annotations::ALLOCATED_BY) == Some(annotations::BRAND);
     let is_decided = !is_load_balancer(service)
@@ -566,13 +533,13 @@ fn parse_unrecorded(service: &Service) -> Unrecorded {
         || record::condition(service, record::GRANTED).is_some();
 
     if is_decided || !is_marked {
-        return Unrecorded::No;
+        return PendingAdoption::No;
     }
 
     match record::condition(service, record::ALLOCATED) {
-        Some(allocated) if allocated.status == "False" => Unrecorded::No,
-        Some(_) => Unrecorded::Yes,
-        None => Unrecorded::IfInPool(ingress.into()),
+        Some(allocated) if allocated.status == "False" => PendingAdoption::No,
+        Some(_) => PendingAdoption::Yes,
+        None => PendingAdoption::IfInPool(ingress.into()),
     }
 }
 
@@ -581,7 +548,8 @@ fn parse_service(service: &Service, namespace: &str) -> Option<ManagedService> {
     if !is_load_balancer(service) || class::is_left_alone(service, namespace) {
         return None;
     }
-    let granted = Granted::read(service)?;
+    let (spec, granted) = (service.spec.as_ref()?, Granted::read(service)?);
+
     // Another controller that overwrote the status announces its addresses itself. The allocator refills an emptied
     // status.
     let ingress_ips = ingress(service);
@@ -601,34 +569,25 @@ fn parse_service(service: &Service, namespace: &str) -> Option<ManagedService> {
         has_endpoints: false,
         are_endpoints_nodeless: false,
         endpoint_nodes: Box::default(),
-        cluster_ips: {
-            let ips = service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten());
-            ips.filter_map(|ip| ip.parse().ok()).collect()
-        },
+        cluster_ips: parse_valid(spec.cluster_ips.iter().flatten()).collect(),
         owners: record::Announced::owners(service)
             .into_iter()
             .map(|(ip, (node, _))| (ip, node.into()))
             .collect(),
         ports: parse_ports(service),
-        is_sticky: service.spec.as_ref().and_then(|spec| spec.session_affinity.as_deref()) == Some("ClientIP"),
-        has_other_proxy: service
-            .labels()
-            .contains_key("service.kubernetes.io/service-proxy-name"),
-        is_restricted: service
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.load_balancer_source_ranges.as_ref())
-            .is_some_and(|ranges| !ranges.is_empty()),
+        is_sticky: spec.session_affinity.as_deref() == Some("ClientIP"),
+        has_other_proxy: service.labels().contains_key(PROXY_NAME_LABEL),
+        is_restricted: spec.load_balancer_source_ranges.iter().flatten().next().is_some(),
     })
 }
 
 /// A Service's ports, as their slices name them.
-fn parse_ports(service: &Service) -> Box<[endpoint_slice::NamedPort]> {
+fn parse_ports(service: &Service) -> Box<[NamedPort]> {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     let parsed = ports.filter_map(|port| {
-        Some(endpoint_slice::NamedPort {
+        Some(NamedPort {
             name: port.name.as_deref().unwrap_or_default().into(),
-            protocol: endpoint_slice::protocol_number(port.protocol.as_deref())?,
+            protocol: protocol_number(port.protocol.as_deref())?,
             port: port.port.try_into().ok()?,
         })
     });

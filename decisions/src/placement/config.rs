@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crds::LBNodeAgent;
 use crds::lbnodeagent::{AddressOptions, LocalConfig};
+use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
-use kube::{Resource, ResourceExt};
 use regex::Regex;
 
 use crate::placement::kernel::{AddressLifetime, KernelSnapshot, Link, VipAddress};
@@ -15,8 +15,7 @@ use crate::placement::problem::join_or_none;
 
 /// Default number of rounds of announcements.
 const DEFAULT_GARP_COUNT: u8 = 3;
-/// Default time between them, in milliseconds.
-const DEFAULT_GARP_INTERVAL_MS: u64 = 500;
+const DEFAULT_GARP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Which interfaces hold local VIPs.
 #[derive(Clone, Debug)]
@@ -171,12 +170,7 @@ impl NodeConfig {
     pub fn from_spec(config: &LocalConfig) -> Result<Self, ConfigError> {
         let local_interfaces = match config.local_interface() {
             "default" => InterfaceSelector::Default,
-            pattern => {
-                InterfaceSelector::Matching(Regex::new(pattern).map_err(|error| ConfigError::InvalidPattern {
-                    name: pattern.to_owned(),
-                    cause: error.to_string().lines().last().unwrap_or_default().to_owned(),
-                })?)
-            }
+            pattern => InterfaceSelector::Matching(parse_pattern(pattern)?),
         };
 
         let garp = config.garp_config.clone().unwrap_or_default();
@@ -188,11 +182,10 @@ impl NodeConfig {
             announcements: garp.enabled.unwrap_or(true).then(|| AnnounceSchedule {
                 initial_delay: garp.initial_delay(),
                 count: garp.count.unwrap_or(DEFAULT_GARP_COUNT).into(),
-                interval: if garp.interval.is_some() {
-                    garp.interval()
-                } else {
-                    Duration::from_millis(DEFAULT_GARP_INTERVAL_MS)
-                },
+                interval: garp
+                    .interval
+                    .as_ref()
+                    .map_or(DEFAULT_GARP_INTERVAL, |_| garp.interval()),
             }),
             verify_before_send: garp.verify_before_send.unwrap_or(true),
             detects_conflicts: config.detect_conflicts.unwrap_or(true),
@@ -200,9 +193,7 @@ impl NodeConfig {
             routed_addresses: AddressSettings::from_options(options.dummy_interface.as_ref()),
         })
     }
-}
 
-impl NodeConfig {
     /// An error if no interface of this node, up or down, matches the configured names.
     pub fn check_interfaces_exist(&self, kernel: &KernelSnapshot) -> Option<ConfigError> {
         let InterfaceSelector::Matching(pattern) = &self.local_interfaces else {
@@ -217,13 +208,16 @@ impl NodeConfig {
     }
 }
 
+fn parse_pattern(pattern: &str) -> Result<Regex, ConfigError> {
+    Regex::new(pattern).map_err(|error| ConfigError::InvalidPattern {
+        name: pattern.to_owned(),
+        cause: error.to_string().lines().last().unwrap_or_default().to_owned(),
+    })
+}
+
 /// A name for messages: namespace and name of an LBNodeAgent.
 pub fn namespaced_name(agent: &LBNodeAgent) -> String {
-    format!(
-        "{}/{}",
-        agent.meta().namespace.as_deref().unwrap_or_default(),
-        agent.name_any()
-    )
+    format!("{}/{}", agent.namespace().unwrap_or_default(), agent.name_any())
 }
 
 #[cfg(test)]

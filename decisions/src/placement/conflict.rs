@@ -26,7 +26,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_mins(10);
 const UPCOMING_PROBE_INTERVAL: Duration = Duration::from_mins(2);
 /// How long a claim of a foreign host counts though the host does not answer probes.
 const CLAIM_TTL: Duration = Duration::from_mins(1);
-/// How long the result of such a probe is valid.
+/// How long the result for an address that no Service has is valid.
 const UPCOMING_RESULT_TTL: Duration = Duration::from_mins(3);
 
 /// Least time between two batches of probes, so that a thousand new Services cause a few batches.
@@ -128,11 +128,11 @@ impl ConflictDetector {
                 None => Duration::ZERO,
             };
 
-            if remaining.is_zero() && delay.is_zero() {
+            let remaining = remaining.max(delay);
+            if remaining.is_zero() {
                 state.is_probing = true;
                 due.push(*address);
             } else {
-                let remaining = remaining.max(delay);
                 next_due = Some(next_due.map_or(remaining, |earliest: Duration| earliest.min(remaining)));
             }
         }

@@ -18,7 +18,7 @@ pub fn rank_nodes<'a>(candidates: impl IntoIterator<Item = &'a str>, ip: IpAddr)
     nodes
 }
 
-/// Puts candidates into [`rank_nodes`].
+/// Sorts candidates into the order of [`rank_nodes`].
 pub fn sort_by_rank<T>(candidates: &mut [T], name: impl Fn(&T) -> &str, ip: IpAddr) {
     sort_by_digest(candidates, name, &ip.to_string());
 }
@@ -150,7 +150,10 @@ mod tests {
 
         /// A node that leaves moves only the VIPs it owned, and each to its standby.
         #[test]
-        fn only_vips_of_lost_node_move(ip: std::net::Ipv4Addr, nodes in prop::collection::btree_set("[a-z]{1,8}", 2..9)) {
+        fn only_vips_of_lost_node_move(
+            ip: std::net::Ipv4Addr,
+            nodes in prop::collection::btree_set("[a-z]{1,8}", 2..9),
+        ) {
             let ip = IpAddr::V4(ip);
             let names: Vec<&str> = nodes.iter().map(String::as_str).collect();
             let before = rank_nodes(names.clone(), ip);

@@ -18,6 +18,8 @@ use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use smol_str::SmolStr;
 
+use crate::lists::parse_valid;
+
 /// A hash of a node's name. The author of a slice controls the names, which may be long or name no node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeId(NonZeroU64);
@@ -67,15 +69,25 @@ struct RawSlice {
     #[serde(default, deserialize_with = "deserialize_endpoints")]
     endpoints: SliceEndpoints,
     #[serde(default)]
-    ports: Option<Vec<WirePort>>,
+    ports: Option<Vec<RawPort>>,
 }
 
 #[derive(Deserialize)]
-struct WirePort {
+struct RawPort {
     name: Option<String>,
     /// The API server does not check the range.
     port: Option<i32>,
     protocol: Option<String>,
+}
+
+impl RawPort {
+    fn parse(self) -> Option<NamedPort> {
+        Some(NamedPort {
+            name: self.name.unwrap_or_default().into(),
+            protocol: protocol_number(self.protocol.as_deref())?,
+            port: u16::try_from(self.port?).ok().filter(|port| *port > 0)?,
+        })
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -99,16 +111,7 @@ impl From<RawSlice> for WireSlice {
         let mut usable = raw.endpoints;
         let ports = raw.ports.unwrap_or_default();
         usable.is_complete &= ports.len() <= MAX_PORTS;
-        let ports = ports.into_iter().take(MAX_PORTS);
-        usable.ports = ports
-            .filter_map(|port| {
-                Some(NamedPort {
-                    name: port.name.unwrap_or_default().into(),
-                    protocol: protocol_number(port.protocol.as_deref())?,
-                    port: u16::try_from(port.port?).ok().filter(|port| *port > 0)?,
-                })
-            })
-            .collect();
+        usable.ports = ports.into_iter().take(MAX_PORTS).filter_map(RawPort::parse).collect();
 
         Self {
             metadata: ObjectMeta {
@@ -237,9 +240,9 @@ impl NamedPort {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct WireEndpoint {
+struct RawEndpoint {
     #[serde(default)]
-    conditions: Option<WireConditions>,
+    conditions: Option<RawConditions>,
     node_name: Option<NodeId>,
     #[serde(default)]
     addresses: Option<Vec<String>>,
@@ -247,13 +250,13 @@ struct WireEndpoint {
 }
 
 #[derive(Default, Deserialize)]
-struct WireConditions {
+struct RawConditions {
     ready: Option<bool>,
     serving: Option<bool>,
     terminating: Option<bool>,
 }
 
-impl WireConditions {
+impl RawConditions {
     /// Missing conditions count as good, as for kube-proxy.
     fn is_ready(&self) -> bool {
         self.ready.unwrap_or(true)
@@ -287,14 +290,10 @@ fn deserialize_endpoints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<S
             let mut usable = Vec::new();
             let (mut is_complete, mut has_hints) = (true, false);
 
-            while let Some(endpoint) = endpoints.next_element::<WireEndpoint>()? {
+            while let Some(endpoint) = endpoints.next_element::<RawEndpoint>()? {
                 if addresses.len() < MAX_API_SERVER_ADDRESSES {
                     let texts = endpoint.addresses.iter().flatten();
-                    addresses.extend(
-                        texts
-                            .take(MAX_API_SERVER_ADDRESSES)
-                            .filter_map(|text| text.parse::<IpAddr>().ok()),
-                    );
+                    addresses.extend(parse_valid::<IpAddr>(texts.take(MAX_API_SERVER_ADDRESSES)));
                 }
 
                 has_hints |= endpoint.hints.is_some();

@@ -72,14 +72,15 @@ impl KubeProxyFault {
         };
         let port_advice = match self {
             Self::NeverAnswered => {
-                ". If it has another health port, set kubeProxyHealthPort of the chart to that port; if it has none, to 0"
+                ". If it has another health port, set kubeProxyHealthPort of the chart to that port; if it has none, \
+                 to 0"
             }
             Self::StoppedAnswering | Self::Unhealthy => "",
         };
 
         format!(
-            "{KUBE_PROXY_MARKER} {symptom}: connections to addresses that this node announces may fail. Check its Pod and its log: kubectl get pods \
-             -n kube-system -o wide --field-selector spec.nodeName={node}{port_advice}"
+            "{KUBE_PROXY_MARKER} {symptom}: connections to addresses that this node announces may fail. Check its Pod \
+             and its log: kubectl get pods -n kube-system -o wide --field-selector spec.nodeName={node}{port_advice}"
         )
     }
 }

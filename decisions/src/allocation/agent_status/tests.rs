@@ -65,8 +65,8 @@ fn status_counts_nodes_and_names_problem() {
             "purelb",
             spec_for_node("n9"),
             usages(&[]),
-            "its nodeSelector matches none of the 3 nodes, so it applies nowhere: no node has name=n9. List their labels with \
-             kubectl get nodes --show-labels",
+            "its nodeSelector matches none of the 3 nodes, so it applies nowhere: no node has name=n9. List their \
+             labels with kubectl get nodes --show-labels",
             0,
             Some("NoNodeSelected"),
         ),

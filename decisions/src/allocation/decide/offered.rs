@@ -30,14 +30,10 @@ pub fn take_offered(
     };
     let offered: Vec<IpAddr> = offered.filter(is_wanted).collect();
 
-    let provider_error = ledger
-        .offers()
-        .account(service, group)
-        .and_then(|account| account.error.clone());
     if offered.is_empty() {
-        return Err(provider_error.unwrap_or_else(|| Refusal::Awaited {
-            group: group.to_owned(),
-        }));
+        let account = ledger.offers().account(service, group);
+        let error = account.and_then(|account| account.error.clone());
+        return Err(error.unwrap_or_else(|| Refusal::Awaited { group: group.into() }));
     }
 
     for ip in &offered {
@@ -57,17 +53,11 @@ fn provider_refusal(ledger: &Ledger, group: &str, error: IpamError) -> Refusal {
 /// The refusal of an offered address that a foreign host has; `None` if no host has it.
 pub fn foreign_host_refusal(ledger: &Ledger, group: &str, ip: IpAddr) -> Option<Refusal> {
     let host = ledger.foreign_hosts().by_address().get(&ip)?;
-    Some(provider_refusal(
-        ledger,
-        group,
-        IpamError::UsedByForeignHost(ip, host.clone()),
-    ))
+    let error = IpamError::UsedByForeignHost(ip, host.clone());
+    Some(provider_refusal(ledger, group, error))
 }
 
 /// Checks that a Service may take an offered address. It must be free or shareable, and in no pool of another group.
-///
-/// # Errors
-/// Why not.
 pub fn check_offer(
     ledger: &Ledger,
     service: &ServiceKey,
@@ -94,22 +84,19 @@ pub fn build_query(ledger: &Ledger, request: &AddressRequest, group: &str, curre
     let foreign_hosts = ledger.foreign_hosts().by_address();
     let offered = ledger.offers().offered_addresses(&request.service, group).iter();
     let offered: Vec<IpAddr> = offered.copied().filter(|ip| !foreign_hosts.contains_key(ip)).collect();
-    let pins = request.pinned.iter().copied();
-    let explicit: Vec<IpAddr> = pins
-        .filter(|ip| ledger.pool_of(*ip).is_none() && !current.contains(ip) && !offered.contains(ip))
-        .collect();
+    let mut explicit = request.pinned.clone();
+    explicit.retain(|ip| ledger.pool_of(*ip).is_none() && !current.contains(ip) && !offered.contains(ip));
 
-    let has_family = |family: Family| {
-        let remaining = if request.re_evaluate { &[] } else { current };
-        let mut available = remaining.iter().chain(&offered).chain(&request.pinned);
-        available.any(|ip| Family::of(*ip) == family)
-    };
+    let remaining = if request.re_evaluate { &[] } else { current };
+    let available = remaining.iter().chain(&offered).chain(&request.pinned);
+    let available: Vec<Family> = available.map(|ip| Family::of(*ip)).collect();
     let families = if request.families.is_empty() {
         vec![Family::V4]
     } else {
         request.families.clone()
     };
-    let missing: Vec<Family> = families.iter().copied().filter(|family| !has_family(*family)).collect();
+    let mut missing = families.clone();
+    missing.retain(|family| !available.contains(family));
 
     let shared = [Family::V4, Family::V6]
         .into_iter()

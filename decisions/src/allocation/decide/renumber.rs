@@ -7,6 +7,7 @@ use crds::prefix::{host_part, is_host_part};
 
 use crate::allocation::ledger::Ledger;
 use crate::allocation::request::AddressRequest;
+use crate::lists::unique;
 
 /// A request and the addresses of its Service, translated to the prefixes in use.
 pub(super) struct RenumberedRequest {
@@ -44,15 +45,16 @@ impl RenumberedRequest {
             }
         }
 
+        // Without a group or a prefix, the Service keeps its address.
+        let held_address = |pin: IpAddr| held.iter().copied().find(|ip| host_part(*ip) == pin);
+        let complete = |&pin: &IpAddr| {
+            ledger
+                .complete_host_part(pin)
+                .or_else(|| held_address(pin))
+                .unwrap_or(pin)
+        };
         let mut request = request.clone();
-        for pin in std::mem::take(&mut request.pinned) {
-            // Without a group or a prefix, the Service keeps its address.
-            let held_address = || held.iter().copied().find(|ip| host_part(*ip) == pin);
-            let pin = ledger.complete_host_part(pin).or_else(held_address).unwrap_or(pin);
-            if !request.pinned.contains(&pin) {
-                request.pinned.push(pin);
-            }
-        }
+        request.pinned = unique(request.pinned.iter().map(complete));
 
         Some(Self {
             request,

@@ -1,37 +1,14 @@
-use std::collections::BTreeMap;
-
 use super::*;
-use crate::allocation::ledger::tests::{claim, groups, ip, service};
+use crate::fixtures::{claim, groups, ip, ips, request, service_key};
 
-const DUAL_STACK_SPEC: &str = "{announce: Auto, local: {v4pool: {pool: 10.0.0.1-10.0.0.3, subnet: 10.0.0.0/24}, v6pool: {pool: fd00::1-fd00::3, subnet: fd00::/64}}}";
+const DUAL_STACK_SPEC: &str = "{announce: Auto, local: {v4pool: {pool: 10.0.0.1-10.0.0.3, subnet: 10.0.0.0/24}, \
+    v6pool: {pool: fd00::1-fd00::3, subnet: fd00::/64}}}";
 const IPV4_SPEC: &str = "remote: {v4pool: {pool: 10.1.0.1-10.1.0.1, subnet: 10.1.0.0/24}}";
 
 fn ledger() -> Ledger {
     let mut ledger = Ledger::default();
     ledger.set_groups(groups(&[("default", DUAL_STACK_SPEC), ("v4", IPV4_SPEC)]));
     ledger
-}
-
-pub(crate) fn request(name: &str, group: &str, families: &[Family]) -> AddressRequest {
-    AddressRequest {
-        service: service(name),
-        groups: Some(group.to_owned())
-            .into_iter()
-            .filter(|name| !name.is_empty())
-            .collect(),
-        labels: BTreeMap::new(),
-        pinned: Vec::new(),
-        families: families.to_vec(),
-        may_degrade: false,
-        multi_pool: None,
-        re_evaluate: false,
-        claim: claim("", 80),
-        events: Vec::new(),
-    }
-}
-
-fn ips(texts: &[&str]) -> Vec<IpAddr> {
-    texts.iter().map(|text| ip(text)).collect()
 }
 
 /// Decides and, on success, writes it into the ledger, as the controller does.
@@ -232,7 +209,8 @@ fn confinement_applies_only_to_new_addresses() {
     );
 }
 
-const MULTI_POOL_SPEC: &str = "remote: {multiPool: true, v4pools: [{pool: 10.3.0.1, subnet: 10.3.0.0/24}, {pool: 10.4.0.1-10.4.0.9, subnet: 10.4.0.0/24}], v6pool: {pool: fd03::1, subnet: fd03::/64}}";
+const MULTI_POOL_SPEC: &str = "remote: {multiPool: true, v4pools: [{pool: 10.3.0.1, subnet: 10.3.0.0/24}, {pool: \
+    10.4.0.1-10.4.0.9, subnet: 10.4.0.0/24}], v6pool: {pool: fd03::1, subnet: fd03::/64}}";
 
 #[test]
 fn multi_pool_assigns_one_address_per_range() {
@@ -255,7 +233,7 @@ fn multi_pool_assigns_one_address_per_range() {
     );
 
     allocate(&mut ledger, &second).unwrap();
-    ledger.release(&service("a"));
+    ledger.release(&service_key("a"));
     assert_eq!(
         allocate(&mut ledger, &second).unwrap(),
         ips(&["10.3.0.1", "10.4.0.2"]),
@@ -303,7 +281,7 @@ fn reevaluation_moves_to_shared_address() {
     assert_eq!(allocate(&mut ledger, &first).unwrap(), ips(&["10.0.0.2"]));
 
     // The last holder is free to move.
-    assert!(ledger.release(&service("two")));
+    assert!(ledger.release(&service_key("two")));
     assert_ne!(allocate(&mut ledger, &first).unwrap(), ips(&["10.0.0.2"]));
 }
 
@@ -322,7 +300,8 @@ fn multi_pool_annotation_overrides_or_is_refused() {
             Some(true),
             "",
             Err(
-                "multi-pool and balancePools allocation are mutually exclusive for pool many: unset balancePools there, or purelb.io/multi-pool here",
+                "multi-pool and balancePools allocation are mutually exclusive for pool many: unset balancePools \
+                 there, or purelb.io/multi-pool here",
             ),
         ),
         (
@@ -331,7 +310,8 @@ fn multi_pool_annotation_overrides_or_is_refused() {
             None,
             "k",
             Err(
-                "multi-pool allocation cannot be combined with IP sharing (annotation purelb.io/allow-shared-ip): remove it, or set purelb.io/multi-pool to \"false\"",
+                "multi-pool allocation cannot be combined with IP sharing (annotation purelb.io/allow-shared-ip): \
+                 remove it, or set purelb.io/multi-pool to \"false\"",
             ),
         ),
     ] {
@@ -363,7 +343,8 @@ fn sharing_key_binds_services_to_one_address() {
     assert_eq!(allocate(&mut ledger, &shared("b", 81)).unwrap(), ips(&["10.0.0.1"]));
     assert_eq!(
         allocate(&mut ledger, &shared("c", 80)).unwrap_err(),
-        "port TCP/80 on \"10.0.0.1\" is already in use by default/a: use another port, or another key in purelb.io/allow-shared-ip"
+        "port TCP/80 on \"10.0.0.1\" is already in use by default/a: use another port, or another key in \
+         purelb.io/allow-shared-ip"
     );
 
     let mut bound_elsewhere = shared("c", 82);
@@ -415,7 +396,7 @@ fn full_group_falls_back_to_next_in_order() {
          purelb.io/service-group, or add a range to one of these"
     );
 
-    ledger.release(&service("s1"));
+    ledger.release(&service_key("s1"));
     let mut moved = request("s3", "", &[Family::V4]);
     assert_eq!(
         allocate(&mut ledger, &moved).unwrap(),
@@ -447,11 +428,7 @@ fn disabled_group_neither_assigns_nor_releases() {
 
     let held = [(named.clone(), "10.0.0.1"), (unnamed.clone(), "10.3.0.1")];
     for service in ["old", "unnamed"] {
-        assert!(
-            !ledger
-                .addresses_of(&crate::allocation::ledger::tests::service(service))
-                .is_empty()
-        );
+        assert!(!ledger.addresses_of(&service_key(service)).is_empty());
     }
 
     let specs = ["a", "b", "default"].map(|name| {
@@ -541,7 +518,7 @@ fn several_groups_assign_one_address_each() {
 
     allocate(&mut ledger, &named("s2", &["c", "a"])).unwrap();
     assert!(decide_addresses(&ledger, &named("s3", &["c", "a"]), &[]).is_err());
-    ledger.release(&service("s1"));
+    ledger.release(&service_key("s1"));
     let both = ips(&["10.2.0.1", "10.0.0.1"]);
     assert_eq!(allocate(&mut ledger, &named("s2", &["c", "a"])).unwrap(), both);
 
@@ -625,7 +602,7 @@ fn unavailable_pin_keeps_current_addresses() {
     assert_eq!(grant.addresses, ips(&["10.0.0.3", "10.1.0.1"]), "it keeps what it has");
     assert_eq!(grant.shortfall.unwrap().condition_reason(), "SharingKeyConflict");
 
-    ledger.release(&service("other"));
+    ledger.release(&service_key("other"));
     assert_eq!(allocate(&mut ledger, &req).unwrap(), req.pinned);
 }
 
@@ -652,7 +629,8 @@ fn pin_outside_groups_lists_the_ranges() {
     for (pin, message) in [
         (
             "10.9.9.9",
-            "\"10.9.9.9\" does not belong to any group: request one of 10.0.0.1-10.0.0.3 (default), 10.1.0.1-10.1.0.1 (v4)",
+            "\"10.9.9.9\" does not belong to any group: request one of 10.0.0.1-10.0.0.3 (default), 10.1.0.1-10.1.0.1 \
+             (v4)",
         ),
         (
             "fd09::",
@@ -678,12 +656,14 @@ fn refusals_name_group_and_fix() {
         (
             "v4",
             Family::V4,
-            "pool \"v4\" exhausted: no available addresses for default/a (all 1 IPv4 addresses are in use, by default/first; add a range to the ServiceGroup or delete a Service)",
+            "pool \"v4\" exhausted: no available addresses for default/a (all 1 IPv4 addresses are in use, by \
+             default/first; add a range to the ServiceGroup or delete a Service)",
         ),
         (
             "v4",
             Family::V6,
-            "pool \"v4\" has no IPv6 range for default/a: add one to the ServiceGroup, or change spec.ipFamilyPolicy or spec.ipFamilies",
+            "pool \"v4\" has no IPv6 range for default/a: add one to the ServiceGroup, or change spec.ipFamilyPolicy \
+             or spec.ipFamilies",
         ),
     ] {
         assert_eq!(
@@ -698,7 +678,7 @@ const EXTERNAL_SPEC: &str = "external: {provider: Acme, announce: remote}";
 fn ledger_with_offers(offered: &[&str]) -> Ledger {
     let mut ledger = Ledger::default();
     ledger.set_groups(groups(&[("default", DUAL_STACK_SPEC), ("ext", EXTERNAL_SPEC)]));
-    ledger.offers_mut().account_mut(&service("a"), "ext").addresses = ips(offered);
+    ledger.offers_mut().account_mut(&service_key("a"), "ext").addresses = ips(offered);
     ledger
 }
 
@@ -738,7 +718,7 @@ fn external_address_is_awaited_until_offered() {
 #[test]
 fn offer_of_used_address_is_refused() {
     let mut ledger = ledger_with_offers(&["10.9.0.1"]);
-    ledger.hold(&service("b"), &ips(&["10.9.0.1"]), &claim("", 80));
+    ledger.hold(&service_key("b"), &ips(&["10.9.0.1"]), &claim("", 80));
     let req = request("a", "ext", &[Family::V4]);
     assert_eq!(
         allocate(&mut ledger, &req).unwrap_err(),

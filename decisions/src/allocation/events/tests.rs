@@ -2,10 +2,9 @@ use crds::event::Kind;
 use serde_json::json;
 
 use super::*;
-use crate::allocation::decide::tests::request;
-use crate::allocation::ledger::tests::ip;
 use crate::allocation::refusal::AmbiguousDefault;
 use crate::allocation::text::OtherServices;
+use crate::fixtures::{ip, request};
 
 fn service(addresses: &[&str]) -> Service {
     let ingress: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
@@ -119,7 +118,8 @@ fn assignment_events_have_purelb_text() {
         ..grant(one_address, false)
     };
 
-    let message = "namespace \"default\" is served by [g h] and none sets namespaceDefault; exactly one must; allocated from \"default\" instead";
+    let message = "namespace \"default\" is served by [g h] and none sets namespaceDefault; exactly one must; \
+        allocated from \"default\" instead";
     let warning = (Kind::Warning, "ConfigurationWarning", message.to_owned());
     assert_eq!(events_for(one_address, &ambiguous), [warning]);
 }
@@ -183,7 +183,8 @@ fn failure_and_release_events_have_reasons() {
             allocation_failed(&service(&[]), &refusal),
             Kind::Warning,
             "AllocationFailed",
-            "Failed to allocate IP for \"default/web\": multi-pool and balancePools allocation are mutually exclusive for pool g: ",
+            "Failed to allocate IP for \"default/web\": multi-pool and balancePools allocation are mutually exclusive \
+             for pool g: ",
         ),
         (
             allocation_failed(&service(&["10.0.0.1"]), &refusal),
@@ -195,13 +196,15 @@ fn failure_and_release_events_have_reasons() {
             allocation_incomplete(&full),
             Kind::Warning,
             "AllocationIncomplete",
-            "Only some of the requested addresses are assigned: no free address in 10.0.0.0/24 of pool \"g\"; add a range ",
+            "Only some of the requested addresses are assigned: no free address in 10.0.0.0/24 of pool \"g\"; add a \
+             range ",
         ),
         (
             address_conflict(ip("10.0.0.1"), &port_in_use, &[ip("10.0.0.2")]),
             Kind::Warning,
             "AddressConflict",
-            "Another Service also has 10.0.0.1 and keeps it: port TCP/80 on \"10.0.0.1\" is already in use by default/other",
+            "Another Service also has 10.0.0.1 and keeps it: port TCP/80 on \"10.0.0.1\" is already in use by \
+             default/other",
         ),
         (
             type_changed("ClusterIP"),
@@ -219,8 +222,8 @@ fn failure_and_release_events_have_reasons() {
             release_impossible("g", true, "purelb.io/ipam.g"),
             Kind::Warning,
             "ReleaseFailed",
-            "Addresses of ServiceGroup \"g\" cannot be returned, because the group is invalid. Correct it, or remove the \
-             finalizer purelb.io/ipam.g from this Service and release them at the provider by hand",
+            "Addresses of ServiceGroup \"g\" cannot be returned, because the group is invalid. Correct it, or remove \
+             the finalizer purelb.io/ipam.g from this Service and release them at the provider by hand",
         ),
         (
             release_impossible("g", false, "purelb.io/ipam.g"),
@@ -233,7 +236,8 @@ fn failure_and_release_events_have_reasons() {
             release_failed(&full, true),
             Kind::Warning,
             "ReleaseFailed",
-            "Failed to return addresses to the provider, will try again; until then this Service stays: no free address in ",
+            "Failed to return addresses to the provider, will try again; until then this Service stays: no free \
+             address in ",
         ),
         (
             release_failed(&full, false),

@@ -51,9 +51,9 @@ fn each_validity_has_its_event() {
         (
             Kind::Warning,
             "ServiceGroupOutOfScope",
-            "Ignored: ServiceGroups are read only from the PureLB install namespace, and elsewhere is not it. This group \
-             is local, so its pool is not allocatable. Move it: kubectl get servicegroup far -n elsewhere -o yaml | sed \
-             's/namespace: elsewhere/namespace: purelb/' | kubectl apply -f -",
+            "Ignored: ServiceGroups are read only from the PureLB install namespace, and elsewhere is not it. This \
+             group is local, so its pool is not allocatable. Move it: kubectl get servicegroup far -n elsewhere -o \
+             yaml | sed 's/namespace: elsewhere/namespace: purelb/' | kubectl apply -f -",
         ),
         (
             Kind::Warning,
@@ -64,8 +64,8 @@ fn each_validity_has_its_event() {
         (
             Kind::Warning,
             "ParseFailed",
-            "Pool overlaps with already defined pool \"good\": 10.0.0.0/25 has addresses of 10.0.0.0/24 there, and the older group \
-             counts",
+            "Pool overlaps with already defined pool \"good\": 10.0.0.0/25 has addresses of 10.0.0.0/24 there, and the \
+             older group counts",
         ),
     ]
     .map(|(kind, reason, message)| (kind, reason, message.to_owned()));
@@ -84,7 +84,8 @@ fn older_group_wins_any_overlap() {
         ("10.0.0.10-10.0.0.20", "10.0.0.20-10.0.0.30"),
     ] {
         let refused = format!(
-            "a-young: Pool overlaps with already defined pool \"b-old\": {younger} has addresses of {older} there, and the older group counts"
+            "a-young: Pool overlaps with already defined pool \"b-old\": {younger} has addresses of {older} there, and \
+             the older group counts"
         );
         assert_eq!(
             event_messages(&[

@@ -289,8 +289,9 @@ fn moves_are_unique_and_evict_only_moves() {
 #[test]
 fn failed_write_is_retried_bad_lines_skipped() {
     let mut history = AddressHistory::default();
+    let valid = r#"{"time":"2026-01-01T00:00:00Z","ip":"10.0.0.1","what":"given","service":"a/b"}"#;
     let broken = StoredSegment {
-        entries: "nonsense\n{\"time\":\"2026-01-01T00:00:00Z\",\"ip\":\"10.0.0.1\",\"what\":\"given\",\"service\":\"a/b\"}\n{}\n".to_owned(),
+        entries: format!("nonsense\n{valid}\n{{}}\n"),
         ..StoredSegment::default()
     };
 

@@ -1,47 +1,15 @@
-use crds::ServiceGroupSpec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::fixtures::{claim, groups, ip, service_key};
 
-pub(crate) fn groups(yaml: &[(&str, &str)]) -> BTreeMap<String, Group> {
-    yaml.iter()
-        .map(|(name, spec)| {
-            let spec: ServiceGroupSpec = serde_saphyr::from_str(spec).unwrap();
-            ((*name).to_owned(), spec.parse().unwrap())
-        })
-        .collect()
-}
-
-pub(crate) fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
-
-pub(crate) fn service(name: &str) -> ServiceKey {
-    ServiceKey::new("default", name)
-}
-
-pub(crate) fn claim(key: &str, port: i32) -> AddressClaim {
-    let sharing = SharingRules {
-        key: key.to_owned(),
-        ..SharingRules::default()
-    };
-    AddressClaim {
-        sharing: (!key.is_empty()).then(|| sharing.into()),
-        ports: PortSet::from_iter([ServicePort {
-            protocol: "TCP".into(),
-            number: port,
-        }]),
-        is_foreign: false,
-    }
-}
-
-const NOT_SHARED_MESSAGE: &str = "can't change sharing key for \"default/b\", address also in use by default/a (request another address; to share 10.0.0.1, use \
- the same purelb.io/allow-shared-ip and different ports)";
+const NOT_SHARED_MESSAGE: &str = "can't change sharing key for \"default/b\", address also in use by default/a \
+    (request another address; to share 10.0.0.1, use the same purelb.io/allow-shared-ip and different ports)";
 
 #[test]
 fn sharing_needs_same_key_and_distinct_ports() {
     let mut ledger = Ledger::default();
-    ledger.hold(&service("a"), &[ip("10.0.0.1")], &claim("k", 80));
+    ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &claim("k", 80));
 
     for (name, req, expected) in [
         ("itself again", ("a", claim("k", 80)), None),
@@ -50,13 +18,14 @@ fn sharing_needs_same_key_and_distinct_ports() {
             "same key, same port",
             ("b", claim("k", 80)),
             Some(
-                "port TCP/80 on \"10.0.0.1\" is already in use by default/a: use another port, or another key in purelb.io/allow-shared-ip",
+                "port TCP/80 on \"10.0.0.1\" is already in use by default/a: use another port, or another key in \
+                 purelb.io/allow-shared-ip",
             ),
         ),
         ("other key", ("b", claim("x", 81)), Some(NOT_SHARED_MESSAGE)),
         ("no key", ("b", claim("", 81)), Some(NOT_SHARED_MESSAGE)),
     ] {
-        let refusal = ledger.check_claim(ip("10.0.0.1"), &service(req.0), &req.1).err();
+        let refusal = ledger.check_claim(ip("10.0.0.1"), &service_key(req.0), &req.1).err();
         assert_eq!(refusal.map(|error| error.to_string()).as_deref(), expected, "{name}");
     }
 }
@@ -85,7 +54,9 @@ fn cross_namespace_sharing_needs_both_sides() {
         let refusal = ledger.check_claim(ip("10.0.0.1"), &b, &claim_b).err();
         assert_eq!(refusal.is_none(), may_share, "{name}");
         if let Some(refusal) = refusal {
-            let message = "can't change sharing key for \"b/web\", address also in use by a Service of another namespace (to share 10.0.0.1, each of the two has to name the other's namespace in purelb.io/allow-shared-ip-namespaces)";
+            let message = "can't change sharing key for \"b/web\", address also in use by a Service of another \
+                namespace (to share 10.0.0.1, each of the two has to name the other's namespace in \
+                purelb.io/allow-shared-ip-namespaces)";
             assert_eq!(refusal.to_string(), message, "{name}");
         }
 
@@ -175,7 +146,7 @@ fn local_policy_shares_only_with_same_pods() {
 #[test]
 fn sharing_key_binds_only_while_held() {
     let mut ledger = Ledger::default();
-    let (a, b) = (service("a"), service("b"));
+    let (a, b) = (service_key("a"), service_key("b"));
     ledger.hold(&a, &[ip("10.0.0.1")], &claim("k", 80));
     ledger.hold(&b, &[ip("10.0.0.1")], &claim("k", 81));
     ledger.hold(&a, &[ip("10.0.0.1")], &claim("", 80));
@@ -186,7 +157,7 @@ fn sharing_key_binds_only_while_held() {
         ("new", "k", Some("10.0.0.1")),
         ("new", "x", None),
     ] {
-        let bound = ledger.shared_address(&service(name), &claim(key, 99), Family::V4);
+        let bound = ledger.shared_address(&service_key(name), &claim(key, 99), Family::V4);
         assert_eq!(bound, expected.map(ip), "{name} {key}");
     }
 }
@@ -205,37 +176,41 @@ fn changed_claim_loses_the_conflict() {
             let mut ledger = Ledger::default();
             let original_claim = |holder: &str| claim("k", if holder == "a" { 80 } else { 81 });
             for holder in [first, second] {
-                ledger.hold(&service(holder), &[ip("10.0.0.1")], &original_claim(holder));
+                ledger.hold(&service_key(holder), &[ip("10.0.0.1")], &original_claim(holder));
             }
-            ledger.hold(&service("a"), &[ip("10.0.0.1")], &changed);
+            ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &changed);
 
             let conflicts: Vec<bool> = ledger
-                .contested_addresses(&service("a"), &changed)
+                .contested_addresses(&service_key("a"), &changed)
                 .values()
                 .map(|conflict| conflict.is_tolerable)
                 .collect();
             assert_eq!(conflicts, expected, "{name}, {first} first");
             assert!(
                 ledger
-                    .contested_addresses(&service("b"), &original_claim("b"))
+                    .contested_addresses(&service_key("b"), &original_claim("b"))
                     .is_empty(),
                 "{name}, {first} first"
             );
 
             // The result changes only if b makes the conflict worse.
             if name == "another key" {
-                ledger.hold(&service("b"), &[ip("10.0.0.1")], &claim("k", 83));
-                assert!(ledger.contested_addresses(&service("b"), &claim("k", 83)).is_empty());
-                ledger.hold(&service("b"), &[ip("10.0.0.1")], &claim("k", 80));
-                assert_eq!(ledger.contested_addresses(&service("b"), &claim("k", 80)).len(), 1);
-                assert!(ledger.contested_addresses(&service("a"), &changed).is_empty());
+                ledger.hold(&service_key("b"), &[ip("10.0.0.1")], &claim("k", 83));
+                assert!(
+                    ledger
+                        .contested_addresses(&service_key("b"), &claim("k", 83))
+                        .is_empty()
+                );
+                ledger.hold(&service_key("b"), &[ip("10.0.0.1")], &claim("k", 80));
+                assert_eq!(ledger.contested_addresses(&service_key("b"), &claim("k", 80)).len(), 1);
+                assert!(ledger.contested_addresses(&service_key("a"), &changed).is_empty());
             }
 
             // The original claim ends the conflict.
-            ledger.hold(&service("a"), &[ip("10.0.0.1")], &original_claim("a"));
+            ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &original_claim("a"));
             assert!(
                 ledger
-                    .contested_addresses(&service("a"), &original_claim("a"))
+                    .contested_addresses(&service_key("a"), &original_claim("a"))
                     .is_empty()
                     || name == "another key",
                 "{name}"
@@ -247,13 +222,13 @@ fn changed_claim_loses_the_conflict() {
 #[test]
 fn foreign_service_wins_the_conflict() {
     let mut ledger = Ledger::default();
-    ledger.hold(&service("a"), &[ip("10.0.0.1")], &claim("", 80));
+    ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &claim("", 80));
     let foreign = AddressClaim {
         is_foreign: true,
         ..claim("", 80)
     };
-    ledger.hold(&service("b"), &[ip("10.0.0.1")], &foreign);
-    assert_eq!(ledger.contested_addresses(&service("a"), &claim("", 80)).len(), 1);
+    ledger.hold(&service_key("b"), &[ip("10.0.0.1")], &foreign);
+    assert_eq!(ledger.contested_addresses(&service_key("a"), &claim("", 80)).len(), 1);
 }
 
 #[test]
@@ -269,7 +244,7 @@ fn node_address_is_refused_and_revoked() {
     let usage = |used, free, excluded| PoolUsage { used, free, excluded };
     assert_eq!(current_usage(&ledger), usage(0, 3, 1), "the broadcast address");
 
-    ledger.hold(&service("a"), &[ip("10.0.0.252")], &claim("", 80));
+    ledger.hold(&service_key("a"), &[ip("10.0.0.252")], &claim("", 80));
     ledger.reserved_mut().set_node(
         "n",
         Some(NodeAddresses {
@@ -283,17 +258,17 @@ fn node_address_is_refused_and_revoked() {
     assert_eq!(ledger.lowest_free("g", Family::V4), Some(ip("10.0.0.254")));
     assert_eq!(
         ledger
-            .check_claim(ip("10.0.0.253"), &service("b"), &claim("", 80))
+            .check_claim(ip("10.0.0.253"), &service_key("b"), &claim("", 80))
             .unwrap_err()
             .to_string(),
         "10.0.0.253 is an address of Node n and cannot be assigned: request another address"
     );
 
-    let contested = ledger.contested_addresses(&service("a"), &claim("", 80));
+    let contested = ledger.contested_addresses(&service_key("a"), &claim("", 80));
     assert!(contested.values().all(|conflict| !conflict.is_tolerable) && contested.len() == 1);
-    assert_eq!(ledger.holders_of_reserved(), [service("a")]);
+    assert_eq!(ledger.holders_of_reserved(), [service_key("a")]);
 
-    ledger.release(&service("a"));
+    ledger.release(&service_key("a"));
     assert_eq!(current_usage(&ledger), usage(0, 1, 3));
     ledger.reserved_mut().set_node("n", None);
     assert!(ledger.apply_reservations());
@@ -308,7 +283,7 @@ fn quarantined_address_is_excluded_until_pinned() {
         "local: {v4pool: {pool: 10.0.0.0-10.0.0.29, subnet: 10.0.0.0/24}}",
     )]));
 
-    let (a, mac) = (service("a"), Mac([2, 0, 0, 0, 0, 1]));
+    let (a, mac) = (service_key("a"), Mac([2, 0, 0, 0, 0, 1]));
     ledger.hold(&a, &[ip("10.0.0.0")], &claim("", 80));
     assert_eq!(
         ledger.quarantine(&a, (ip("10.0.0.0"), mac, "n"), Timestamp::UNIX_EPOCH),
@@ -320,8 +295,8 @@ fn quarantined_address_is_excluded_until_pinned() {
     assert!(conflict.is_tolerable, "nobody else has it");
     assert_eq!(
         conflict.refusal.to_string(),
-        "10.0.0.0 is in use by a host outside the cluster, MAC 02:00:00:00:00:01, until 00:10 UTC: remove it from that host, or \
-         request another address"
+        "10.0.0.0 is in use by a host outside the cluster, MAC 02:00:00:00:00:01, until 00:10 UTC: remove it from that \
+         host, or request another address"
     );
 
     ledger.hold(&a, &[ip("10.0.0.1")], &claim("", 80));
@@ -332,22 +307,22 @@ fn quarantined_address_is_excluded_until_pinned() {
     // A Service that pins the address gets it, and it is probed again.
     assert!(
         ledger
-            .check_claim(ip("10.0.0.0"), &service("b"), &claim("", 80))
+            .check_claim(ip("10.0.0.0"), &service_key("b"), &claim("", 80))
             .is_ok()
     );
-    ledger.hold(&service("b"), &[ip("10.0.0.0")], &claim("", 80));
+    ledger.hold(&service_key("b"), &[ip("10.0.0.0")], &claim("", 80));
     assert!(ledger.foreign_hosts().by_address().is_empty());
-    assert!(ledger.contested_addresses(&service("b"), &claim("", 80)).is_empty());
+    assert!(ledger.contested_addresses(&service_key("b"), &claim("", 80)).is_empty());
     assert_eq!(ledger.usage("g", Family::V4), usage(2, 28, 0));
 }
 
 #[test]
 fn services_without_key_never_share() {
     let mut ledger = Ledger::default();
-    ledger.hold(&service("a"), &[ip("10.0.0.1")], &claim("", 80));
+    ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &claim("", 80));
     assert!(
         ledger
-            .check_claim(ip("10.0.0.1"), &service("b"), &claim("", 81))
+            .check_claim(ip("10.0.0.1"), &service_key("b"), &claim("", 81))
             .is_err()
     );
 }
@@ -360,7 +335,7 @@ fn shared_address_is_freed_by_last_holder() {
         "local: {v4pool: {pool: 10.0.0.1, subnet: 10.0.0.0/24}}",
     )]));
 
-    let (a, b) = (service("a"), service("b"));
+    let (a, b) = (service_key("a"), service_key("b"));
     assert!(
         ledger.hold(&a, &[ip("10.0.0.1")], &claim("k", 80)),
         "others may join it"
@@ -370,17 +345,17 @@ fn shared_address_is_freed_by_last_holder() {
         "as they might before"
     );
 
-    assert!(ledger.release(&service("a")));
+    assert!(ledger.release(&service_key("a")));
     assert_eq!(ledger.lowest_free("g", Family::V4), None);
     assert_eq!(
-        ledger.shared_address(&service("another"), &claim("k", 99), Family::V4),
+        ledger.shared_address(&service_key("another"), &claim("k", 99), Family::V4),
         Some(ip("10.0.0.1"))
     );
 
-    ledger.release(&service("b"));
+    ledger.release(&service_key("b"));
     assert_eq!(ledger.lowest_free("g", Family::V4), Some(ip("10.0.0.1")));
     assert_eq!(
-        ledger.shared_address(&service("another"), &claim("k", 99), Family::V4),
+        ledger.shared_address(&service_key("another"), &claim("k", 99), Family::V4),
         None
     );
 }
@@ -390,9 +365,9 @@ fn group_change_releases_no_address() {
     let mut ledger = Ledger::default();
     let pool = "local: {v4pool: {pool: 10.0.0.1-10.0.0.2, subnet: 10.0.0.0/24}}";
     ledger.set_groups(groups(&[("g", pool)]));
-    ledger.hold(&service("a"), &[ip("10.0.0.1")], &claim("", 80));
+    ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &claim("", 80));
     ledger.set_groups(BTreeMap::new());
-    assert_eq!(ledger.addresses_of(&service("a")), [ip("10.0.0.1")]);
+    assert_eq!(ledger.addresses_of(&service_key("a")), [ip("10.0.0.1")]);
     ledger.set_groups(groups(&[("other", pool)]));
     assert_eq!(ledger.lowest_free("other", Family::V4), Some(ip("10.0.0.2")));
 }
@@ -402,13 +377,14 @@ fn balancing_picks_first_least_used_pool() {
     let mut ledger = Ledger::default();
     ledger.set_groups(groups(&[(
         "g",
-        "remote: {balancePools: true, v4pools: [{pool: 10.0.0.0/31, subnet: 10.0.0.0/24}, {pool: 10.1.0.0/24, subnet: 10.1.0.0/24}]}",
+        "remote: {balancePools: true, v4pools: [{pool: 10.0.0.0/31, subnet: 10.0.0.0/24}, {pool: 10.1.0.0/24, subnet: \
+         10.1.0.0/24}]}",
     )]));
 
     let mut order = Vec::new();
     for n in 0..6 {
         let ip = ledger.lowest_free("g", Family::V4).unwrap();
-        ledger.hold(&service(&n.to_string()), &[ip], &claim("", 80));
+        ledger.hold(&service_key(&n.to_string()), &[ip], &claim("", 80));
         order.push(ip.to_string());
     }
 
@@ -427,7 +403,7 @@ proptest! {
         ledger.set_groups(groups(&[("g", pool)]));
 
         for (name, host, action) in steps {
-            let name = service(&name.to_string());
+            let name = service_key(&name.to_string());
             match action {
                 0 => { ledger.release(&name); }
                 1 => ledger.set_groups(groups(&[("g", pool)])),
@@ -439,7 +415,7 @@ proptest! {
             let inside = held.iter().filter(|ip| **ip <= IpAddr::from([10, 0, 0, 5])).count() as u64;
             let usage = ledger.usage("g", Family::V4);
             prop_assert_eq!((usage.used, usage.free), (inside, 6 - inside));
-            let bound = ledger.shared_address(&service("another"), &claim("k", 99), Family::V4);
+            let bound = ledger.shared_address(&service_key("another"), &claim("k", 99), Family::V4);
             prop_assert_eq!(bound.is_some(), !held.is_empty());
             prop_assert!(bound.is_none_or(|ip| held.contains(&ip)));
         }

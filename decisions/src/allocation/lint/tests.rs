@@ -6,7 +6,7 @@ use super::*;
 
 fn lint_message(annotations: &Value) -> Option<String> {
     let service = serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
-    super::lint_annotations(&service).map(|notice| notice.message)
+    super::lint_annotations(&service).map(|event| event.message)
 }
 
 #[test]
@@ -64,8 +64,8 @@ fn misspellings(name: &str) -> Vec<String> {
 
 #[test]
 fn every_misspelling_suggests_right_key() {
-    for known in WRITTEN_BY_AUTHORS {
-        let name = known.strip_prefix(OURS).unwrap();
+    for right_key in WRITTEN_BY_AUTHORS {
+        let name = right_key.strip_prefix(OURS).unwrap();
         let prefixes = [
             "PureLB.io/",
             "PURELB.IO/",
@@ -91,7 +91,7 @@ fn every_misspelling_suggests_right_key() {
 
         for key in variants.chain(unseparated.into_iter().filter(|key| key != name)) {
             let message = lint_message(&json!({key.clone(): "x"}));
-            let expected = format!("unknown annotation {key}: did you mean {known}?");
+            let expected = format!("unknown annotation {key}: did you mean {right_key}?");
             assert_eq!(message, Some(expected));
         }
     }
@@ -302,7 +302,7 @@ fn only_misspelled_class_is_reported() {
         ("nlb", false),
     ] {
         let service = serde_json::from_value(json!({"spec": {"loadBalancerClass": class_name}})).unwrap();
-        let message = lint_class(&service, &classes).map(|notice| notice.message);
+        let message = lint_class(&service, &classes).map(|event| event.message);
         assert_eq!(message.is_some(), is_reported, "{class_name}");
         let names = "Served classes: purelb.io/purelb and example.org/internal and lb.";
         assert!(message.is_none_or(|message| message.contains(names)), "{class_name}");

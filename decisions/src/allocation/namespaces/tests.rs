@@ -1,5 +1,5 @@
 use super::*;
-use crate::allocation::ledger::tests::groups;
+use crate::fixtures::groups;
 
 /// Groups by name, each with the rest of its spec.
 fn namespaces(rules: &[(&str, &str)]) -> NamespaceRules {
@@ -48,7 +48,8 @@ fn namespace_uses_its_bound_group() {
                 ("h", "namespaces: [ns]"),
             ],
             Err(
-                "ambiguous namespace default: namespace \"ns\" is served by [g h] and none sets namespaceDefault; exactly one must",
+                "ambiguous namespace default: namespace \"ns\" is served by [g h] and none sets namespaceDefault; \
+                 exactly one must",
             ),
         ),
     ] {
@@ -171,7 +172,8 @@ fn enforcement_confines_namespace_closes_groups() {
             "guest",
             "closed",
             Some(
-                "namespace denied: ServiceGroup \"closed\" serves a confined namespace and does not serve \"guest\": add it to the group's spec.namespaces, or use another group",
+                "namespace denied: ServiceGroup \"closed\" serves a confined namespace and does not serve \"guest\": \
+                 add it to the group's spec.namespaces, or use another group",
             ),
         ),
         ("anyone", "free", None),
@@ -179,7 +181,8 @@ fn enforcement_confines_namespace_closes_groups() {
             "anyone",
             "also",
             Some(
-                "namespace denied: ServiceGroup \"also\" serves a confined namespace and does not serve \"anyone\": add it to the group's spec.namespaces, or use another group",
+                "namespace denied: ServiceGroup \"also\" serves a confined namespace and does not serve \"anyone\": \
+                 add it to the group's spec.namespaces, or use another group",
             ),
         ),
     ] {

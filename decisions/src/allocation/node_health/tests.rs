@@ -11,8 +11,8 @@ fn with_members(members: u32) -> HealthReport {
     }
 }
 
-fn with_sessions(problems: &[&str]) -> HealthReport {
-    let sessions = problems.iter().enumerate().map(|(number, state)| Session {
+fn with_sessions(states: &[&str]) -> HealthReport {
+    let sessions = states.iter().enumerate().map(|(number, state)| Session {
         neighbor: format!("10.0.0.{number}"),
         state: (*state).to_owned(),
         ..Session::default()
@@ -243,8 +243,8 @@ fn message_names_node_fault_and_fix() {
     let [(_, half_down)] = monitor.due_events(secs(10)).try_into().unwrap();
     assert_eq!(
         half_down.message,
-        "1 of 2 BGP sessions of BIRD on node a is down: 10.0.0.1 (Active): the other routers still send traffic to this node. \
-         Check that router and the link to it"
+        "1 of 2 BGP sessions of BIRD on node a is down: 10.0.0.1 (Active): the other routers still send traffic to \
+         this node. Check that router and the link to it"
     );
 
     let mut no_daemon = with_sessions(&[]);
@@ -256,8 +256,8 @@ fn message_names_node_fault_and_fix() {
         (silent.reason.name(), silent.message.as_str()),
         (
             "RoutingDaemonSilent",
-            "BIRD on node a does not answer, so it is unknown whether routers learn the node's addresses: no program listens \
-             there"
+            "BIRD on node a does not answer, so it is unknown whether routers learn the node's addresses: no program \
+             listens there"
         )
     );
 }

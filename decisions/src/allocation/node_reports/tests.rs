@@ -3,12 +3,10 @@ use serde_json::{Value, json};
 
 use super::*;
 
+use crate::fixtures::{ip, parse_group};
+
 const LOCAL_VIP: &str = "10.0.0.1";
 const ROUTED_VIP: &str = "10.9.0.1";
-
-fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
 
 /// Report of an LBNode with this status, in the subnet of `LOCAL_VIP`.
 fn report(extra_fields: &Value) -> NodeReport {
@@ -105,7 +103,8 @@ fn group_with_unexpected_routing_gets_warning() {
             "remote: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}",
             vec![announcing(&[])],
             "",
-            "its addresses are routed: they are on kube-lb0 of every node, and need a routing daemon, but no agent has found one.",
+            "its addresses are routed: they are on kube-lb0 of every node, and need a routing daemon, but no agent has \
+             found one.",
         ),
         (
             "Auto, and the nodes have it",
@@ -119,8 +118,9 @@ fn group_with_unexpected_routing_gets_warning() {
             "{announce: Auto, local: {v4pool: {pool: 10.1.0.0/28, subnet: 10.1.0.0/24}}}",
             vec![announcing(&[])],
             "",
-            "no node has an interface in the subnet of its range 10.1.0.0/28 (nodes have 10.0.0.0/24), so these addresses are routed: \
-             they are on kube-lb0 of every node. Is the range mistyped? If not, they need a routing daemon",
+            "no node has an interface in the subnet of its range 10.1.0.0/28 (nodes have 10.0.0.0/24), so these \
+             addresses are routed: they are on kube-lb0 of every node. Is the range mistyped? If not, they need a \
+             routing daemon",
         ),
         (
             "Auto, and no node says a subnet",
@@ -137,8 +137,7 @@ fn group_with_unexpected_routing_gets_warning() {
             "",
         ),
     ] {
-        let spec: crds::ServiceGroupSpec = serde_saphyr::from_str(spec).unwrap();
-        let group = spec.parse().unwrap();
+        let group = parse_group(spec);
         let names = ["a", "b"].into_iter();
         let nodes = after_reports(names.zip(reports).collect());
 

@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::allocation::ledger::tests::{groups, ip};
+use crate::fixtures::{groups, ip};
 
 fn ledger() -> Ledger {
     let mut ledger = Ledger::default();

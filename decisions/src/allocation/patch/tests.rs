@@ -1,5 +1,5 @@
 use super::*;
-use crate::allocation::ledger::tests::ip;
+use crate::fixtures::ip;
 
 fn grant(addresses: &[&str]) -> AddressGrant {
     AddressGrant {

@@ -7,12 +7,11 @@ use super::*;
 use crate::allocation::claim::{AddressClaim, EndpointPolicy};
 use crate::allocation::condition::{self, ConditionText};
 use crate::allocation::decide::decide_addresses;
-use crate::allocation::decide::tests::request;
 use crate::allocation::events;
 use crate::allocation::ledger::Ledger;
-use crate::allocation::ledger::tests::{claim, groups, ip};
 use crate::allocation::request::AddressRequest;
 use crate::allocation::reserved::ServiceAddresses;
+use crate::fixtures::{claim, groups, ip, request};
 
 const GROUPS: [(&str, &str); 3] = [
     ("pool", "remote: {v4pool: {pool: 10.0.0.0/24, subnet: 10.0.0.0/24}}"),

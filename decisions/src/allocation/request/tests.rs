@@ -102,7 +102,7 @@ fn too_many_ports_disable_sharing_with_warning() {
             (shares, count.min(MAX_PORTS + 1))
         );
 
-        let message = crate::allocation::lint::lint_annotations(&service).map(|notice| notice.message);
+        let message = crate::allocation::lint::lint_annotations(&service).map(|event| event.message);
         let expected = (!shares).then(|| {
             "purelb.io/allow-shared-ip has no effect: only Services with at most 1000 ports can share an address"
                 .to_owned()
@@ -164,15 +164,18 @@ fn invalid_addresses_are_refused_with_reason() {
     for (addresses, message) in [
         (
             "10.0.0",
-            "invalid user-specified address: \"10.0.0\" in purelb.io/addresses: write IP addresses, separated by commas",
+            "invalid user-specified address: \"10.0.0\" in purelb.io/addresses: write IP addresses, separated by \
+             commas",
         ),
         (
             "10.0.0.1,10.0.0.x",
-            "invalid user-specified address: \"10.0.0.x\" in purelb.io/addresses: write IP addresses, separated by commas",
+            "invalid user-specified address: \"10.0.0.x\" in purelb.io/addresses: write IP addresses, separated by \
+             commas",
         ),
         (
             "fd00::1",
-            "\"fd00::1\" is an IPv6 address, but spec.ipFamilies has no IPv6: request another address, or add the family",
+            "\"fd00::1\" is an IPv6 address, but spec.ipFamilies has no IPv6: request another address, or add the \
+             family",
         ),
     ] {
         let parsed = parse(&service(&json!({"purelb.io/addresses": addresses}), &json!({})), true);

@@ -1,5 +1,5 @@
 use super::*;
-use crate::allocation::ledger::tests::{ip, service};
+use crate::fixtures::{ip, service_key};
 
 fn net(text: &str) -> IpNet {
     text.parse().unwrap()
@@ -7,7 +7,7 @@ fn net(text: &str) -> IpNet {
 
 fn reason_text(reserved: &ReservedAddresses, address: &str) -> Option<String> {
     reserved
-        .reason_to_refuse(ip(address), &service("a"))
+        .reason_to_refuse(ip(address), &service_key("a"))
         .map(ToString::to_string)
 }
 
@@ -72,11 +72,11 @@ fn cluster_addresses_are_reserved_with_reason() {
         external_ips: vec![ip("10.31.200.9")],
     };
     assert_eq!(
-        reserved.set_service(&service("web"), web_addresses.clone()),
+        reserved.set_service(&service_key("web"), web_addresses.clone()),
         [ip("10.96.0.1"), ip("10.31.200.9")]
     );
     assert!(
-        reserved.set_service(&service("web"), web_addresses).is_empty(),
+        reserved.set_service(&service_key("web"), web_addresses).is_empty(),
         "no news"
     );
 
@@ -120,7 +120,7 @@ fn cluster_addresses_are_reserved_with_reason() {
     ] {
         assert_eq!(reason_text(&reserved, address).as_deref(), Some(expected), "{address}");
         assert_eq!(
-            reserved.reason_to_revoke(ip(address), &service("a")).is_some(),
+            reserved.reason_to_revoke(ip(address), &service_key("a")).is_some(),
             is_revoked,
             "{address}"
         );
@@ -140,9 +140,9 @@ fn cluster_addresses_are_reserved_with_reason() {
     ] {
         assert_eq!(reason_text(&reserved, address), None, "{address}");
     }
-    assert_eq!(reserved.reason_to_refuse(ip("10.31.200.9"), &service("web")), None);
+    assert_eq!(reserved.reason_to_refuse(ip("10.31.200.9"), &service_key("web")), None);
 
-    reserved.set_service(&service("web"), ServiceAddresses::default());
+    reserved.set_service(&service_key("web"), ServiceAddresses::default());
     reserved.set_node("w11", None);
     reserved.refresh();
     for address in ["10.31.200.9", "10.31.188.11"] {
@@ -164,10 +164,10 @@ fn late_node_address_is_not_revoked() {
         );
         reserved.refresh();
         ["10.0.0.1", "10.0.0.2"].map(|address| {
-            let is_assignable = reserved.reason_to_refuse(ip(address), &service("a")).is_none();
+            let is_assignable = reserved.reason_to_refuse(ip(address), &service_key("a")).is_none();
             (
                 is_assignable,
-                reserved.reason_to_revoke(ip(address), &service("a")).is_none(),
+                reserved.reason_to_revoke(ip(address), &service_key("a")).is_none(),
             )
         })
     };
@@ -196,10 +196,10 @@ fn recorded_address_beats_node_at_startup() {
     reserved.exempt_recorded(&BTreeSet::from([ip("10.0.0.2")]));
     reserved.refresh();
 
-    let stays = |address: &str| reserved.reason_to_revoke(ip(address), &service("a")).is_none();
+    let stays = |address: &str| reserved.reason_to_revoke(ip(address), &service_key("a")).is_none();
     assert_eq!([stays("10.0.0.1"), stays("10.0.0.2")], [false, true]);
     assert!(
-        reserved.reason_to_refuse(ip("10.0.0.2"), &service("a")).is_some(),
+        reserved.reason_to_refuse(ip("10.0.0.2"), &service_key("a")).is_some(),
         "nobody gets it anew"
     );
 }
@@ -208,8 +208,11 @@ fn recorded_address_beats_node_at_startup() {
 fn interface_address_reserved_unless_foreign_vip() {
     let mut reserved = ReservedAddresses::default();
     let (vip, kube_vip) = (ip("10.0.0.100"), ip("10.0.0.101"));
-    let reason_for =
-        |reserved: &ReservedAddresses, ip| reserved.reason_to_refuse(ip, &service("a")).map(ToString::to_string);
+    let reason_for = |reserved: &ReservedAddresses, ip| {
+        reserved
+            .reason_to_refuse(ip, &service_key("a"))
+            .map(ToString::to_string)
+    };
 
     reserved.set_interfaces(Duration::ZERO, "n1", vec![vip, kube_vip]);
     reserved.mark_foreign_vip(kube_vip);
@@ -220,7 +223,7 @@ fn interface_address_reserved_unless_foreign_vip() {
         Some("is on an interface of Node n1")
     );
     assert_eq!(
-        reserved.reason_to_revoke(vip, &service("a")),
+        reserved.reason_to_revoke(vip, &service_key("a")),
         None,
         "nothing is taken away for it"
     );
@@ -307,7 +310,7 @@ fn node_or_namespace_cannot_reserve_whole_pool() {
     for name in ["one", "two"] {
         let external_ips = external_ips.clone();
         reserved.set_service(
-            &service(name),
+            &service_key(name),
             ServiceAddresses {
                 external_ips,
                 ..ServiceAddresses::default()

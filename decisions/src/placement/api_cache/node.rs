@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Resource, ResourceExt};
 use serde::Deserialize;
 
+use crate::lists::parse_valid;
 use crate::placement::plan::LabelDigests;
 
 /// The label of nodes that load balancers leave out, whatever its value (KEP-1143).
@@ -32,9 +33,9 @@ pub struct WireNode {
     metadata: ObjectMeta,
     is_to_be_deleted: bool,
     lacks_network: bool,
-    internal: Box<[IpAddr]>,
-    external: Box<[IpAddr]>,
-    pods: Box<[IpNet]>,
+    internal_ips: Box<[IpAddr]>,
+    external_ips: Box<[IpAddr]>,
+    pod_networks: Box<[IpNet]>,
 }
 
 #[derive(Default, Deserialize)]
@@ -96,11 +97,7 @@ impl From<RawNode> for WireNode {
         let addresses = status.addresses.unwrap_or_default();
         let mut conditions = status.conditions.iter().flatten();
         let has_taint = |key: &str| spec.taints.iter().flatten().any(|taint| taint.key == key);
-        let addresses_of_type = |type_: &str| {
-            let addresses = addresses.iter().filter(|address| address.r#type == type_);
-            let addresses = addresses.filter_map(|address| address.address.parse().ok());
-            addresses.take(MAX_ADDRESSES).collect()
-        };
+        let pod_cidrs = spec.pod_cidrs.iter().flatten();
 
         Self {
             metadata: ObjectMeta {
@@ -114,17 +111,19 @@ impl From<RawNode> for WireNode {
             lacks_network: conditions
                 .any(|condition| condition.r#type == NETWORK_UNAVAILABLE && condition.status == "True")
                 || has_taint(CILIUM_NOT_READY_TAINT),
-            internal: addresses_of_type("InternalIP"),
-            external: addresses_of_type("ExternalIP"),
-            pods: spec
-                .pod_cidrs
-                .iter()
-                .flatten()
-                .filter_map(|net| net.parse().ok())
-                .take(MAX_ADDRESSES)
-                .collect(),
+            internal_ips: addresses_of_type(&addresses, "InternalIP"),
+            external_ips: addresses_of_type(&addresses, "ExternalIP"),
+            pod_networks: parse_valid(pod_cidrs).take(MAX_ADDRESSES).collect(),
         }
     }
+}
+
+fn addresses_of_type(addresses: &[RawAddress], type_: &str) -> Box<[IpAddr]> {
+    let texts = addresses
+        .iter()
+        .filter(|raw| raw.r#type == type_)
+        .map(|raw| &raw.address);
+    parse_valid(texts).take(MAX_ADDRESSES).collect()
 }
 
 /// The stored part of a Node.
@@ -148,11 +147,15 @@ pub struct CachedNode {
 }
 
 impl CachedNode {
+    /// Its internal addresses, then its external ones.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.internal_ips.iter().chain(&self.external_ips).copied()
+    }
+
     /// Whether two versions of a Node have the same state, as after a kubelet's heartbeat. Labels are not compared.
     pub(crate) fn has_same_state(&self, other: &Self) -> bool {
-        let excluded = |node: &Self| (node.has_exclude_label, node.is_to_be_deleted);
-        let state = |node: &'_ Self| (excluded(node), node.lacks_network, node.uid.clone());
-        state(self) == state(other)
+        let flags = |node: &Self| (node.has_exclude_label, node.is_to_be_deleted, node.lacks_network);
+        (flags(self), &self.uid) == (flags(other), &other.uid)
             && (&self.internal_ips, &self.external_ips, &self.pod_networks)
                 == (&other.internal_ips, &other.external_ips, &other.pod_networks)
     }
@@ -167,9 +170,9 @@ impl From<WireNode> for Arc<CachedNode> {
             is_to_be_deleted: wire.is_to_be_deleted,
             lacks_network: wire.lacks_network,
             labels: LabelDigests::from_labels(wire.labels()),
-            internal_ips: wire.internal,
-            external_ips: wire.external,
-            pod_networks: wire.pods,
+            internal_ips: wire.internal_ips,
+            external_ips: wire.external_ips,
+            pod_networks: wire.pod_networks,
         })
     }
 }
@@ -197,9 +200,12 @@ mod tests {
         let addresses = addresses.map(|(type_, address)| json!({"type": type_, "address": address}));
         let more = (0..1_000).map(|n| json!({"type": "ExternalIP", "address": format!("fd00::{n:x}")}));
         let node = json!({
-            "metadata": {"name": "n", "resourceVersion": "9", "labels": {"a": "b"}, "annotations": {"x": "y".repeat(1_000)}},
-            "spec": {"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24", "fd00:10:244::/64", "odd"], "taints": null},
-            "status": {"addresses": addresses.into_iter().chain(more).collect::<Vec<_>>(), "images": [{"names": ["x"]}]},
+            "metadata": {"name": "n", "resourceVersion": "9", "labels": {"a": "b"},
+                "annotations": {"x": "y".repeat(1_000)}},
+            "spec": {"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24", "fd00:10:244::/64", "odd"],
+                "taints": null},
+            "status": {"addresses": addresses.into_iter().chain(more).collect::<Vec<_>>(),
+                "images": [{"names": ["x"]}]},
         });
 
         let wire: WireNode = serde_json::from_value(node).unwrap();

@@ -3,6 +3,8 @@ use serde_json::json;
 
 use super::*;
 
+use crate::fixtures::{apply_event, ip};
+
 /// A Service with the record of two addresses, of which one is announced already.
 fn service(type_: &str, policy: &str) -> Service {
     serde_json::from_value(json!({
@@ -62,17 +64,12 @@ fn owners_and_endpoints_are_found_in_any_order() {
     let conditions = service.status.as_mut().unwrap().conditions.as_mut().unwrap();
     conditions[1].message = "fd00::1 by b (eth0); 10.0.0.1 by a (eth0)".into();
     let parsed = parse_service(&service, "purelb").unwrap();
-    let announcers = ["10.0.0.1", "fd00::1", "10.0.0.2"].map(|vip| parsed.recorded_owner(ip(vip)));
-    assert_eq!(announcers, [Some("a"), Some("b"), None]);
+    let owners = ["10.0.0.1", "fd00::1", "10.0.0.2"].map(|vip| parsed.recorded_owner(ip(vip)));
+    assert_eq!(owners, [Some("a"), Some("b"), None]);
 
     let mut cache = cache_with_nodes(&["w1", "w2", "w3"]);
     for (name, node) in [("a", "w3"), ("b", "w1")] {
-        cache.apply_event(WatchEvent::Slice(watcher::Event::Apply(slice(
-            name,
-            "web",
-            &json!({}),
-            node,
-        ))));
+        apply_slice(&mut cache, slice(name, "web", &json!({}), node));
     }
     let parsed = cache.managed_services().iter().next().unwrap().1;
     assert_eq!(
@@ -92,7 +89,7 @@ fn vips_come_from_record_not_annotations() {
             "status": status,
         });
         let parsed = super::parse_service(&serde_json::from_value(service).unwrap(), "purelb");
-        parsed.map_or_else(Vec::new, |read| read.vips.into())
+        parsed.map_or_else(Vec::new, |service| service.vips.into())
     };
 
     let ingress = json!({"ingress": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}]});
@@ -126,18 +123,15 @@ fn legacy_addresses_are_pending_until_recorded() {
         let mut cache = ApiCache::default();
         let pool = json!({"pool": "10.0.0.0/24", "subnet": "10.0.0.0/24"});
         let group = json!({"metadata": {"namespace": "purelb", "name": "a"}, "spec": {"local": {"v4pool": pool}}});
-        cache.apply_event(WatchEvent::Group(watcher::Event::Apply(
-            serde_json::from_value(group).unwrap(),
-        )));
+        cache.apply_event(WatchEvent::Group(apply_event(group)));
 
         let service = json!({
-            "metadata": {"namespace": "default", "name": "web", "annotations": {"purelb.io/allocated-by": allocated_by}},
+            "metadata": {"namespace": "default", "name": "web",
+                "annotations": {"purelb.io/allocated-by": allocated_by}},
             "spec": {"type": "LoadBalancer"},
             "status": {"loadBalancer": {"ingress": ingress}, "conditions": conditions},
         });
-        cache.apply_event(WatchEvent::Service(watcher::Event::Apply(
-            serde_json::from_value(service).unwrap(),
-        )));
+        cache.apply_event(WatchEvent::Service(apply_event(service)));
         cache.unrecorded_count() == 1
     };
 
@@ -191,14 +185,12 @@ fn legacy_addresses_are_pending_until_recorded() {
     }
 }
 
-fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
+fn apply_node(cache: &mut ApiCache, node: serde_json::Value) {
+    cache.apply_event(WatchEvent::Node(apply_event(node)));
 }
 
-fn apply_node(cache: &mut ApiCache, node: serde_json::Value) {
-    cache.apply_event(WatchEvent::Node(watcher::Event::Apply(
-        serde_json::from_value(node).unwrap(),
-    )));
+fn apply_slice(cache: &mut ApiCache, slice: WireSlice) {
+    cache.apply_event(WatchEvent::Slice(watcher::Event::Apply(slice)));
 }
 
 #[test]
@@ -211,7 +203,8 @@ fn label_or_taint_excludes_node_cordon_does_not() {
         (
             "cordoned",
             json!({}),
-            json!({"unschedulable": true, "taints": [{"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"}]}),
+            json!({"unschedulable": true,
+                "taints": [{"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"}]}),
             false,
         ),
         (
@@ -245,9 +238,7 @@ fn ignore_exclude_label_does_not_cover_taint() {
 
     let mut apply_agent = |name: &str, spec: serde_json::Value| {
         let agent = json!({"metadata": {"namespace": "purelb", "name": name}, "spec": spec});
-        cache.apply_event(WatchEvent::Agent(watcher::Event::Apply(
-            serde_json::from_value(agent).unwrap(),
-        )));
+        cache.apply_event(WatchEvent::Agent(apply_event(agent)));
         (excluded(&cache), cache.take_dirty_scope())
     };
 
@@ -275,7 +266,7 @@ fn local_labels_follow_local_node() {
     assert!(cache.local_labels().is_empty());
 }
 
-fn slice(name: &str, service: &str, conditions: &serde_json::Value, node: &str) -> endpoint_slice::WireSlice {
+fn slice(name: &str, service: &str, conditions: &serde_json::Value, node: &str) -> WireSlice {
     serde_json::from_value(json!({
         "metadata": {"namespace": "default", "name": name, "labels": {"kubernetes.io/service-name": service}},
         "addressType": "IPv4",
@@ -356,9 +347,7 @@ fn node_address_is_reserved_unless_vip() {
     // API servers behind the Service, and one that has its address to itself.
     let api = json!({"metadata": {"namespace": "default", "name": "kubernetes"},
         "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["10.9.0.2"]}]});
-    cache.apply_event(WatchEvent::Slice(watcher::Event::Apply(
-        serde_json::from_value(api).unwrap(),
-    )));
+    cache.apply_event(WatchEvent::Slice(apply_event(api)));
     assert_eq!(cache.reserved_addresses().get(&ip("10.0.0.1")), None);
     assert_eq!(cache.reserved_addresses()[&ip("10.9.0.2")], AddressUser::ApiServer);
 
@@ -405,31 +394,21 @@ fn endpoints_are_nodeless_if_none_names_a_node() {
     let mut cache = cache_with_nodes(&["m"]);
     assert!(!is_nodeless(&cache));
 
-    let gateway = json!({"metadata": {"namespace": "default", "name": "a", "labels": {"kubernetes.io/service-name": "web"}},
-        "endpoints": [{"addresses": ["192.192.192.192"]}]});
-    cache.apply_event(WatchEvent::Slice(watcher::Event::Apply(
-        serde_json::from_value(gateway).unwrap(),
-    )));
+    let gateway = json!({
+        "metadata": {"namespace": "default", "name": "a", "labels": {"kubernetes.io/service-name": "web"}},
+        "endpoints": [{"addresses": ["192.192.192.192"]}],
+    });
+    cache.apply_event(WatchEvent::Slice(apply_event(gateway)));
     assert!(is_nodeless(&cache));
 
-    cache.apply_event(WatchEvent::Slice(watcher::Event::Apply(slice(
-        "b",
-        "web",
-        &json!({}),
-        "deleted",
-    ))));
+    apply_slice(&mut cache, slice("b", "web", &json!({}), "deleted"));
     assert!(!is_nodeless(&cache));
 }
 
 #[test]
 fn endpoints_count_only_on_existing_nodes() {
     let mut cache = cache_with_nodes(&["m"]);
-    cache.apply_event(WatchEvent::Slice(watcher::Event::Apply(slice(
-        "a",
-        "web",
-        &json!({}),
-        "w11",
-    ))));
+    apply_slice(&mut cache, slice("a", "web", &json!({}), "w11"));
     assert_eq!(endpoint_nodes(&cache), [""; 0]);
     assert!(cache.managed_services().iter().next().unwrap().1.has_endpoints);
 
@@ -447,7 +426,10 @@ fn events_dirty_only_dependent_vips() {
     let vips = ReconcileScope::Vips(BTreeSet::from([ip("10.0.0.1"), ip("fd00::1")]));
     assert_eq!(cache.take_dirty_scope(), ReconcileScope::All, "a node came");
 
-    let with_label = |label: &str, version: &str| json!({"metadata": {"name": "m", "resourceVersion": version, "labels": {label: ""}}});
+    let with_label = |label: &str, version: &str| {
+        let metadata = json!({"name": "m", "resourceVersion": version, "labels": {label: ""}});
+        json!({"metadata": metadata})
+    };
     let web = |policy| {
         let mut web = service("LoadBalancer", policy);
         web.metadata.resource_version = Some("7".into());
@@ -459,48 +441,33 @@ fn events_dirty_only_dependent_vips() {
             "endpoints": [{"nodeName": node}]}))
         .unwrap();
         slice["metadata"]["resourceVersion"] = version.into();
-        WatchEvent::Slice(watcher::Event::Apply(serde_json::from_value(slice).unwrap()))
+        WatchEvent::Slice(apply_event(slice))
     };
-    let node = |node| WatchEvent::Node(watcher::Event::Apply(serde_json::from_value(node).unwrap()));
+    let node = |node| WatchEvent::Node(apply_event(node));
     let group = |version: &str, pool: &str, used: u32| {
         let group = json!({"metadata": {"namespace": "purelb", "name": "a", "resourceVersion": version},
             "spec": {"remote": {"v4pool": {"pool": pool, "subnet": pool}}}, "status": {"allocatedIPv4": used}});
-        WatchEvent::Group(watcher::Event::Apply(serde_json::from_value(group).unwrap()))
+        WatchEvent::Group(apply_event(group))
     };
     let agent = |version: &str, interface: &str, nodes: u32| {
         let agent = json!({"metadata": {"namespace": "purelb", "name": "a", "resourceVersion": version},
             "spec": {"local": {"localInterface": interface}}, "status": {"nodes": nodes}});
-        WatchEvent::Agent(watcher::Event::Apply(serde_json::from_value(agent).unwrap()))
+        WatchEvent::Agent(apply_event(agent))
     };
 
+    let nothing = ReconcileScope::default;
     for (name, watch_event, expected) in vec![
         ("an LBNodeAgent", agent("1", "default", 0), ReconcileScope::All),
-        (
-            "an LBNodeAgent's status",
-            agent("2", "default", 1),
-            ReconcileScope::default(),
-        ),
+        ("an LBNodeAgent's status", agent("2", "default", 1), nothing()),
         ("another interface", agent("3", "eth1", 1), ReconcileScope::All),
         ("a group", group("1", "10.9.0.0/24", 0), ReconcileScope::All),
-        (
-            "a group's status",
-            group("2", "10.9.0.0/24", 1),
-            ReconcileScope::default(),
-        ),
+        ("a group's status", group("2", "10.9.0.0/24", 1), nothing()),
         ("another range", group("3", "10.9.0.0/25", 1), ReconcileScope::All),
-        (
-            "the same Service",
-            WatchEvent::Service(web("Local")),
-            ReconcileScope::default(),
-        ),
+        ("the same Service", WatchEvent::Service(web("Local")), nothing()),
         ("another policy", WatchEvent::Service(web("Cluster")), vips.clone()),
         ("an endpoint", slice("1", "m"), vips.clone()),
-        ("the same endpoint", slice("2", "m"), ReconcileScope::default()),
-        (
-            "a node's heartbeat",
-            node(with_label("rack", "2")),
-            ReconcileScope::default(),
-        ),
+        ("the same endpoint", slice("2", "m"), nothing()),
+        ("a node's heartbeat", node(with_label("rack", "2")), nothing()),
         (
             "a node that is excluded",
             node(with_label(node::EXCLUDE_LABEL, "3")),

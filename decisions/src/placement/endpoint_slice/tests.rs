@@ -46,8 +46,8 @@ fn only_usable_endpoints_and_ports_are_kept() {
                 {"addresses": ["10.0.0.3"], "conditions": {"ready": false, "serving": true, "terminating": true}},
                 {"addresses": ["example.org"]},
             ],
-            "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}, {"name": "any"},
-                {"port": 1, "protocol": "ICMP"}, {"port": 70_000}, {"port": 0}, {"port": -1}],
+            "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"},
+                {"name": "any"}, {"port": 1, "protocol": "ICMP"}, {"port": 70_000}, {"port": 0}, {"port": -1}],
         }))
     };
 

@@ -201,20 +201,15 @@ pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -
 /// Time until the next desired address must be refreshed, given the state before the last change; `None` if none
 /// expires.
 pub fn next_refresh_in(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -> Option<Duration> {
-    let expiring: Vec<&VipAddress> = desired
-        .iter()
-        .filter(|vip| vip.valid != AddressLifetime::Forever)
-        .collect();
-    if expiring.is_empty() {
-        return None;
-    }
+    let expiring = desired.iter().filter(|vip| vip.valid != AddressLifetime::Forever);
+    let mut expiring = expiring.peekable();
+    expiring.peek()?;
 
     let held: BTreeMap<(u32, IpAddr), &KernelAddress> = actual
         .managed_addresses()
         .map(|address| ((address.link, address.ip), address))
         .collect();
     expiring
-        .into_iter()
         .filter_map(|vip| vip.time_to_refresh(held.get(&(vip.link, vip.ip)).copied()))
         .min()
 }

@@ -277,15 +277,9 @@ impl KernelSnapshot {
         let is_own = |address: &&KernelAddress| !address.is_managed && address.is_secondary && address.ip.is_ipv4();
         for own in self.addresses.iter().filter(is_own) {
             // The kernel lists them in their order.
-            let mut same_subnet = self
-                .addresses
-                .iter()
-                .filter(|address| address.is_in_same_subnet(own))
-                .peekable();
-            if same_subnet.peek().is_some_and(|primary| primary.is_managed) {
-                let before = same_subnet.take_while(|address| address.is_managed);
-                misplaced.extend(before.map(|vip| (vip.link, vip.ip)));
-            }
+            let same_subnet = self.addresses.iter().filter(|address| address.is_in_same_subnet(own));
+            let before = same_subnet.take_while(|address| address.is_managed);
+            misplaced.extend(before.map(|vip| (vip.link, vip.ip)));
         }
         misplaced
     }

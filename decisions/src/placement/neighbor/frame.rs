@@ -73,24 +73,9 @@ pub fn unsolicited_na(mac: Mac, ip: Ipv6Addr, is_router: bool) -> [u8; NA_FRAME_
 
     let mut message = FrameWriter::<32>::new();
     // Type 136, code 0, checksum to come, flags and reserved bits, target, option 2 of one unit of eight bytes.
-    message
-        .put(&[136, 0, 0, 0, flags, 0, 0, 0])
-        .put(&ip.octets())
-        .put(&[2, 1])
-        .put(&mac);
-    let checksum = icmpv6_checksum(ip, ALL_NODES, &message.bytes);
-    let [_, _, high, low, ..] = &mut message.bytes;
-    [*high, *low] = checksum.to_be_bytes();
-
-    let mut frame = FrameWriter::new();
-    frame.put(&ALL_NODES_MAC).put(&mac).put(&[0x86, 0xdd]);
-    // Version 6, payload of 32 bytes, next header ICMPv6, hop limit 255.
-    frame
-        .put(&[0x60, 0, 0, 0, 0, 32, 58, 255])
-        .put(&ip.octets())
-        .put(&ALL_NODES.octets());
-    frame.put(&message.bytes);
-    frame.bytes
+    message.put(&[136, 0, 0, 0, flags, 0, 0, 0]).put(&ip.octets());
+    message.put(&[2, 1]).put(&mac);
+    icmpv6_frame((mac, ip), (ALL_NODES_MAC, ALL_NODES), message.bytes)
 }
 
 /// The neighbor solicitation of duplicate address detection: from the unspecified address to the solicited-node group
@@ -103,43 +88,36 @@ pub fn dad_solicitation(mac: Mac, ip: Ipv6Addr, to: Option<Mac>) -> [u8; NS_FRAM
 
     let mut message = FrameWriter::<24>::new();
     message.put(&[135, 0, 0, 0, 0, 0, 0, 0]).put(&ip.octets());
-    let checksum = icmpv6_checksum(Ipv6Addr::UNSPECIFIED, group, &message.bytes);
-    let [_, _, high, low, ..] = &mut message.bytes;
-    [*high, *low] = checksum.to_be_bytes();
-
-    let mut frame = FrameWriter::new();
-    frame
-        .put(&to.unwrap_or([0x33, 0x33, 0xff, x, y, z]))
-        .put(&mac)
-        .put(&[0x86, 0xdd]);
-    frame
-        .put(&[0x60, 0, 0, 0, 0, 24, 58, 255])
-        .put(&Ipv6Addr::UNSPECIFIED.octets())
-        .put(&group.octets());
-    frame.put(&message.bytes);
-    frame.bytes
+    let to = to.unwrap_or([0x33, 0x33, 0xff, x, y, z]);
+    icmpv6_frame((mac, Ipv6Addr::UNSPECIFIED), (to, group), message.bytes)
 }
 
 /// A unicast neighbor solicitation, as neighbor unreachability detection sends it (RFC 4861 section 7.3): from `source`
 /// to the probed address, with the source link-layer address option, hop limit 255. The answer goes only to the sender.
 pub fn unicast_solicitation(mac: Mac, source: Ipv6Addr, ip: Ipv6Addr, to: Mac) -> [u8; UNICAST_NS_FRAME_LEN] {
     let mut message = FrameWriter::<32>::new();
-    message
-        .put(&[135, 0, 0, 0, 0, 0, 0, 0])
-        .put(&ip.octets())
-        .put(&[1, 1])
-        .put(&mac);
-    let checksum = icmpv6_checksum(source, ip, &message.bytes);
-    let [_, _, high, low, ..] = &mut message.bytes;
-    [*high, *low] = checksum.to_be_bytes();
+    message.put(&[135, 0, 0, 0, 0, 0, 0, 0]).put(&ip.octets());
+    message.put(&[1, 1]).put(&mac);
+    icmpv6_frame((mac, source), (to, ip), message.bytes)
+}
 
+/// Fills in the checksum of an `ICMPv6` message, and puts the Ethernet and IPv6 headers before it.
+fn icmpv6_frame<const MESSAGE_LEN: usize, const FRAME_LEN: usize>(
+    (source_mac, source): (Mac, Ipv6Addr),
+    (destination_mac, destination): (Mac, Ipv6Addr),
+    mut message: [u8; MESSAGE_LEN],
+) -> [u8; FRAME_LEN] {
+    let checksum = icmpv6_checksum(source, destination, &message);
+    if let [_, _, high, low, ..] = message.as_mut_slice() {
+        [*high, *low] = checksum.to_be_bytes();
+    }
+
+    let payload_len = u8::try_from(MESSAGE_LEN).unwrap_or_default();
     let mut frame = FrameWriter::new();
-    frame.put(&to).put(&mac).put(&[0x86, 0xdd]);
-    frame
-        .put(&[0x60, 0, 0, 0, 0, 32, 58, 255])
-        .put(&source.octets())
-        .put(&ip.octets());
-    frame.put(&message.bytes);
+    frame.put(&destination_mac).put(&source_mac).put(&[0x86, 0xdd]);
+    // Version 6, payload length, next header ICMPv6, hop limit 255.
+    frame.put(&[0x60, 0, 0, 0, 0, payload_len, 58, 255]);
+    frame.put(&source.octets()).put(&destination.octets()).put(&message);
     frame.bytes
 }
 
@@ -199,15 +177,6 @@ fn parse_icmpv6_claim(packet: &[u8], mac: Mac) -> Option<(IpAddr, Mac)> {
 /// 8.1).
 fn icmpv6_checksum<const N: usize>(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8; N]) -> u16 {
     const NEXT_HEADER: u32 = 58;
-    let sum_words = |bytes: &[u8]| -> u32 {
-        bytes
-            .chunks(2)
-            .map(|pair| match pair {
-                [high, low] => u32::from(u16::from_be_bytes([*high, *low])),
-                _ => 0,
-            })
-            .sum()
-    };
 
     let mut sum = sum_words(&source.octets())
         + sum_words(&destination.octets())
@@ -218,6 +187,12 @@ fn icmpv6_checksum<const N: usize>(source: Ipv6Addr, destination: Ipv6Addr, mess
         sum = (sum & 0xffff) + (sum >> 16);
     }
     !u16::try_from(sum).unwrap_or_default()
+}
+
+/// The sum of all complete 16-bit words.
+fn sum_words(bytes: &[u8]) -> u32 {
+    let (words, _) = bytes.as_chunks();
+    words.iter().map(|word| u32::from(u16::from_be_bytes(*word))).sum()
 }
 
 /// Bytes written one after the other into a frame of known length.

@@ -77,13 +77,8 @@ impl GroupIndex {
 
     /// Whether each group selects and prefers the same nodes as before.
     pub(crate) fn has_same_rankings(&self, other: &Self) -> bool {
-        let tiers = |groups: &Self| -> Vec<_> {
-            let rankings = groups.rankings.iter();
-            rankings
-                .map(|(name, ranking)| (name.clone(), ranking.tier_by_node.clone()))
-                .collect()
-        };
-        tiers(self) == tiers(other)
+        let mut pairs = self.rankings.values().zip(other.rankings.values());
+        self.rankings.keys().eq(other.rankings.keys()) && pairs.all(|(new, old)| new.tier_by_node == old.tier_by_node)
     }
 
     /// Whether a selector selects a node.

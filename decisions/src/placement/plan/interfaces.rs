@@ -40,10 +40,8 @@ impl LocalSubnets {
             })
         });
 
-        let down = kernel
-            .links
-            .iter()
-            .filter(|link| !link.is_usable() && link.name != config.dummy_interface);
+        let is_down = |link: &&Link| !link.is_usable() && link.name != config.dummy_interface;
+        let down = kernel.links.iter().filter(is_down);
 
         Self {
             interfaces: entries.collect(),
@@ -61,11 +59,9 @@ impl LocalSubnets {
 
     /// Where this node puts a local VIP: the first of its interfaces with the VIP's subnet, with that mask.
     pub(super) fn address_for(&self, config: &NodeConfig, vip: IpAddr) -> Option<InterfaceAddress> {
-        let entries = self
-            .interfaces
-            .iter()
-            .filter(|interface| interface.family == Family::of(vip));
-        entries.into_iter().find_map(|interface| {
+        let family = Family::of(vip);
+        let mut interfaces = self.interfaces.iter().filter(|interface| interface.family == family);
+        interfaces.find_map(|interface| {
             // The narrowest of several, as the kernel routes.
             let containing = interface.subnets.iter().filter(|net| net.contains(&vip));
             let subnet = containing.max_by_key(|net| net.prefix_len())?;
@@ -94,10 +90,8 @@ impl DefaultRouteHistory {
             }
 
             let last = self.0.get(&family).copied().filter(|_| route.is_none());
-            let node_addresses = kernel
-                .addresses
-                .iter()
-                .filter(|address| !address.is_managed && node_ips.contains(&address.ip));
+            let unmanaged = kernel.addresses.iter().filter(|address| !address.is_managed);
+            let node_addresses = unmanaged.filter(|address| node_ips.contains(&address.ip));
             let links = last.into_iter().chain(node_addresses.map(|address| address.link));
             let fallbacks: Vec<_> = links.map(|link| (family, link)).collect();
             kernel.fallback_links.extend(fallbacks);
@@ -109,21 +103,15 @@ impl DefaultRouteHistory {
 fn configured_interfaces<'a>(kernel: &'a KernelSnapshot, config: &NodeConfig, family: Family) -> Vec<&'a Link> {
     let mut links: Vec<&Link> = match &config.local_interfaces {
         InterfaceSelector::Default => {
-            let fallbacks = kernel
-                .fallback_links
-                .iter()
-                .filter(|(link_family, _)| *link_family == family);
+            let fallbacks = kernel.fallback_links.iter().filter(|(other, _)| *other == family);
             let fallbacks = fallbacks.filter_map(|(_, index)| kernel.link(*index));
             kernel.default_interfaces(family).into_iter().chain(fallbacks).collect()
         }
         InterfaceSelector::Matching(pattern) => kernel.links_matching(|name| pattern.is_match(name)).collect(),
     };
-    links.extend(
-        config
-            .extra_interfaces
-            .iter()
-            .filter_map(|name| kernel.link_by_name(name)),
-    );
+
+    let extra = config.extra_interfaces.iter();
+    links.extend(extra.filter_map(|name| kernel.link_by_name(name)));
     links
 }
 
@@ -167,37 +155,35 @@ pub fn unused_interfaces<'a>(kernel: &'a KernelSnapshot, config: &NodeConfig) ->
         .map(|link| link.index)
         .collect();
 
-    let reason = |link: &Link| {
-        if link.name == config.dummy_interface {
-            return "it is for routed addresses".to_owned();
-        }
-        if !configured.contains(&link.index) {
-            return match &config.local_interfaces {
-                InterfaceSelector::Default => {
-                    "localInterface is default, no default route leads there, and it has no address of the Node"
-                        .to_owned()
-                }
-                InterfaceSelector::Matching(pattern) => format!("localInterface \"{pattern}\" does not match it"),
-            };
-        }
-
-        match link.master.and_then(|index| kernel.link(index)) {
-            Some(master) if kernel.is_enslaved(link) => format!("it is a part of {}", master.name),
-            _ if !link.is_up => "it is down".to_owned(),
-            _ if !link.has_carrier => "it has no carrier".to_owned(),
-            _ if kernel.damped_subnets.iter().any(|(index, _)| *index == link.index) => {
-                "its link has just come up, or is flapping".to_owned()
-            }
-            _ => "the node has no address with a subnet on it".to_owned(),
-        }
-    };
-
-    let links = kernel
-        .links
-        .iter()
-        .filter(|link| !link.is_loopback && !by_interface.contains_key(&link.name));
+    let is_unused = |link: &&Link| !link.is_loopback && !by_interface.contains_key(&link.name);
     let is_relevant = |link: &&Link| configured.contains(&link.index) || !kernel.usable_subnets(link.index).is_empty();
-    links.filter(is_relevant).map(|link| (link, reason(link))).collect()
+    let reason = |link: &Link| unused_reason(kernel, config, link, configured.contains(&link.index));
+    let links = kernel.links.iter().filter(is_unused).filter(is_relevant);
+    links.map(|link| (link, reason(link))).collect()
+}
+
+fn unused_reason(kernel: &KernelSnapshot, config: &NodeConfig, link: &Link, is_configured: bool) -> String {
+    if link.name == config.dummy_interface {
+        return "it is for routed addresses".to_owned();
+    }
+    if !is_configured {
+        return match &config.local_interfaces {
+            InterfaceSelector::Default => {
+                "localInterface is default, no default route leads there, and it has no address of the Node".to_owned()
+            }
+            InterfaceSelector::Matching(pattern) => format!("localInterface \"{pattern}\" does not match it"),
+        };
+    }
+
+    match link.master.and_then(|index| kernel.link(index)) {
+        Some(master) if kernel.is_enslaved(link) => format!("it is a part of {}", master.name),
+        _ if !link.is_up => "it is down".to_owned(),
+        _ if !link.has_carrier => "it has no carrier".to_owned(),
+        _ if kernel.damped_subnets.iter().any(|(index, _)| *index == link.index) => {
+            "its link has just come up, or is flapping".to_owned()
+        }
+        _ => "the node has no address with a subnet on it".to_owned(),
+    }
 }
 
 /// The Ethernet addresses at which this node's own addresses in these subnets are reached.

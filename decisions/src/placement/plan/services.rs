@@ -2,10 +2,67 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use crds::ServiceKey;
+use crds::{Announce, ServiceKey};
+use kube::core::Selector;
+use smol_str::SmolStr;
 
-use super::ManagedService;
+use crate::placement::endpoint_slice::NamedPort;
+
+/// A Service with managed addresses. Each node caches all of them, so its fields have no spare capacity.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools)] // Independent settings.
+pub struct ManagedService {
+    pub vips: Box<[IpAddr]>,
+    /// The groups they came from.
+    pub groups: Box<[SmolStr]>,
+    /// `purelb.io/pool-type`, for groups that are gone.
+    pub pool_type: Option<Announce>,
+    /// `externalTrafficPolicy: Local`: only nodes with a ready endpoint serve it.
+    pub is_traffic_local: bool,
+    /// `purelb.io/node-affinity: service-endpoints`: nodes with a ready endpoint are preferred for its local addresses.
+    pub prefers_endpoint_nodes: bool,
+    /// `purelb.io/node-affinity: LABEL=VALUE`: nodes with all of these labels are preferred for its local addresses.
+    pub preferred_labels: Box<[(SmolStr, SmolStr)]>,
+    /// The recorded `nodeSelector` of each address. It applies once no group contains the address.
+    pub node_selectors: Box<[(IpAddr, Arc<Selector>)]>,
+    /// `purelb.io/announce-without-endpoints: false`: it is announced only while it has an endpoint.
+    pub needs_endpoints: bool,
+    /// The Service has an endpoint that is ready, or serving while it terminates.
+    pub has_endpoints: bool,
+    /// The Service has such endpoints, and none of them names a node, as with a Gateway of Cilium, which every node
+    /// serves.
+    pub are_endpoints_nodeless: bool,
+    /// Nodes with an endpoint that is ready; where there is none, with one that serves while it terminates. In order,
+    /// each once.
+    pub endpoint_nodes: Box<[SmolStr]>,
+    /// Its own addresses in the cluster.
+    pub cluster_ips: Box<[IpAddr]>,
+    /// Announcing node of each address, from the status. In the order of the addresses, each once.
+    pub owners: Box<[(IpAddr, SmolStr)]>,
+    pub ports: Box<[NamedPort]>,
+    /// `sessionAffinity: ClientIP`: a client's connections go to one endpoint.
+    pub is_sticky: bool,
+    /// `loadBalancerSourceRanges`: not everybody may connect.
+    pub is_restricted: bool,
+    /// The label `service.kubernetes.io/service-proxy-name`: another program than kube-proxy handles its packets.
+    pub has_other_proxy: bool,
+}
+
+impl ManagedService {
+    /// Node that announces an address, according to the Service's status.
+    pub fn recorded_owner(&self, vip: IpAddr) -> Option<&str> {
+        let index = self.owners.binary_search_by_key(&vip, |(ip, _)| *ip).ok()?;
+        self.owners.get(index).map(|(_, node)| node.as_str())
+    }
+
+    /// Whether a node has one of the endpoints that count.
+    pub(crate) fn has_endpoint_on(&self, node: &str) -> bool {
+        let nodes = &self.endpoint_nodes;
+        nodes.binary_search_by(|name| name.as_str().cmp(node)).is_ok()
+    }
+}
 
 /// The Services with managed addresses. Each change returns the VIPs that must be planned again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,6 +112,11 @@ impl ServiceIndex {
     pub fn services_with_vip(&self, vip: IpAddr) -> impl Iterator<Item = (&ServiceKey, &ManagedService)> {
         let keys = self.by_vip.get(&vip).into_iter().flatten();
         keys.filter_map(|key| Some((key, self.by_key.get(key)?)))
+    }
+
+    /// The same without their names.
+    pub(super) fn sharers_of(&self, vip: IpAddr) -> Vec<&ManagedService> {
+        self.services_with_vip(vip).map(|(_, service)| service).collect()
     }
 
     /// Whether it is the cluster address of one of them.

@@ -1,10 +1,17 @@
-use crds::{ServiceGroupSpec, ServiceKey};
+use std::sync::Arc;
+
+use crds::ServiceKey;
 use proptest::prelude::*;
 use serde_json::json;
 
+use super::DepartureAge::{JustNow, LongAgo, Recently};
 use super::interfaces::usable_interfaces;
 use super::*;
+use crate::fixtures::{groups, parse_group};
+use crate::placement::endpoint_slice;
 use crate::placement::kernel::{DefaultRoute, KernelAddress, Link};
+use crate::placement::peer_state::PeerState::{Agent, Node, Silent, Unheard, Unknown};
+use crate::placement::peer_state::ProbeTarget;
 
 const NODES: [&str; 3] = [
     "tiny-cilium-master-188-1.k8s.tcinternal",
@@ -44,6 +51,10 @@ fn kernel() -> KernelSnapshot {
     }
 }
 
+fn node_config(spec: serde_json::Value) -> NodeConfig {
+    NodeConfig::from_spec(&serde_json::from_value(spec).unwrap()).unwrap()
+}
+
 struct TestCluster {
     node: &'static str,
     groups: GroupIndex,
@@ -69,34 +80,16 @@ impl TestCluster {
             };
             ((*name).to_owned(), candidate)
         };
-        let group = |spec: &str| {
-            serde_saphyr::from_str::<ServiceGroupSpec>(spec)
-                .unwrap()
-                .parse()
-                .unwrap()
-        };
+        let v1 = "{announce: Auto, local: {v4pools: [{pool: 10.31.188.64/26, subnet: 10.31.188.64/26, aggregation: \
+            /32}, {pool: 10.189.0.0/16, subnet: 10.189.0.0/16, aggregation: /32}, {pool: 10.190.0.0/16, subnet: \
+            10.190.0.0/16}]}}";
+        let local = "local: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}";
+        let remote = "remote: {v6pool: {pool: 'fd00:9::/64', subnet: 'fd00:9::/64'}}";
+        let groups = groups(&[("v1", v1), ("local", local), ("remote", remote)]);
 
         Self {
             node: W11,
-            groups: GroupIndex::new(
-                BTreeMap::from([
-                    (
-                        "v1".to_owned(),
-                        group(
-                            "{announce: Auto, local: {v4pools: [{pool: 10.31.188.64/26, subnet: 10.31.188.64/26, aggregation: /32}, {pool: 10.189.0.0/16, subnet: 10.189.0.0/16, aggregation: /32}, {pool: 10.190.0.0/16, subnet: 10.190.0.0/16}]}}",
-                        ),
-                    ),
-                    (
-                        "local".to_owned(),
-                        group("local: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}"),
-                    ),
-                    (
-                        "remote".to_owned(),
-                        group("remote: {v6pool: {pool: 'fd00:9::/64', subnet: 'fd00:9::/64'}}"),
-                    ),
-                ]),
-                BTreeMap::new(),
-            ),
+            groups: GroupIndex::new(groups, BTreeMap::new()),
             candidates: NODES.iter().zip([1, 11, 12]).map(candidate).collect(),
             election: ElectionCache::for_nodes(NODES.map(ToOwned::to_owned).iter()),
             peer_states: PeerStates::new(),
@@ -105,7 +98,7 @@ impl TestCluster {
             conflicts: ConflictDetector::default(),
             reserved: BTreeMap::new(),
             kernel: kernel(),
-            config: NodeConfig::from_spec(&serde_json::from_value(json!({})).unwrap()).unwrap(),
+            config: node_config(json!({})),
         }
     }
 
@@ -123,6 +116,10 @@ impl TestCluster {
             groups: [group.into()].into(),
             ..ManagedService::default()
         })
+    }
+
+    fn describe(&self, group: &str, vip: &str) -> String {
+        describe(&self.place(group, vip))
     }
 
     fn place_service(&self, service: &ManagedService) -> Placement {
@@ -162,8 +159,8 @@ fn describe(placement: &Placement) -> String {
             "routed {}/{} {}",
             placed.address.ip, placed.address.prefix_len, placed.interface
         ),
-        Placement::PendingProbe(placed) => format!("unclear {} {}", placed.address.ip, placed.interface),
-        Placement::Conflict(placed, mac) => format!("taken {} {} {}", placed.address.ip, placed.interface, mac[5]),
+        Placement::PendingProbe(placed) => format!("pending {} {}", placed.address.ip, placed.interface),
+        Placement::Conflict(placed, mac) => format!("conflict {} {} {}", placed.address.ip, placed.interface, mac[5]),
         Placement::OtherNode(node) => format!("other {node}"),
         Placement::Unannounced(reason) => format!("nobody {reason:?}"),
     }
@@ -174,7 +171,7 @@ fn unused_interfaces_have_a_reason() {
     let unused_for = |local: &str, change: &dyn Fn(&mut KernelSnapshot)| {
         let mut kernel = kernel();
         change(&mut kernel);
-        let config = NodeConfig::from_spec(&serde_json::from_value(json!({"localInterface": local})).unwrap()).unwrap();
+        let config = node_config(json!({"localInterface": local}));
         let unused = unused_interfaces(&kernel, &config).into_iter();
         let unused = unused.map(|(link, reason)| format!("{}: {reason}", link.name));
         unused.collect::<Vec<_>>()
@@ -213,14 +210,8 @@ fn unused_interfaces_have_a_reason() {
 #[test]
 fn vip_in_node_subnet_has_one_local_owner() {
     let cluster = TestCluster::new();
-    assert_eq!(
-        describe(&cluster.place("v1", "10.31.188.64")),
-        "local 10.31.188.64/16 eth0"
-    );
-    assert_eq!(
-        describe(&cluster.place("v1", "10.31.188.65")),
-        format!("other {}", NODES[0])
-    );
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), "local 10.31.188.64/16 eth0");
+    assert_eq!(cluster.describe("v1", "10.31.188.65"), format!("other {}", NODES[0]));
 }
 
 #[test]
@@ -230,18 +221,9 @@ fn vip_outside_subnets_is_routed_by_all() {
             node,
             ..TestCluster::new()
         };
-        assert_eq!(
-            describe(&cluster.place("v1", "10.189.0.0")),
-            "routed 10.189.0.0/32 kube-lb0"
-        );
-        assert_eq!(
-            describe(&cluster.place("v1", "10.190.0.7")),
-            "routed 10.190.0.7/16 kube-lb0"
-        );
-        assert_eq!(
-            describe(&cluster.place("remote", "fd00:9::1")),
-            "routed fd00:9::1/64 kube-lb0"
-        );
+        assert_eq!(cluster.describe("v1", "10.189.0.0"), "routed 10.189.0.0/32 kube-lb0");
+        assert_eq!(cluster.describe("v1", "10.190.0.7"), "routed 10.190.0.7/16 kube-lb0");
+        assert_eq!(cluster.describe("remote", "fd00:9::1"), "routed fd00:9::1/64 kube-lb0");
     }
 }
 
@@ -259,38 +241,26 @@ fn one_node_in_subnet_makes_vip_local() {
     let rack = "10.189.0.9/16".parse().unwrap();
     let w12 = cluster.candidates.get_mut(NODES[2]).unwrap();
     w12.addresses.insert(rack);
-    assert_eq!(
-        describe(&cluster.place("v1", "10.189.0.0")),
-        format!("other {}", NODES[2])
-    );
+    assert_eq!(cluster.describe("v1", "10.189.0.0"), format!("other {}", NODES[2]));
 }
 
 #[test]
 fn withdrawn_node_gets_no_vips() {
     let mut cluster = TestCluster::new();
     cluster.candidates.get_mut(W11).unwrap().is_withdrawn = true;
-    assert_eq!(
-        describe(&cluster.place("v1", "10.31.188.64")),
-        format!("other {}", NODES[2])
-    );
-    assert_eq!(describe(&cluster.place("v1", "10.189.0.0")), "nobody Withdrawn");
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), format!("other {}", NODES[2]));
+    assert_eq!(cluster.describe("v1", "10.189.0.0"), "nobody Withdrawn");
     cluster.candidates.remove(NODES[2]);
     cluster.candidates.remove(NODES[0]);
-    assert_eq!(describe(&cluster.place("local", "10.9.0.1")), "nobody NoSubnet");
+    assert_eq!(cluster.describe("local", "10.9.0.1"), "nobody NoSubnet");
 }
 
 #[test]
 fn deleted_group_keeps_vips_announced() {
     let mut cluster = TestCluster::new();
     cluster.groups = GroupIndex::default();
-    assert_eq!(
-        describe(&cluster.place("v1", "10.31.188.64")),
-        "local 10.31.188.64/16 eth0"
-    );
-    assert_eq!(
-        describe(&cluster.place("v1", "10.189.0.0")),
-        "routed 10.189.0.0/32 kube-lb0"
-    );
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), "local 10.31.188.64/16 eth0");
+    assert_eq!(cluster.describe("v1", "10.189.0.0"), "routed 10.189.0.0/32 kube-lb0");
     let service = ManagedService {
         vips: ["10.189.0.0".parse().unwrap()].into(),
         pool_type: Some(Announce::Local),
@@ -303,10 +273,7 @@ fn deleted_group_keeps_vips_announced() {
 fn with_rules(node: &'static str, rules: &str) -> TestCluster {
     let group = |pools: &str| {
         let spec = format!("{{{pools}, {rules}}}");
-        serde_saphyr::from_str::<ServiceGroupSpec>(&spec)
-            .unwrap()
-            .parse()
-            .unwrap()
+        parse_group(&spec)
     };
     let local = "local: {v4pool: {pool: 10.31.188.0/24, subnet: 10.31.0.0/16}}";
     let remote = "remote: {v4pool: {pool: 10.189.0.0/16, subnet: 10.189.0.0/16, aggregation: /32}}";
@@ -490,8 +457,8 @@ fn old_agent_disables_selectors_for_all() {
 
     for (state, is_withdrawn, counts) in [
         (MemberState::Member, false, true),
-        (MemberState::Departed(DepartureAge::Recently), false, true),
-        (MemberState::Departed(DepartureAge::LongAgo), false, false),
+        (MemberState::Departed(Recently), false, true),
+        (MemberState::Departed(LongAgo), false, false),
         (MemberState::Member, true, false),
     ] {
         let cluster = |node| {
@@ -553,10 +520,7 @@ fn thousand_nodes_elect_same_stable_owners() {
         "{{local: {{v4pool: {{pool: 10.31.255.0/24, subnet: 10.31.0.0/16}}}}, preferredNodes: {preferred}, \
          nodeSelector: {{matchExpressions: [{{key: zone, operator: NotIn, values: [z0]}}]}}}}"
     );
-    let group: Group = serde_saphyr::from_str::<ServiceGroupSpec>(&spec)
-        .unwrap()
-        .parse()
-        .unwrap();
+    let group: Group = parse_group(&spec);
 
     // Of ten zones the first is excluded and the second preferred, most of all its nodes with a fast disk.
     let labels = (0..NODE_COUNT).map(|index| {
@@ -627,12 +591,12 @@ fn thousand_nodes_elect_same_stable_owners() {
     let owners: BTreeSet<String> = before.values().cloned().collect();
     assert!(owners.is_subset(&best) && owners.len() > best.len() / 2, "{owners:?}");
 
-    for owned_by_peers in best.iter().take(5) {
+    for lost in best.iter().take(5) {
         let mut candidates = candidates.clone();
-        candidates.remove(owned_by_peers);
+        candidates.remove(lost);
         let after = elect("node0", &candidates);
         for (ip, owner) in &before {
-            assert_eq!(after[ip] == *owner, owner != owned_by_peers, "{ip}");
+            assert_eq!(after[ip] == *owner, owner != lost, "{ip}");
         }
     }
 
@@ -669,18 +633,18 @@ fn local_policy_needs_endpoint_unless_forwarded() {
         is_traffic_local: true,
         ..ManagedService::default()
     };
-    let (local_placement, other_placement) = ("local 10.31.188.64/16 eth0", format!("other {}", NODES[0]));
+    let (here, elsewhere) = ("local 10.31.188.64/16 eth0", format!("other {}", NODES[0]));
 
     assert_eq!(
         describe(&TestCluster::new().without_forwarding().place_service(&service)),
-        local_placement
+        here
     );
     service.endpoint_nodes = [NODES[0].into()].into();
     assert_eq!(
         describe(&TestCluster::new().without_forwarding().place_service(&service)),
-        other_placement
+        elsewhere
     );
-    assert_eq!(describe(&TestCluster::new().place_service(&service)), local_placement);
+    assert_eq!(describe(&TestCluster::new().place_service(&service)), here);
 
     let port = |protocol| endpoint_slice::NamedPort {
         name: "p".into(),
@@ -688,9 +652,9 @@ fn local_policy_needs_endpoint_unless_forwarded() {
         port: 80,
     };
     for (protocol, expected) in [
-        (endpoint_slice::TCP, local_placement),
-        (endpoint_slice::UDP, &*other_placement),
-        (132, &*other_placement),
+        (endpoint_slice::TCP, here),
+        (endpoint_slice::UDP, &*elsewhere),
+        (132, &*elsewhere),
     ] {
         let service = ManagedService {
             ports: [port(endpoint_slice::TCP), port(protocol)].into(),
@@ -703,7 +667,7 @@ fn local_policy_needs_endpoint_unless_forwarded() {
         );
     }
 
-    for (count, expected) in [(1_000, local_placement), (1_001, &*other_placement)] {
+    for (count, expected) in [(1_000, here), (1_001, &*elsewhere)] {
         let service = ManagedService {
             ports: vec![port(endpoint_slice::TCP); count].into(),
             ..service.clone()
@@ -717,21 +681,18 @@ fn local_policy_needs_endpoint_unless_forwarded() {
 
     let mut cluster = TestCluster::new();
     let spec = "{directServerReturn: false, local: {v4pool: {pool: 10.31.188.64/26, subnet: 10.31.188.64/26}}}";
-    let group = serde_saphyr::from_str::<ServiceGroupSpec>(spec)
-        .unwrap()
-        .parse()
-        .unwrap();
+    let group = parse_group(spec);
     cluster.groups = GroupIndex::new([("v1".to_owned(), group)].into(), BTreeMap::new());
     assert_eq!(
         describe(&cluster.place_service(&service)),
-        other_placement,
+        elsewhere,
         "the group wants no forwarding"
     );
 
     for (state, is_withdrawn, expected) in [
-        (MemberState::Member, false, &*other_placement),
-        (MemberState::Departed(DepartureAge::LongAgo), false, local_placement),
-        (MemberState::Member, true, local_placement),
+        (MemberState::Member, false, &*elsewhere),
+        (MemberState::Departed(LongAgo), false, here),
+        (MemberState::Member, true, here),
     ] {
         let mut cluster = TestCluster::new();
         let old = Candidate {
@@ -856,7 +817,7 @@ proptest! {
 fn interfaces_follow_configuration() {
     let kernel = kernel();
     let names = |config: serde_json::Value, family| {
-        let config = NodeConfig::from_spec(&serde_json::from_value(config).unwrap()).unwrap();
+        let config = node_config(config);
         let found = usable_interfaces(&kernel, &config, family);
         found
             .into_iter()
@@ -882,7 +843,7 @@ fn interfaces_follow_configuration() {
 #[test]
 fn lost_default_route_uses_fallback_interfaces() {
     let names = |kernel: &KernelSnapshot| {
-        let config = NodeConfig::from_spec(&serde_json::from_value(json!({})).unwrap()).unwrap();
+        let config = node_config(json!({}));
         let names_for = |family| {
             usable_interfaces(kernel, &config, family)
                 .into_iter()
@@ -981,7 +942,7 @@ fn vip_of_down_link_is_not_routed() {
     let mut cluster = TestCluster::new();
     cluster.candidates.clear();
     cluster.kernel.links[0].has_carrier = false;
-    assert_eq!(describe(&cluster.place("v1", "10.31.188.64")), "nobody LinkDown");
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), "nobody LinkDown");
 }
 
 #[test]
@@ -995,16 +956,10 @@ fn shared_vip_prefers_node_serving_all() {
         ..ManagedService::default()
     };
     let other = |node: usize| format!("other {}", NODES[node]);
-    let (local_placement, routed) = ("local 10.31.188.64/16 eth0", "routed 10.189.0.0/32 kube-lb0");
+    let (here, routed) = ("local 10.31.188.64/16 eth0", "routed 10.189.0.0/32 kube-lb0");
 
     for (name, a, b, local, remote) in [
-        (
-            "anywhere",
-            service(false, &[]),
-            service(false, &[0]),
-            local_placement,
-            routed,
-        ),
+        ("anywhere", service(false, &[]), service(false, &[0]), here, routed),
         (
             "one is particular",
             service(true, &[0]),
@@ -1023,7 +978,7 @@ fn shared_vip_prefers_node_serving_all() {
             "both are, of different nodes",
             service(true, &[0]),
             service(true, &[1]),
-            local_placement,
+            here,
             routed,
         ),
         (
@@ -1037,7 +992,7 @@ fn shared_vip_prefers_node_serving_all() {
             "one has none, the other does not mind",
             service(true, &[]),
             service(false, &[]),
-            local_placement,
+            here,
             routed,
         ),
         (
@@ -1047,14 +1002,14 @@ fn shared_vip_prefers_node_serving_all() {
                 are_endpoints_nodeless: true,
                 ..service(true, &[])
             },
-            local_placement,
+            here,
             routed,
         ),
         (
             "neither has any",
             service(true, &[]),
             service(true, &[]),
-            local_placement,
+            here,
             "nobody NoEndpoint",
         ),
     ] {
@@ -1072,7 +1027,7 @@ fn shared_vip_prefers_node_serving_all() {
         let forwarded = TestCluster::new().plan(&services).placements;
         assert_eq!(
             forwarded.values().map(describe).collect::<Vec<_>>(),
-            [local_placement, remote],
+            [here, remote],
             "{name}"
         );
     }
@@ -1124,52 +1079,42 @@ fn vip_without_endpoints_announced_by_default() {
 #[test]
 fn new_vip_is_probed_before_announcement() {
     let ip: IpAddr = "10.31.188.64".parse().unwrap();
-    let (local_placement, pending) = ("local 10.31.188.64/16 eth0", "unclear 10.31.188.64 eth0");
+    let (here, pending) = ("local 10.31.188.64/16 eth0", "pending 10.31.188.64 eth0");
     let mut cluster = TestCluster::new();
     cluster.kernel.links[0].mac = Some([2; 6]);
-    assert_eq!(describe(&cluster.place("v1", "10.31.188.64")), pending);
-    assert_eq!(
-        describe(&cluster.place("v1", "10.189.0.0")),
-        "routed 10.189.0.0/32 kube-lb0"
-    );
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), pending);
+    assert_eq!(cluster.describe("v1", "10.189.0.0"), "routed 10.189.0.0/32 kube-lb0");
 
     cluster
         .conflicts
         .record_results(std::time::Duration::ZERO, &[(2, ip)], &BTreeMap::from([(ip, [7; 6])]));
-    assert_eq!(
-        describe(&cluster.place("v1", "10.31.188.64")),
-        "taken 10.31.188.64 eth0 7"
-    );
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), "conflict 10.31.188.64 eth0 7");
     assert_eq!(
         describe(&cluster.place_service(&service_owned_by(NODES[0]))),
-        local_placement,
+        here,
         "it was announced before"
     );
     cluster
         .conflicts
         .record_results(std::time::Duration::ZERO, &[(2, ip)], &BTreeMap::new());
-    assert_eq!(describe(&cluster.place("v1", "10.31.188.64")), local_placement);
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), here);
 
     cluster.conflicts = ConflictDetector::default();
     cluster.kernel.addresses.push(KernelAddress {
         is_managed: true,
         ..KernelAddress::new(2, ip, 16)
     });
-    assert_eq!(
-        describe(&cluster.place("v1", "10.31.188.64")),
-        local_placement,
-        "this node has it"
-    );
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), here, "this node has it");
     cluster.kernel.addresses.last_mut().unwrap().is_managed = false;
     assert_eq!(
-        describe(&cluster.place("v1", "10.31.188.64")),
-        "taken 10.31.188.64 eth0 2",
+        cluster.describe("v1", "10.31.188.64"),
+        "conflict 10.31.188.64 eth0 2",
         "it is the node's own"
     );
 
     cluster.kernel.addresses.pop();
     cluster.config.detects_conflicts = false;
-    assert_eq!(describe(&cluster.place("v1", "10.31.188.64")), local_placement);
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), here);
     cluster.config.detects_conflicts = true;
 }
 
@@ -1179,12 +1124,10 @@ fn skip_ipv6_dad_skips_only_ipv6_probes() {
     cluster.kernel.links[0].mac = Some([2; 6]);
     let group = |skips: bool| {
         let spec = format!(
-            "local: {{skipIPv6DAD: {skips}, v4pool: {{pool: 10.31.188.0/24, subnet: 10.31.0.0/16}}, v6pool: {{pool: 'fd00::/64', subnet: 'fd00::/64'}}}}"
+            "local: {{skipIPv6DAD: {skips}, v4pool: {{pool: 10.31.188.0/24, subnet: 10.31.0.0/16}}, v6pool: {{pool: \
+             'fd00::/64', subnet: 'fd00::/64'}}}}"
         );
-        serde_saphyr::from_str::<ServiceGroupSpec>(&spec)
-            .unwrap()
-            .parse()
-            .unwrap()
+        parse_group(&spec)
     };
 
     for node in NODES {
@@ -1332,92 +1275,32 @@ fn address_in_use_is_never_announced() {
     }
 
     // The first address of a subnet is one like any other.
-    assert!(!describe(&cluster.place("v1", "10.31.0.0")).contains("InUse"));
+    assert!(!cluster.describe("v1", "10.31.0.0").contains("InUse"));
 }
 
 #[test]
 fn probe_results_override_gossip() {
-    let departed = MemberState::Departed(DepartureAge::JustNow);
-    let recently = MemberState::Departed(DepartureAge::Recently);
-    let long_gone = MemberState::Departed(DepartureAge::LongAgo);
-    let (local_placement, other_placement) = ("local 10.31.188.64/16 eth0", &*format!("other {W11}"));
+    let departed = MemberState::Departed(JustNow);
+    let recently = MemberState::Departed(Recently);
+    let long_gone = MemberState::Departed(LongAgo);
+    let (here, elsewhere) = ("local 10.31.188.64/16 eth0", &*format!("other {W11}"));
 
     for (name, state, probed, owner, expected) in [
-        ("well", MemberState::Member, Some(Direct::Agent), W11, other_placement),
-        ("not watched yet", MemberState::Member, None, W11, other_placement),
-        (
-            "never heard",
-            MemberState::Member,
-            Some(Direct::Unheard),
-            W11,
-            other_placement,
-        ),
-        (
-            "agent killed",
-            MemberState::Member,
-            Some(Direct::Node),
-            W11,
-            other_placement,
-        ),
-        (
-            "cut off",
-            MemberState::Member,
-            Some(Direct::Silent),
-            W11,
-            local_placement,
-        ),
-        ("hearsay", departed, Some(Direct::Agent), NODES[2], other_placement),
-        (
-            "hearsay for long",
-            long_gone,
-            Some(Direct::Agent),
-            NODES[2],
-            other_placement,
-        ),
-        (
-            "agent killed, given up",
-            recently,
-            Some(Direct::Node),
-            W11,
-            other_placement,
-        ),
-        (
-            "agent killed, and not back in time",
-            long_gone,
-            Some(Direct::Node),
-            W11,
-            local_placement,
-        ),
-        (
-            "a VIP it never had",
-            recently,
-            Some(Direct::Node),
-            NODES[2],
-            local_placement,
-        ),
-        ("given up, not listened for yet", departed, None, W11, other_placement),
-        (
-            "given up, listening",
-            departed,
-            Some(Direct::Unknown),
-            W11,
-            other_placement,
-        ),
-        (
-            "given up and silent",
-            departed,
-            Some(Direct::Silent),
-            W11,
-            local_placement,
-        ),
-        (
-            "given up and never heard",
-            departed,
-            Some(Direct::Unheard),
-            W11,
-            local_placement,
-        ),
-        ("long gone", long_gone, None, W11, local_placement),
+        ("well", MemberState::Member, Some(Agent), W11, elsewhere),
+        ("not watched yet", MemberState::Member, None, W11, elsewhere),
+        ("never heard", MemberState::Member, Some(Unheard), W11, elsewhere),
+        ("agent killed", MemberState::Member, Some(Node), W11, elsewhere),
+        ("cut off", MemberState::Member, Some(Silent), W11, here),
+        ("hearsay", departed, Some(Agent), NODES[2], elsewhere),
+        ("hearsay for long", long_gone, Some(Agent), NODES[2], elsewhere),
+        ("agent killed, given up", recently, Some(Node), W11, elsewhere),
+        ("agent killed, and not back in time", long_gone, Some(Node), W11, here),
+        ("a VIP it never had", recently, Some(Node), NODES[2], here),
+        ("given up, not listened for yet", departed, None, W11, elsewhere),
+        ("given up, listening", departed, Some(Unknown), W11, elsewhere),
+        ("given up and silent", departed, Some(Silent), W11, here),
+        ("given up and never heard", departed, Some(Unheard), W11, here),
+        ("long gone", long_gone, None, W11, here),
     ] {
         let mut cluster = TestCluster {
             node: NODES[2],
@@ -1440,21 +1323,15 @@ fn probe_results_override_gossip() {
 fn isolated_node_withdraws_only_local_vips() {
     let mut cluster = TestCluster::new();
     cluster.isolated_families.insert(Family::V6);
-    assert_eq!(
-        describe(&cluster.place("v1", "10.31.188.64")),
-        "local 10.31.188.64/16 eth0"
-    );
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), "local 10.31.188.64/16 eth0");
     cluster.isolated_families = BTreeSet::from([Family::V4]);
-    assert_eq!(describe(&cluster.place("v1", "10.31.188.64")), "nobody Isolated");
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), "nobody Isolated");
     cluster.uncontested.insert("10.31.188.64".parse().unwrap());
     assert!(!matches!(
         cluster.place("v1", "10.31.188.64"),
         Placement::Unannounced(_)
     ));
-    assert_eq!(
-        describe(&cluster.place("v1", "10.189.0.0")),
-        "routed 10.189.0.0/32 kube-lb0"
-    );
+    assert_eq!(cluster.describe("v1", "10.189.0.0"), "routed 10.189.0.0/32 kube-lb0");
 }
 
 #[test]
@@ -1474,7 +1351,7 @@ fn silence_on_other_link_or_subnet_is_ignored() {
             node: NODES[2],
             ..TestCluster::new()
         };
-        cluster.peer_states.insert(other_target.clone(), Direct::Silent);
+        cluster.peer_states.insert(other_target.clone(), Silent);
         let description = describe(&cluster.place_service(&service_owned_by(W11)));
         assert_eq!(description, format!("other {W11}"), "{other_target:?}");
     }
@@ -1489,14 +1366,14 @@ fn probe_uses_vip_only_for_departed_owner() {
         ("a member", MemberState::Member, W11, true, Some("10.31.188.11")),
         (
             "departed",
-            MemberState::Departed(DepartureAge::Recently),
+            MemberState::Departed(Recently),
             W11,
             true,
             Some("10.31.188.64"),
         ),
         (
             "it announces nothing",
-            MemberState::Departed(DepartureAge::JustNow),
+            MemberState::Departed(JustNow),
             NODES[0],
             true,
             None,
@@ -1517,7 +1394,7 @@ fn probe_uses_vip_only_for_departed_owner() {
         let w11 = cluster.candidates.get_mut(W11).unwrap();
         w11.state = state;
         w11.macs.extend(mac.then_some((own, [2, 0, 0, 0, 0, 11])));
-        cluster.peer_states.insert(target_on_eth0(W11), Direct::Node);
+        cluster.peer_states.insert(target_on_eth0(W11), Node);
 
         let services = if owner == W11 {
             services.clone()
@@ -1542,13 +1419,13 @@ fn third_node_probes_both_once_first_departs() {
         node: NODES[0],
         ..TestCluster::new()
     };
-    cluster.candidates.get_mut(W11).unwrap().state = MemberState::Departed(DepartureAge::JustNow);
+    cluster.candidates.get_mut(W11).unwrap().state = MemberState::Departed(JustNow);
     assert_eq!(cluster.plan(&services).probe_targets.len(), 2);
 
     let w12 = cluster.candidates.get_mut(NODES[2]).unwrap();
-    w12.state = MemberState::Departed(DepartureAge::JustNow);
-    cluster.peer_states.insert(target_on_eth0(W11), Direct::Node);
-    cluster.peer_states.insert(target_on_eth0(NODES[2]), Direct::Silent);
+    w12.state = MemberState::Departed(JustNow);
+    cluster.peer_states.insert(target_on_eth0(W11), Node);
+    cluster.peer_states.insert(target_on_eth0(NODES[2]), Silent);
 
     let plan = cluster.plan(&services);
     assert_eq!(plan.probe_targets.len(), 2, "both could come back");

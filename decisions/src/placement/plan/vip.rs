@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
+use crds::Pool;
+use crds::servicegroup::Group;
 use smol_str::SmolStr;
 
-use super::{ClusterForwarding, ManagedService};
+use super::{ClusterForwarding, GroupIndex, ManagedService, find_pool};
 
 /// A VIP and the Services that share it. They have one placement.
 pub(super) struct SharedVip<'a> {
@@ -16,6 +18,19 @@ pub(super) struct SharedVip<'a> {
 }
 
 impl SharedVip<'_> {
+    /// The group that contains the VIP, with its name, and the pool.
+    pub(super) fn find_pool<'g>(&self, groups: &'g GroupIndex) -> Option<(&'g str, &'g Group, &'g Pool)> {
+        let mut services = self.services.iter();
+        services.find_map(|service| find_pool(groups, service, self.ip))
+    }
+
+    /// The first group of its Services that has an external provider, with its name.
+    pub(super) fn external_group<'g>(&self, groups: &'g GroupIndex) -> Option<(&'g String, &'g Group)> {
+        let names = self.services.iter().flat_map(|service| &service.groups);
+        let mut existing = names.filter_map(|name| groups.get_key_value(name.as_str()));
+        existing.find(|(_, group)| group.is_elsewhere())
+    }
+
     /// Whether all its Services want it announced only while they have endpoints, and none has.
     pub(super) fn lacks_required_endpoints(&self) -> bool {
         self.services

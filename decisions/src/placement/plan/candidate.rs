@@ -1,0 +1,116 @@
+//! A node that may own VIPs: its gossip metadata, and whether it counts as alive.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use crate::placement::kernel::KernelSnapshot;
+use crate::placement::neighbor::{AnnounceTarget, Mac};
+use crate::placement::peer_state::{NeighborProbe, PeerState, PeerStates};
+
+/// Metadata of a node: the subnets it can announce, and whether it wants to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools)] // Independent flags.
+pub struct Candidate {
+    /// Its addresses on its usable interfaces, with the length of their prefix: the subnets it can announce.
+    pub addresses: BTreeSet<IpNet>,
+    /// The Ethernet addresses at which these are reached, if it publishes them.
+    pub macs: BTreeMap<IpAddr, Mac>,
+    /// The node is about to stop, or is excluded.
+    pub is_withdrawn: bool,
+    /// Its agent is of a release that does not read which nodes ServiceGroups and Services select.
+    pub ignores_selectors: bool,
+    /// Its agent is of a release that does not read the selectors that Services have recorded.
+    pub ignores_recorded_selectors: bool,
+    /// This node or that one does not forward all packets to nodes with Pods.
+    pub lacks_forwarding: bool,
+    /// Its agent is of a release that forwards without evidence.
+    pub ignores_evidence: bool,
+    /// This node or that one has evidence that forwarding fails.
+    pub lacks_evidence: bool,
+    /// State in the gossip.
+    pub state: MemberState,
+}
+
+/// State of a node in the gossip.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MemberState {
+    /// A live member.
+    #[default]
+    Member,
+    /// The gossip has declared it down.
+    Departed(DepartureAge),
+}
+
+/// How long ago the gossip declared a node down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DepartureAge {
+    /// A moment ago: it may not have been probed yet.
+    JustNow,
+    /// So recently that its agent may be restarting, while its kernel keeps its VIPs.
+    Recently,
+    /// For longer: only its agent's own answers count.
+    LongAgo,
+}
+
+impl Candidate {
+    /// Its own address in the subnet of a VIP, in the narrowest if there are several.
+    pub fn address_in_subnet_of(&self, vip: IpAddr) -> Option<IpAddr> {
+        let containing = self.addresses.iter().filter(|net| net.contains(&vip));
+        containing.max_by_key(|net| net.prefix_len()).map(IpNet::addr)
+    }
+
+    /// Whether it may own a VIP, given the probes in the VIP's subnet. A member may unless it is silent. A departed
+    /// node may while its agent answers, whatever the gossip reports. It keeps the VIPs that it announced until the
+    /// first probe ends, and for a short time while only its kernel answers.
+    pub(super) fn is_eligible(&self, peer_state: Option<PeerState>, is_owner: bool) -> bool {
+        match (self.state, peer_state) {
+            (MemberState::Member, peer_state) => peer_state != Some(PeerState::Silent),
+            (MemberState::Departed(_), Some(PeerState::Agent)) => true,
+            (MemberState::Departed(_), Some(PeerState::Silent | PeerState::Unheard))
+            | (MemberState::Departed(DepartureAge::LongAgo), Some(PeerState::Node)) => false,
+            (MemberState::Departed(_), Some(PeerState::Node | PeerState::Unknown) | None) => is_owner,
+        }
+    }
+
+    pub(super) fn is_healthy(&self, peer_state: Option<PeerState>) -> bool {
+        self.state == MemberState::Member && peer_state != Some(PeerState::Silent)
+    }
+
+    /// Whether its subnets count. Those of a departed node that does not answer do not.
+    pub(super) fn is_present(&self, name: &str, peer_states: &PeerStates) -> bool {
+        let any_target = |counts: fn(PeerState) -> bool| {
+            let mut states = peer_states.iter();
+            states.any(|(target, peer_state)| target.node == name && counts(*peer_state))
+        };
+
+        match self.state {
+            MemberState::Member | MemberState::Departed(DepartureAge::JustNow) => true,
+            MemberState::Departed(DepartureAge::Recently) => any_target(PeerState::is_answering),
+            MemberState::Departed(DepartureAge::LongAgo) => any_target(|peer_state| peer_state == PeerState::Agent),
+        }
+    }
+
+    /// The probe that checks whether its kernel holds `ip`, sent to its `address` on a link of this node. `None` if the
+    /// link has no ARP, or the node has published no MAC address.
+    pub fn neighbor_probe(
+        &self,
+        kernel: &KernelSnapshot,
+        link: u32,
+        address: IpAddr,
+        ip: IpAddr,
+    ) -> Option<NeighborProbe> {
+        let mac = *self.macs.get(&address)?;
+        let own_mac = AnnounceTarget::new(kernel.link(link)?, ip)?.mac;
+
+        let mut unmanaged = kernel.addresses_on(link).filter(|own| !own.is_managed);
+        let own = unmanaged.find(|own| own.subnet().is_some_and(|net| net.contains(&address)))?;
+        Some(NeighborProbe {
+            ip,
+            mac,
+            own_mac,
+            own_ip: own.ip,
+        })
+    }
+}

@@ -1,0 +1,190 @@
+//! The owner of a local VIP, and the peers that its standby probes.
+
+use crds::Family;
+use smol_str::SmolStr;
+
+use super::{
+    Candidate, InterfaceAddress, LocalSubnets, ManagedService, MemberState, Placement, PlanInput, SharedVip,
+    UnannouncedReason, fits_forwarding_table, group_ranking, recorded_selector, skips_dad,
+};
+use crate::placement::conflict::ProbeResult;
+use crate::placement::election;
+use crate::placement::kernel::VipAddress;
+use crate::placement::neighbor::AnnounceTarget;
+use crate::placement::peer_state::{ProbeTarget, ProbeTargets};
+
+/// Elects the owner among the nodes in the VIP's subnet.
+pub(super) fn place_local(
+    input: &PlanInput<'_>,
+    subnets: &LocalSubnets,
+    shared: &SharedVip<'_>,
+    probe_targets: &mut ProbeTargets,
+) -> Placement {
+    let vip = shared.ip;
+    let placed = subnets.address_for(input.config, vip);
+    let link = placed.as_ref().map(|placed| placed.address.link);
+    let recorded_owner = shared.recorded_owner();
+    let is_isolated = input.isolated_families.contains(&Family::of(vip)) && !input.uncontested.contains(&vip);
+
+    let (mut owner, mut reached_self, mut has_candidates) = (None, false, false);
+    // Nodes that rank before this one, and the number of healthy ones.
+    let (mut higher_ranked, mut healthy_count) = (Vec::new(), 0);
+    for (name, candidate) in ranked_candidates(input, shared) {
+        has_candidates = true;
+        let address = candidate.address_in_subnet_of(vip);
+        let target = link.zip(address).map(|(link, address)| ProbeTarget {
+            node: name.to_owned(),
+            link,
+            address,
+        });
+        let peer_state = target.as_ref().and_then(|key| input.peer_states.get(key).copied());
+
+        if owner.is_none() && candidate.is_eligible(peer_state, recorded_owner == Some(name)) {
+            owner = Some(name);
+        }
+
+        if name == input.node {
+            reached_self = true;
+        } else if !reached_self {
+            healthy_count += u8::from(candidate.is_healthy(peer_state));
+            higher_ranked.push((name, candidate, target));
+        }
+        // The remaining nodes, maybe a thousand, cannot change the result.
+        if owner.is_some() && (reached_self || healthy_count > 1 && !is_isolated) {
+            break;
+        }
+    }
+
+    if reached_self {
+        // With at most one healthy node before it, this node is the standby, and probes all nodes before it.
+        let monitored = if healthy_count > 1 { Vec::new() } else { higher_ranked };
+        for (name, peer, target) in monitored {
+            let Some(target) = target else { continue };
+            let (link, address) = (target.link, target.address);
+            let probe = probe_targets.entry(target).or_insert(None);
+            // A departed node is probed for a VIP that it announces: always the first of them.
+            let probed_ip = match peer.state {
+                MemberState::Member => Some(address),
+                MemberState::Departed(_) => (recorded_owner == Some(name)).then_some(vip),
+            };
+            if let Some(probed_ip) = probed_ip.filter(|_| probe.is_none()) {
+                *probe = peer.neighbor_probe(input.kernel, link, address, probed_ip);
+            }
+        }
+
+        if is_isolated {
+            return Placement::Unannounced(UnannouncedReason::Isolated);
+        }
+    }
+
+    match owner {
+        Some(owner) if owner == input.node => match placed {
+            Some(placed) => place_owned(input, shared, placed),
+            // Metadata of this node is outdated: the members get the new one soon.
+            None => Placement::Unannounced(UnannouncedReason::NoSubnet),
+        },
+        Some(owner) => Placement::OtherNode(owner.to_owned()),
+        None if !has_candidates => Placement::Unannounced(UnannouncedReason::NotSelected),
+        None => Placement::Unannounced(UnannouncedReason::NoSubnet),
+    }
+}
+
+/// The nodes that may announce a VIP, in their order. If the traffic policy is Local and nodes do not forward its
+/// packets, only nodes with an endpoint are eligible, as long as there is one: others would drop the traffic. The order
+/// is by the Service's labels, then by the group's preferences, then by the hash.
+fn ranked_candidates<'a>(
+    input: &'a PlanInput<'_>,
+    shared: &SharedVip<'_>,
+) -> Box<dyn Iterator<Item = (&'a str, &'a Candidate)> + 'a> {
+    let vip = shared.ip;
+    // An affinity is ignored if the address is shared.
+    let is_unshared = shared.services.len() == 1;
+    let fits_table = fits_forwarding_table(&shared.services);
+    let wants_endpoint_node = |service: &ManagedService| {
+        let needs_endpoints =
+            service.is_traffic_local && !(fits_table && shared.forwarding.is_reliable(input.groups, service));
+        needs_endpoints || (service.prefers_endpoint_nodes && is_unshared)
+    };
+
+    // As with `uses_selectors`, all agents must elect among the same nodes.
+    let recorded = recorded_selector(input, shared);
+    let recorded = recorded.filter(|_| input.active_peers().all(|peer| !peer.ignores_recorded_selectors));
+    let is_eligible = move |(name, candidate): &(&str, &Candidate)| {
+        input.can_announce_locally(name, candidate, vip)
+            && recorded.is_none_or(|selector| input.groups.selects(selector, name))
+    };
+
+    let ranking = shared.uses_selectors.then(|| group_ranking(input, shared)).flatten();
+    let tier = move |name: &str| ranking.map_or(Some(0), |ranking| ranking.tier_of(name));
+    let labels = match shared.services.as_slice() {
+        [service] if shared.uses_selectors => service.preferred_labels.to_vec(),
+        _ => Vec::new(),
+    };
+
+    if shared.services.iter().any(|service| wants_endpoint_node(service)) {
+        let nodes = input.candidates.iter().map(|(name, node)| (name.as_str(), node));
+        let mut served: Vec<_> = nodes.filter(is_eligible).collect();
+        served.retain(|(name, _)| tier(name).is_some());
+        shared.retain_endpoint_nodes(&mut served, |(name, _)| name, wants_endpoint_node);
+        election::sort_by_rank(&mut served, |(name, _)| name, vip);
+        // The order by the hash stays among equals.
+        served.sort_by_key(|(name, _)| (!is_preferred(input, name, &labels), tier(name)));
+        return Box::new(served.into_iter());
+    }
+
+    let with_candidate = |name| Some((name, input.candidates.get(name)?));
+    let nodes: Box<dyn Iterator<Item = &str>> = match ranking {
+        Some(ranking) => Box::new(ranking.ranked_nodes(vip)),
+        None => Box::new(input.election.ranked_nodes(vip)),
+    };
+
+    if labels.is_empty() {
+        return Box::new(nodes.filter_map(with_candidate).filter(is_eligible));
+    }
+
+    let mut preferred: Vec<&str> = input.groups.nodes_with_labels(&labels).collect();
+    preferred.retain(|name| tier(name).is_some());
+    election::sort_by_rank(&mut preferred, |name| name, vip);
+    preferred.sort_by_key(|name| tier(name));
+    let others = nodes.filter(move |name| !is_preferred(input, name, &labels));
+    let nodes = preferred.into_iter().chain(others);
+    Box::new(nodes.filter_map(with_candidate).filter(is_eligible))
+}
+
+/// Whether a node has the labels that a Service prefers. False if it prefers none.
+fn is_preferred(input: &PlanInput<'_>, node: &str, labels: &[(SmolStr, SmolStr)]) -> bool {
+    !labels.is_empty() && input.groups.has_labels(node, labels)
+}
+
+/// The placement of a VIP that this node owns. An address that was never announced waits for a conflict probe.
+fn place_owned(input: &PlanInput<'_>, shared: &SharedVip<'_>, placed: InterfaceAddress) -> Placement {
+    let VipAddress { link, ip, .. } = placed.address;
+    if let Some(mac) = input.conflicts.refuting_host(link, ip) {
+        return Placement::Conflict(placed, mac);
+    }
+
+    let skips_probe = !input.config.detects_conflicts
+        || shared.was_announced()
+        || shared
+            .find_pool(input.groups)
+            .is_some_and(|(_, group, _)| skips_dad(group, Family::of(ip)));
+
+    let target = input.kernel.link(link).and_then(|link| AnnounceTarget::new(link, ip));
+    let Some(target) = target.filter(|_| !skips_probe) else {
+        return Placement::Local(placed);
+    };
+
+    let existing = input.kernel.addresses_on(link).find(|existing| existing.ip == ip);
+    match existing {
+        Some(existing) if existing.is_managed => return Placement::Local(placed),
+        // The node's own, which the pool contains, or put there by hand.
+        Some(_) => return Placement::Conflict(placed, target.mac),
+        None => {}
+    }
+
+    match input.conflicts.result_for(link, ip) {
+        Some(ProbeResult::Free) => Placement::Local(placed),
+        Some(ProbeResult::Taken(mac)) => Placement::Conflict(placed, mac),
+        None => Placement::PendingProbe(placed),
+    }
+}
