@@ -1,786 +1,1542 @@
 "use strict";
-// Everything that comes from the cluster gets into the page as text, by `textContent`: whoever may write a Service writes no markup here.
+// Data from the cluster is untrusted. It enters the page only as text, never as markup.
+// The browser tests use `page`, `at`, `filter`, `millis`, `goTo`, `explain`, `show` and `render`.
 
 const token = new URLSearchParams(location.search).get("token") ?? "";
 const byId = (id) => document.getElementById(id);
-const SVG = "http://www.w3.org/2000/svg";
+const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 
-let page = null;        // what the server said last
-let at = null;          // the moment that is shown, in milliseconds; null: now
+let page = null; // the server's latest dashboard data
+let at = null; // the viewed time, in milliseconds; null: now
 let filter = "";
-let simulated = null;   // the node that is thought away, and what becomes of its addresses
-let heard = 0;          // when the server was last heard, by performance.now()
-let trouble = null;     // why the server cannot read the cluster
-let lost = null;        // why the server is not heard
+let simulation = null; // the node whose loss is simulated, and the effects on its addresses
+let lastEventTime = 0; // by performance.now()
+let readError = null; // why the server cannot read the cluster
+let connectionError = null; // why the server cannot be reached
 
-// ---- making elements
+// ---- Elements
 
-function fill(made, attributes, children) {
+function populate(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value === undefined || value === null || value === false) continue;
-    if (name.startsWith("on")) made.addEventListener(name.slice(2), value);
-    else made.setAttribute(name, value === true ? "" : value);
+    if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
+    else element.setAttribute(name, value === true ? "" : value);
   }
   for (const child of children.flat(9)) {
     if (child === undefined || child === null || child === false) continue;
-    made.append(child instanceof Node ? child : document.createTextNode(String(child)));
+    element.append(child instanceof Node ? child : document.createTextNode(String(child)));
   }
-  return made;
+  return element;
 }
-const el = (name, attributes = {}, ...children) => fill(document.createElement(name), attributes, children);
-const draw = (name, attributes = {}, ...children) => fill(document.createElementNS(SVG, name), attributes, children);
-const button = (key, text, act, attributes = {}) =>
-  el("button", { type: "button", "data-key": key, onclick: act, ...attributes }, text);
 
-/** Puts new elements in the place of those that are there; whatever had the focus has it again. */
-function replace(parent, ...children) {
+const el = (name, attributes = {}, ...children) => populate(document.createElement(name), attributes, children);
+const svgEl = (name, attributes = {}, ...children) =>
+  populate(document.createElementNS(SVG_NAMESPACE, name), attributes, children);
+const button = (key, text, action, attributes = {}) =>
+  el("button", { type: "button", "data-key": key, onclick: action, ...attributes }, text);
+
+/** Replaces the children of an element, and restores the focus and the scroll position. */
+function replaceContent(parent, ...children) {
   const key = parent.contains(document.activeElement) ? document.activeElement.dataset.key : undefined;
   const scrolled = parent.scrollTop;
-  parent.replaceChildren(...children.flat(9).filter((child) => child !== null && child !== undefined && child !== false));
+  parent.replaceChildren(
+    ...children.flat(9).filter((child) => child !== null && child !== undefined && child !== false),
+  );
   parent.scrollTop = scrolled;
   if (key) parent.querySelector(`[data-key="${CSS.escape(key)}"]`)?.focus({ preventScroll: true });
 }
 
-const drawn = new Map();
-/** Whether a part of the page shows this already, so that it need not be made anew under somebody's eyes. */
-function isDrawn(part, ...shown) {
+const renderedKeys = new Map();
+
+/** Whether a section already shows these values, and records them. An unchanged section is not rebuilt. */
+function isUpToDate(part, ...shown) {
   const text = JSON.stringify(shown);
-  if (drawn.get(part) === text) return true;
-  drawn.set(part, text);
+  if (renderedKeys.get(part) === text) return true;
+  renderedKeys.set(part, text);
   return false;
 }
 
-// ---- words
+// ---- Formatting
 
-const count = (number, one) => `${number} ${one}${number === 1 ? "" : one.endsWith("s") ? "es" : "s"}`;
-const two = (number) => String(number).padStart(2, "0");
-function clock(time) {
+const pluralize = (number, noun) => `${number} ${noun}${number === 1 ? "" : noun.endsWith("s") ? "es" : "s"}`;
+const twoDigits = (number) => String(number).padStart(2, "0");
+
+function formatTime(time) {
   const date = new Date(time);
-  return `${two(date.getUTCHours())}:${two(date.getUTCMinutes())}:${two(date.getUTCSeconds())}`;
+  return `${twoDigits(date.getUTCHours())}:${twoDigits(date.getUTCMinutes())}:${twoDigits(date.getUTCSeconds())}`;
 }
-function day(time) {
+
+function formatDate(time) {
   const date = new Date(time);
-  return `${date.getUTCFullYear()}-${two(date.getUTCMonth() + 1)}-${two(date.getUTCDate())}`;
+  return `${date.getUTCFullYear()}-${twoDigits(date.getUTCMonth() + 1)}-${twoDigits(date.getUTCDate())}`;
 }
-function moment(time) {
-  return page && day(time) === day(page.time) ? clock(time) : `${day(time)} ${clock(time)}`;
+
+function formatMoment(time) {
+  return page && formatDate(time) === formatDate(page.time)
+    ? formatTime(time)
+    : `${formatDate(time)} ${formatTime(time)}`;
 }
-const serviceOf = (vip) => vip.services.length === 0 ? "" :
-  vip.services[0] + (vip.services.length + (vip.moreServices ?? 0) > 1 ? ` +${vip.services.length - 1 + (vip.moreServices ?? 0)}` : "");
-/** A node's name as short as it tells all of them apart: up to the first dot, and, where that is long, without what all begin with. */
-function shortOf(name) {
-  if (shortOf.page !== page) {
-    shortOf.page = page;
+
+const serviceLabel = (vip) =>
+  vip.services.length === 0
+    ? ""
+    : vip.services[0] +
+      (vip.services.length + (vip.moreServices ?? 0) > 1
+        ? ` +${vip.services.length - 1 + (vip.moreServices ?? 0)}`
+        : "");
+
+/** A short, unique name of a node: up to the first dot and, if that is long, without the prefix of all nodes. */
+function shortNodeName(name) {
+  if (shortNodeName.page !== page) {
+    shortNodeName.page = page;
     const names = page.nodes.map((node) => node.name);
-    const heads = names.map((one) => one.split(".")[0]);
+    const heads = names.map((fullName) => fullName.split(".")[0]);
     const short = new Set(heads).size === heads.length ? heads : names;
     let common = short[0] ?? "";
-    for (const one of short) while (!one.startsWith(common)) common = common.slice(0, -1);
+    for (const fullName of short) while (!fullName.startsWith(common)) common = common.slice(0, -1);
     const cut = short.length > 1 ? common.lastIndexOf("-") + 1 : 0;
-    shortOf.names = new Map(names.map((one, place) => [one, short[place].length > 16 ? short[place].slice(cut) : short[place]]));
+    shortNodeName.names = new Map(
+      names.map((fullName, index) => [fullName, short[index].length > 16 ? short[index].slice(cut) : short[index]]),
+    );
   }
-  return shortOf.names.get(name) ?? name;
-}
-const signs = { error: "×", warning: "‼", note: "·" };
-
-// ---- asking the server
-
-async function ask(path, parameters = {}) {
-  const answer = await fetch(`${path}?${new URLSearchParams({ ...parameters, token })}`, { cache: "no-store" });
-  const said = await answer.json().catch(() => ({ error: `the server answers ${answer.status}` }));
-  if (!answer.ok) throw new Error(said.error ?? `the server answers ${answer.status}`);
-  return said;
+  return shortNodeName.names.get(name) ?? name;
 }
 
-function watchServer() {
+const SEVERITY_SYMBOLS = { error: "×", warning: "‼", note: "·" };
+
+// ---- Requests
+
+async function fetchJson(path, parameters = {}) {
+  const response = await fetch(`${path}?${new URLSearchParams({ ...parameters, token })}`, { cache: "no-store" });
+  const body = await response.json().catch(() => ({ error: `the server answers ${response.status}` }));
+  if (!response.ok) throw new Error(body.error ?? `the server answers ${response.status}`);
+  return body;
+}
+
+function subscribe() {
   const source = new EventSource(`live?${new URLSearchParams({ token })}`);
-  const hear = () => { heard = performance.now(); lost = null; };
-  source.addEventListener("open", () => { lost = null; status(); });
-  source.addEventListener("page", (event) => { hear(); trouble = null; show(JSON.parse(event.data)); });
-  source.addEventListener("seen", (event) => {
-    hear();
-    trouble = null;
-    const time = JSON.parse(event.data);
-    if (page && time) { page.time = time; if (at === null) renderMoves(); }
-    status();
+  const recordEvent = () => {
+    lastEventTime = performance.now();
+    connectionError = null;
+  };
+
+  source.addEventListener("open", () => {
+    connectionError = null;
+    renderConnection();
   });
-  source.addEventListener("trouble", (event) => { hear(); trouble = JSON.parse(event.data).error; status(); });
+
+  source.addEventListener("page", (event) => {
+    recordEvent();
+    readError = null;
+    show(JSON.parse(event.data));
+  });
+
+  source.addEventListener("seen", (event) => {
+    recordEvent();
+    readError = null;
+    const time = JSON.parse(event.data);
+    if (page && time) {
+      page.time = time;
+      if (at === null) renderMoves();
+    }
+    renderConnection();
+  });
+
+  source.addEventListener("trouble", (event) => {
+    recordEvent();
+    readError = JSON.parse(event.data).error;
+    renderConnection();
+  });
+
   source.addEventListener("error", () => {
     const isRefused = source.readyState === EventSource.CLOSED;
-    lost = `connection to kubectl purelb lost${isRefused ? ", whose URL is another one if it was started again" : ""}`;
-    status();
-    // A browser tries again by itself where nobody answered, and not where it was refused.
-    if (isRefused) setTimeout(watchServer, 2000);
+    const hint = isRefused ? ", whose URL is another one if it was started again" : "";
+    connectionError = `connection to kubectl purelb lost${hint}`;
+    renderConnection();
+    // A browser reconnects after a network error, but not after an error status.
+    if (isRefused) setTimeout(subscribe, 2000);
   });
 }
 
-/** How old what is shown may be: readings of large clusters take their time. */
-const OLD = 30_000;
+/** Generous, because reading a large cluster takes long. */
+const STALE_AFTER_MS = 30_000;
 
-function status() {
+function renderConnection() {
   const live = byId("live");
-  const age = Math.round((performance.now() - heard) / 1000);
-  const as = page ? `as of ${clock(page.time)} UTC` : "nothing was read yet";
-  let text, isLost = true;
-  if (lost) text = `${lost}: ${as}${heard ? `, ${age} s ago` : ""}`;
-  else if (trouble) text = `the cluster cannot be read: ${as}. ${trouble}`;
-  else if (heard && performance.now() - heard > OLD) text = `old: ${as}, nothing new for ${age} s`;
-  else { text = page ? `live · ${clock(page.time)} UTC` : "connecting"; isLost = false; }
+  const age = Math.round((performance.now() - lastEventTime) / 1000);
+  const asOf = page ? `as of ${formatTime(page.time)} UTC` : "nothing was read yet";
+  let text,
+    isLost = true;
+  if (connectionError) text = `${connectionError}: ${asOf}${lastEventTime ? `, ${age} s ago` : ""}`;
+  else if (readError) text = `the cluster cannot be read: ${asOf}. ${readError}`;
+  else if (lastEventTime && performance.now() - lastEventTime > STALE_AFTER_MS)
+    text = `old: ${asOf}, nothing new for ${age} s`;
+  else {
+    text = page ? `live · ${formatTime(page.time)} UTC` : "connecting";
+    isLost = false;
+  }
+
   if (live.textContent !== text) live.textContent = text;
   live.classList.toggle("lost", isLost);
 }
 
-// ---- what is shown at a moment
+// ---- State at the viewed time
 
-const millis = (time) => time === undefined ? undefined : Date.parse(time);
+const millis = (time) => (time === undefined ? undefined : Date.parse(time));
 
 function spanAt(track, time) {
-  return track.spans.find((span) => (millis(span.from) ?? -Infinity) <= time && time < (millis(span.until) ?? Infinity));
+  return track.spans.find(
+    (span) => (millis(span.from) ?? -Infinity) <= time && time < (millis(span.until) ?? Infinity),
+  );
 }
 
-/** The addresses with their owners at the moment that is shown. */
-function holders() {
+/** The addresses with their owners at the viewed time. */
+function viewedVips() {
   if (at === null) return page.vips;
+
   const tracks = new Map(page.tracks.map((track) => [track.address, track]));
   const known = new Set(page.vips.map((vip) => vip.address));
-  const then = [];
+  const pastVips = [];
   for (const vip of page.vips) {
     const track = vip.address === undefined ? undefined : tracks.get(vip.address);
-    if (!track) { if (vip.address !== undefined) then.push({ ...vip, standby: undefined }); continue; }
+    if (!track) {
+      if (vip.address !== undefined) pastVips.push({ ...vip, standby: undefined });
+      continue;
+    }
     const span = spanAt(track, at);
-    if (span) then.push(had(vip, span));
+    if (span) pastVips.push(vipDuringSpan(vip, span));
   }
+
   for (const track of page.tracks) {
     if (known.has(track.address)) continue;
     const span = spanAt(track, at);
-    if (span) then.push(had({ address: track.address, services: [span.service ?? ""], endpointNodes: 0 }, span));
+    if (span)
+      pastVips.push(vipDuringSpan({ address: track.address, services: [span.service ?? ""], endpointNodes: 0 }, span));
   }
-  return then;
+
+  return pastVips;
 }
 
-function had(vip, span) {
+function vipDuringSpan(vip, span) {
   const owner = span.node;
-  const segment = owner === undefined ? undefined :
-    page.segments[vip.segment]?.nodes.includes(owner) ? vip.segment : page.segments.findIndex((of) => of.nodes.includes(owner));
-  return { ...vip, services: span.service ? [span.service] : vip.services, moreServices: 0, owner, standby: undefined,
-    segment: segment === -1 ? undefined : segment, well: true, state: "as it was then" };
+  const segment =
+    owner === undefined
+      ? undefined
+      : page.segments[vip.segment]?.nodes.includes(owner)
+        ? vip.segment
+        : page.segments.findIndex((candidate) => candidate.nodes.includes(owner));
+
+  return {
+    ...vip,
+    services: span.service ? [span.service] : vip.services,
+    moreServices: 0,
+    owner,
+    standby: undefined,
+    segment: segment === -1 ? undefined : segment,
+    well: true,
+    state: "as it was then",
+  };
 }
 
-function fits(vip) {
+function matchesFilter(vip) {
   if (!filter) return true;
   const texts = [vip.address, ...vip.services, vip.group, vip.owner, vip.standby];
   return texts.some((text) => text !== undefined && text.toLowerCase().includes(filter));
 }
-const fitsNode = (name) => filter !== "" && name.toLowerCase().includes(filter);
 
-// ---- the header, and what needs you
+const nodeMatchesFilter = (name) => filter !== "" && name.toLowerCase().includes(filter);
+
+// ---- Header and findings
 
 function renderHeader() {
   const { header } = page;
   document.title = `${header.errors ? `(${header.errors}) ` : ""}purelb · ${header.cluster}`;
   const dot = (state, text) => el("span", { class: `dot ${state}` }, text);
-  const found = [
-    header.errors ? count(header.errors, "error") : null,
-    header.warnings ? count(header.warnings, "warning") : null,
-  ].filter(Boolean).join(", ");
-  replace(byId("summary"),
+  const problemCounts = [
+    header.errors ? pluralize(header.errors, "error") : null,
+    header.warnings ? pluralize(header.warnings, "warning") : null,
+  ]
+    .filter(Boolean)
+    .join(", ");
+
+  replaceContent(
+    byId("summary"),
     el("span", { class: "said" }, header.cluster),
     dot(header.agents < header.agentsExpected ? "bad" : "", `${header.agents}/${header.agentsExpected} agents`),
     header.allocatorAlive ? dot("", `${header.allocator} is active`) : dot("bad", "no allocator is active"),
-    dot(header.announced < header.addresses ? "bad" : "", `${header.announced}/${header.addresses} addresses announced`),
-    header.waiting ? dot("bad", `${count(header.waiting, "Service")} ${header.waiting === 1 ? "waits" : "wait"}`) : null,
-    found ? dot(header.errors ? "bad" : "warn", found) : dot("", "all is well"));
+    dot(
+      header.announced < header.addresses ? "bad" : "",
+      `${header.announced}/${header.addresses} addresses announced`,
+    ),
+    header.waiting
+      ? dot("bad", `${pluralize(header.waiting, "Service")} ${header.waiting === 1 ? "waits" : "wait"}`)
+      : null,
+    problemCounts ? dot(header.errors ? "bad" : "warn", problemCounts) : dot("", "all is well"),
+  );
 }
 
 let showsAllFindings = false;
-const SHOWN_FINDINGS = 6;
+const MAX_COLLAPSED_FINDINGS = 6;
 
-function renderNeeds() {
+function renderFindings() {
   const section = byId("needs");
-  if (isDrawn("needs", page.findings, page.notAsked, page.header.errors, showsAllFindings)) return;
+  if (isUpToDate("needs", page.findings, page.notAsked, page.header.errors, showsAllFindings)) return;
+
   section.classList.toggle("alarm", page.header.errors > 0);
-  const rows = (showsAllFindings ? page.findings : page.findings.slice(0, SHOWN_FINDINGS)).map((finding) =>
-    el("div", { class: "finding" },
-      el("span", { class: `pill ${finding.severity}`, title: finding.title }, `${signs[finding.severity]} ${finding.code}`),
+  const rows = (showsAllFindings ? page.findings : page.findings.slice(0, MAX_COLLAPSED_FINDINGS)).map((finding) =>
+    el(
+      "div",
+      { class: "finding" },
+      el(
+        "span",
+        { class: `pill ${finding.severity}`, title: finding.title },
+        `${SEVERITY_SYMBOLS[finding.severity]} ${finding.code}`,
+      ),
       el("div", { class: "said" }, el("b", {}, finding.object), ": ", finding.message),
-      el("span", { class: "act" },
-        finding.explain ? button(`f-${finding.code}-${finding.object}`, "explain", () => explain(finding.explain)) : null,
-        finding.node && nodeOf(finding.node) ? button(`f-${finding.code}-${finding.object}`, "show", () => openNode(finding.node)) : null)));
-  const more = page.findings.length - SHOWN_FINDINGS;
-  replace(section.querySelector(".body"),
+      el(
+        "span",
+        { class: "act" },
+        finding.explain
+          ? button(`f-${finding.code}-${finding.object}`, "explain", () => explain(finding.explain))
+          : null,
+        finding.node && findNode(finding.node)
+          ? button(`f-${finding.code}-${finding.object}`, "show", () => openNodeDialog(finding.node))
+          : null,
+      ),
+    ),
+  );
+
+  const more = page.findings.length - MAX_COLLAPSED_FINDINGS;
+  replaceContent(
+    section.querySelector(".body"),
     rows.length ? rows : el("p", { class: "good" }, "√ Nothing is wrong."),
-    more > 0 ? button("more-findings", showsAllFindings ? "show fewer" : `show ${more} more`, () => { showsAllFindings = !showsAllFindings; renderNeeds(); }) : null,
-    page.leftOut.findings ? el("p", { class: "quiet" }, `${page.leftOut.findings} more: kubectl purelb check -o json has all.`) : null,
-    page.notAsked.map((what) => el("p", { class: "waits said" }, `? not asked: ${what}`)));
+    more > 0
+      ? button("more-findings", showsAllFindings ? "show fewer" : `show ${more} more`, () => {
+          showsAllFindings = !showsAllFindings;
+          renderFindings();
+        })
+      : null,
+    page.leftOut.findings
+      ? el("p", { class: "quiet" }, `${page.leftOut.findings} more: kubectl purelb check -o json has all.`)
+      : null,
+    page.notAsked.map((what) => el("p", { class: "waits said" }, `? not asked: ${what}`)),
+  );
 }
 
-// ---- who has which address
+// ---- Addresses and their owners
 
-function nodeOf(name) {
-  if (nodeOf.page !== page) { nodeOf.page = page; nodeOf.map = new Map(page.nodes.map((node) => [node.name, node])); }
-  return nodeOf.map.get(name);
+function findNode(name) {
+  if (findNode.page !== page) {
+    findNode.page = page;
+    findNode.map = new Map(page.nodes.map((node) => [node.name, node]));
+  }
+  return findNode.map.get(name);
 }
 
-function chip(vip, kind, extra) {
+function vipChip(vip, kind, extra) {
   const label = vip.address ?? "no address";
-  const text = [el("b", {}, label), " ", el("span", { class: "who" }, serviceOf(vip), extra ? ` ${extra}` : "")];
-  return button(`c-${kind}-${label}-${vip.services[0]}`, text, () => explain(vip.address ?? vip.services[0]),
-    { class: `chip ${vip.well ? kind : "bad"}`, title: `${label} ${vip.services.join(", ")}: ${vip.state}` });
+  const text = [el("b", {}, label), " ", el("span", { class: "who" }, serviceLabel(vip), extra ? ` ${extra}` : "")];
+  return button(`c-${kind}-${label}-${vip.services[0]}`, text, () => explain(vip.address ?? vip.services[0]), {
+    class: `chip ${vip.well ? kind : "bad"}`,
+    title: `${label} ${vip.services.join(", ")}: ${vip.state}`,
+  });
 }
 
-/** How many chips a card shows, by how many cards there are. */
-const chipsOf = (cards) => cards <= 4 ? 10 : cards <= 12 ? 5 : cards <= 20 ? 3 : 0;
-const MINI = { size: 8, step: 10 };
+const chipsPerCard = (cards) => (cards <= 4 ? 10 : cards <= 12 ? 5 : cards <= 20 ? 3 : 0);
+const MINIMAP_CELL = { size: 8, step: 10 };
 
 /** Addresses as small squares, one path for each colour. */
-function mini(vips, across) {
+function vipMinimap(vips, columns) {
   const path = { used: "", trouble: "", hit: "" };
   vips.forEach((vip, number) => {
-    const x = (number % across) * MINI.step, y = Math.floor(number / across) * MINI.step;
-    const kind = filter && fits(vip) ? "hit" : vip.well ? "used" : "trouble";
-    path[kind] += `M${x} ${y}h${MINI.size}v${MINI.size}h-${MINI.size}z`;
+    const x = (number % columns) * MINIMAP_CELL.step,
+      y = Math.floor(number / columns) * MINIMAP_CELL.step;
+    const kind = filter && matchesFilter(vip) ? "hit" : vip.well ? "used" : "trouble";
+    path[kind] += `M${x} ${y}h${MINIMAP_CELL.size}v${MINIMAP_CELL.size}h-${MINIMAP_CELL.size}z`;
   });
-  const width = across * MINI.step, height = Math.ceil(vips.length / across) * MINI.step;
-  const made = draw("svg", { class: "mini", width, height, viewBox: `0 0 ${width} ${height}`, "aria-hidden": "true" },
-    Object.entries(path).map(([kind, d]) => d ? draw("path", { class: kind, d }) : null));
-  const under = (event) => {
-    const box = made.getBoundingClientRect(), scale = width / box.width;
-    const x = Math.floor((event.clientX - box.left) * scale / MINI.step), y = Math.floor((event.clientY - box.top) * scale / MINI.step);
-    return vips[y * across + x];
+
+  const width = columns * MINIMAP_CELL.step,
+    height = Math.ceil(vips.length / columns) * MINIMAP_CELL.step;
+  const element = svgEl(
+    "svg",
+    { class: "mini", width, height, viewBox: `0 0 ${width} ${height}`, "aria-hidden": "true" },
+    Object.entries(path).map(([kind, d]) => (d ? svgEl("path", { class: kind, d }) : null)),
+  );
+
+  const itemAtPointer = (event) => {
+    const box = element.getBoundingClientRect(),
+      scale = width / box.width;
+    const x = Math.floor(((event.clientX - box.left) * scale) / MINIMAP_CELL.step),
+      y = Math.floor(((event.clientY - box.top) * scale) / MINIMAP_CELL.step);
+    return vips[y * columns + x];
   };
-  const title = draw("title");
-  made.append(title);
-  made.addEventListener("mousemove", (event) => { const vip = under(event); title.textContent = vip ? `${vip.address} ${serviceOf(vip)}` : ""; });
-  made.addEventListener("click", (event) => { const vip = under(event); if (vip) explain(vip.address); });
-  return made;
+
+  const title = svgEl("title");
+  element.append(title);
+  element.addEventListener("mousemove", (event) => {
+    const vip = itemAtPointer(event);
+    title.textContent = vip ? `${vip.address} ${serviceLabel(vip)}` : "";
+  });
+
+  element.addEventListener("click", (event) => {
+    const vip = itemAtPointer(event);
+    if (vip) explain(vip.address);
+  });
+
+  return element;
 }
 
-function card(name, place, most, owned, standbyOf, routed) {
-  const node = nodeOf(name);
-  const gone = simulated && simulated.node === name;
-  const shown = filter ? owned.filter(fits) : owned;
-  const standbys = filter ? standbyOf.filter(fits) : standbyOf;
-  const few = filter ? Math.max(most, 4) : most;
-  const standbyShown = filter ? standbys.slice(0, few) : most >= 5 ? standbys.slice(0, owned.length ? 3 : 5) : [];
-  const isDim = filter && shown.length === 0 && standbys.length === 0 && !fitsNode(name);
-  const own = node ? Object.values(node.interfaces).flat().find((net) => !net.includes(":")) ?? Object.values(node.interfaces).flat()[0] : undefined;
+function nodeCard(name, segmentIndex, maxChips, owned, standbyOf, routed) {
+  const node = findNode(name);
+  const gone = simulation && simulation.node === name;
+  const shown = filter ? owned.filter(matchesFilter) : owned;
+  const standbys = filter ? standbyOf.filter(matchesFilter) : standbyOf;
+  const chipLimit = filter ? Math.max(maxChips, 4) : maxChips;
+  const standbyShown = filter
+    ? standbys.slice(0, chipLimit)
+    : maxChips >= 5
+      ? standbys.slice(0, owned.length ? 3 : 5)
+      : [];
+
+  const isDim = filter && shown.length === 0 && standbys.length === 0 && !nodeMatchesFilter(name);
+  const nodeAddress = node
+    ? (Object.values(node.interfaces)
+        .flat()
+        .find((net) => !net.includes(":")) ?? Object.values(node.interfaces).flat()[0])
+    : undefined;
+
   const agent = node && node.agent !== "speaking" ? `its agent is ${node.agent}` : null;
   const problem = node?.problem ?? agent ?? (node?.excluded ? "excluded: it carries no addresses" : null);
-  const rest = shown.length - few;
-  return el("div", { class: `card${node && !node.well ? " bad" : ""}${gone ? " gone" : ""}${isDim ? " dim" : ""}`, "data-node": name, role: "group",
-    "aria-label": `node ${name}: announces ${owned.length}, stands by for ${standbyOf.length}` },
-    el("div", { class: "top" },
-      button(`n-${place}-${name}`, shortOf(name), () => openNode(name), { class: "name", title: name }),
-      el("span", { class: "meta" }, most && own ? own.split("/")[0] : String(owned.length))),
+  const rest = shown.length - chipLimit;
+  return el(
+    "div",
+    {
+      class: `card${node && !node.well ? " bad" : ""}${gone ? " gone" : ""}${isDim ? " dim" : ""}`,
+      "data-node": name,
+      role: "group",
+      "aria-label": `node ${name}: announces ${owned.length}, stands by for ${standbyOf.length}`,
+    },
+    el(
+      "div",
+      { class: "top" },
+      button(`n-${segmentIndex}-${name}`, shortNodeName(name), () => openNodeDialog(name), {
+        class: "name",
+        title: name,
+      }),
+      el("span", { class: "meta" }, maxChips && nodeAddress ? nodeAddress.split("/")[0] : String(owned.length)),
+    ),
     problem ? el("div", { class: "problem said", title: problem }, problem) : null,
-    el("div", { class: "chips" },
-      shown.slice(0, few).map((vip) => chip(vip, "own")),
-      rest > 0 && few ? button(`m-${place}-${name}`, `${rest} more`, () => openNode(name), { class: "more" }) : null,
-      standbyShown.map((vip) => chip(vip, "standby", "standby"))),
-    owned.length > few ? mini(owned, most ? 16 : 12) : null,
-    el("div", { class: "meta below" }, [
-      standbyOf.length > standbyShown.length ? `stands by for ${standbyOf.length}` : null,
-      routed && most ? `${routed} routed` : null,
-      node?.sessions && (most || node.sessionsEstablished < node.sessions) ? `${node.routingDaemon} ${node.sessionsEstablished}/${node.sessions}` : null,
-    ].filter(Boolean).join(" · ")));
+    el(
+      "div",
+      { class: "chips" },
+      shown.slice(0, chipLimit).map((vip) => vipChip(vip, "own")),
+      rest > 0 && chipLimit
+        ? button(`m-${segmentIndex}-${name}`, `${rest} more`, () => openNodeDialog(name), { class: "more" })
+        : null,
+      standbyShown.map((vip) => vipChip(vip, "standby", "standby")),
+    ),
+    owned.length > chipLimit ? vipMinimap(owned, maxChips ? 16 : 12) : null,
+    el(
+      "div",
+      { class: "meta below" },
+      [
+        standbyOf.length > standbyShown.length ? `stands by for ${standbyOf.length}` : null,
+        routed && maxChips ? `${routed} routed` : null,
+        node?.sessions && (maxChips || node.sessionsEstablished < node.sessions)
+          ? `${node.routingDaemon} ${node.sessionsEstablished}/${node.sessions}`
+          : null,
+      ]
+        .filter(Boolean)
+        .join(" · "),
+    ),
+  );
 }
 
-function router(of) {
-  const isBad = of.established < of.sessions;
-  const down = of.down.slice(0, 6).map((one) => `${one.node}: ${one.state}`).join(", ");
-  return el("span", { class: `router said${isBad ? " bad" : ""}`, title: down }, `router ${of.neighbor} · ${of.established}/${of.sessions} sessions`,
-    isBad ? ` · down: ${of.down.slice(0, 3).map((one) => one.node).join(", ")}${of.down.length > 3 ? ` +${of.down.length - 3}` : ""}` : "");
+function routerBadge(router) {
+  const isBad = router.established < router.sessions;
+  const down = router.down
+    .slice(0, 6)
+    .map((session) => `${session.node}: ${session.state}`)
+    .join(", ");
+
+  return el(
+    "span",
+    { class: `router said${isBad ? " bad" : ""}`, title: down },
+    `router ${router.neighbor} · ${router.established}/${router.sessions} sessions`,
+    isBad
+      ? ` · down: ${router.down
+          .slice(0, 3)
+          .map((session) => session.node)
+          .join(", ")}${router.down.length > 3 ? ` +${router.down.length - 3}` : ""}`
+      : "",
+  );
 }
 
-const MOST_ACROSS = 40;
+const MAX_CHIPS_PER_LIST = 40;
 
-function renderWho() {
-  if (isDrawn("who", page.vips, page.segments, page.nodes, page.routers, at === null ? 0 : [at, page.tracks], filter, simulated)) return;
-  const all = holders();
-  const owned = new Map(), standby = new Map(), routed = [], silent = [];
-  const put = (map, key, vip) => { if (!map.has(key)) map.set(key, []); map.get(key).push(vip); };
-  for (const vip of all) {
-    if (vip.owner !== undefined) put(owned, `${vip.segment ?? "-"}/${vip.owner}`, vip);
-    else if (vip.routedBy !== undefined) routed.push(vip);
-    else silent.push(vip);
-    if (vip.standby !== undefined) put(standby, `${vip.segment ?? "-"}/${vip.standby}`, vip);
-  }
-  const wire = (place, names, label, routers) => {
-    const most = chipsOf(names.length);
-    const width = most >= 5 ? 220 : most === 3 ? 190 : 138;
-    const cards = el("div", { class: "cards" }, names.map((name) => card(name, place, most,
-      owned.get(`${place}/${name}`) ?? [], standby.get(`${place}/${name}`) ?? [], nodeOf(name)?.routes)));
-    cards.style.setProperty("--card-width", `min(100%, ${width}px)`);
-    return el("div", { class: "wire", "data-wire": String(place) }, draw("svg", { "aria-hidden": "true" }),
-      el("div", { class: "label" }, label, routers.map(router)), cards);
+function renderAddresses() {
+  if (
+    isUpToDate(
+      "who",
+      page.vips,
+      page.segments,
+      page.nodes,
+      page.routers,
+      at === null ? 0 : [at, page.tracks],
+      filter,
+      simulation,
+    )
+  )
+    return;
+
+  const vips = viewedVips();
+  const owned = new Map(),
+    standby = new Map(),
+    routed = [],
+    unowned = [];
+
+  const addTo = (map, key, vip) => {
+    if (!map.has(key)) map.set(key, []);
+    map.get(key).push(vip);
   };
-  const wires = page.segments.map((segment, place) => wire(place, segment.nodes,
-    el("span", { class: "said" }, el("b", {}, segment.subnets.join(", ")), ` on ${segment.interfaces.join(", ")} · ${count(segment.nodes.length, "node")}`), segment.routers));
+
+  for (const vip of vips) {
+    if (vip.owner !== undefined) addTo(owned, `${vip.segment ?? "-"}/${vip.owner}`, vip);
+    else if (vip.routedBy !== undefined) routed.push(vip);
+    else unowned.push(vip);
+    if (vip.standby !== undefined) addTo(standby, `${vip.segment ?? "-"}/${vip.standby}`, vip);
+  }
+
+  const wire = (segmentIndex, names, label, routers) => {
+    const maxChips = chipsPerCard(names.length);
+    const width = maxChips >= 5 ? 220 : maxChips === 3 ? 190 : 138;
+    const cards = el(
+      "div",
+      { class: "cards" },
+      names.map((name) =>
+        nodeCard(
+          name,
+          segmentIndex,
+          maxChips,
+          owned.get(`${segmentIndex}/${name}`) ?? [],
+          standby.get(`${segmentIndex}/${name}`) ?? [],
+          findNode(name)?.routes,
+        ),
+      ),
+    );
+    cards.style.setProperty("--card-width", `min(100%, ${width}px)`);
+    return el(
+      "div",
+      { class: "wire", "data-wire": String(segmentIndex) },
+      svgEl("svg", { "aria-hidden": "true" }),
+      el("div", { class: "label" }, label, routers.map(routerBadge)),
+      cards,
+    );
+  };
+
+  const wires = page.segments.map((segment, segmentIndex) =>
+    wire(
+      segmentIndex,
+      segment.nodes,
+      el(
+        "span",
+        { class: "said" },
+        el("b", {}, segment.subnets.join(", ")),
+        ` on ${segment.interfaces.join(", ")} · ${pluralize(segment.nodes.length, "node")}`,
+      ),
+      segment.routers,
+    ),
+  );
+
   const placed = new Set(page.segments.flatMap((segment) => segment.nodes));
   const others = page.nodes.map((node) => node.name).filter((name) => !placed.has(name) || owned.has(`-/${name}`));
   if (others.length) wires.push(wire("-", others, el("b", {}, "no subnet is known of"), []));
-  if (page.routers.length) wires.push(el("p", {}, page.routers.map((of) => [router(of), " "])));
-  const across = (title, vips, kind, says) => {
-    const shown = vips.filter(fits);
-    return vips.length ? el("div", {}, el("h3", {}, title), el("div", { class: "chips across" },
-      shown.slice(0, MOST_ACROSS).map((vip) => chip(vip, kind, says(vip))),
-      shown.length > MOST_ACROSS ? el("span", { class: "quiet" }, `${shown.length - MOST_ACROSS} more: filter, or look at the list`) : null)) : null;
+  if (page.routers.length)
+    wires.push(
+      el(
+        "p",
+        {},
+        page.routers.map((router) => [routerBadge(router), " "]),
+      ),
+    );
+
+  const chipList = (title, vips, kind, describe) => {
+    const shown = vips.filter(matchesFilter);
+    return vips.length
+      ? el(
+          "div",
+          {},
+          el("h3", {}, title),
+          el(
+            "div",
+            { class: "chips across" },
+            shown.slice(0, MAX_CHIPS_PER_LIST).map((vip) => vipChip(vip, kind, describe(vip))),
+            shown.length > MAX_CHIPS_PER_LIST
+              ? el("span", { class: "quiet" }, `${shown.length - MAX_CHIPS_PER_LIST} more: filter, or look at the list`)
+              : null,
+          ),
+        )
+      : null;
   };
-  replace(byId("who").querySelector(".body"), wires,
-    across(`Routed, on kube-lb0 of ${count(Math.max(0, ...routed.map((vip) => vip.routedBy)), "node")}`, routed, "routed", (vip) => vip.well ? "" : vip.state),
-    across("Not announced", silent.filter((vip) => vip.address !== undefined), "bad", (vip) => vip.state),
-    across("Without an address", silent.filter((vip) => vip.address === undefined), "bad", (vip) => vip.state),
-    page.leftOut.vips ? el("p", { class: "quiet" }, `${page.leftOut.vips} more addresses are not shown: kubectl purelb vips has all.`) : null);
-  renderList(all);
-  renderSimulated();
+
+  replaceContent(
+    byId("who").querySelector(".body"),
+    wires,
+    chipList(
+      `Routed, on kube-lb0 of ${pluralize(Math.max(0, ...routed.map((vip) => vip.routedBy)), "node")}`,
+      routed,
+      "routed",
+      (vip) => (vip.well ? "" : vip.state),
+    ),
+    chipList(
+      "Not announced",
+      unowned.filter((vip) => vip.address !== undefined),
+      "bad",
+      (vip) => vip.state,
+    ),
+    chipList(
+      "Without an address",
+      unowned.filter((vip) => vip.address === undefined),
+      "bad",
+      (vip) => vip.state,
+    ),
+    page.leftOut.vips
+      ? el("p", { class: "quiet" }, `${page.leftOut.vips} more addresses are not shown: kubectl purelb vips has all.`)
+      : null,
+  );
+
+  renderVipTable(vips);
+  renderSimulation();
   const past = byId("past");
   past.hidden = at === null;
-  if (at !== null) replace(past, `This is how it was at ${moment(at)} UTC, as far as history has it. `, button("past-now", "back to now", goNow));
-  wireUp();
+  if (at !== null)
+    replaceContent(
+      past,
+      `This is how it was at ${formatMoment(at)} UTC, as far as history has it. `,
+      button("past-now", "back to now", viewNow),
+    );
+
+  drawWires();
 }
 
 /** Draws the wires of the segments, and arrows where addresses would go. */
-function wireUp() {
+function drawWires() {
   for (const wire of document.querySelectorAll(".wire")) {
     const base = wire.getBoundingClientRect();
     const rows = new Map();
-    for (const one of wire.querySelectorAll(".card")) {
-      const box = one.getBoundingClientRect();
+    for (const element of wire.querySelectorAll(".card")) {
+      const box = element.getBoundingClientRect();
       const top = Math.round(box.top - base.top);
       if (!rows.has(top)) rows.set(top, []);
       rows.get(top).push(box.left - base.left + Math.min(30, box.width / 2));
     }
-    let path = "", first = null, last = null, left = Infinity;
-    for (const [top, centres] of rows) {
+    let path = "",
+      first = null,
+      last = null,
+      left = Infinity;
+    for (const [top, centers] of rows) {
       const y = top - 13;
       first ??= y;
       last = y;
-      left = Math.min(left, ...centres);
-      path += `M${rows.size > 1 ? 7 : Math.min(...centres)} ${y}H${Math.max(...centres)}`;
-      for (const x of centres) path += `M${x} ${y}V${top}`;
+      left = Math.min(left, ...centers);
+      path += `M${rows.size > 1 ? 7 : Math.min(...centers)} ${y}H${Math.max(...centers)}`;
+      for (const x of centers) path += `M${x} ${y}V${top}`;
     }
     if (first !== null && last !== first) path += `M7 ${first}V${last}`;
-    for (const one of wire.querySelectorAll(".label .router")) {
-      const box = one.getBoundingClientRect();
+    for (const element of wire.querySelectorAll(".label .router")) {
+      const box = element.getBoundingClientRect();
       const x = box.left - base.left + 20;
       if (first !== null) path += `M${x} ${box.bottom - base.top}V${first}M${rows.size > 1 ? 7 : left} ${first}H${x}`;
     }
-    replace(wire.querySelector("svg"), path ? draw("path", { class: "bus", d: path }) : null);
+    replaceContent(wire.querySelector("svg"), path ? svgEl("path", { class: "bus", d: path }) : null);
   }
+
   drawArrows();
 }
 
 function drawArrows() {
   const body = byId("who").querySelector(".body");
   body.querySelector("svg.arrows")?.remove();
-  if (!simulated) return;
+  if (!simulation) return;
+
   const base = body.getBoundingClientRect();
   const segment = new Map(page.vips.map((vip) => [vip.address, vip.segment]));
   const groups = new Map();
-  for (const { address, to } of simulated.moves) {
+  for (const { address, to } of simulation.moves) {
     const key = `${segment.get(address) ?? "-"}/${to}`;
     groups.set(key, (groups.get(key) ?? 0) + 1);
   }
+
   const arrows = [];
   for (const [key, number] of groups) {
-    const cut = key.indexOf("/"), place = key.slice(0, cut), to = key.slice(cut + 1);
-    const find = (name) => body.querySelector(`[data-wire="${place}"] [data-node="${CSS.escape(name)}"]`)?.getBoundingClientRect();
-    const from = find(simulated.node), target = find(to);
+    const cut = key.indexOf("/"),
+      segmentIndex = key.slice(0, cut),
+      to = key.slice(cut + 1);
+    const find = (name) =>
+      body.querySelector(`[data-wire="${segmentIndex}"] [data-node="${CSS.escape(name)}"]`)?.getBoundingClientRect();
+    const from = find(simulation.node),
+      target = find(to);
     if (!from || !target) continue;
-    // From the upper edge of one card in a bow to that of the other.
+    // An arc between the upper edges of the two cards.
     const middle = (box) => box.left + box.width / 2 - base.left;
-    const x1 = middle(from), y1 = from.top - base.top + 2, x2 = middle(target), y2 = target.top - base.top;
-    const bend = (x1 + x2) / 2 + (Math.abs(x2 - x1) < 20 ? 90 : 0), lift = Math.min(y1, y2) - 42;
-    const angle = Math.atan2(y2 - lift, x2 - bend), tip = (turn) => `${x2 - 9 * Math.cos(angle + turn)} ${y2 - 9 * Math.sin(angle + turn)}`;
-    arrows.push(draw("path", { class: "arrow", d: `M${x1} ${y1}Q${bend} ${lift} ${x2} ${y2}` }),
-      draw("path", { class: "arrow-head", d: `M${x2} ${y2}L${tip(0.5)}L${tip(-0.5)}z` }),
-      draw("text", { class: "arrow-text", x: (x1 + 2 * bend + x2) / 4, y: (y1 + 2 * lift + y2) / 4 + 4, "text-anchor": "middle" }, count(number, "address")));
+    const x1 = middle(from),
+      y1 = from.top - base.top + 2,
+      x2 = middle(target),
+      y2 = target.top - base.top;
+    const bend = (x1 + x2) / 2 + (Math.abs(x2 - x1) < 20 ? 90 : 0),
+      lift = Math.min(y1, y2) - 42;
+    const angle = Math.atan2(y2 - lift, x2 - bend),
+      tip = (turn) => `${x2 - 9 * Math.cos(angle + turn)} ${y2 - 9 * Math.sin(angle + turn)}`;
+    arrows.push(
+      svgEl("path", { class: "arrow", d: `M${x1} ${y1}Q${bend} ${lift} ${x2} ${y2}` }),
+      svgEl("path", { class: "arrow-head", d: `M${x2} ${y2}L${tip(0.5)}L${tip(-0.5)}z` }),
+      svgEl(
+        "text",
+        { class: "arrow-text", x: (x1 + 2 * bend + x2) / 4, y: (y1 + 2 * lift + y2) / 4 + 4, "text-anchor": "middle" },
+        pluralize(number, "address"),
+      ),
+    );
   }
-  body.append(draw("svg", { class: "arrows", "aria-hidden": "true" }, arrows));
+
+  body.append(svgEl("svg", { class: "arrows", "aria-hidden": "true" }, arrows));
 }
 
-function renderSimulated() {
-  const place = byId("simulated");
-  place.hidden = simulated === null;
-  if (!simulated) return;
+function renderSimulation() {
+  const container = byId("simulated");
+  container.hidden = simulation === null;
+  if (!simulation) return;
+
   const to = new Map();
-  for (const move of simulated.moves) to.set(move.to, [...(to.get(move.to) ?? []), move.address]);
-  const some = (all) => all.slice(0, 6).join(", ") + (all.length > 6 ? ` and ${all.length - 6} more` : "");
-  replace(place,
-    el("b", {}, `If ${simulated.node} goes: `),
-    simulated.moves.length ? `${count(simulated.moves.length, "address")} ${simulated.moves.length === 1 ? "moves" : "move"}. ` : "it announces nothing by itself. ",
-    simulated.lost.length ? el("span", { class: "wrong" }, `${count(simulated.lost.length, "address")} would have no owner. `) : "Nothing is left without an owner. ",
+  for (const move of simulation.moves) to.set(move.to, [...(to.get(move.to) ?? []), move.address]);
+  const summarize = (addresses) =>
+    addresses.slice(0, 6).join(", ") + (addresses.length > 6 ? ` and ${addresses.length - 6} more` : "");
+  replaceContent(
+    container,
+    el("b", {}, `If ${simulation.node} goes: `),
+    simulation.moves.length
+      ? `${pluralize(simulation.moves.length, "address")} ${simulation.moves.length === 1 ? "moves" : "move"}. `
+      : "it announces nothing by itself. ",
+    simulation.lost.length
+      ? el("span", { class: "wrong" }, `${pluralize(simulation.lost.length, "address")} would have no owner. `)
+      : "Nothing is left without an owner. ",
     button("end-simulation", "end the simulation", endSimulation),
-    el("ul", {},
-      [...to].map(([node, all]) => el("li", { class: "said", title: node }, `${some(all)} → ${node}`)),
-      simulated.lost.slice(0, 12).map((one) => el("li", { class: "wrong said" }, `${one.address}: ${one.why}`))));
+    el(
+      "ul",
+      {},
+      [...to].map(([node, addresses]) =>
+        el("li", { class: "said", title: node }, `${summarize(addresses)} → ${node}`),
+      ),
+      simulation.lost.slice(0, 12).map((item) => el("li", { class: "wrong said" }, `${item.address}: ${item.why}`)),
+    ),
+  );
 }
 
-async function simulate(name) {
+async function simulateDrain(name) {
   byId("node").close();
   try {
-    goNow();
-    simulated = await ask("simulate", { node: name });
-    renderWho();
+    viewNow();
+    simulation = await fetchJson("simulate", { node: name });
+    renderAddresses();
     byId("simulated").scrollIntoView({ block: "nearest" });
     byId("simulated").querySelector("button")?.focus();
-  } catch (error) { status(); explainError(error); }
+  } catch (error) {
+    renderConnection();
+    showError(error);
+  }
 }
-function endSimulation() { simulated = null; renderWho(); }
 
-const MOST_ROWS = 200;
+function endSimulation() {
+  simulation = null;
+  renderAddresses();
+}
 
-function renderList(all) {
+const MAX_TABLE_ROWS = 200;
+const routedLabel = (vip) => (vip.routedBy === undefined ? "–" : pluralize(vip.routedBy, "node"));
+
+function renderVipTable(all) {
   const details = byId("list");
   if (!details.open) return;
-  const rows = (all ?? holders()).filter(fits);
-  replace(details.querySelector(".scroll"), el("table", {},
-    el("thead", {}, el("tr", {}, ["address", "Service", "group", "owner", "standby", "since", "state"].map((text) => el("th", { scope: "col" }, text)))),
-    el("tbody", {}, rows.slice(0, MOST_ROWS).map((vip) => el("tr", {},
-      el("td", {}, button(`l-${vip.address ?? vip.services[0]}`, vip.address ?? "none", () => explain(vip.address ?? vip.services[0]))),
-      el("td", { class: "said" }, serviceOf(vip)), el("td", { class: "said" }, vip.group ?? "–"),
-      el("td", { class: "said", title: vip.owner }, vip.owner ? shortOf(vip.owner) : vip.routedBy === undefined ? "–" : count(vip.routedBy, "node")),
-      el("td", { class: "said", title: vip.standby }, vip.standby ? shortOf(vip.standby) : "–"), el("td", {}, vip.since ? moment(vip.since) : "–"),
-      el("td", { class: `said${vip.well ? "" : " wrong"}` }, vip.state))))),
-  rows.length > MOST_ROWS ? el("p", { class: "quiet" }, `${rows.length - MOST_ROWS} more: filter`) : null);
+
+  const rows = (all ?? viewedVips()).filter(matchesFilter);
+  replaceContent(
+    details.querySelector(".scroll"),
+    el(
+      "table",
+      {},
+      el(
+        "thead",
+        {},
+        el(
+          "tr",
+          {},
+          ["address", "Service", "group", "owner", "standby", "since", "state"].map((text) =>
+            el("th", { scope: "col" }, text),
+          ),
+        ),
+      ),
+      el(
+        "tbody",
+        {},
+        rows.slice(0, MAX_TABLE_ROWS).map((vip) =>
+          el(
+            "tr",
+            {},
+            el(
+              "td",
+              {},
+              button(`l-${vip.address ?? vip.services[0]}`, vip.address ?? "none", () =>
+                explain(vip.address ?? vip.services[0]),
+              ),
+            ),
+            el("td", { class: "said" }, serviceLabel(vip)),
+            el("td", { class: "said" }, vip.group ?? "–"),
+            el("td", { class: "said", title: vip.owner }, vip.owner ? shortNodeName(vip.owner) : routedLabel(vip)),
+            el("td", { class: "said", title: vip.standby }, vip.standby ? shortNodeName(vip.standby) : "–"),
+            el("td", {}, vip.since ? formatMoment(vip.since) : "–"),
+            el("td", { class: `said${vip.well ? "" : " wrong"}` }, vip.state),
+          ),
+        ),
+      ),
+    ),
+    rows.length > MAX_TABLE_ROWS ? el("p", { class: "quiet" }, `${rows.length - MAX_TABLE_ROWS} more: filter`) : null,
+  );
 }
 
-function openNode(name) {
-  const node = nodeOf(name);
+function openNodeDialog(name) {
+  const node = findNode(name);
   if (!node) return;
+
   const dialog = byId("node");
   byId("node-title").textContent = `Node ${name}`;
-  const owned = page.vips.filter((vip) => vip.owner === name), standby = page.vips.filter((vip) => vip.standby === name);
-  const fact = (about, said, kind) => said ? [el("dt", {}, about), el("dd", { class: kind }, said)] : null;
+  const owned = page.vips.filter((vip) => vip.owner === name),
+    standby = page.vips.filter((vip) => vip.standby === name);
+  const fact = (about, text, kind) => (text ? [el("dt", {}, about), el("dd", { class: kind }, text)] : null);
   const routers = [...page.segments.flatMap((segment) => segment.routers), ...page.routers];
-  const down = routers.flatMap((of) => of.down.filter((one) => one.node === name).map((one) => `${of.neighbor} ${one.state}`));
-  replace(dialog.querySelector(".body"),
-    el("dl", {},
+  const down = routers.flatMap((router) =>
+    router.down.filter((session) => session.node === name).map((session) => `${router.neighbor} ${session.state}`),
+  );
+  replaceContent(
+    dialog.querySelector(".body"),
+    el(
+      "dl",
+      {},
       fact("problem", node.problem, "wrong"),
-      fact("agent", `${node.agent}${node.version ? `, ${node.version}` : ""}; sees ${count(node.members, "member")}`, node.agent === "speaking" ? "" : "wrong"),
+      fact(
+        "agent",
+        `${node.agent}${node.version ? `, ${node.version}` : ""}; sees ${pluralize(node.members, "member")}`,
+        node.agent === "speaking" ? "" : "wrong",
+      ),
       fact("Kubernetes", node.ready ? "ready" : "not ready", node.ready ? "" : "wrong"),
       fact("excluded", node.excluded ? "by its label or a taint: it carries no addresses" : null, "waits"),
       fact("LBNodeAgent", node.configuration ?? "none applies"),
-      Object.entries(node.interfaces).map(([name_, nets]) => fact(name_, nets.join(", "))),
-      fact("routed", node.routes ? count(node.routes, "address") : null),
-      fact("routing daemon", node.routingDaemon ? `${node.routingDaemon}, ${node.sessionsEstablished} of ${count(node.sessions, "session")} established` : null),
-      fact("sessions down", down.join(", "), "wrong")),
-    el("div", { class: "row" }, button("simulate", "What if it goes?", () => simulate(name))),
-    el("h3", {}, `Announces ${count(owned.length, "address")}`),
-    el("div", { class: "chips across" }, owned.slice(0, MOST_ROWS).map((vip) => chip(vip, "own"))),
-    el("h3", {}, `Stands by for ${count(standby.length, "address")}`),
-    el("div", { class: "chips across" }, standby.slice(0, MOST_ROWS).map((vip) => chip(vip, "standby", vip.owner ? `of ${vip.owner}` : ""))));
+      Object.entries(node.interfaces).map(([interfaceName, nets]) => fact(interfaceName, nets.join(", "))),
+      fact("routed", node.routes ? pluralize(node.routes, "address") : null),
+      fact(
+        "routing daemon",
+        node.routingDaemon
+          ? `${node.routingDaemon}, ${node.sessionsEstablished} of ${pluralize(node.sessions, "session")} established`
+          : null,
+      ),
+      fact("sessions down", down.join(", "), "wrong"),
+    ),
+    el(
+      "div",
+      { class: "row" },
+      button("simulate", "What if it goes?", () => simulateDrain(name)),
+    ),
+    el("h3", {}, `Announces ${pluralize(owned.length, "address")}`),
+    el(
+      "div",
+      { class: "chips across" },
+      owned.slice(0, MAX_TABLE_ROWS).map((vip) => vipChip(vip, "own")),
+    ),
+    el("h3", {}, `Stands by for ${pluralize(standby.length, "address")}`),
+    el(
+      "div",
+      { class: "chips across" },
+      standby.slice(0, MAX_TABLE_ROWS).map((vip) => vipChip(vip, "standby", vip.owner ? `of ${vip.owner}` : "")),
+    ),
+  );
+
   if (!dialog.open) dialog.showModal();
 }
 
-// ---- how full
+// ---- Pool usage
 
-const KINDS = { u: "used", p: "part", h: "foreign", x: "never", f: "free" };
-const WORDS = { u: "in use", p: "in use in part", h: "a foreign host has it", x: "not for Services", f: "free" };
-const opened = new Map();
-const cursors = new Map();
+const CELL_CLASSES = { u: "used", p: "part", h: "foreign", x: "never", f: "free" };
+const CELL_LABELS = { u: "in use", p: "in use in part", h: "a foreign host has it", x: "not for Services", f: "free" };
+const mapIsOpen = new Map();
+const mapCursors = new Map();
 
 function addressAt(first, offset) {
   if (!first.includes(":")) {
     const number = first.split(".").reduce((sum, part) => sum * 256 + Number(part), 0) + offset;
     return [24, 16, 8, 0].map((shift) => Math.floor(number / 2 ** shift) % 256).join(".");
   }
+
   const [head, tail = ""] = first.split("::");
-  const parts = (text) => text === "" ? [] : text.split(":");
+  const parts = (text) => (text === "" ? [] : text.split(":"));
   const zeros = first.includes("::") ? 8 - parts(head).length - parts(tail).length : 0;
-  const all = [...parts(head), ...Array(zeros).fill("0"), ...parts(tail)];
-  let number = all.reduce((sum, part) => sum * 65536n + BigInt(`0x${part}`), 0n) + BigInt(offset);
-  const made = [];
-  for (let place = 0; place < 8; place++) { made.unshift((number % 65536n).toString(16)); number /= 65536n; }
-  // A browser shortens it as everybody does.
-  return new URL(`http://[${made.join(":")}]`).hostname.slice(1, -1);
+  const hextets = [...parts(head), ...Array(zeros).fill("0"), ...parts(tail)];
+  let number = hextets.reduce((sum, part) => sum * 65536n + BigInt(`0x${part}`), 0n) + BigInt(offset);
+  const groups = [];
+  for (let index = 0; index < 8; index++) {
+    groups.unshift((number % 65536n).toString(16));
+    number /= 65536n;
+  }
+
+  // The URL parser shortens the address to its usual form.
+  return new URL(`http://[${groups.join(":")}]`).hostname.slice(1, -1);
 }
 
-function mapOf(group, map, number) {
-  const key = `g-${group.name}-${number}`;
-  const across = Math.min(32, Math.max(map.cells.length, 8)), step = 10;
+function rangeMap(group, map, mapIndex) {
+  const key = `g-${group.name}-${mapIndex}`;
+  const columns = Math.min(32, Math.max(map.cells.length, 8)),
+    step = 10;
   const paths = {};
-  [...map.cells].forEach((letter, place) => {
-    const kind = KINDS[letter] ?? "free";
-    paths[kind] = (paths[kind] ?? "") + `M${(place % across) * step} ${Math.floor(place / across) * step}h8v8h-8z`;
+  [...map.cells].forEach((symbol, index) => {
+    const kind = CELL_CLASSES[symbol] ?? "free";
+    paths[kind] = (paths[kind] ?? "") + `M${(index % columns) * step} ${Math.floor(index / columns) * step}h8v8h-8z`;
   });
-  const width = across * step, height = Math.ceil(map.cells.length / across) * step;
-  const said = el("div", { class: "map-text quiet said", id: `${key}-text` });
-  const cursor = draw("rect", { class: "cursor", width: 9, height: 9, x: -20, y: -20 });
-  const users = new Map(page.vips.map((vip) => [vip.address, vip]));
-  const tell = (place) => {
-    const first = addressAt(map.first, place * map.each);
-    const vip = map.each === 1 ? users.get(first) : undefined;
-    return `${first}${map.each > 1 ? ` and the next ${map.each - 1}` : ""}: ${vip ? serviceOf(vip) : WORDS[map.cells[place]]}`;
+
+  const width = columns * step,
+    height = Math.ceil(map.cells.length / columns) * step;
+  const caption = el("div", { class: "map-text quiet said", id: `${key}-text` });
+  const cursor = svgEl("rect", { class: "cursor", width: 9, height: 9, x: -20, y: -20 });
+  const vipsByAddress = new Map(page.vips.map((vip) => [vip.address, vip]));
+  const describeCell = (index) => {
+    const first = addressAt(map.first, index * map.each);
+    const vip = map.each === 1 ? vipsByAddress.get(first) : undefined;
+    const label = vip ? serviceLabel(vip) : CELL_LABELS[map.cells[index]];
+    return `${first}${map.each > 1 ? ` and the next ${map.each - 1}` : ""}: ${label}`;
   };
-  const made = draw("svg", { class: "map", viewBox: `-1 -1 ${width + 1} ${height + 1}`, tabindex: "0", role: "slider", "data-key": key,
-    "aria-label": `addresses of ${group.name}, ${map.range}`, "aria-valuemin": "0", "aria-valuenow": "0", "aria-valuemax": String(map.cells.length - 1) },
-    Object.entries(paths).map(([kind, d]) => draw("path", { class: kind, d })), cursor);
-  made.style.maxWidth = `${width * 1.1}px`;
-  const move = (place) => {
-    if (place < 0 || place >= map.cells.length) return;
-    cursors.set(key, place);
-    cursor.setAttribute("x", (place % across) * step - 0.5);
-    cursor.setAttribute("y", Math.floor(place / across) * step - 0.5);
-    said.textContent = tell(place);
-    made.setAttribute("aria-valuenow", String(place));
-    made.setAttribute("aria-valuetext", said.textContent);
+
+  const element = svgEl(
+    "svg",
+    {
+      class: "map",
+      viewBox: `-1 -1 ${width + 1} ${height + 1}`,
+      tabindex: "0",
+      role: "slider",
+      "data-key": key,
+      "aria-label": `addresses of ${group.name}, ${map.range}`,
+      "aria-valuemin": "0",
+      "aria-valuenow": "0",
+      "aria-valuemax": String(map.cells.length - 1),
+    },
+    Object.entries(paths).map(([kind, d]) => svgEl("path", { class: kind, d })),
+    cursor,
+  );
+
+  element.style.maxWidth = `${width * 1.1}px`;
+  const move = (index) => {
+    if (index < 0 || index >= map.cells.length) return;
+    mapCursors.set(key, index);
+    cursor.setAttribute("x", (index % columns) * step - 0.5);
+    cursor.setAttribute("y", Math.floor(index / columns) * step - 0.5);
+    caption.textContent = describeCell(index);
+    element.setAttribute("aria-valuenow", String(index));
+    element.setAttribute("aria-valuetext", caption.textContent);
   };
-  const under = (event) => {
-    const box = made.getBoundingClientRect(), scale = (width + 1) / box.width;
-    return Math.floor((event.clientY - box.top) * scale / step) * across + Math.floor((event.clientX - box.left) * scale / step);
+
+  const itemAtPointer = (event) => {
+    const box = element.getBoundingClientRect(),
+      scale = (width + 1) / box.width;
+    return (
+      Math.floor(((event.clientY - box.top) * scale) / step) * columns +
+      Math.floor(((event.clientX - box.left) * scale) / step)
+    );
   };
-  made.addEventListener("mousemove", (event) => move(under(event)));
-  made.addEventListener("click", (event) => { if (map.cells[under(event)]) explain(addressAt(map.first, under(event) * map.each)); });
-  made.addEventListener("keydown", (event) => {
-    const here = cursors.get(key) ?? 0;
-    const step_ = { ArrowLeft: -1, ArrowRight: 1, ArrowUp: -across, ArrowDown: across }[event.key];
-    if (step_) move(here + step_);
+
+  element.addEventListener("mousemove", (event) => move(itemAtPointer(event)));
+  element.addEventListener("click", (event) => {
+    if (map.cells[itemAtPointer(event)]) explain(addressAt(map.first, itemAtPointer(event) * map.each));
+  });
+  element.addEventListener("keydown", (event) => {
+    const here = mapCursors.get(key) ?? 0;
+    const offset = { ArrowLeft: -1, ArrowRight: 1, ArrowUp: -columns, ArrowDown: columns }[event.key];
+    if (offset) move(here + offset);
     else if (event.key === "Home") move(0);
     else if (event.key === "End") move(map.cells.length - 1);
     else if (event.key === "Enter") explain(addressAt(map.first, here * map.each));
     else return;
     event.preventDefault();
   });
-  made.addEventListener("focus", () => move(cursors.get(key) ?? 0));
-  if (cursors.has(key)) move(cursors.get(key));
-  return [el("div", { class: "quiet said" }, map.range, map.each > 1 ? ` · a cell is ${map.each} addresses` : "", map.isCut ? " · the beginning" : ""), made, said];
+
+  element.addEventListener("focus", () => move(mapCursors.get(key) ?? 0));
+  if (mapCursors.has(key)) move(mapCursors.get(key));
+  return [
+    el(
+      "div",
+      { class: "quiet said" },
+      map.range,
+      map.each > 1 ? ` · a cell is ${map.each} addresses` : "",
+      map.isCut ? " · the beginning" : "",
+    ),
+    element,
+    caption,
+  ];
 }
 
-function renderFull() {
-  if (isDrawn("full", page.groups, page.leftOut.groups, [...opened])) return;
+function renderPoolUsage() {
+  if (isUpToDate("full", page.groups, page.leftOut.groups, [...mapIsOpen])) return;
+
   const groups = page.groups.map((group) => {
     const cells = group.maps.reduce((sum, map) => sum + map.cells.length, 0);
-    const isOpen = opened.get(group.name) ?? (cells <= 256 && page.groups.length <= 6);
+    const isOpen = mapIsOpen.get(group.name) ?? (cells <= 256 && page.groups.length <= 6);
     const kind = [group.announce, group.source === "pools" ? null : group.source].filter(Boolean).join(", ");
-    const bars = group.families.map((of) => {
-      const size = of.free === undefined ? undefined : of.used + of.free;
-      const percent = size ? Math.min(100, of.used * 100 / size) : of.used ? 1 : 0;
-      const bar = el("i", { class: size !== undefined && of.free === 0 && size > 0 ? "full" : "" });
+    const bars = group.families.map((usage) => {
+      const size = usage.free === undefined ? undefined : usage.used + usage.free;
+      const percent = size ? Math.min(100, (usage.used * 100) / size) : usage.used ? 1 : 0;
+      const bar = el("i", { class: size !== undefined && usage.free === 0 && size > 0 ? "full" : "" });
       bar.style.width = `${percent && Math.max(percent, 1)}%`;
-      return [el("div", { class: "top" }, el("span", { class: "quiet" }, of.family), el("span", {}, `${of.used} of ${size === undefined ? "many" : size}`)),
-        el("div", { class: "bar", role: "img", "aria-label": `${group.name} ${of.family}: ${Math.round(percent)} percent in use` }, bar)];
+      return [
+        el(
+          "div",
+          { class: "top" },
+          el("span", { class: "quiet" }, usage.family),
+          el("span", {}, `${usage.used} of ${size === undefined ? "many" : size}`),
+        ),
+        el(
+          "div",
+          {
+            class: "bar",
+            role: "img",
+            "aria-label": `${group.name} ${usage.family}: ${Math.round(percent)} percent in use`,
+          },
+          bar,
+        ),
+      ];
     });
-    const details = cells ? el("details", { open: isOpen, ontoggle: (event) => {
-      if (event.target.open === opened.get(group.name)) return;
-      opened.set(group.name, event.target.open);
-      renderFull();
-    } }, el("summary", { "data-key": `s-${group.name}` }, "map"), isOpen ? group.maps.map((map, number) => mapOf(group, map, number)) : null) : null;
-    opened.set(group.name, isOpen);
-    return el("div", { class: "group" },
-      el("div", { class: "top" }, el("b", { class: "said" }, group.name), el("span", { class: "quiet said" }, `${kind || "refused"} · ${group.servedBy}`)),
+    const details = cells
+      ? el(
+          "details",
+          {
+            open: isOpen,
+            ontoggle: (event) => {
+              if (event.target.open === mapIsOpen.get(group.name)) return;
+              mapIsOpen.set(group.name, event.target.open);
+              renderPoolUsage();
+            },
+          },
+          el("summary", { "data-key": `s-${group.name}` }, "map"),
+          isOpen ? group.maps.map((map, number) => rangeMap(group, map, number)) : null,
+        )
+      : null;
+    mapIsOpen.set(group.name, isOpen);
+    return el(
+      "div",
+      { class: "group" },
+      el(
+        "div",
+        { class: "top" },
+        el("b", { class: "said" }, group.name),
+        el("span", { class: "quiet said" }, `${kind || "refused"} · ${group.servedBy}`),
+      ),
       bars,
-      group.waiting ? el("div", { class: "wrong" }, `${count(group.waiting, "Service")} ${group.waiting === 1 ? "waits" : "wait"}`) : null,
+      group.waiting
+        ? el(
+            "div",
+            { class: "wrong" },
+            `${pluralize(group.waiting, "Service")} ${group.waiting === 1 ? "waits" : "wait"}`,
+          )
+        : null,
       group.problem ? el("div", { class: "wrong said" }, group.problem) : null,
-      details);
+      details,
+    );
   });
-  replace(byId("full").querySelector(".body"), groups.length ? groups : el("p", { class: "quiet" }, "There is no ServiceGroup."),
-    page.leftOut.groups ? el("p", { class: "quiet" }, `${page.leftOut.groups} more groups: kubectl purelb pools has all.`) : null);
+
+  replaceContent(
+    byId("full").querySelector(".body"),
+    groups.length ? groups : el("p", { class: "quiet" }, "There is no ServiceGroup."),
+    page.leftOut.groups
+      ? el("p", { class: "quiet" }, `${page.leftOut.groups} more groups: kubectl purelb pools has all.`)
+      : null,
+  );
 }
 
-// ---- what moved when
+// ---- Timeline of moves
 
-let chosen = false;
-const MOST_TRACKS = 30;
+let hasChosenWindow = false;
+const MAX_TIMELINES = 30;
 
-function range() {
-  const end = millis(page.time), seconds = Number(byId("window").value);
+function timeWindow() {
+  const end = millis(page.time),
+    seconds = Number(byId("window").value);
   const first = millis(page.remembersSince) ?? end - 600_000;
   return { start: Math.max(seconds ? end - seconds * 1000 : 0, Math.min(first, end - 60_000)), end };
 }
 
-function colourOf(name) {
-  const place = page.nodes.findIndex((node) => node.name === name);
-  return `n${(place < 0 ? 7 : place) % 8}`;
+function nodeColorClass(name) {
+  const index = page.nodes.findIndex((node) => node.name === name);
+  return `n${(index < 0 ? 7 : index) % 8}`;
 }
 
 function renderMoves() {
-  const { start, end } = range();
+  const { start, end } = timeWindow();
   const body = byId("moves").querySelector(".body");
   const isWithin = (span) => (millis(span.until) ?? Infinity) > start;
-  const tracks = page.tracks.filter((track) => track.spans.some(isWithin))
-    .filter((track) => !filter || track.address.includes(filter) || track.spans.some((span) =>
-      span.node?.toLowerCase().includes(filter) || span.service?.toLowerCase().includes(filter)));
-  const width = Math.max(260, body.clientWidth), isNarrow = width < 620;
-  const left = isNarrow ? 0 : 190, high = isNarrow ? 40 : 26, top = 4;
-  const shown = tracks.slice(0, MOST_TRACKS), bottom = top + shown.length * high;
-  const x = (time) => left + (Math.min(Math.max(time, start), end) - start) / (end - start) * (width - left - 1);
+  const tracks = page.tracks
+    .filter((track) => track.spans.some(isWithin))
+    .filter(
+      (track) =>
+        !filter ||
+        track.address.includes(filter) ||
+        track.spans.some(
+          (span) => span.node?.toLowerCase().includes(filter) || span.service?.toLowerCase().includes(filter),
+        ),
+    );
+
+  const width = Math.max(260, body.clientWidth),
+    isNarrow = width < 620;
+  const left = isNarrow ? 0 : 190,
+    rowHeight = isNarrow ? 40 : 26,
+    top = 4;
+  const shown = tracks.slice(0, MAX_TIMELINES),
+    bottom = top + shown.length * rowHeight;
+  const x = (time) => left + ((Math.min(Math.max(time, start), end) - start) / (end - start)) * (width - left - 1);
   const parts = [];
   const ticks = isNarrow ? 3 : 6;
   for (let tick = 0; tick <= ticks; tick++) {
-    const time = start + (end - start) * tick / ticks, place = x(time);
-    const text = end - start > 2 * 86_400_000 ? day(time).slice(5) : clock(time).slice(0, end - start < 1_200_000 ? 8 : 5);
-    parts.push(draw("line", { class: "rule", x1: place, x2: place, y1: 0, y2: bottom + 2 }),
-      draw("text", { class: "axis", x: place, y: bottom + 15, "text-anchor": tick === 0 ? "start" : tick === ticks ? "end" : "middle" }, text));
+    const time = start + ((end - start) * tick) / ticks,
+      offsetX = x(time);
+    const text =
+      end - start > 2 * 86_400_000
+        ? formatDate(time).slice(5)
+        : formatTime(time).slice(0, end - start < 1_200_000 ? 8 : 5);
+    parts.push(
+      svgEl("line", { class: "rule", x1: offsetX, x2: offsetX, y1: 0, y2: bottom + 2 }),
+      svgEl(
+        "text",
+        {
+          class: "axis",
+          x: offsetX,
+          y: bottom + 15,
+          "text-anchor": tick === 0 ? "start" : tick === ticks ? "end" : "middle",
+        },
+        text,
+      ),
+    );
   }
-  const short = (text, room) => { const letters = Math.floor(room / 7); return text.length <= letters ? text : letters < 2 ? "" : `${text.slice(0, letters - 1)}…`; };
+
+  const truncate = (text, space) => {
+    const letters = Math.floor(space / 7);
+    return text.length <= letters ? text : letters < 2 ? "" : `${text.slice(0, letters - 1)}…`;
+  };
+
   shown.forEach((track, number) => {
-    const y = top + number * high, barY = isNarrow ? y + 16 : y, barHigh = 20;
+    const y = top + number * rowHeight,
+      barY = isNarrow ? y + 16 : y,
+      barHeight = 20;
     const service = track.spans.findLast((span) => span.service)?.service ?? "";
     const name = `${track.address} ${service}`;
-    parts.push(draw("text", { x: 0, y: y + (isNarrow ? 12 : 15) }, short(name, isNarrow ? width : left - 6), draw("title", {}, name)));
+    parts.push(
+      svgEl(
+        "text",
+        { x: 0, y: y + (isNarrow ? 12 : 15) },
+        truncate(name, isNarrow ? width : left - 6),
+        svgEl("title", {}, name),
+      ),
+    );
     for (const span of track.spans.filter(isWithin)) {
-      const from = millis(span.from) ?? -Infinity, until = millis(span.until) ?? end;
-      const x1 = x(from), x2 = Math.max(x(until), x1 + 1);
-      const what = `${track.address} ${span.node ?? "routed, or not known where"}${span.service ? `, ${span.service}` : ""}: ${span.from ? moment(from) : "before"} – ${span.until ? moment(until) : "now"}` +
-        `${span.cause ? `; ${span.cause}` : ""}${span.milliseconds === undefined ? "" : `, ${span.milliseconds} ms away`}`;
-      parts.push(draw("rect", { class: span.node ? colourOf(span.node) : "unknown", x: x1, y: barY, width: x2 - x1, height: barHigh }, draw("title", {}, what)),
-        draw("text", { class: "in-bar", x: x1 + 5, y: barY + 14 }, short(span.node ? shortOf(span.node) : "", x2 - x1 - 10)));
+      const from = millis(span.from) ?? -Infinity,
+        until = millis(span.until) ?? end;
+      const x1 = x(from),
+        x2 = Math.max(x(until), x1 + 1);
+      const tooltip =
+        `${track.address} ${span.node ?? "routed, or not known where"}${span.service ? `, ${span.service}` : ""}: ` +
+        `${span.from ? formatMoment(from) : "before"} – ${span.until ? formatMoment(until) : "now"}` +
+        `${span.cause ? `; ${span.cause}` : ""}` +
+        `${span.milliseconds === undefined ? "" : `, ${span.milliseconds} ms away`}`;
+      parts.push(
+        svgEl(
+          "rect",
+          {
+            class: span.node ? nodeColorClass(span.node) : "unknown",
+            x: x1,
+            y: barY,
+            width: x2 - x1,
+            height: barHeight,
+          },
+          svgEl("title", {}, tooltip),
+        ),
+        svgEl(
+          "text",
+          { class: "in-bar", x: x1 + 5, y: barY + 14 },
+          truncate(span.node ? shortNodeName(span.node) : "", x2 - x1 - 10),
+        ),
+      );
       if (span.milliseconds !== undefined && from >= start) {
-        const said = `${span.milliseconds} ms`, room = said.length * 6.4 + 8, start_ = x1 > left + 70 ? x1 - room - 3 : x1 + 3;
+        const gapText = `${span.milliseconds} ms`,
+          space = gapText.length * 6.4 + 8,
+          labelX = x1 > left + 70 ? x1 - space - 3 : x1 + 3;
         const kind = span.milliseconds ? "" : " none";
-        parts.push(draw("line", { class: `gap${kind}`, x1, x2: x1, y1: barY - 2, y2: barY + barHigh + 2 }),
-          draw("rect", { class: "gap-back", x: start_, y: barY + 3, width: room, height: 14, rx: 4 }),
-          draw("text", { class: `gap-text${kind}`, x: start_ + room / 2, y: barY + 14, "text-anchor": "middle" }, said, draw("title", {}, what)));
+        parts.push(
+          svgEl("line", { class: `gap${kind}`, x1, x2: x1, y1: barY - 2, y2: barY + barHeight + 2 }),
+          svgEl("rect", { class: "gap-back", x: labelX, y: barY + 3, width: space, height: 14, rx: 4 }),
+          svgEl(
+            "text",
+            { class: `gap-text${kind}`, x: labelX + space / 2, y: barY + 14, "text-anchor": "middle" },
+            gapText,
+            svgEl("title", {}, tooltip),
+          ),
+        );
       }
     }
   });
-  if (at !== null && at >= start) parts.push(draw("line", { class: "at", x1: x(at), x2: x(at), y1: 0, y2: bottom + 2 }));
-  const picture = draw("svg", { class: "time", width, height: bottom + 20, role: "img",
-    "aria-label": `the last moves of ${count(tracks.length, "address")}; the list below has them in words` }, parts);
-  picture.addEventListener("click", (event) => {
-    const place = event.clientX - picture.getBoundingClientRect().left;
-    if (place >= left) goTo(start + (place - left) / (width - left) * (end - start));
+
+  if (at !== null && at >= start)
+    parts.push(svgEl("line", { class: "at", x1: x(at), x2: x(at), y1: 0, y2: bottom + 2 }));
+  const chart = svgEl(
+    "svg",
+    {
+      class: "time",
+      width,
+      height: bottom + 20,
+      role: "img",
+      "aria-label": `the last moves of ${pluralize(tracks.length, "address")}; the list below has them in words`,
+    },
+    parts,
+  );
+
+  chart.addEventListener("click", (event) => {
+    const offsetX = event.clientX - chart.getBoundingClientRect().left;
+    if (offsetX >= left) goTo(start + ((offsetX - left) / (width - left)) * (end - start));
   });
+
   const rest = tracks.length - shown.length + page.leftOut.tracks;
-  replace(body, shown.length ? picture : el("p", { class: "quiet" }, filter ? "Nothing that fits has moved in this time." : "Nothing has moved in this time."),
-    rest > 0 ? el("p", { class: "quiet" }, `${rest} more addresses: filter to see them`) : null);
+  replaceContent(
+    body,
+    shown.length
+      ? chart
+      : el(
+          "p",
+          { class: "quiet" },
+          filter ? "Nothing that fits has moved in this time." : "Nothing has moved in this time.",
+        ),
+    rest > 0 ? el("p", { class: "quiet" }, `${rest} more addresses: filter to see them`) : null,
+  );
+
   const slider = byId("when");
-  slider.value = at === null ? 1000 : Math.round((at - start) / (end - start) * 1000);
-  const text = at === null ? "now" : `${moment(at)} UTC`;
+  slider.value = at === null ? 1000 : Math.round(((at - start) / (end - start)) * 1000);
+  const text = at === null ? "now" : `${formatMoment(at)} UTC`;
   byId("when-text").textContent = text;
   slider.setAttribute("aria-valuetext", text);
-  renderHappened();
+  renderEventTable();
 }
 
-function renderHappened() {
+function renderEventTable() {
   const details = byId("happened");
   if (!details.open) return;
-  if (isDrawn("happened", page.happened, filter, day(page.time))) return;
-  const rows = page.happened.filter((one) => !filter || [one.address, one.from, one.to, ...one.services].some((text) => text?.toLowerCase().includes(filter)));
-  const how = (one) => one.what === "moved" ? `${one.from === undefined ? "–" : shortOf(one.from)} → ${shortOf(one.to)}, ${one.cause}` : one.what === "given" ? "given" : "taken";
-  replace(details.querySelector(".scroll"), el("table", {},
-    el("thead", {}, el("tr", {}, ["time", "address", "Service", "what", "gap"].map((text) => el("th", { scope: "col", class: text === "gap" ? "number" : "" }, text)))),
-    el("tbody", {}, rows.map((one) => el("tr", {}, el("td", {}, moment(one.time)),
-      el("td", {}, button(`h-${one.time}-${one.address}`, one.address, () => explain(one.address))),
-      el("td", { class: "said" }, one.services.join(", ")), el("td", { class: "said" }, how(one)),
-      el("td", { class: "number" }, one.milliseconds === undefined ? "" : `${one.milliseconds} ms`))))));
+
+  if (isUpToDate("happened", page.happened, filter, formatDate(page.time))) return;
+
+  const rows = page.happened.filter(
+    (event) =>
+      !filter ||
+      [event.address, event.from, event.to, ...event.services].some((text) => text?.toLowerCase().includes(filter)),
+  );
+
+  const describe = (event) =>
+    event.what === "moved"
+      ? `${event.from === undefined ? "–" : shortNodeName(event.from)} → ${shortNodeName(event.to)}, ${event.cause}`
+      : event.what === "given"
+        ? "given"
+        : "taken";
+
+  replaceContent(
+    details.querySelector(".scroll"),
+    el(
+      "table",
+      {},
+      el(
+        "thead",
+        {},
+        el(
+          "tr",
+          {},
+          ["time", "address", "Service", "what", "gap"].map((text) =>
+            el("th", { scope: "col", class: text === "gap" ? "number" : "" }, text),
+          ),
+        ),
+      ),
+      el(
+        "tbody",
+        {},
+        rows.map((event) =>
+          el(
+            "tr",
+            {},
+            el("td", {}, formatMoment(event.time)),
+            el(
+              "td",
+              {},
+              button(`h-${event.time}-${event.address}`, event.address, () => explain(event.address)),
+            ),
+            el("td", { class: "said" }, event.services.join(", ")),
+            el("td", { class: "said" }, describe(event)),
+            el("td", { class: "number" }, event.milliseconds === undefined ? "" : `${event.milliseconds} ms`),
+          ),
+        ),
+      ),
+    ),
+  );
 }
 
 function goTo(time) {
-  at = time >= range().end ? null : time;
-  if (at !== null) simulated = null;
+  at = time >= timeWindow().end ? null : time;
+  if (at !== null) simulation = null;
   renderMoves();
-  renderWho();
+  renderAddresses();
 }
-function goNow() { if (at !== null) { at = null; renderMoves(); renderWho(); } }
 
-// ---- explain, as a picture
+function viewNow() {
+  if (at !== null) {
+    at = null;
+    renderMoves();
+    renderAddresses();
+  }
+}
 
-const TITLES = { asked: "asked", given: "given", announced: "announced", traffic: "endpoints" };
-const MARKS = { well: "√", waits: "…", wrong: "×" };
+// ---- Explain dialog
 
-function explainError(error) {
+const STEP_TITLES = { asked: "asked", given: "given", announced: "announced", traffic: "endpoints" };
+const STEP_SYMBOLS = { well: "√", waits: "…", wrong: "×" };
+
+function showError(error) {
   const dialog = byId("explain");
-  replace(dialog.querySelector(".body"), el("p", { class: "wrong said" }, error.message));
+  replaceContent(dialog.querySelector(".body"), el("p", { class: "wrong said" }, error.message));
   if (!dialog.open) dialog.showModal();
 }
 
-async function explain(what) {
+async function explain(target) {
   const dialog = byId("explain");
-  byId("what").value = what ?? "";
+  byId("what").value = target ?? "";
   if (!dialog.open) dialog.showModal();
   byId("node").close();
-  if (!what) { replace(dialog.querySelector(".body")); byId("what").focus(); return; }
-  replace(dialog.querySelector(".body"), el("p", { class: "quiet" }, "asking…"));
+  if (!target) {
+    replaceContent(dialog.querySelector(".body"));
+    byId("what").focus();
+    return;
+  }
+
+  replaceContent(dialog.querySelector(".body"), el("p", { class: "quiet" }, "asking…"));
   try {
-    const said = await ask("explain", { what });
-    replace(dialog.querySelector(".body"), said.items.map(explained));
-  } catch (error) { explainError(error); }
+    const report = await fetchJson("explain", { what: target });
+    replaceContent(dialog.querySelector(".body"), report.items.map(explanationView));
+  } catch (error) {
+    showError(error);
+  }
 }
 
-function explained(item) {
-  const of = (about) => item.facts.filter((fact) => fact.about === about).map((fact) => fact.said);
+function explanationView(item) {
+  const factsAbout = (about) => item.facts.filter((fact) => fact.about === about).map((fact) => fact.said);
   const inSteps = new Set((item.steps ?? []).map((step) => step.name));
-  const arrow = () => draw("svg", { viewBox: "0 0 28 20", "aria-hidden": "true" }, draw("path", { class: "bus", d: "M2 10H24M17 4L24 10L17 16" }));
+  const arrow = () =>
+    svgEl(
+      "svg",
+      { viewBox: "0 0 28 20", "aria-hidden": "true" },
+      svgEl("path", { class: "bus", d: "M2 10H24M17 4L24 10L17 16" }),
+    );
+
   const steps = (item.steps ?? []).flatMap((step, number) => [
     number ? arrow() : null,
-    el("div", { class: `step ${step.state}`, role: "listitem" },
-      el("h3", {}, `${MARKS[step.state]} ${TITLES[step.name] ?? step.name}`),
-      of(step.name).length ? of(step.name).map((text) => el("p", {}, text)) : el("p", { class: "quiet" }, "nothing yet"))]);
-  return el("article", {},
+    el(
+      "div",
+      { class: `step ${step.state}`, role: "listitem" },
+      el("h3", {}, `${STEP_SYMBOLS[step.state]} ${STEP_TITLES[step.name] ?? step.name}`),
+      factsAbout(step.name).length
+        ? factsAbout(step.name).map((text) => el("p", {}, text))
+        : el("p", { class: "quiet" }, "nothing yet"),
+    ),
+  ]);
+
+  return el(
+    "article",
+    {},
     el("p", { class: `headline ${item.well ? "good" : "wrong"}` }, item.headline),
     steps.length ? el("div", { class: "steps", role: "list", "aria-label": "the way of the address" }, steps) : null,
-    item.findings.map((finding) => el("div", { class: "finding" },
-      el("span", { class: `pill ${finding.severity}` }, `${signs[finding.severity]} ${finding.code}`),
-      el("div", { class: "said" }, finding.object === item.object ? "" : `${finding.object}: `, finding.message))),
-    item.commands.length ? [el("h3", {}, "The way out"), item.commands.map((command) => el("div", { class: "command" }, el("code", {}, command),
-      button(`copy-${command}`, "copy", (event) => { navigator.clipboard?.writeText(command).then(() => { event.target.textContent = "copied"; }).catch(() => {}); })))] : null,
-    el("dl", {}, item.facts.filter((fact) => !inSteps.has(fact.about)).map((fact) => [el("dt", {}, fact.about), el("dd", {}, fact.said)])),
-    item.events.length ? [el("h3", {}, "Events, the latest first"), el("div", { class: "scroll" }, el("table", {}, el("tbody", {}, item.events.map((event) => el("tr", {},
-      el("td", {}, event.time ? moment(event.time) : "–"), el("td", { class: event.kind === "Warning" ? "waits" : "" }, event.reason),
-      el("td", { class: "said" }, event.message, event.count > 1 ? ` (${event.count} times)` : ""))))))] : null,
-    (item.notAsked ?? []).map((text) => el("p", { class: "waits said" }, `? not asked: ${text}`)));
+    item.findings.map((finding) =>
+      el(
+        "div",
+        { class: "finding" },
+        el("span", { class: `pill ${finding.severity}` }, `${SEVERITY_SYMBOLS[finding.severity]} ${finding.code}`),
+        el("div", { class: "said" }, finding.object === item.object ? "" : `${finding.object}: `, finding.message),
+      ),
+    ),
+    item.commands.length
+      ? [
+          el("h3", {}, "The way out"),
+          item.commands.map((command) =>
+            el(
+              "div",
+              { class: "command" },
+              el("code", {}, command),
+              button(`copy-${command}`, "copy", (event) => {
+                navigator.clipboard
+                  ?.writeText(command)
+                  .then(() => {
+                    event.target.textContent = "copied";
+                  })
+                  .catch(() => {});
+              }),
+            ),
+          ),
+        ]
+      : null,
+    el(
+      "dl",
+      {},
+      item.facts
+        .filter((fact) => !inSteps.has(fact.about))
+        .map((fact) => [el("dt", {}, fact.about), el("dd", {}, fact.said)]),
+    ),
+    item.events.length
+      ? [
+          el("h3", {}, "Events, the latest first"),
+          el(
+            "div",
+            { class: "scroll" },
+            el(
+              "table",
+              {},
+              el(
+                "tbody",
+                {},
+                item.events.map((event) =>
+                  el(
+                    "tr",
+                    {},
+                    el("td", {}, event.time ? formatMoment(event.time) : "–"),
+                    el("td", { class: event.kind === "Warning" ? "waits" : "" }, event.reason),
+                    el("td", { class: "said" }, event.message, event.count > 1 ? ` (${event.count} times)` : ""),
+                  ),
+                ),
+              ),
+            ),
+          ),
+        ]
+      : null,
+    (item.notAsked ?? []).map((text) => el("p", { class: "waits said" }, `? not asked: ${text}`)),
+  );
 }
 
-// ---- all of it
+// ---- Main
 
 function show(next) {
   page = next;
   byId("first").hidden = true;
   for (const id of ["needs", "who", "full", "moves"]) byId(id).hidden = false;
-  if (!chosen) {
-    // The shortest time in which something moved.
-    chosen = true;
-    const last = page.happened.find((one) => one.what === "moved");
+  if (!hasChosenWindow) {
+    // Choose the shortest window that contains a move.
+    hasChosenWindow = true;
+    const last = page.happened.find((event) => event.what === "moved");
     const ago = last ? (millis(page.time) - millis(last.time)) / 1000 : 0;
     byId("window").value = [600, 3600, 86_400, 604_800].find((seconds) => ago < seconds * 0.8) ?? 0;
   }
   render();
 }
+
 function render() {
   if (!page) return;
   renderHeader();
-  renderNeeds();
-  renderWho();
-  renderFull();
+  renderFindings();
+  renderAddresses();
+  renderPoolUsage();
   renderMoves();
-  status();
+  renderConnection();
 }
 
-byId("filter").addEventListener("input", (event) => { filter = event.target.value.trim().toLowerCase(); if (page) { renderWho(); renderMoves(); } });
+byId("filter").addEventListener("input", (event) => {
+  filter = event.target.value.trim().toLowerCase();
+  if (page) {
+    renderAddresses();
+    renderMoves();
+  }
+});
+
 byId("ask").addEventListener("click", () => explain());
 byId("help-open").addEventListener("click", () => byId("help").showModal());
-byId("explain-form").addEventListener("submit", (event) => { event.preventDefault(); explain(byId("what").value.trim()); });
-byId("window").addEventListener("change", () => { if (at !== null && at < range().start) at = null; if (page) { renderMoves(); renderWho(); } });
-byId("when").addEventListener("input", (event) => { const { start, end } = range(); goTo(start + (end - start) * Number(event.target.value) / 1000); });
-byId("now").addEventListener("click", goNow);
-byId("list").addEventListener("toggle", () => { if (page) renderList(); });
-byId("happened").addEventListener("toggle", () => { if (page) renderHappened(); });
+byId("explain-form").addEventListener("submit", (event) => {
+  event.preventDefault();
+  explain(byId("what").value.trim());
+});
+
+byId("window").addEventListener("change", () => {
+  if (at !== null && at < timeWindow().start) at = null;
+  if (page) {
+    renderMoves();
+    renderAddresses();
+  }
+});
+
+byId("when").addEventListener("input", (event) => {
+  const { start, end } = timeWindow();
+  goTo(start + ((end - start) * Number(event.target.value)) / 1000);
+});
+
+byId("now").addEventListener("click", viewNow);
+byId("list").addEventListener("toggle", () => {
+  if (page) renderVipTable();
+});
+byId("happened").addEventListener("toggle", () => {
+  if (page) renderEventTable();
+});
 for (const dialog of document.querySelectorAll("dialog")) {
-  dialog.addEventListener("click", (event) => { if (event.target === dialog) dialog.close(); });
+  dialog.addEventListener("click", (event) => {
+    if (event.target === dialog) dialog.close();
+  });
 }
+
 document.addEventListener("keydown", (event) => {
   const isText = event.target.matches?.("input:not([type=range]), textarea, select");
   if (event.key === "Escape") {
     if (document.querySelector("dialog[open]")) return;
-    if (filter) { filter = ""; byId("filter").value = ""; if (page) { renderWho(); renderMoves(); } } else if (simulated) endSimulation();
+    if (filter) {
+      filter = "";
+      byId("filter").value = "";
+      if (page) {
+        renderAddresses();
+        renderMoves();
+      }
+    } else if (simulation) endSimulation();
     byId("filter").blur();
     return;
   }
   if (isText || event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog[open]")) return;
   const sections = ["needs", "who", "full", "moves"];
-  const act = {
-    "/": () => byId("filter").focus(), "?": () => byId("help").showModal(), e: () => explain(), t: () => byId("when").focus(), n: goNow,
-    1: 0, 2: 1, 3: 2, 4: 3,
+  const action = {
+    "/": () => byId("filter").focus(),
+    "?": () => byId("help").showModal(),
+    e: () => explain(),
+    t: () => byId("when").focus(),
+    n: viewNow,
+    1: 0,
+    2: 1,
+    3: 2,
+    4: 3,
   }[event.key];
-  if (act === undefined || !page) return;
+  if (action === undefined || !page) return;
   event.preventDefault();
-  if (typeof act === "function") act();
-  else { const section = byId(sections[act]); section.scrollIntoView(); section.focus({ preventScroll: true }); }
+  if (typeof action === "function") action();
+  else {
+    const section = byId(sections[action]);
+    section.scrollIntoView();
+    section.focus({ preventScroll: true });
+  }
 });
-let width = 0;
-new ResizeObserver(() => { if (page && width !== document.body.clientWidth) { width = document.body.clientWidth; renderMoves(); wireUp(); } }).observe(document.body);
-new ResizeObserver(() => { if (page) wireUp(); }).observe(byId("who").querySelector(".body"));
-setInterval(status, 1000);
-watchServer();
+
+let lastBodyWidth = 0;
+new ResizeObserver(() => {
+  if (page && lastBodyWidth !== document.body.clientWidth) {
+    lastBodyWidth = document.body.clientWidth;
+    renderMoves();
+    drawWires();
+  }
+}).observe(document.body);
+
+new ResizeObserver(() => {
+  if (page) drawWires();
+}).observe(byId("who").querySelector(".body"));
+setInterval(renderConnection, 1000);
+subscribe();
