@@ -18,10 +18,10 @@ use crate::render::OutputFormat;
 pub struct Cli {
     /// Options of all verbs.
     #[command(flatten)]
-    pub common: GlobalOptions,
+    pub options: GlobalOptions,
     /// The verb.
     #[command(subcommand)]
-    pub verb: Command,
+    pub command: Command,
 }
 
 /// Options of all verbs.
@@ -72,10 +72,11 @@ pub enum Command {
         /// Name of the node, or a prefix of the name
         node: String,
     },
-    /// Convert the configuration of MetalLB, kube-vip, Cilium, K3s' servicelb or PureLB's BGP to YAML for this load balancer.
-    /// Changes nothing
+    /// Convert the configuration of MetalLB, kube-vip, Cilium, K3s' servicelb or PureLB's BGP to YAML for this load
+    /// balancer. Changes nothing
     Import(ImportArgs),
-    /// Move Services from another load balancer to this one, one by one, and measure how long each address is unreachable
+    /// Move Services from another load balancer to this one, one by one, and measure how long each address is
+    /// unreachable
     Move(MoveArgs),
     /// Full-screen dashboard: problems, addresses, pool usage, recent moves
     #[command(visible_alias = "dashboard")]
@@ -113,7 +114,8 @@ pub enum ShowCommand {
     /// Summarise the cluster in a few lines
     Status {
         /// Wait until there is no problem: for two minutes, or for the given time (--wait=30s)
-        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "2m", value_parser = parse_duration)]
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "2m")]
+        #[arg(value_parser = parse_duration)]
         wait: Option<Duration>,
         /// Show one line for each cluster of the kubeconfig
         #[arg(long, conflicts_with_all = ["wait", "context"])]
@@ -157,7 +159,8 @@ pub enum ShowCommand {
         /// Exit with 1 for warnings, too
         #[arg(long)]
         strict: bool,
-        /// Check what would be wrong if the objects of this file or directory were applied; - reads the standard input. Changes nothing
+        /// Check what would be wrong if the objects of this file or directory were applied; - reads the standard input.
+        /// Changes nothing
         #[arg(short, long = "filename", value_name = "FILE")]
         files: Vec<PathBuf>,
         /// Check the cluster before an installation
@@ -341,7 +344,7 @@ mod tests {
         }
         assert!(Cli::try_parse_from(["kubectl-purelb", "import", "openelb"]).is_err());
 
-        let ui = Cli::try_parse_from(["kubectl-purelb", "ui"]).map(|cli| cli.verb);
+        let ui = Cli::try_parse_from(["kubectl-purelb", "ui"]).map(|cli| cli.command);
         assert!(
             matches!(
                 ui,
@@ -357,7 +360,7 @@ mod tests {
     #[test]
     fn durations_parse_with_units() {
         let wait =
-            |argument: &str| match Cli::try_parse_from(["kubectl-purelb", "status", argument]).map(|cli| cli.verb) {
+            |argument: &str| match Cli::try_parse_from(["kubectl-purelb", "status", argument]).map(|cli| cli.command) {
                 Ok(Command::Show(ShowCommand::Status { wait, .. })) => wait,
                 other => panic!("{other:?}"),
             };

@@ -1,12 +1,14 @@
 //! Snapshot of a cluster's objects.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::IpAddr;
 
+use crds::event::line;
 use crds::lbnode::Move;
 use crds::parsed::ParseFault;
 use crds::state::{AgentState, AllocatorState, Vip, Watch};
-use crds::{LBNode, LBNodeAgent, ServiceGroup};
+use crds::{LBNode, LBNodeAgent, ServiceGroup, ServiceKey};
 use decisions::allocation::history::HistoryEntry;
 use decisions::placement::endpoint_slice;
 use ipnet::IpNet;
@@ -15,7 +17,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Service};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::Timestamp;
-use kube::ResourceExt;
+use kube::{Resource, ResourceExt};
 
 use crate::render::join_first;
 
@@ -110,7 +112,6 @@ pub struct ProgramStates {
 }
 
 impl ProgramStates {
-    /// The allocator that decides.
     pub fn leader(&self) -> Option<&AllocatorState> {
         self.allocators.values().find(|allocator| allocator.leads)
     }
@@ -131,13 +132,6 @@ impl ProgramStates {
     pub fn recent_moves(&self, node: &str) -> Option<&[Move]> {
         Some(&self.agents.get(node)?.moves)
     }
-
-    pub fn failure_messages(&self) -> impl Iterator<Item = String> {
-        self.failures.iter().map(|(reason, pods)| {
-            let pod_names = join_first(pods, 3, ", ");
-            format!("the state of {pod_names}: {reason}")
-        })
-    }
 }
 
 /// Another load balancer for Services.
@@ -153,7 +147,7 @@ pub struct ForeignBalancer {
     pub class: Option<String>,
 }
 
-/// Settings from kube-proxy's ConfigMap.
+/// Settings from kube-proxy's `ConfigMap`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KubeProxyConfig {
     /// `iptables`, `ipvs`, `nftables`, or empty.
@@ -171,74 +165,26 @@ pub struct FailedRead {
     pub reason: String,
 }
 
-/// An agent without a report for this long counts as gone. It writes its LBNode once a minute.
-pub(crate) const AGENT_TIMEOUT_SECONDS: u64 = 2 * crds::lbnode::RENEW_SECONDS + 30;
-
-/// Each entry has a substring of a workload's name or image, the load balancer's name, and advice on keeping it away
-/// from Bellwether's Services.
-const KNOWN_BALANCERS: [(&str, &str, &str); 10] = [
-    (
-        "metallb",
-        "MetalLB",
-        "Start its controller and speakers with --lb-class=metallb.io/metallb, so that it handles only Services of that class, or remove it",
-    ),
-    ("svclb-", "K3s' servicelb", "Start K3s with --disable=servicelb"),
-    ("klipper-lb", "K3s' servicelb", "Start K3s with --disable=servicelb"),
-    (
-        "kube-vip",
-        "kube-vip",
-        "Set its variable lb_class_only to \"true\", or svc_enable to \"false\"",
-    ),
-    ("openelb", "OpenELB", GENERIC_ADVICE),
-    ("porter-manager", "OpenELB", GENERIC_ADVICE),
-    ("purelb/purelb/", "PureLB", PURELB_ADVICE),
-    ("purelb/purelb:", "PureLB", PURELB_ADVICE),
-    ("purelb/purelb@", "PureLB", PURELB_ADVICE),
-    ("cloud-provider-kind", "cloud-provider-kind", "Stop it"),
-];
-/// Advice that applies to any other load balancer.
-const GENERIC_ADVICE: &str = "Remove it, or set defaultAnnouncer of the chart to another name than PureLB: then only Services that were created with the \
-                    class purelb.io/purelb are handled here";
-const PURELB_ADVICE: &str =
-    "Install into its namespace, where its allocator and agents are replaced, or remove them. Its resources can stay";
-
-/// The known load balancer that a workload belongs to, by the workload's name or by `images`, which can also be labels.
-pub fn identify_balancer<'a>(
-    kind: &str,
-    key: &'a str,
-    images: impl IntoIterator<Item = &'a str>,
-) -> Option<ForeignBalancer> {
-    let (_, name) = key.split_once('/').unwrap_or(("", key));
-    let texts: Vec<&str> = std::iter::once(name).chain(images).collect();
-    let (_, name, advice) = KNOWN_BALANCERS
-        .iter()
-        .find(|(pattern, ..)| texts.iter().any(|text| text.contains(pattern)))?;
-
-    Some(ForeignBalancer {
-        name,
-        workload: format!("{kind} {key}"),
-        advice,
-        class: None,
-    })
+impl FailedRead {
+    pub(crate) fn new(resource: &str, error: &kube::Error) -> Self {
+        let (resource, reason) = (resource.to_owned(), line(&error_message(error)).into_owned());
+        Self { resource, reason }
+    }
 }
 
-/// The load-balancer class that a Pod of `MetalLB` or kube-vip is configured to serve.
-pub fn configured_class(pod: &PodSpec) -> Option<&str> {
-    let mut classes = pod.containers.iter().filter_map(|container| {
-        let args = container.command.iter().chain(&container.args).flatten();
-        let mut args = args.flat_map(|arg| arg.splitn(2, '='));
-        let class_flag = args.find(|arg| arg.trim_start_matches('-') == "lb-class");
+impl fmt::Display for FailedRead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.resource, self.reason)
+    }
+}
 
-        let mut variables = container.env.iter().flatten();
-        let class_from_env = || {
-            variables
-                .find(|variable| variable.name == "lb_class_name")?
-                .value
-                .as_deref()
-        };
-        class_flag.and_then(|_| args.next()).or_else(class_from_env)
-    });
-    classes.find(|class| !class.is_empty())
+/// The Lease of the leading allocator.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaderLease<'a> {
+    pub(crate) holder: &'a str,
+    /// Since its last renewal.
+    pub(crate) age_seconds: i64,
+    pub(crate) is_valid: bool,
 }
 
 impl ClusterSnapshot {
@@ -246,23 +192,62 @@ impl ClusterSnapshot {
         self.failed_reads.iter().all(|failed| failed.resource != resource)
     }
 
-    pub fn find_service(&self, namespace: &str, name: &str) -> Option<&Service> {
-        let has_name = |service: &&Service| {
-            service.metadata.namespace.as_deref() == Some(namespace) && service.metadata.name.as_deref() == Some(name)
-        };
-        self.services.iter().find(has_name)
+    /// Records a failed request, and returns the default value in its place.
+    pub(crate) fn or_record_failure<T: Default>(&mut self, resource: &str, result: kube::Result<T>) -> T {
+        result.unwrap_or_else(|error| {
+            self.failed_reads.push(FailedRead::new(resource, &error));
+            T::default()
+        })
+    }
+
+    pub(crate) fn failed_read_messages(&self) -> Vec<String> {
+        let states = self.program_states.failures.iter();
+        let states = states.map(|(reason, pods)| format!("the state of {}: {reason}", join_first(pods, 3, ", ")));
+        self.failed_reads
+            .iter()
+            .map(ToString::to_string)
+            .chain(states)
+            .collect()
+    }
+
+    pub(crate) fn find_service(&self, key: &ServiceKey) -> Option<&Service> {
+        let mut services = self.services.iter();
+        services.find(|service| has_name(*service, &key.namespace, &key.name))
+    }
+
+    /// Whether an object is in the install namespace.
+    pub(crate) fn is_installed(&self, object: &impl Resource) -> bool {
+        object.meta().namespace.as_ref() == Some(&self.namespace)
+    }
+
+    pub(crate) fn component_pods(&self, component: &str) -> impl Iterator<Item = &Pod> {
+        let pods = self.pods.iter();
+        pods.filter(move |pod| component_label(pod) == Some(component))
+    }
+
+    /// The Pod template of the allocator's Deployment.
+    pub(crate) fn allocator_template(&self) -> Option<&PodSpec> {
+        let spec = self.allocator_deployment.as_ref()?.spec.as_ref()?;
+        spec.template.spec.as_ref()
+    }
+
+    /// `None` if no allocator holds the Lease.
+    pub(crate) fn leader_lease(&self) -> Option<LeaderLease<'_>> {
+        let spec = self.lease.as_ref()?.spec.as_ref()?;
+        let age_seconds = self.now.duration_since(spec.renew_time.as_ref()?.0).as_secs();
+        let duration = i64::from(spec.lease_duration_seconds.unwrap_or(10));
+        Some(LeaderLease {
+            holder: spec.holder_identity.as_deref().filter(|holder| !holder.is_empty())?,
+            age_seconds,
+            is_valid: age_seconds <= duration + LEASE_GRACE_SECONDS,
+        })
     }
 
     /// An environment variable of the allocator, from its Deployment or one of its Pods.
     pub(crate) fn allocator_env(&self, name: &str) -> Option<&str> {
-        let deployment_specs = self
-            .allocator_deployment
-            .iter()
-            .filter_map(|deployment| deployment.spec.as_ref());
-        let deployment_specs = deployment_specs.filter_map(|spec| spec.template.spec.as_ref());
-        let pod_specs = self.pods.iter().filter(|pod| component_label(pod) == Some("allocator"));
-        let pod_specs = pod_specs.filter_map(|pod| pod.spec.as_ref());
-        let containers = deployment_specs.chain(pod_specs).flat_map(|spec| &spec.containers);
+        let pod_specs = self.component_pods("allocator").filter_map(|pod| pod.spec.as_ref());
+        let specs = self.allocator_template().into_iter().chain(pod_specs);
+        let containers = specs.flat_map(|spec| &spec.containers);
         let variables = containers.flat_map(|container| container.env.iter().flatten());
         let mut values = variables.filter(|variable| variable.name == name);
         values.find_map(|variable| variable.value.as_deref())
@@ -272,8 +257,37 @@ impl ClusterSnapshot {
 /// The program that a Pod runs, such as `allocator`.
 pub fn component_label(pod: &Pod) -> Option<&str> {
     let labels = pod.labels();
-    let component = labels
-        .get("component")
-        .or_else(|| labels.get("app.kubernetes.io/component"));
+    let component = labels.get("component").or(labels.get("app.kubernetes.io/component"));
     component.map(String::as_str)
 }
+
+pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
+    pod.spec.as_ref()?.node_name.as_deref()
+}
+
+pub(crate) fn has_name(object: &impl Resource, namespace: &str, name: &str) -> bool {
+    object.meta().namespace.as_deref() == Some(namespace) && object.meta().name.as_deref() == Some(name)
+}
+
+/// Parses `NAMESPACE/NAME`, or a name in `namespace`.
+pub(crate) fn parse_service_key(text: &str, namespace: &str) -> ServiceKey {
+    let (namespace, name) = text.split_once('/').unwrap_or((namespace, text));
+    ServiceKey::new(namespace, name)
+}
+
+pub(crate) fn tcp_ports(service: &Service) -> impl Iterator<Item = u16> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    let tcp = ports.filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
+    tcp.filter_map(|port| u16::try_from(port.port).ok())
+}
+
+/// The message of the API server, or that of the client.
+pub(crate) fn error_message(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(status) => status.message.clone(),
+        other => other.to_string(),
+    }
+}
+
+/// A Lease may be overdue by this much, which allows for the time that the read takes.
+const LEASE_GRACE_SECONDS: i64 = 5;

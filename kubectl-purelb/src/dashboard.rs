@@ -1,6 +1,6 @@
 //! Data of the dashboards `ui` and `top`: the results of the commands, combined.
 //!
-//! Nothing is decided here: the findings are those of [`check`], the addresses those of [`vips`], and so on. Ages are
+//! Nothing is decided here: the findings are those of `check`, the addresses those of [`vips`], and so on. Ages are
 //! left out, so that two values differ only if something has happened. The size is bounded for any cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
 use crate::commands::history::HistoryReport;
-use crate::commands::{bgp, check, history, nodes, pools, status, vips};
+use crate::commands::{bgp, history, nodes, pools, status, vips};
 use crate::finding::{self, Finding, Severity};
 use crate::view::ClusterView;
 
@@ -53,15 +53,18 @@ pub struct DashboardData {
     pub vips: Vec<vips::VipRow>,
     pub groups: Vec<GroupCard>,
     /// The owners of each address over time, the most recently changed first.
-    pub tracks: Vec<OwnerTimeline>,
+    #[serde(rename = "tracks")]
+    pub timelines: Vec<OwnerTimeline>,
     /// Events, the latest first.
-    pub happened: Vec<RecentEvent>,
+    #[serde(rename = "happened")]
+    pub recent_events: Vec<RecentEvent>,
     /// Start of the history.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub remembers_since: Option<Timestamp>,
+    #[serde(rename = "remembersSince", skip_serializing_if = "Option::is_none")]
+    pub history_start: Option<Timestamp>,
     /// Items beyond the limits.
     pub left_out: OmittedCounts,
-    pub not_asked: Vec<String>,
+    #[serde(rename = "notAsked")]
+    pub failed_reads: Vec<String>,
 }
 
 /// Number of items beyond the limit of each list.
@@ -72,7 +75,8 @@ pub struct OmittedCounts {
     pub nodes: usize,
     pub vips: usize,
     pub groups: usize,
-    pub tracks: usize,
+    #[serde(rename = "tracks")]
+    pub timelines: usize,
 }
 
 /// The cluster on one line.
@@ -203,9 +207,9 @@ pub struct OwnerTimeline {
 }
 
 /// A time in which one node had an address.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OwnerSpan {
-    /// The node; absent where it is not known, or the address is routed.
+    /// The node; absent if it is unknown, or the address is routed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// A Service that had it then.
@@ -254,8 +258,8 @@ pub fn build_dashboard(view: &ClusterView<'_>, cluster: &str) -> DashboardData {
     let rows = vips::list_vips(view, &vips::VipFilter::default()).vips;
     let address_history = history::list_history(view, None, "", None);
     let (segments, routers) = build_segments(view);
-    let tracks = build_timelines(view, &address_history, &rows, &mut omitted);
-    let happened = recent_events(&address_history);
+    let timelines = build_timelines(view, &address_history, &rows, &mut omitted);
+    let latest = address_history.entries.iter().rev().take(MAX_RECENT_EVENTS);
 
     DashboardData {
         version: 1,
@@ -267,11 +271,11 @@ pub fn build_dashboard(view: &ClusterView<'_>, cluster: &str) -> DashboardData {
         groups: build_groups(view, &mut omitted),
         segments,
         routers,
-        tracks,
-        happened,
-        remembers_since: address_history.remembers_since,
+        timelines,
+        recent_events: latest.map(recent_event).collect(),
+        history_start: address_history.history_start,
         left_out: omitted,
-        not_asked: check::failed_read_messages(view.cluster),
+        failed_reads: view.cluster.failed_read_messages(),
     }
 }
 
@@ -281,9 +285,9 @@ fn build_summary(view: &ClusterView<'_>, status: &status::StatusReport, cluster:
         kubernetes: view.cluster.kubernetes_version.clone(),
         namespace: status.namespace.clone(),
         versions: status.versions.clone(),
-        agents: status.agents.speaking,
+        agents: status.agents.reporting,
         agents_expected: status.agents.expected,
-        allocator: status.allocator.decides.clone(),
+        allocator: status.allocator.leader.clone(),
         allocator_alive: status.allocator.alive,
         addresses: status.addresses.in_use,
         announced: status.addresses.announced,
@@ -343,19 +347,16 @@ fn build_segments(view: &ClusterView<'_>) -> (Vec<NetworkSegment>, Vec<BgpRouter
     for (net, members) in subnets {
         by_nodes.entry(members).or_default().push(net);
     }
-    let mut segments: Vec<(Vec<IpNet>, NetworkSegment)> = by_nodes
-        .into_iter()
-        .map(|((nodes, interfaces), nets)| {
-            let segment = NetworkSegment {
-                subnets: nets.iter().map(ToString::to_string).collect(),
-                interfaces: interfaces.into_iter().map(ToOwned::to_owned).collect(),
-                nodes: nodes.into_iter().map(ToOwned::to_owned).collect(),
-                routers: Vec::new(),
-            };
-            (nets, segment)
-        })
-        .collect();
-
+    let mut segments = Vec::new();
+    for ((nodes, interfaces), nets) in by_nodes {
+        let segment = NetworkSegment {
+            subnets: nets.iter().map(ToString::to_string).collect(),
+            interfaces: interfaces.into_iter().map(ToOwned::to_owned).collect(),
+            nodes: nodes.into_iter().map(ToOwned::to_owned).collect(),
+            routers: Vec::new(),
+        };
+        segments.push((nets, segment));
+    }
     segments.sort_by(|(nets, a), (other_nets, b)| {
         let size = b.nodes.len().cmp(&a.nodes.len());
         size.then_with(|| nets.cmp(other_nets))
@@ -364,11 +365,8 @@ fn build_segments(view: &ClusterView<'_>) -> (Vec<NetworkSegment>, Vec<BgpRouter
     let mut off_link = Vec::new();
     for router in build_routers(view) {
         let ip: Option<IpAddr> = router.neighbor.parse().ok();
-        let on_link = ip.and_then(|ip| {
-            let mut segments = segments.iter_mut();
-            segments.find(|(nets, _)| nets.iter().any(|net| net.contains(&ip)))
-        });
-        match on_link {
+        let contains_router = |nets: &[IpNet]| ip.is_some_and(|ip| nets.iter().any(|net| net.contains(&ip)));
+        match segments.iter_mut().find(|(nets, _)| contains_router(nets)) {
             Some((_, segment)) => segment.routers.push(router),
             None => off_link.push(router),
         }
@@ -379,7 +377,7 @@ fn build_segments(view: &ClusterView<'_>) -> (Vec<NetworkSegment>, Vec<BgpRouter
 
 fn build_routers(view: &ClusterView<'_>) -> Vec<BgpRouter> {
     let mut routers: BTreeMap<String, BgpRouter> = BTreeMap::new();
-    for session in bgp::list_sessions(view, None).all {
+    for session in bgp::list_sessions(view, None).sessions {
         let router = routers.entry(session.neighbor.clone()).or_insert_with(|| BgpRouter {
             neighbor: session.neighbor,
             established: 0,
@@ -419,7 +417,7 @@ fn build_vip_rows(
 ) -> Vec<vips::VipRow> {
     if rows.len() > MAX_VIPS {
         // Rows with a problem come first; both parts stay in order.
-        rows.sort_by_key(|row| row.well);
+        rows.sort_by_key(|row| row.is_healthy);
     }
     omitted.vips = truncate_list(&mut rows, MAX_VIPS);
 
@@ -493,21 +491,21 @@ fn build_timelines(
         holders.entry(holder.address).or_default().push(holder);
     }
     let is_held = |ip: IpAddr, time: Timestamp| {
-        let mut holders = holders.get(&ip).into_iter().flatten();
         holders
-            .any(|holder| holder.from.is_none_or(|from| from <= time) && holder.until.is_none_or(|until| time < until))
+            .get(&ip)
+            .into_iter()
+            .flatten()
+            .any(|period| period.contains(time))
     };
 
     let mut timelines: BTreeMap<IpAddr, TimelineBuilder> = BTreeMap::new();
-    for line in &history.entries {
-        let timeline = timelines.entry(line.entry.ip).or_default();
-        let time = line.entry.time;
-        match &line.entry.what {
+    for row in &history.entries {
+        let timeline = timelines.entry(row.entry.ip).or_default();
+        let time = row.entry.time;
+        match &row.entry.what {
             HistoryEvent::Given { service, .. } => timeline.record_assigned(time, service),
-            HistoryEvent::Taken { service, .. } if !is_held(line.entry.ip, time) => {
-                timeline.record_released(time, service)
-            }
-            HistoryEvent::Taken { .. } => {}
+            HistoryEvent::Taken { .. } if is_held(row.entry.ip, time) => {}
+            HistoryEvent::Taken { service, .. } => timeline.record_released(time, service),
             HistoryEvent::Moved {
                 from,
                 to,
@@ -517,7 +515,7 @@ fn build_timelines(
                 from.as_ref(),
                 OwnerSpan {
                     node: Some(to.clone()),
-                    service: line.services.first().cloned(),
+                    service: row.services.first().cloned(),
                     from: Some(time),
                     until: None,
                     cause: Some(cause.clone()),
@@ -535,7 +533,7 @@ fn build_timelines(
 
     let mut timelines: Vec<(IpAddr, TimelineBuilder)> = timelines.into_iter().collect();
     timelines.sort_by_key(|(ip, timeline)| (std::cmp::Reverse(timeline.last_change), *ip));
-    omitted.tracks = truncate_list(&mut timelines, MAX_TIMELINES);
+    omitted.timelines = truncate_list(&mut timelines, MAX_TIMELINES);
 
     let spans_per_timeline = MAX_SPANS / timelines.len().max(1);
     let finish = |(address, builder): (IpAddr, TimelineBuilder)| {
@@ -562,12 +560,9 @@ impl TimelineBuilder {
     fn record_assigned(&mut self, time: Timestamp, service: &str) {
         if self.open_span().is_none() {
             self.spans.push(OwnerSpan {
-                node: None,
                 service: Some(service.to_owned()),
                 from: Some(time),
-                until: None,
-                cause: None,
-                milliseconds: None,
+                ..OwnerSpan::default()
             });
         }
     }
@@ -577,12 +572,9 @@ impl TimelineBuilder {
         match self.open_span() {
             Some(span) => span.until = Some(time),
             None if is_first => self.spans.push(OwnerSpan {
-                node: None,
                 service: Some(service.to_owned()),
-                from: None,
                 until: Some(time),
-                cause: None,
-                milliseconds: None,
+                ..OwnerSpan::default()
             }),
             None => {}
         }
@@ -600,10 +592,8 @@ impl TimelineBuilder {
             None if is_first && from.is_some() => self.spans.push(OwnerSpan {
                 node: from.cloned(),
                 service: to.service.clone(),
-                from: None,
                 until: to.from,
-                cause: None,
-                milliseconds: None,
+                ..OwnerSpan::default()
             }),
             None => {}
         }
@@ -636,47 +626,37 @@ impl TimelineBuilder {
             node: Some(owner.clone()),
             service: row.services.first().cloned(),
             from: since.or(Some(now)),
-            until: None,
-            cause: None,
-            milliseconds: None,
+            ..OwnerSpan::default()
         });
     }
 }
 
-fn recent_events(history: &HistoryReport) -> Vec<RecentEvent> {
-    let latest = history.entries.iter().rev().take(MAX_RECENT_EVENTS);
-    let events = latest.map(|line| {
-        let mut event = RecentEvent {
-            time: line.entry.time,
-            address: line.entry.ip,
-            what: "moved",
-            services: line.services.iter().take(MAX_LISTED_NAMES).cloned().collect(),
-            from: None,
-            to: None,
-            cause: None,
-            milliseconds: None,
-        };
+fn recent_event(row: &history::HistoryRow) -> RecentEvent {
+    let mut event = RecentEvent {
+        time: row.entry.time,
+        address: row.entry.ip,
+        what: "moved",
+        services: row.services.iter().take(MAX_LISTED_NAMES).cloned().collect(),
+        from: None,
+        to: None,
+        cause: None,
+        milliseconds: None,
+    };
 
-        match &line.entry.what {
-            HistoryEvent::Given { service, .. } => {
-                (event.what, event.services) = ("given", vec![service.clone()]);
-            }
-            HistoryEvent::Taken { service, .. } => {
-                (event.what, event.services) = ("taken", vec![service.clone()]);
-            }
-            HistoryEvent::Moved {
-                from,
-                to,
-                cause,
-                milliseconds,
-            } => {
-                event.from.clone_from(from);
-                event.to = Some(to.clone());
-                event.cause = Some(cause.clone());
-                event.milliseconds = *milliseconds;
-            }
+    match &row.entry.what {
+        HistoryEvent::Given { service, .. } => (event.what, event.services) = ("given", vec![service.clone()]),
+        HistoryEvent::Taken { service, .. } => (event.what, event.services) = ("taken", vec![service.clone()]),
+        HistoryEvent::Moved {
+            from,
+            to,
+            cause,
+            milliseconds,
+        } => {
+            event.from.clone_from(from);
+            event.to = Some(to.clone());
+            event.cause = Some(cause.clone());
+            event.milliseconds = *milliseconds;
         }
-        event
-    });
-    events.collect()
+    }
+    event
 }

@@ -181,7 +181,7 @@ impl SnapshotCache {
 
 /// Target of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Route {
+pub enum DashboardRoute {
     /// The page, as HTML.
     Html,
     /// Data of the page, as JSON.
@@ -194,14 +194,14 @@ pub enum Route {
 
 /// Why a request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rejection {
+pub enum RequestRejection {
     WrongMethod,
     WrongHost,
     WrongToken,
     UnknownPath,
 }
 
-impl Rejection {
+impl RequestRejection {
     const fn status_and_text(self) -> (StatusCode, &'static str) {
         match self {
             Self::WrongMethod => (StatusCode::METHOD_NOT_ALLOWED, "only GET\n"),
@@ -231,7 +231,7 @@ impl AccessRules {
     /// Rules for a server on this port, whose URL has this token.
     ///
     /// # Errors
-    /// When the system has no random numbers.
+    /// If the system has no random numbers.
     pub fn new(port: u16, token: &str) -> Result<Self> {
         let mut key = [0; 32];
         getrandom::fill(&mut key).context("random numbers")?;
@@ -258,9 +258,14 @@ impl AccessRules {
     ///
     /// # Errors
     /// If the method, host, token or path is wrong.
-    pub fn authorize(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Route, Rejection> {
+    pub fn authorize(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        headers: &HeaderMap,
+    ) -> Result<DashboardRoute, RequestRejection> {
         if *method != Method::GET {
-            return Err(Rejection::WrongMethod);
+            return Err(RequestRejection::WrongMethod);
         }
 
         let mut hosts = headers.get_all(HOST).iter();
@@ -270,7 +275,7 @@ impl AccessRules {
             .is_some_and(|host| self.is_own_host(host));
         let is_own_target = uri.authority().is_none_or(|target| self.is_own_host(target.as_str()));
         if !has_own_host || second_host.is_some() || !is_own_target {
-            return Err(Rejection::WrongHost);
+            return Err(RequestRejection::WrongHost);
         }
 
         let query: Vec<(_, _)> = url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).collect();
@@ -279,16 +284,16 @@ impl AccessRules {
             result.map_or("", |(_, value)| value.as_ref())
         };
         if !self.is_valid_token(parameter("token")) {
-            return Err(Rejection::WrongToken);
+            return Err(RequestRejection::WrongToken);
         }
 
         match uri.path() {
-            "/" => Ok(Route::Html),
-            "/page" => Ok(Route::DashboardJson),
-            "/live" => Ok(Route::EventStream),
-            "/explain" => Ok(Route::Explain(parameter("what").to_owned())),
-            "/simulate" => Ok(Route::SimulateDrain(parameter("node").to_owned())),
-            _ => Err(Rejection::UnknownPath),
+            "/" => Ok(DashboardRoute::Html),
+            "/page" => Ok(DashboardRoute::DashboardJson),
+            "/live" => Ok(DashboardRoute::EventStream),
+            "/explain" => Ok(DashboardRoute::Explain(parameter("what").to_owned())),
+            "/simulate" => Ok(DashboardRoute::SimulateDrain(parameter("node").to_owned())),
+            _ => Err(RequestRejection::UnknownPath),
         }
     }
 }
@@ -296,7 +301,7 @@ impl AccessRules {
 /// A random token of 128 bits.
 ///
 /// # Errors
-/// When the system has no random numbers.
+/// If the system has no random numbers.
 pub fn generate_token() -> Result<String> {
     random_hex::<16>()
 }
@@ -312,7 +317,7 @@ fn random_hex<const BYTES: usize>() -> Result<String> {
 /// Listens on 127.0.0.1.
 ///
 /// # Errors
-/// When the port is taken, naming it.
+/// If the port is taken. The error names it.
 pub async fn listen_on_loopback(port: u16) -> Result<TcpListener> {
     let listener = TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).await;
     listener.with_context(|| format!("listening on 127.0.0.1:{port}: --port takes another, --port 0 any that is free"))
@@ -378,14 +383,18 @@ impl ServerState {
         }
     }
 
-    async fn respond(&self, route: Result<Route, Rejection>, stream_started: &Notify) -> Response<ResponseBody> {
-        let is_get = route != Err(Rejection::WrongMethod);
+    async fn respond(
+        &self,
+        route: Result<DashboardRoute, RequestRejection>,
+        stream_started: &Notify,
+    ) -> Response<ResponseBody> {
+        let is_get = route != Err(RequestRejection::WrongMethod);
         let mut response = match route {
-            Ok(Route::Html) => html_response(),
-            Ok(Route::DashboardJson) => self.serve_dashboard_data().await,
-            Ok(Route::EventStream) => self.serve_event_stream(stream_started),
-            Ok(Route::Explain(target)) => self.serve_explain(target).await,
-            Ok(Route::SimulateDrain(node)) => self.serve_drain_simulation(node).await,
+            Ok(DashboardRoute::Html) => html_response(),
+            Ok(DashboardRoute::DashboardJson) => self.serve_dashboard_data().await,
+            Ok(DashboardRoute::EventStream) => self.serve_event_stream(stream_started),
+            Ok(DashboardRoute::Explain(target)) => self.serve_explain(target).await,
+            Ok(DashboardRoute::SimulateDrain(node)) => self.serve_drain_simulation(node).await,
             Err(rejection) => {
                 let (status, text) = rejection.status_and_text();
                 text_response(status, "text/plain; charset=utf-8", text)
@@ -440,7 +449,7 @@ impl ServerState {
     async fn serve_explain(&self, target: String) -> Response<ResponseBody> {
         let namespace = self.cache.namespace.clone();
         self.query_view(move |view| {
-            let explanations = explain::ExplainReport::from(explain::explain_target(view, &target, &namespace)?);
+            let explanations = explain::explain_target(view, &target, &namespace)?;
             // The same as `explain -o json`.
             let text = render_as(&explanations, OutputFormat::Json, TextStyle::default())?;
             Ok(serde_json::from_str::<serde_json::Value>(&text)?)

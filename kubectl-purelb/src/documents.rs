@@ -1,4 +1,5 @@
-//! Reads the files of `-f` as YAML or JSON documents. Errors give the place and never quote the file, which can contain passwords.
+//! Reads the files of `-f` as YAML or JSON documents. Errors give the place and never quote the file, which can contain
+//! passwords.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +9,8 @@ use serde_saphyr::Error;
 
 /// Extensions of the files that are read in a directory, as with kubectl.
 const MANIFEST_EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
-/// A file in a directory that is not valid YAML, such as a template, is only reported if it contains one of these words.
+/// A file in a directory that is not valid YAML, such as a template, is only reported if it contains one of these
+/// words.
 const RELEVANT_WORDS: [&str; 6] = ["cilium", "kube-vip", "kubevip", "loadbalancer", "metallb", "purelb"];
 /// Signs of common causes of YAML errors, each with its advice.
 const YAML_ERROR_HINTS: [(&str, &str); 3] = [
@@ -43,7 +45,7 @@ impl InputFiles {
     /// Reads files, and directories with their subdirectories; `-` is the standard input.
     ///
     /// # Errors
-    /// When one of `paths` cannot be read, or is a file that is not valid YAML.
+    /// If one of `paths` cannot be read, or is a file that is not valid YAML.
     pub fn from_paths(paths: &[PathBuf]) -> Result<Self> {
         let mut input = Self::default();
         for path in paths {
@@ -61,7 +63,7 @@ impl InputFiles {
     /// The documents of a text, as if it were the standard input.
     ///
     /// # Errors
-    /// When it is not valid YAML.
+    /// If it is not valid YAML.
     pub fn from_text(text: &str) -> Result<Self> {
         let mut input = Self::default();
         input.add_documents("-", parse_documents(text)?, false);
@@ -158,7 +160,9 @@ pub(crate) fn parse_documents(text: &str) -> Result<Vec<Value>> {
 fn parse_yaml(text: &str) -> Result<Vec<Value>> {
     let options = serde_saphyr::options! {
         with_snippet: false,
-        budget: serde_saphyr::budget! { max_documents: MAX_YAML_NODES, max_events: MAX_YAML_NODES, max_nodes: MAX_YAML_NODES },
+        budget: serde_saphyr::budget! {
+            max_documents: MAX_YAML_NODES, max_events: MAX_YAML_NODES, max_nodes: MAX_YAML_NODES,
+        },
     };
     serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
         let location = error
@@ -186,4 +190,8 @@ fn describe_yaml_error(error: &Error) -> String {
         Error::Budget { .. } => "it is too large or too deeply nested".to_owned(),
         _ => "unexpected content. Quote values with special characters".to_owned(),
     }
+}
+
+pub(crate) fn string_at<'a>(object: &'a Value, pointer: &str) -> &'a str {
+    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }

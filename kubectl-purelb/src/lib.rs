@@ -8,22 +8,26 @@
 #![deny(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "what others wrote goes through `render`, which leaves out what a terminal acts on"
+    reason = "untrusted text goes through `render`, which removes control characters"
 )]
 
 pub mod cli;
+mod client;
 pub mod cluster;
 pub mod commands;
 pub mod dashboard;
 pub mod dashboard_server;
 pub mod documents;
 pub mod finding;
+pub mod foreign_balancers;
 pub mod import;
+mod install_namespace;
 mod logs;
 pub mod manifests;
 mod migration;
 mod program_state;
-pub mod read;
+mod snapshot;
+
 pub mod render;
 pub mod run;
 pub mod schema;

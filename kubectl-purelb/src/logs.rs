@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use crds::ServiceKey;
 use futures::{AsyncBufReadExt, StreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
@@ -14,9 +13,9 @@ use kube::{Client, ResourceExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::cluster::component_label;
+use crate::cluster::{component_label, error_message, node_of, parse_service_key};
 use crate::program_state::pod_containers;
-use crate::render::sanitize;
+use crate::render::{join_first, sanitize};
 use crate::view::ClusterView;
 
 /// How long a line waits for older ones of other programs.
@@ -35,20 +34,17 @@ pub(crate) struct LogOptions {
 /// The terms by which logs name a Service and its addresses, or an address.
 ///
 /// # Errors
-/// When there is no such Service.
+/// If there is no such Service.
 pub(crate) fn search_terms(view: &ClusterView<'_>, target: &str, namespace: &str) -> Result<Vec<String>> {
     if let Ok(ip) = target.parse::<IpAddr>() {
         return Ok(vec![ip.to_string()]);
     }
-    let key = match target.split_once('/') {
-        Some((namespace, name)) => ServiceKey::new(namespace, name),
-        None => ServiceKey::new(namespace, target),
-    };
+    let key = parse_service_key(target, namespace);
 
     let ips = view.ledger.addresses_of(&key).iter().map(ToString::to_string);
     let terms: Vec<String> = std::iter::once(key.to_string()).chain(ips).collect();
     // The logs can still name a deleted Service.
-    if terms.len() == 1 && view.cluster.find_service(&key.namespace, &key.name).is_none() && !target.contains('/') {
+    if terms.len() == 1 && view.cluster.find_service(&key).is_none() && !target.contains('/') {
         bail!("there is no Service {key}. For a deleted Service, add the namespace: NAMESPACE/{target}");
     }
     Ok(terms)
@@ -113,17 +109,13 @@ impl LogMerger {
         };
         let last = *last;
         let later = self.pending.split_off(&(last.0, last.1 + 1));
-        std::mem::replace(&mut self.pending, later)
-            .into_values()
-            .map(|(_, line)| line)
-            .collect()
+        let ready = std::mem::replace(&mut self.pending, later);
+        ready.into_values().map(|(_, line)| line).collect()
     }
 
     pub(crate) fn drain_all(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.pending)
-            .into_values()
-            .map(|(_, line)| line)
-            .collect()
+        let remaining = std::mem::take(&mut self.pending);
+        remaining.into_values().map(|(_, line)| line).collect()
     }
 
     /// When the next line has waited long enough.
@@ -137,7 +129,7 @@ impl LogMerger {
 
 /// Source of a line: the node for an agent, the Pod for others.
 fn source_name(pod: &Pod, container: &str) -> String {
-    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+    let node = node_of(pod).map(ToOwned::to_owned);
     match component_label(pod) {
         Some("lbnodeagent") => node.unwrap_or_else(|| pod.name_any()),
         Some("allocator") => pod.name_any(),
@@ -170,25 +162,7 @@ pub(crate) async fn print_logs(
         };
 
         stream_count += 1;
-        tokio::spawn(async move {
-            match api.log_stream(&name, &params).await {
-                Ok(stream) => {
-                    let mut stream = stream.lines();
-                    while let Some(Ok(line)) = stream.next().await {
-                        if sender.send((source.clone(), Ok(line))).await.is_err() {
-                            return;
-                        }
-                    }
-                }
-                Err(error) => {
-                    let reason = match error {
-                        kube::Error::Api(status) => status.message,
-                        other => other.to_string(),
-                    };
-                    let _ = sender.send((source, Err(reason))).await;
-                }
-            }
-        });
+        tokio::spawn(forward_log(api, name, params, source, sender));
     }
     drop(sender);
 
@@ -213,7 +187,9 @@ pub(crate) async fn print_logs(
                 Some((source, Err(reason))) => failures.push(format!("the log of {source}: {reason}")),
                 None => break,
             },
-            () = sleep_until(deadline.unwrap_or(started)), if deadline.is_some() => print_lines(merger.pop_ready(started.elapsed()))?,
+            () = sleep_until(deadline.unwrap_or(started)), if deadline.is_some() => {
+                print_lines(merger.pop_ready(started.elapsed()))?;
+            }
             _ = tokio::signal::ctrl_c() => break,
         }
     }
@@ -223,9 +199,32 @@ pub(crate) async fn print_logs(
         bail!("there are no Pods of the load balancer");
     }
     if failures.len() == stream_count {
-        bail!("{}", crate::render::join_first(failures, 2, "; "));
+        bail!("{}", join_first(failures, 2, "; "));
     }
     Ok(failures)
+}
+
+/// Sends each line of a container's log, or the reason why it cannot be read.
+async fn forward_log(
+    api: Api<Pod>,
+    pod: String,
+    params: LogParams,
+    source: String,
+    sender: mpsc::Sender<(String, Result<String, String>)>,
+) {
+    let mut lines = match api.log_stream(&pod, &params).await {
+        Ok(stream) => stream.lines(),
+        Err(error) => {
+            let _ = sender.send((source, Err(error_message(&error)))).await;
+            return;
+        }
+    };
+
+    while let Some(Ok(line)) = lines.next().await {
+        if sender.send((source.clone(), Ok(line))).await.is_err() {
+            return;
+        }
+    }
 }
 
 #[cfg(test)]

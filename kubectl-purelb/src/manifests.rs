@@ -10,7 +10,7 @@ use kube::Resource;
 use serde_json::Value;
 
 use crate::cluster::ClusterSnapshot;
-use crate::documents::{InputFiles, YamlDocument};
+use crate::documents::{InputFiles, YamlDocument, string_at};
 use crate::finding::{Finding, PLB501, PLB502, PLB503};
 use crate::import;
 use crate::schema::{KindSchema, SCHEMAS, is_misspelling};
@@ -39,16 +39,16 @@ impl CheckedManifests {
         for (file, reason) in &input.unreadable {
             manifests
                 .findings
-                .push(Finding::new(&PLB502, file, format!("not checked: {reason}")));
+                .push(PLB502.finding(file, format!("not checked: {reason}")));
         }
         for document in &input.documents {
             manifests.add_document(document);
         }
 
         if manifests.checked_count == 0 {
-            let message = "nothing was checked: there is no Service, ServiceGroup or LBNodeAgent. kubectl purelb import -f converts the \
-                           objects of other load balancers";
-            manifests.findings.push(Finding::new(&PLB502, "the input", message));
+            let message = "nothing was checked: there is no Service, ServiceGroup or LBNodeAgent. kubectl purelb \
+                           import -f converts the objects of other load balancers";
+            manifests.findings.push(PLB502.finding("the input", message));
         }
         manifests
     }
@@ -69,12 +69,10 @@ impl CheckedManifests {
 
         let title = document_title(document);
         if !violations.errors.is_empty() {
-            self.findings
-                .push(Finding::new(&PLB501, &title, violations.errors.join("; ")));
+            self.findings.push(PLB501.finding(&title, violations.errors.join("; ")));
         }
         let unchecked = violations.unchecked.into_iter();
-        self.findings
-            .extend(unchecked.map(|rule| Finding::new(&PLB502, &title, rule)));
+        self.findings.extend(unchecked.map(|rule| PLB502.finding(&title, rule)));
     }
 
     fn store_object(&mut self, kind: &str, object: Value) -> serde_json::Result<()> {
@@ -112,15 +110,13 @@ impl CheckedManifests {
         } else {
             if import::is_convertible(group, kind) {
                 let message = "not checked: it belongs to another load balancer. kubectl purelb import -f converts it";
-                self.findings
-                    .push(Finding::new(&PLB503, document_title(document), message));
+                self.findings.push(PLB503.finding(document_title(document), message));
             }
             self.other_kinds.insert(kind.to_owned());
             return;
         };
         self.checked_count += 1;
-        self.findings
-            .push(Finding::new(&PLB501, document_title(document), error));
+        self.findings.push(PLB501.finding(document_title(document), error));
     }
 
     /// The cluster as it would be after these objects are applied. Objects without a namespace go into `namespace`.
@@ -175,29 +171,19 @@ where
     meta.namespace.get_or_insert_with(|| namespace.to_owned());
     let (namespace, name) = (meta.namespace.clone(), meta.name.clone());
 
-    let index = objects
-        .iter()
-        .position(|existing| existing.meta().namespace == namespace && existing.meta().name == name);
-    if let Some(existing) = index.and_then(|index| objects.get_mut(index)) {
-        object
-            .meta_mut()
-            .creation_timestamp
-            .clone_from(&existing.meta().creation_timestamp);
-        object
-            .meta_mut()
-            .resource_version
-            .clone_from(&existing.meta().resource_version);
-        object.meta_mut().uid.clone_from(&existing.meta().uid);
+    let is_same = |existing: &&mut K| existing.meta().namespace == namespace && existing.meta().name == name;
+
+    if let Some(existing) = objects.iter_mut().find(is_same) {
+        let (new, old) = (object.meta_mut(), existing.meta());
+        new.creation_timestamp.clone_from(&old.creation_timestamp);
+        new.resource_version.clone_from(&old.resource_version);
+        new.uid.clone_from(&old.uid);
         preserve(&mut object, existing);
         *existing = object;
     } else {
         object.meta_mut().creation_timestamp = Some(Time(now));
         objects.push(object);
     }
-}
-
-fn string_at<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// A document as findings name it, such as `ServiceGroup default in groups.yaml`.

@@ -17,17 +17,16 @@ use crds::record::{self, ANNOUNCED, Granted};
 use crds::service::{annotation, ingress, is_load_balancer};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Api, ListParams, Patch, PatchParams};
+use kube::api::{Api, ListParams, Patch};
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::commands::move_plan::{
-    CompletedMove, MeasuredOutage, MovePlan, MoveReport, MoveStep, MoveStrategy, join_with_commas,
-};
-use crate::render::{OutputFormat, print_stderr, print_stdout};
+use crate::client::{list_objects, patch_params};
+use crate::commands::move_plan::{CompletedMove, MeasuredOutage, MovePlan, MoveReport, MoveStep, MoveStrategy};
+use crate::render::{OutputFormat, join_all, print_stderr, print_stdout};
 
 /// Stores the fields of a Service's spec while its type is changed, which makes another load balancer release it.
 const SAVED_SPEC_ANNOTATION: &str = "purelb.io/moving";
@@ -39,8 +38,8 @@ const LOAD_BALANCER_FIELDS: [&str; 5] = [
     "loadBalancerSourceRanges",
     "ports",
 ];
-/// Placeholder for the announcing node until an agent takes over. Agents then know that the address was in use, and skip the conflict
-/// check, which takes a second.
+/// Placeholder for the announcing node until an agent takes over. Agents then know that the address was in use, and
+/// skip the conflict check, which takes a second.
 const PLACEHOLDER_OWNER: &str = "another-load-balancer";
 
 const CONNECT_INTERVAL: Duration = Duration::from_millis(20);
@@ -118,9 +117,8 @@ fn longest_outage_in(attempts: &[(Instant, bool)]) -> Option<Duration> {
 /// # Errors
 /// If the API server rejects a request.
 pub(crate) async fn resume_interrupted(client: &Client) -> Result<Vec<ServiceKey>> {
-    let services = crate::read::list_objects::<Service>(Api::all(client.clone()), &ListParams::default())
-        .await
-        .context("Services cannot be read")?;
+    let services = list_objects::<Service>(Api::all(client.clone()), &ListParams::default()).await;
+    let services = services.context("Services cannot be read")?;
 
     let mut finished = Vec::new();
     for service in services.iter().filter(|service| !is_load_balancer(service)) {
@@ -155,7 +153,7 @@ pub(crate) async fn execute_plan(
     });
 
     let mut moves = MoveReport {
-        left: plan.steps.len(),
+        steps_left: plan.steps.len(),
         ..MoveReport::default()
     };
     for step in &plan.steps {
@@ -164,13 +162,13 @@ pub(crate) async fn execute_plan(
             break;
         }
         match execute_step(client, step, time_limit).await {
-            Ok(moved) => {
-                if matches!(format, OutputFormat::Table | OutputFormat::Wide) {
-                    let _ = print_stdout(&format!("{}\n", line(&moved.describe())));
+            Ok(completed) => {
+                if format.is_table() {
+                    let _ = print_stdout(&format!("{}\n", line(&completed.describe())));
                 }
                 moves.overlapping |= step.strategy == MoveStrategy::Overlap;
-                moves.moved.push(moved);
-                moves.left -= 1;
+                moves.moved.push(completed);
+                moves.steps_left -= 1;
             }
             Err(error) => {
                 moves.problem = Some(format!("{error:#}"));
@@ -227,7 +225,7 @@ async fn execute_step(client: &Client, step: &MoveStep, time_limit: Duration) ->
         services: step.services.keys().map(ToString::to_string).collect(),
         addresses,
         announced,
-        gap: match (measured, step.strategy) {
+        outage: match (measured, step.strategy) {
             (Some(gap), _) => MeasuredOutage::ByConnections(milliseconds(gap)),
             (None, MoveStrategy::Overlap) => MeasuredOutage::Overlapping,
             (None, MoveStrategy::Release) => MeasuredOutage::ByStatus(milliseconds(duration)),
@@ -239,11 +237,9 @@ fn service_api(client: &Client, key: &ServiceKey) -> Api<Service> {
     Api::namespaced(client.clone(), &key.namespace)
 }
 
-fn patch_params() -> PatchParams {
-    PatchParams {
-        field_manager: Some("kubectl-purelb".to_owned()),
-        ..PatchParams::default()
-    }
+async fn get_service(client: &Client, key: &ServiceKey) -> Result<Service> {
+    let service = service_api(client, key).get(&key.name).await;
+    service.with_context(|| format!("Service {key}"))
 }
 
 /// Writes annotations, and a condition that says that another load balancer announces these addresses.
@@ -256,9 +252,10 @@ async fn patch_annotations_and_status(
     let entries = addresses
         .iter()
         .map(|ip| format!("{ip} by {PLACEHOLDER_OWNER} (unknown)"));
-    let message = entries.collect::<Vec<_>>().join("; ");
+    let message = join_all(entries, "; ");
     let condition = json!([{
-        "type": ANNOUNCED, "status": "True", "reason": "Announced", "message": message, "lastTransitionTime": Timestamp::now(),
+        "type": ANNOUNCED, "status": "True", "reason": "Announced", "message": message,
+        "lastTransitionTime": Timestamp::now(),
     }]);
     let status = if addresses.is_empty() {
         json!({})
@@ -277,10 +274,7 @@ async fn patch_annotations_and_status(
 /// Changes a Service's type, and waits until the other load balancer releases it. Returns the fields to restore.
 async fn release_from_foreign(client: &Client, key: &ServiceKey, annotations: &Value) -> Result<Value> {
     let services = service_api(client, key);
-    let service = services
-        .get(&key.name)
-        .await
-        .with_context(|| format!("Service {key}"))?;
+    let service = get_service(client, key).await?;
 
     let spec = serde_json::to_value(&service.spec)?;
     let fields = LOAD_BALANCER_FIELDS
@@ -332,7 +326,8 @@ async fn restore_load_balancer(client: &Client, key: &ServiceKey, mut spec: Valu
     let patched = service_api(client, key).patch(&key.name, &patch_params(), &patch).await;
     patched.with_context(|| {
         format!(
-            "Service {key} is not a load balancer now, because it could not be changed back. Run the same command to try again"
+            "Service {key} is not a load balancer now, because it could not be changed back. Run the same command to \
+             try again"
         )
     })?;
     Ok(())
@@ -344,10 +339,7 @@ async fn wait_until_announced(client: &Client, step: &MoveStep, time_limit: Dura
     let (mut addresses, mut announced) = (BTreeSet::new(), BTreeSet::new());
     for key in step.services.keys() {
         loop {
-            let service = service_api(client, key)
-                .get(&key.name)
-                .await
-                .with_context(|| format!("Service {key}"))?;
+            let service = get_service(client, key).await?;
 
             let condition = record::condition(&service, ANNOUNCED);
             let condition = condition
@@ -372,7 +364,7 @@ async fn wait_until_announced(client: &Client, step: &MoveStep, time_limit: Dura
         }
     }
 
-    Ok((addresses.into_iter().collect(), join_with_commas(announced)))
+    Ok((addresses.into_iter().collect(), join_all(announced, ", ")))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
-use crate::cluster::{ProgramStates, component_label};
+use crate::cluster::{ProgramStates, component_label, node_of};
 
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// For all requests together.
@@ -56,10 +56,8 @@ pub(crate) async fn fetch_states(client: &Client, pods: &[Pod]) -> ProgramStates
             } else {
                 let agent: AgentState = parse_state(&response)?;
                 // An agent may only report for the node that it runs on.
-                let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
-                programs
-                    .agents
-                    .insert(node.unwrap_or_else(|| agent.node.clone()), agent);
+                let node = node_of(&pod).unwrap_or(&agent.node).to_owned();
+                programs.agents.insert(node, agent);
             }
             Ok(())
         });

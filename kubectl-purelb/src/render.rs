@@ -26,6 +26,13 @@ pub enum OutputFormat {
     Name,
 }
 
+impl OutputFormat {
+    /// Whether the output is for people, and not for programs.
+    pub(crate) const fn is_table(self) -> bool {
+        matches!(self, Self::Table | Self::Wide)
+    }
+}
+
 /// A color, used if the terminal supports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TextColor {
@@ -129,8 +136,8 @@ fn to_json(value: &impl Serialize) -> anyhow::Result<String> {
     Ok(escaped)
 }
 
-/// YAML for the API server and for people. A value with characters that YAML parsers take for line ends, or that a terminal acts on, is
-/// written as JSON, which is YAML as well.
+/// YAML for the API server and for people. A value with characters that YAML parsers take for line ends, or that a
+/// terminal acts on, is written as JSON, which is YAML as well.
 ///
 /// # Errors
 /// If the value cannot be serialized.
@@ -188,13 +195,17 @@ pub fn shell_command(words: &[&str]) -> String {
             format!("'{}'", word.replace('\'', "'\\''"))
         }
     };
-    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+    join_all(words.iter().map(quoted), " ")
 }
+
+/// Annotations to add to a Service.
+pub type Annotations = BTreeMap<&'static str, String>;
 
 /// The command that writes annotations of a Service, and nothing else of it.
 ///
-/// No verb prints a Service with only some fields: `kubectl apply` removes the other fields from the Service, also with `--server-side`.
-pub fn annotate_command(namespace: Option<&str>, name: &str, annotations: &BTreeMap<&'static str, String>) -> String {
+/// No command prints a Service with only some fields: `kubectl apply` removes the other fields from the Service, also
+/// with `--server-side`.
+pub fn annotate_command(namespace: Option<&str>, name: &str, annotations: &Annotations) -> String {
     let mut words = vec![format!("service/{name}")];
     words.extend(namespace.map(|namespace| format!("--namespace={namespace}")));
     words.extend(annotations.iter().map(|(key, value)| format!("{key}={value}")));
@@ -204,9 +215,6 @@ pub fn annotate_command(namespace: Option<&str>, name: &str, annotations: &BTree
 }
 
 /// Prints a text from [`render_as`]. A closed pipe is no error: the reader has seen enough.
-///
-/// # Errors
-/// When it cannot be written.
 pub fn print_stdout(text: &str) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -215,8 +223,8 @@ pub fn print_stdout(text: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Writes a message to the standard error: the only place that does. Further lines of the message are indented, so that none of them
-/// passes for a message of its own.
+/// Writes a message to the standard error: the only place that does. Further lines of the message are indented, so that
+/// none of them passes for a message of its own.
 #[expect(clippy::print_stderr, reason = "everything else has to come through here")]
 pub fn print_stderr(message: impl Display) {
     eprintln!("{}", sanitize(message.to_string().trim_end()).replace('\n', "\n  "));
@@ -248,8 +256,9 @@ pub struct TextTable {
 }
 
 impl TextTable {
-    pub fn new(heading: &[&str]) -> Self {
-        let heading = heading.iter().map(|text| (*text).to_owned()).collect();
+    /// `heading` has the titles of the columns, separated by commas.
+    pub fn new(heading: &str) -> Self {
+        let heading = heading.split(", ").map(ToOwned::to_owned).collect();
         Self {
             rows: vec![(heading, Some(TextColor::Bold))],
         }
@@ -265,28 +274,24 @@ impl TextTable {
         self.rows.push((cells.collect(), color));
     }
 
-    /// How many rows there are below the heading.
-    pub const fn len(&self) -> usize {
-        self.rows.len().saturating_sub(1)
-    }
-
     /// Whether there is no row below the heading.
     pub const fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.rows.len() <= 1
+    }
+
+    fn column_widths(&self) -> Vec<usize> {
+        let mut widths: Vec<usize> = Vec::new();
+        for (cells, _) in &self.rows {
+            widths.resize(widths.len().max(cells.len()), 0);
+            for (width, cell) in widths.iter_mut().zip(cells) {
+                *width = cell.chars().count().max(*width);
+            }
+        }
+        widths
     }
 
     pub fn to_text(&self, style: TextStyle) -> String {
-        let mut widths: Vec<usize> = Vec::new();
-        for (cells, _) in &self.rows {
-            for (column, cell) in cells.iter().enumerate() {
-                let width = cell.chars().count();
-                match widths.get_mut(column) {
-                    Some(widest) => *widest = (*widest).max(width),
-                    None => widths.push(width),
-                }
-            }
-        }
-
+        let widths = self.column_widths();
         let mut text = String::new();
         for (row_index, (cells, color)) in self.rows.iter().enumerate() {
             let mut line = String::new();
@@ -322,11 +327,37 @@ pub fn join_first<T: ToString>(items: impl IntoIterator<Item = T>, limit: usize,
     shown.join(separator)
 }
 
-/// A dash where there is nothing.
+pub(crate) fn join_all<T: ToString>(items: impl IntoIterator<Item = T>, separator: &str) -> String {
+    join_first(items, usize::MAX, separator)
+}
+
+/// An optional part of a line: the text, or nothing.
+pub(crate) fn text_if(condition: bool, text: impl Into<String>) -> String {
+    if condition { text.into() } else { String::new() }
+}
+
+/// A number of addresses. `u64::MAX` stands for more than can be counted.
+pub(crate) fn format_count(count: u64) -> String {
+    match count {
+        u64::MAX => "many".to_owned(),
+        count => count.to_string(),
+    }
+}
+
+/// One line for each request that failed.
+pub(crate) fn failed_read_lines(failures: &[String], style: TextStyle) -> String {
+    let symbol = style.paint(TextColor::Yellow, "?");
+    let line = |failure| terminal_line(&format!("{symbol} not asked: {failure}"));
+    failures.iter().map(line).collect()
+}
+
+/// Stands for a missing value.
+pub(crate) const DASH: &str = "–";
+
 pub(crate) fn or_dash(text: Option<impl Into<String>>) -> String {
     text.map(Into::into)
         .filter(|text: &String| !text.is_empty())
-        .unwrap_or_else(|| "–".to_owned())
+        .unwrap_or_else(|| DASH.to_owned())
 }
 
 /// A duration in its largest unit, followed by the next unit if the first number is small.
@@ -342,6 +373,11 @@ pub fn format_age(seconds: i64) -> String {
         (1..=9, _, _) if hours % 24 != 0 => format!("{days}d{}h", hours % 24),
         _ => format!("{days}d"),
     }
+}
+
+/// The end of a line about a move: how long the address was unreachable, if that is known.
+pub(crate) fn outage_note(milliseconds: Option<u32>) -> String {
+    milliseconds.map_or_else(String::new, |milliseconds| format!(", {milliseconds} ms away"))
 }
 
 /// How many: `1 Service`, `2 Services`.
@@ -458,7 +494,7 @@ mod tests {
 
     #[test]
     fn table_aligns_columns_and_trims_lines() {
-        let mut table = TextTable::new(&["A", "LONG"]);
+        let mut table = TextTable::new("A, LONG");
         table.add_row(["äöü…".to_owned(), String::new()]);
         table.add_row(["x".to_owned(), "y".to_owned()]);
         assert_eq!(table.to_text(TextStyle::default()), "A     LONG\näöü…\nx     y\n");

@@ -4,31 +4,24 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::CommandFactory;
-use crds::ServiceKey;
 use kube::Client;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::{self, BgpCommand, Cli, Command, GlobalOptions, ShowCommand};
-use crate::cluster::{ClusterSnapshot, DEFAULT_NAMESPACE};
+use crate::cluster::{ClusterSnapshot, DEFAULT_NAMESPACE, parse_service_key};
 use crate::commands::{
     self, bgp, check, clusters, drain, events, explain, history, ip, move_plan, nodes, pin, pools, status, version,
     vips,
 };
 use crate::documents::InputFiles;
-use crate::finding;
-use crate::import;
-use crate::logs;
+use crate::import::discover;
 use crate::manifests::CheckedManifests;
-use crate::migration;
-use crate::read::{self, ReadOptions};
-use crate::render::{OutputFormat, Report, TextStyle, pluralize, print_stderr, print_stdout, render_as};
-use crate::support_bundle;
-use crate::top;
-use crate::traffic_check;
-use crate::ui;
+use crate::render::{OutputFormat, Report, TextStyle, pluralize, print_stderr, print_stdout, render_as, text_if};
+use crate::snapshot::{self, ReadOptions};
 use crate::view::ClusterView;
+use crate::{client, import, logs, migration, support_bundle, top, traffic_check, ui};
 
 /// Refresh interval of `--watch` and `--wait`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -66,7 +59,7 @@ struct ClusterSession<'a> {
 
 impl<'a> ClusterSession<'a> {
     async fn open(global: &'a GlobalOptions) -> Result<Self> {
-        let (client, namespace) = read::connect(global.kubeconfig.as_deref(), global.context.as_deref()).await?;
+        let (client, namespace) = client::connect(global.kubeconfig.as_deref(), global.context.as_deref()).await?;
         Ok(Self {
             global,
             client,
@@ -76,7 +69,7 @@ impl<'a> ClusterSession<'a> {
 
     async fn read_snapshot(&self, extras: ReadOptions) -> Result<ClusterSnapshot> {
         let install_namespace = self.global.install_namespace.as_deref();
-        Box::pin(read::read_snapshot(&self.client, install_namespace, extras)).await
+        Box::pin(snapshot::read_snapshot(&self.client, install_namespace, extras)).await
     }
 
     /// Settings of the dashboards.
@@ -85,7 +78,7 @@ impl<'a> ClusterSession<'a> {
         ui::DashboardOptions {
             install_namespace: global.install_namespace.clone(),
             namespace: self.namespace.clone(),
-            cluster_name: read::context_name(global.kubeconfig.as_deref(), global.context.as_deref()),
+            cluster_name: client::context_name(global.kubeconfig.as_deref(), global.context.as_deref()),
             port,
             refresh_interval: interval,
         }
@@ -102,12 +95,12 @@ fn render_report(global: &GlobalOptions, report: &impl Report) -> Result<String>
     render_as(report, global.output, style)
 }
 
-/// # Errors
-/// If the cluster cannot be read.
+/// An error means that the cluster could not be read, or the arguments are wrong.
 pub async fn run_command(cli: Cli) -> Result<CommandOutcome> {
-    let global = &cli.common;
+    let global = &cli.options;
     let session = || ClusterSession::open(global);
-    match cli.verb {
+
+    match cli.command {
         Command::Show(command) => Box::pin(run_show(global, command)).await,
         Command::Completion { shell } => {
             let mut text = Vec::new();
@@ -127,9 +120,8 @@ pub async fn run_command(cli: Cli) -> Result<CommandOutcome> {
         Command::Top { interval } => {
             let session = session().await?;
             let options = session.dashboard_options(0, interval);
-            Box::pin(top::run_top(session.client, options))
-                .await
-                .map(|()| CommandOutcome::Healthy)
+            Box::pin(top::run_top(session.client, options)).await?;
+            Ok(CommandOutcome::Healthy)
         }
         Command::Logs(options) => Box::pin(run_logs(&session().await?, options)).await,
         Command::Report { file } => Box::pin(run_support_bundle(&session().await?, file.as_deref())).await,
@@ -192,8 +184,7 @@ async fn print_and_wait(global: &GlobalOptions, text: &str) -> Result<bool> {
         return Ok(false);
     }
 
-    let is_screen =
-        std::io::stdout().is_terminal() && matches!(global.output, OutputFormat::Table | OutputFormat::Wide);
+    let is_screen = std::io::stdout().is_terminal() && global.output.is_table();
     // Clear the screen and move the cursor to the upper left.
     let clear = if is_screen { "\u{1b}[H\u{1b}[2J" } else { "" };
     print_stdout(&format!("{clear}{text}"))?;
@@ -206,7 +197,7 @@ async fn print_and_wait(global: &GlobalOptions, text: &str) -> Result<bool> {
 async fn run_status_all_contexts(global: &GlobalOptions, timeout: Duration) -> Result<CommandOutcome> {
     loop {
         let install_namespace = global.install_namespace.as_deref();
-        let snapshots = read::read_all_contexts(global.kubeconfig.as_deref(), install_namespace, timeout).await?;
+        let snapshots = snapshot::read_all_contexts(global.kubeconfig.as_deref(), install_namespace, timeout).await?;
         let clusters = clusters::summarize_clusters(&snapshots);
         if !print_and_wait(global, &render_report(global, &clusters)?).await? {
             return Ok(match clusters.all_healthy() {
@@ -239,7 +230,8 @@ fn build_report(
     let view = ClusterView::new(cluster);
     if !cluster.has_crds && !matches!(command, ShowCommand::Check { .. } | ShowCommand::Version) {
         bail!(
-            "the API server has no ServiceGroups, so nothing is installed. kubectl purelb check --pre checks the cluster for an installation"
+            "the API server has no ServiceGroups, so nothing is installed. kubectl purelb check --pre checks the \
+             cluster for an installation"
         );
     }
 
@@ -265,12 +257,12 @@ fn build_report(
             let nodes = nodes::list_nodes(&view, node.as_deref(), simulate_drain.as_deref())?;
             (render_report(global, &nodes)?, !check || nodes.is_healthy())
         }
-        ShowCommand::Ip { what } => (
-            render_report(global, &ip::list_addresses(&view, what.as_deref())?)?,
-            true,
-        ),
+        ShowCommand::Ip { what } => {
+            let addresses = ip::list_addresses(&view, what.as_deref())?;
+            (render_report(global, &addresses)?, true)
+        }
         ShowCommand::Explain { what } => {
-            let explanations = explain::ExplainReport::from(explain::explain_target(&view, what, namespace)?);
+            let explanations = explain::explain_target(&view, what, namespace)?;
             (render_report(global, &explanations)?, explanations.is_healthy())
         }
         ShowCommand::Check { strict, files, pre, .. } => {
@@ -279,11 +271,8 @@ fn build_report(
             } else if files.is_empty() {
                 check::check_cluster(&view)
             } else {
-                check::check_manifests(
-                    &view,
-                    &CheckedManifests::from_documents(&InputFiles::from_paths(files)?),
-                    namespace,
-                )
+                let manifests = CheckedManifests::from_documents(&InputFiles::from_paths(files)?);
+                check::check_manifests(&view, &manifests, namespace)
             };
             (render_report(global, &report)?, report.is_healthy(*strict))
         }
@@ -318,24 +307,21 @@ fn build_report(
 
 /// Reads objects of other load balancers, from files or from the cluster, and prints their conversion.
 async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result<CommandOutcome> {
-    let files = if options.files.is_empty() {
-        None
-    } else {
-        Some(InputFiles::from_paths(&options.files)?)
-    };
+    let files = (!options.files.is_empty()).then(|| InputFiles::from_paths(&options.files));
+    let files = files.transpose()?;
 
     // Files alone need no cluster.
     let sources = if files.is_some() && options.dry_run.is_none() {
-        read::ImportSources {
+        discover::ImportSources {
             namespace: DEFAULT_NAMESPACE.to_owned(),
-            ..read::ImportSources::default()
+            ..discover::ImportSources::default()
         }
     } else {
         let session = ClusterSession::open(global).await?;
-        Box::pin(read::read_import_sources(&session.client)).await?
+        Box::pin(discover::read_import_sources(&session.client)).await?
     };
     for failed in &sources.failed_reads {
-        print_stderr(format!("? not asked: {}: {}", failed.resource, failed.reason));
+        print_stderr(format!("? not asked: {failed}"));
     }
 
     let import_options = import::ImportOptions {
@@ -354,14 +340,11 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
 
     let report = commands::import::build_report(&conversion);
     if report.is_empty() {
-        let hint = if files.is_some() {
-            " in the files. Objects need apiVersion and kind; render charts first"
-        } else {
-            ""
-        };
+        let hint = " in the files. Objects need apiVersion and kind; render charts first";
+        let hint = text_if(files.is_some(), hint);
         bail!("there is nothing of MetalLB, kube-vip, Cilium's LB-IPAM, K3s' servicelb or PureLB's BGP{hint}");
     }
-    for remark in report.remarks() {
+    for remark in &conversion.remarks {
         print_stderr(remark);
     }
 
@@ -379,7 +362,8 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
 
     if options.values && conversion.groups.iter().any(|group| group.spec.routes.is_some()) {
         print_stderr(
-            "The values have only the sessions. For the attributes of routes, apply the ServiceGroups that import prints without --values",
+            "The values have only the sessions. For the attributes of routes, apply the ServiceGroups that import \
+             prints without --values",
         );
     }
     if let Some(hint) = report.services_hint().filter(|_| !options.commands) {
@@ -393,61 +377,54 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
 
 /// Moves Services from another load balancer to this one.
 async fn run_move(session: &ClusterSession<'_>, options: &cli::MoveArgs) -> Result<CommandOutcome> {
-    let cli::MoveArgs {
-        services,
-        dry_run,
-        yes,
-        timeout,
-    } = options;
-
     let client = &session.client;
-    if !dry_run {
+    if !options.dry_run {
         for key in migration::resume_interrupted(client).await? {
             print_stderr(format!("{key}: finished the move that an earlier call had started"));
         }
     }
 
-    let sources = Box::pin(read::read_import_sources(client)).await?;
+    let sources = Box::pin(discover::read_import_sources(client)).await?;
     let cluster = session.read_snapshot(ReadOptions::default()).await?;
     let view = ClusterView::new(&cluster);
-    if !finding::lease_state(&cluster).is_some_and(|(.., is_alive)| is_alive) {
+    if !cluster.leader_lease().is_some_and(|lease| lease.is_valid) {
         bail!("no allocator is active, so no Service can be taken over. kubectl purelb check says why");
     }
 
     let find_key = |name: &String| {
-        let (namespace, name) = name.split_once('/').unwrap_or((&session.namespace, name));
-        match cluster.find_service(namespace, name) {
-            Some(service) => Ok(ServiceKey::of(service)),
-            None => Err(anyhow!("there is no Service {namespace}/{name}")),
-        }
+        let key = parse_service_key(name, &session.namespace);
+        ensure!(cluster.find_service(&key).is_some(), "there is no Service {key}");
+        Ok(key)
     };
-    let selected = services.iter().map(find_key).collect::<Result<_>>()?;
+    let selected = options.services.iter().map(find_key).collect::<Result<_>>()?;
     let plan = move_plan::plan_move(&view, &sources.objects, &selected);
 
     for line in plan.describe().lines() {
         print_stderr(line);
     }
-    if plan.steps.is_empty() || *dry_run {
+    if plan.steps.is_empty() || options.dry_run {
         print_stderr(format!("{} to do", pluralize(plan.steps.len(), "step")));
         return Ok(CommandOutcome::from_health(plan.skipped.is_empty()));
     }
 
-    if !yes {
-        if !std::io::stdin().is_terminal() {
-            bail!("standard input is no terminal: pass --yes to confirm");
-        }
-        print_stderr("Start? Ctrl-C stops after the current Service; the same command continues. [y/N]");
-        let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer)?;
-        if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-            print_stderr("nothing was changed");
-            return Ok(CommandOutcome::Healthy);
-        }
+    if !options.yes && !confirm_move()? {
+        print_stderr("nothing was changed");
+        return Ok(CommandOutcome::Healthy);
     }
 
-    let moves = migration::execute_plan(client, &plan, *timeout, session.global.output).await;
+    let moves = migration::execute_plan(client, &plan, options.timeout, session.global.output).await;
     print_stdout(&render_report(session.global, &moves)?)?;
     Ok(CommandOutcome::from_health(moves.problem.is_none()))
+}
+
+fn confirm_move() -> Result<bool> {
+    if !std::io::stdin().is_terminal() {
+        bail!("standard input is no terminal: pass --yes to confirm");
+    }
+    print_stderr("Start? Ctrl-C stops after the current Service; the same command continues. [y/N]");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }
 
 /// Drains a node, and waits until it has no address.
@@ -467,7 +444,7 @@ async fn run_drain(session: &ClusterSession<'_>, name: &str, force: bool, timeou
 
     let vips_before = drain::announced_count(&view, &node).unwrap_or_default();
     let started = Instant::now();
-    read::set_node_label(&session.client, &node, drain::EXCLUDE_LABEL, true).await?;
+    drain::set_exclude_label(&session.client, &node, true).await?;
 
     loop {
         let cluster = session.read_snapshot(ReadOptions::default()).await?;
@@ -485,27 +462,21 @@ async fn run_undrain(session: &ClusterSession<'_>, name: &str) -> Result<Command
     let cluster = session.read_snapshot(ReadOptions::default()).await?;
     let view = ClusterView::new(&cluster);
     let node = nodes::find_node(&view, name)?;
-    read::set_node_label(&session.client, node, drain::EXCLUDE_LABEL, false).await?;
+    drain::set_exclude_label(&session.client, node, false).await?;
     let drained = drain::DrainReport::new(node, false, (0, 0), Duration::ZERO);
     print_stdout(&render_report(session.global, &drained)?)?;
     Ok(CommandOutcome::Healthy)
 }
 
 async fn run_logs(session: &ClusterSession<'_>, options: cli::LogsArgs) -> Result<CommandOutcome> {
-    let cli::LogsArgs {
-        what: target,
-        follow,
-        since,
-    } = options;
     let cluster = session.read_snapshot(ReadOptions::default()).await?;
-
-    let search_terms = target
-        .as_ref()
-        .map(|target| logs::search_terms(&ClusterView::new(&cluster), target, &session.namespace));
     let options = logs::LogOptions {
-        terms: search_terms.transpose()?.unwrap_or_default(),
-        follow,
-        since,
+        terms: match &options.what {
+            Some(target) => logs::search_terms(&ClusterView::new(&cluster), target, &session.namespace)?,
+            None => Vec::new(),
+        },
+        follow: options.follow,
+        since: options.since,
     };
 
     for failure in Box::pin(logs::print_logs(&session.client, &cluster.pods, &options, print_stdout)).await? {

@@ -1,6 +1,8 @@
-//! Validates objects as the API server does, without one: against the definitions that this plugin was built with, and their rules.
+//! Validates objects as the API server does, without one: against the definitions that this plugin was built with, and
+//! their rules.
 //!
-//! A dry run on the server would need the right to write, and installed definitions. Messages name fields and never quote values.
+//! A dry run on the server would need the right to write, and installed definitions. Messages name fields and never
+//! quote values.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -90,10 +90,10 @@ pub fn collect_files(view: &ClusterView<'_>, namespace: &str) -> Result<Vec<Bund
 
     files.extend(object_files(cluster)?);
     for (node, agent) in &cluster.program_states.agents {
-        files.push(BundleFile::new(format!("state/agent-{node}.yaml"), yaml(agent)?));
+        files.push(BundleFile::new(format!("state/agent-{node}.yaml"), to_yaml(agent)?));
     }
     for (pod, allocator) in &cluster.program_states.allocators {
-        files.push(BundleFile::new(format!("state/{pod}.yaml"), yaml(allocator)?));
+        files.push(BundleFile::new(format!("state/{pod}.yaml"), to_yaml(allocator)?));
     }
     Ok(files)
 }
@@ -125,11 +125,7 @@ fn object_list_file(name: &str, objects: &[impl Serialize]) -> Result<BundleFile
     let objects: serde_json::Result<Vec<Value>> = objects.iter().map(serde_json::to_value).collect();
     let mut objects = objects?;
     objects.iter_mut().for_each(redact);
-    Ok(BundleFile::new(format!("objects/{name}.yaml"), yaml(&objects)?))
-}
-
-fn yaml(value: &impl Serialize) -> Result<String> {
-    to_yaml(value)
+    Ok(BundleFile::new(format!("objects/{name}.yaml"), to_yaml(&objects)?))
 }
 
 /// Removes possible secrets and useless fields from an object.
@@ -213,9 +209,6 @@ pub async fn collect_logs(client: &Client, pods: &[Pod]) -> Vec<BundleFile> {
 }
 
 /// Creates or truncates the archive's file. Only its owner may read it.
-///
-/// # Errors
-/// When it cannot be written.
 pub fn create_archive_file(path: &Path) -> Result<std::fs::File> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
@@ -230,9 +223,6 @@ pub fn create_archive_file(path: &Path) -> Result<std::fs::File> {
 }
 
 /// Writes files into an archive, below a directory of this name.
-///
-/// # Errors
-/// When it cannot be written.
 pub fn write_archive(files: &[BundleFile], directory: &str, mtime: u64, writer: impl Write) -> Result<()> {
     let mut archive = tar::Builder::new(GzEncoder::new(writer, Compression::default()));
     for file in files {
@@ -269,7 +259,8 @@ mod tests {
                     {"name": "PURELB_PORT", "value": "7472"},
                     {"name": "ML_GROUP", "value": "hunter2"},
                     {"name": "HTTPS_PROXY", "value": "http://me:hunter2@proxy"},
-                    {"name": "NETBOX_USER_TOKEN", "valueFrom": {"secretKeyRef": {"name": "netbox-client", "key": "user-token"}}},
+                    {"name": "NETBOX_USER_TOKEN",
+                        "valueFrom": {"secretKeyRef": {"name": "netbox-client", "key": "user-token"}}},
                 ],
             }]},
         });

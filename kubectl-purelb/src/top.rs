@@ -4,7 +4,6 @@
 //! terminal, the clock and the connection.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
 use std::io::IsTerminal as _;
 use std::sync::Arc;
 
@@ -13,18 +12,21 @@ use crds::event::line;
 use kube::Client;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
-use ratatui::layout::{Constraint, Layout, Margin, Rect};
+use ratatui::layout::Constraint::{Fill, Length, Max, Min};
+use ratatui::layout::{Layout, Margin, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 use tokio::sync::mpsc;
 
-use crate::commands::vips::VipRow as Vip;
+use crate::commands::vips::VipRow;
 use crate::commands::{explain, nodes};
-use crate::dashboard::{self, DashboardData};
+use crate::dashboard::{DashboardData, GroupCard};
 use crate::dashboard_server::SnapshotCache;
 use crate::finding::Severity;
-use crate::render::{Report, TextStyle, format_age, pluralize, usage_bar};
+use crate::render::{
+    DASH, Report, TextStyle, format_age, format_count, join_all, or_dash, outage_note, pluralize, text_if, usage_bar,
+};
 use crate::ui::{self, DashboardOptions};
 use crate::view::ClusterView;
 
@@ -61,7 +63,7 @@ struct TextPopup {
 }
 
 /// Name of a row: its address, or the Service that has none.
-fn row_name(vip: &Vip) -> String {
+fn row_name(vip: &VipRow) -> String {
     vip.address
         .map(|ip| ip.to_string())
         .or_else(|| vip.services.first().cloned())
@@ -86,9 +88,9 @@ impl TopScreen {
         });
     }
 
-    fn filtered_rows(&self) -> Vec<&Vip> {
+    fn filtered_rows(&self) -> Vec<&VipRow> {
         let filter = self.filter.to_lowercase();
-        let matches_filter = |vip: &&Vip| {
+        let matches_filter = |vip: &&VipRow| {
             let texts = [&vip.group, &vip.owner, &vip.standby];
             let texts = texts.into_iter().flatten().chain(&vip.services);
             let mut texts = texts.map(|text| text.to_lowercase());
@@ -102,7 +104,7 @@ impl TopScreen {
     }
 
     /// The index of the selected row; 0 if that row is gone.
-    fn selected_index(&self, rows: &[&Vip]) -> usize {
+    fn selected_index(&self, rows: &[&VipRow]) -> usize {
         let selected = self.selected.as_ref();
         let index = rows.iter().position(|vip| Some(&row_name(vip)) == selected);
         index.unwrap_or_default()
@@ -117,16 +119,16 @@ impl TopScreen {
         self.selected = selected;
     }
 
-    pub fn handle_key(&mut self, handle_key: KeyEvent) -> Option<KeyAction> {
-        if handle_key.kind == KeyEventKind::Release {
+    pub fn handle_key(&mut self, key: KeyEvent) -> Option<KeyAction> {
+        if key.kind == KeyEventKind::Release {
             return None;
         }
-        if handle_key.modifiers.contains(KeyModifiers::CONTROL) && handle_key.code == KeyCode::Char('c') {
+        if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
             return Some(KeyAction::Quit);
         }
 
         if let Some(popup) = &mut self.popup {
-            match handle_key.code {
+            match key.code {
                 KeyCode::Down | KeyCode::Char('j') => popup.scroll = popup.scroll.saturating_add(1),
                 KeyCode::Up | KeyCode::Char('k') => popup.scroll = popup.scroll.saturating_sub(1),
                 KeyCode::PageDown | KeyCode::Char(' ') => popup.scroll = popup.scroll.saturating_add(10),
@@ -137,7 +139,7 @@ impl TopScreen {
         }
 
         if self.is_typing {
-            match handle_key.code {
+            match key.code {
                 KeyCode::Enter => self.is_typing = false,
                 KeyCode::Esc => {
                     self.is_typing = false;
@@ -150,7 +152,7 @@ impl TopScreen {
             return None;
         }
 
-        match handle_key.code {
+        match key.code {
             KeyCode::Char('q') => return Some(KeyAction::Quit),
             KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Esc => self.filter.clear(),
@@ -196,12 +198,12 @@ impl TopScreen {
         let (findings, groups, moves) = (finding_lines(data), group_lines(data), move_lines(data));
         let height = |lines: &[Line<'_>]| u16::try_from(lines.len()).unwrap_or(u16::MAX);
         let parts = [
-            Constraint::Length(1),
-            Constraint::Length(height(&findings)),
-            Constraint::Min(3),
-            Constraint::Length(height(&groups)),
-            Constraint::Length(height(&moves)),
-            Constraint::Length(1),
+            Length(1),
+            Length(height(&findings)),
+            Min(3),
+            Length(height(&groups)),
+            Length(height(&moves)),
+            Length(1),
         ];
         let [
             header_area,
@@ -250,6 +252,10 @@ fn error_style() -> Style {
     Style::new().fg(Color::Red)
 }
 
+fn health_style(is_healthy: bool) -> Style {
+    if is_healthy { Style::new() } else { error_style() }
+}
+
 fn dim_style() -> Style {
     Style::new().fg(Color::DarkGray)
 }
@@ -270,67 +276,41 @@ fn draw_popup(frame: &mut Frame<'_>, area: Rect, popup: &TextPopup) {
 
 fn summary_line(data: &DashboardData) -> Line<'_> {
     let header = &data.header;
-    let health_span =
-        |is_healthy: bool, text: String| Span::styled(text, if is_healthy { Style::new() } else { error_style() });
-    let leader_text = match &header.allocator {
-        Some(holder) if header.allocator_alive => format!("{holder} is active"),
-        _ => "no allocator is active".to_owned(),
-    };
-    let addresses = format!(
-        "{} of {} announced",
-        header.announced,
-        pluralize(header.addresses, "address")
-    );
+    let title = format!("purelb {}", header.cluster);
+    let mut line = Line::from(Span::styled(title, Style::new().add_modifier(Modifier::BOLD)));
+    let mut add = |text: String, style: Style| line.extend([Span::raw(" · "), Span::styled(text, style)]);
 
-    let mut spans = vec![
-        Span::styled(
-            format!("purelb {}", header.cluster),
-            Style::new().add_modifier(Modifier::BOLD),
-        ),
-        health_span(
-            header.agents >= header.agents_expected,
-            format!("{}/{} agents", header.agents, header.agents_expected),
-        ),
-        health_span(header.allocator_alive, leader_text),
-        health_span(header.announced >= header.addresses, addresses),
-    ];
+    let agents = format!("{}/{} agents", header.agents, header.agents_expected);
+    add(agents, health_style(header.agents >= header.agents_expected));
+    let leader = header.allocator.as_deref().filter(|_| header.allocator_alive);
+    let leader = format!("{} is active", leader.unwrap_or("no allocator"));
+    add(leader, health_style(header.allocator_alive));
+
+    let addresses = pluralize(header.addresses, "address");
+    let announced = format!("{} of {addresses} announced", header.announced);
+    add(announced, health_style(header.announced >= header.addresses));
     if header.waiting > 0 {
-        spans.push(health_span(
-            false,
-            format!("{} without address", pluralize(header.waiting, "Service")),
-        ));
+        let waiting = pluralize(header.waiting, "Service");
+        add(format!("{waiting} without address"), error_style());
     }
-    spans.push(Span::styled(format!("{} UTC", format_time(data.time)), dim_style()));
-
-    let mut line = Line::default();
-    for (index, span) in spans.into_iter().enumerate() {
-        if index > 0 {
-            line.push_span(" · ");
-        }
-        line.push_span(span);
-    }
+    add(format!("{} UTC", format_time(data.time)), dim_style());
     line
 }
 
 /// The first findings.
 fn finding_lines(data: &DashboardData) -> Vec<Line<'_>> {
-    let mut lines: Vec<Line<'_>> = data
-        .findings
-        .iter()
-        .take(MAX_SECTION_LINES)
-        .map(|finding| {
-            let style = match finding.severity {
-                Severity::Error => error_style(),
-                Severity::Warning => Style::new().fg(Color::Yellow),
-                Severity::Note => dim_style(),
-            };
-            let label = format!("{} {} ", finding.severity.symbol(), finding.code);
-            Line::from(vec![
-                Span::styled(label, style),
-                Span::raw(format!("{}: {}", finding.object, finding.message)),
-            ])
-        })
-        .collect();
+    let mut lines = Vec::new();
+    for finding in data.findings.iter().take(MAX_SECTION_LINES) {
+        let style = match finding.severity {
+            Severity::Error => error_style(),
+            Severity::Warning => Style::new().fg(Color::Yellow),
+            Severity::Note => dim_style(),
+        };
+        lines.push(Line::from(vec![
+            Span::styled(format!("{} {} ", finding.severity.symbol(), finding.code), style),
+            Span::raw(format!("{}: {}", finding.object, finding.message)),
+        ]));
+    }
 
     let more = data.findings.len().saturating_sub(MAX_SECTION_LINES) + data.left_out.findings;
     if more > 0 {
@@ -340,95 +320,50 @@ fn finding_lines(data: &DashboardData) -> Vec<Line<'_>> {
 }
 
 fn group_lines(data: &DashboardData) -> Vec<Line<'_>> {
-    let line = |group: &dashboard::GroupCard| {
-        let families = group.families.iter().map(|usage| {
-            let size = usage.free.map(|free| usage.used.saturating_add(free));
-            let total = size.map_or_else(|| "many".to_owned(), |size| size.to_string());
-            format!(
-                "{} {}/{total}",
-                usage_bar(usage.used, size.unwrap_or(u64::MAX)),
-                usage.used
-            )
-        });
-        let families: Vec<String> = families.collect();
-
-        let mut text = format!("{:<16} {}", group.name, families.join("  "));
-        if group.waiting > 0 {
-            let _ = write!(text, "  {} without address", pluralize(group.waiting, "Service"));
-        }
-        if let Some(problem) = &group.problem {
-            let _ = write!(text, "  {problem}");
-        }
-        let is_healthy = group.waiting == 0 && group.problem.is_none();
-        Line::styled(text, if is_healthy { Style::new() } else { error_style() })
-    };
-
-    let mut sorted: Vec<&dashboard::GroupCard> = data.groups.iter().collect();
     // Groups that need attention come first.
-    sorted.sort_by_key(|group| group.waiting == 0 && group.problem.is_none());
-    sorted.into_iter().take(MAX_SECTION_LINES).map(line).collect()
+    let is_healthy = |group: &GroupCard| group.waiting == 0 && group.problem.is_none();
+    let mut groups: Vec<&GroupCard> = data.groups.iter().collect();
+    groups.sort_by_key(|group| is_healthy(group));
+
+    let line = |group| Line::styled(describe_group(group), health_style(is_healthy(group)));
+    groups.into_iter().take(MAX_SECTION_LINES).map(line).collect()
+}
+
+fn describe_group(group: &GroupCard) -> String {
+    let families = group.families.iter().map(|usage| {
+        let size = usage.free.map_or(u64::MAX, |free| usage.used.saturating_add(free));
+        format!("{} {}/{}", usage_bar(usage.used, size), usage.used, format_count(size))
+    });
+    let waiting = format!("  {} without address", pluralize(group.waiting, "Service"));
+
+    let mut text = format!("{:<16} {}", group.name, join_all(families, "  ")) + &text_if(group.waiting > 0, waiting);
+    text.extend(group.problem.iter().map(|problem| format!("  {problem}")));
+    text
 }
 
 fn move_lines(data: &DashboardData) -> Vec<Line<'_>> {
-    let moves = data
-        .happened
-        .iter()
-        .filter(|event| event.what == "moved")
-        .take(MAX_SECTION_LINES);
-    let line = |event: &dashboard::RecentEvent| {
-        let gap = event
-            .milliseconds
-            .map(|gap| format!(", {gap} ms away"))
-            .unwrap_or_default();
-        let text = format!(
-            "{} {} {} → {}, {}{gap}",
-            format_time(event.time),
-            event.address,
-            event.from.as_deref().unwrap_or("–"),
-            event.to.as_deref().unwrap_or("–"),
-            event.cause.as_deref().unwrap_or("moved"),
-        );
+    let moves = data.recent_events.iter().filter(|event| event.what == "moved");
+    let lines = moves.take(MAX_SECTION_LINES).map(|event| {
+        let [from, to] = [&event.from, &event.to].map(|node| node.as_deref().unwrap_or(DASH));
+        let (time, cause) = (format_time(event.time), event.cause.as_deref().unwrap_or("moved"));
+        let outage = outage_note(event.milliseconds);
+        let text = format!("{time} {} {from} → {to}, {cause}{outage}", event.address);
         Line::styled(text, dim_style())
-    };
-    moves.map(line).collect()
+    });
+    lines.collect()
 }
 
-fn vip_table<'a>(data: &DashboardData, rows: &[&'a Vip]) -> Table<'a> {
-    let dash = |text: Option<&str>| text.unwrap_or("–").to_owned();
-    let row = |vip: &&Vip| {
-        let more = vip.services.len().saturating_sub(1) + vip.more_services.unwrap_or_default();
-        let first = vip.services.first().cloned().unwrap_or_default();
-        let service = if more > 0 { format!("{first} +{more}") } else { first };
-        let owner = match vip.routed_by {
-            Some(nodes) => pluralize(nodes, "node"),
-            None => dash(vip.owner.as_deref()),
-        };
+fn vip_table(data: &DashboardData, rows: &[&VipRow]) -> Table<'static> {
+    let rows = rows.iter().map(|vip| {
         let since = vip.since.as_ref().and_then(|since| since.parse().ok());
-        let since = since.map(|since| format_age(data.time.duration_since(since).as_secs()));
+        let age = since.map(|since| format_age(data.time.duration_since(since).as_secs()));
+        let cells = vip.main_cells().into_iter().chain([or_dash(age), vip.state.clone()]);
+        Row::new(cells).style(health_style(vip.is_healthy))
+    });
 
-        let cells = [
-            vip.address.map_or_else(|| "<pending>".to_owned(), |ip| ip.to_string()),
-            service,
-            dash(vip.group.as_deref()),
-            owner,
-            dash(vip.standby.as_deref()),
-            dash(since.as_deref()),
-            vip.state.clone(),
-        ];
-        Row::new(cells).style(if vip.well { Style::new() } else { error_style() })
-    };
-
-    let widths = [
-        Constraint::Max(39),
-        Constraint::Fill(3),
-        Constraint::Fill(1),
-        Constraint::Fill(2),
-        Constraint::Fill(2),
-        Constraint::Length(6),
-        Constraint::Fill(3),
-    ];
+    let widths = [Max(39), Fill(3), Fill(1), Fill(2), Fill(2), Length(6), Fill(3)];
     let heading = ["ADDRESS", "SERVICE", "GROUP", "OWNER", "STANDBY", "SINCE", "STATE"];
-    Table::new(rows.iter().map(row).collect::<Vec<_>>(), widths)
+    Table::new(rows, widths)
         .header(Row::new(heading).style(Style::new().add_modifier(Modifier::BOLD)))
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED))
 }
@@ -436,7 +371,7 @@ fn vip_table<'a>(data: &DashboardData, rows: &[&'a Vip]) -> Table<'a> {
 /// Shows the cluster until `q` is pressed.
 ///
 /// # Errors
-/// When there is no terminal.
+/// If there is no terminal.
 pub(crate) async fn run_top(client: Client, options: DashboardOptions) -> Result<()> {
     if !std::io::stdout().is_terminal() {
         bail!("top needs a terminal. Use kubectl purelb status --watch instead");
@@ -498,8 +433,7 @@ pub fn run_action(view: &ClusterView<'_>, action: &KeyAction, namespace: &str) -
     let (title, text) = match action {
         KeyAction::Explain(target) => (
             format!("explain {target}"),
-            explain::explain_target(view, target, namespace)
-                .map(|explanations| explain::ExplainReport::from(explanations).to_text(TextStyle::default())),
+            explain::explain_target(view, target, namespace).map(|report| report.to_text(TextStyle::default())),
         ),
         KeyAction::SimulateDrain(node) => (
             format!("without {node}"),

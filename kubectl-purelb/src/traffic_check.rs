@@ -19,6 +19,7 @@ use kube::{Client, ResourceExt};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::{node_of, tcp_ports};
 use crate::finding::{Finding, PLB436};
 use crate::render::{join_first, pluralize, print_stderr};
 use crate::view::{Announcement, ClusterView};
@@ -45,7 +46,8 @@ pub struct TrafficReport {
     pub skipped: Vec<String>,
 }
 
-/// Targets with their Services: TCP ports of announced addresses. The Service must have an endpoint and accept all clients.
+/// Targets with their Services: TCP ports of announced addresses. The Service must have an endpoint and accept all
+/// clients.
 pub fn probe_targets(view: &ClusterView<'_>) -> BTreeMap<SocketAddr, ServiceKey> {
     let mut targets = BTreeMap::new();
     for (key, managed) in &view.services {
@@ -60,16 +62,12 @@ pub fn probe_targets(view: &ClusterView<'_>) -> BTreeMap<SocketAddr, ServiceKey>
             continue;
         }
 
-        let ports = spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-        let tcp = ports.filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
-        let ports: Vec<u16> = tcp.filter_map(|port| u16::try_from(port.port).ok()).collect();
-
         let announced = managed
             .vips
             .iter()
             .filter(|vip| !matches!(vip.announcement, Announcement::Nobody { .. }));
         for vip in announced {
-            targets.extend(ports.iter().map(|port| (SocketAddr::new(vip.ip, *port), key.clone())));
+            targets.extend(tcp_ports(managed.service).map(|port| (SocketAddr::new(vip.ip, port), key.clone())));
         }
     }
     targets
@@ -131,12 +129,11 @@ impl TrafficReport {
         }
         for (key, failures) in by_service {
             let message = format!(
-                "{client} cannot connect to {}. Check that its Pods listen on that port, that kube-proxy works on that node, and that \
-                 no NetworkPolicy or firewall drops the packets",
+                "{client} cannot connect to {}. Check that its Pods listen on that port, that kube-proxy works on \
+                 that node, and that no NetworkPolicy or firewall drops the packets",
                 join_first(failures, 5, ", ")
             );
-            self.findings
-                .push(Finding::new(&PLB436, format!("Service {key}"), message));
+            self.findings.push(PLB436.finding(format!("Service {key}"), message));
         }
     }
 }
@@ -179,11 +176,7 @@ fn build_probe_job<'a>(
     targets: impl Iterator<Item = &'a SocketAddr>,
     source: ProbeSource,
 ) -> Result<Job> {
-    let deployment_spec = view
-        .cluster
-        .allocator_deployment
-        .as_ref()
-        .and_then(|deployment| deployment.spec.as_ref()?.template.spec.as_ref());
+    let deployment_spec = view.cluster.allocator_template();
     let pod_specs = view.cluster.pods.iter().filter_map(|pod| pod.spec.as_ref());
     let has_allocator = |spec: &&PodSpec| spec.containers.iter().any(|container| container.name == "allocator");
     let allocator_spec = deployment_spec.into_iter().chain(pod_specs).find(has_allocator);
@@ -198,11 +191,8 @@ fn build_probe_job<'a>(
         .and_then(|container| container.image.as_deref())
         .context("the allocator has no image")?;
 
-    let targets: Vec<String> = targets.map(ToString::to_string).collect();
-    let args: Vec<&str> = ["connect"]
-        .into_iter()
-        .chain(targets.iter().map(String::as_str))
-        .collect();
+    let mut args = vec!["connect".to_owned()];
+    args.extend(targets.map(ToString::to_string));
 
     let job = json!({
         "metadata": {"generateName": "purelb-check-", "labels": {"app.kubernetes.io/managed-by": "kubectl-purelb"}},
@@ -215,14 +205,16 @@ fn build_probe_job<'a>(
                 "nodeSelector": {"kubernetes.io/os": "linux"},
                 "tolerations": allocator_spec.tolerations,
                 "securityContext": {
-                    "runAsNonRoot": true, "runAsUser": 65534, "runAsGroup": 65534, "seccompProfile": {"type": "RuntimeDefault"},
+                    "runAsNonRoot": true, "runAsUser": 65534, "runAsGroup": 65534,
+                    "seccompProfile": {"type": "RuntimeDefault"},
                 },
                 "containers": [{
                     "name": "connect", "image": image, "args": args,
                     "terminationMessagePolicy": "FallbackToLogsOnError",
                     "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"memory": "64Mi"}},
                     "securityContext": {
-                        "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true, "capabilities": {"drop": ["ALL"]},
+                        "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true,
+                        "capabilities": {"drop": ["ALL"]},
                     },
                 }],
             }},
@@ -240,11 +232,7 @@ async fn wait_for_result(pods: &Api<Pod>, job: &str) -> Result<(String, Vec<(Soc
     loop {
         let listed = pods.list(&job_selector).await.context("listing Pods")?;
         if let Some(pod) = listed.items.first() {
-            let node = pod
-                .spec
-                .as_ref()
-                .and_then(|spec| spec.node_name.clone())
-                .unwrap_or_default();
+            let node = node_of(pod).unwrap_or_default().to_owned();
 
             let status = pod.status.as_ref();
             let container = status.and_then(|status| status.container_statuses.as_ref()?.first());
@@ -259,10 +247,7 @@ async fn wait_for_result(pods: &Api<Pod>, job: &str) -> Result<(String, Vec<(Soc
             }
 
             let waiting = state.and_then(|state| state.waiting.as_ref());
-            let conditions = status
-                .and_then(|status| status.conditions.as_ref())
-                .into_iter()
-                .flatten();
+            let conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
             let unscheduled = conditions
                 .filter(|condition| condition.status == "False")
                 .find_map(|condition| condition.message.clone());

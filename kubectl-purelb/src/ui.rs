@@ -12,8 +12,9 @@ use anyhow::{Context, Result, anyhow};
 use kube::Client;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cluster::ClusterSnapshot;
 use crate::dashboard_server::{self, AccessRules, SnapshotCache};
-use crate::read::{self, ReadOptions};
+use crate::snapshot::{ReadOptions, read_snapshot};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a read is at least this many times as long as the read.
@@ -36,7 +37,7 @@ pub(crate) struct DashboardOptions {
 /// Reads the cluster once, passes the page's URL to `print_url`, and serves the page until the process ends.
 ///
 /// # Errors
-/// When the cluster cannot be read, or the port is taken.
+/// If the cluster cannot be read, or the port is taken.
 pub(crate) async fn run_dashboard(
     client: Client,
     options: DashboardOptions,
@@ -47,7 +48,7 @@ pub(crate) async fn run_dashboard(
     let port = listener.local_addr().context("the port")?.port();
 
     // Report missing rights in the terminal, before a page opens.
-    let snapshot = Box::pin(read::read_snapshot(
+    let snapshot = Box::pin(read_snapshot(
         &client,
         options.install_namespace.as_deref(),
         DASHBOARD_READ_OPTIONS,
@@ -68,7 +69,7 @@ pub(crate) async fn refresh_loop(client: Client, options: DashboardOptions, cach
     loop {
         cache.wait_for_demand().await;
         let started = Instant::now();
-        let read = read::read_snapshot(&client, options.install_namespace.as_deref(), DASHBOARD_READ_OPTIONS);
+        let read = read_snapshot(&client, options.install_namespace.as_deref(), DASHBOARD_READ_OPTIONS);
         let snapshot = timeout(READ_TIMEOUT, Box::pin(read)).await;
         let snapshot =
             snapshot.unwrap_or_else(|_| Err(anyhow!("the API server has not answered for {READ_TIMEOUT:?}")));
@@ -86,7 +87,7 @@ const DASHBOARD_READ_OPTIONS: ReadOptions = ReadOptions {
 };
 
 /// Evaluates a snapshot on another thread, so that the server keeps responding.
-async fn publish_snapshot(cache: &Arc<SnapshotCache>, snapshot: Result<crate::cluster::ClusterSnapshot>) {
+async fn publish_snapshot(cache: &Arc<SnapshotCache>, snapshot: Result<ClusterSnapshot>) {
     let cache = Arc::clone(cache);
     let _ = tokio::task::spawn_blocking(move || cache.publish(snapshot)).await;
 }
@@ -98,9 +99,6 @@ pub(crate) struct RedirectFile(PathBuf);
 
 impl RedirectFile {
     /// Writes the file into a directory.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
     pub(crate) fn new(directory: &Path, url: &str) -> Result<Self> {
         let path = directory.join(format!("purelb-{}.html", dashboard_server::generate_token()?));
         let mut options = OpenOptions::new();
@@ -112,8 +110,8 @@ impl RedirectFile {
         let redirect = Self(path);
         writeln!(
             file,
-            "<!doctype html><meta charset=\"utf-8\"><meta http-equiv=\"refresh\" content=\"0; url={url}\"><a href=\"{url}\">kubectl purelb \
-             ui</a>"
+            "<!doctype html><meta charset=\"utf-8\"><meta http-equiv=\"refresh\" content=\"0; url={url}\"><a \
+             href=\"{url}\">kubectl purelb ui</a>"
         )?;
         Ok(redirect)
     }

@@ -1,22 +1,23 @@
 //! `bgp`: the sessions of the nodes' routing daemons, and the routes that none of them advertises.
 
+use std::fmt::Write as _;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Serialize;
 
-use crate::render::{Report, TextColor, TextStyle, TextTable, format_age, or_dash};
-use crate::view::{AgentLiveness, ClusterView, NodeAgent};
+use crate::render::{Report, TextColor, TextStyle, TextTable, format_age, join_first, or_dash};
+use crate::view::{ClusterView, NodeAgent};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SessionsReport {
-    #[serde(rename = "sessions")]
-    pub(crate) all: Vec<SessionRow>,
+    pub(crate) sessions: Vec<SessionRow>,
     pub(crate) without_daemon: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) not_asked: Vec<String>,
+    #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) failed_reads: Vec<String>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SessionRow {
     pub(crate) node: String,
@@ -37,40 +38,36 @@ pub(crate) struct SessionRow {
 }
 
 /// The reporting agents, optionally only those whose node names begin with `node_prefix`.
-fn reporting_agents<'v, 'c>(
+fn selected_agents<'v, 'c>(
     view: &'v ClusterView<'c>,
     node_prefix: Option<&str>,
-) -> impl Iterator<Item = (&'v String, &'v NodeAgent<'c>)> {
-    let is_selected = move |name: &String| node_prefix.is_none_or(|node_prefix| name.starts_with(node_prefix));
-    let agents = view.agents.iter();
-    agents.filter(move |(name, agent)| agent.liveness == AgentLiveness::Reporting && is_selected(name))
+) -> impl Iterator<Item = (&'v str, &'v NodeAgent<'c>)> {
+    let prefix = node_prefix.unwrap_or_default();
+    view.reporting_agents()
+        .filter(move |(name, _)| name.starts_with(prefix))
 }
 
 /// The sessions of all nodes, or of those whose names begin with `node_prefix`.
 pub fn list_sessions(view: &ClusterView<'_>, node_prefix: Option<&str>) -> SessionsReport {
     let (mut sessions, mut without_daemon) = (Vec::new(), Vec::new());
-    for (name, agent) in reporting_agents(view, node_prefix) {
-        let Some(daemon) = agent.status.and_then(|status| status.routing_daemon.as_ref()) else {
-            without_daemon.push(name.clone());
+    for (name, agent) in selected_agents(view, node_prefix) {
+        let Some(daemon) = agent.routing_daemon() else {
+            without_daemon.push(name.to_owned());
             continue;
         };
 
         if let Some(problem) = &daemon.problem {
             sessions.push(SessionRow {
-                node: name.clone(),
+                node: name.to_owned(),
                 daemon: daemon.name.clone(),
                 neighbor: "–".to_owned(),
                 state: problem.clone(),
-                established: false,
-                since: None,
-                age: None,
-                prefixes: None,
-                last_error: None,
+                ..SessionRow::default()
             });
         }
 
         sessions.extend(daemon.sessions.iter().map(|session| SessionRow {
-            node: name.clone(),
+            node: name.to_owned(),
             daemon: daemon.name.clone(),
             neighbor: session.neighbor.clone(),
             state: session.state.clone(),
@@ -83,16 +80,16 @@ pub fn list_sessions(view: &ClusterView<'_>, node_prefix: Option<&str>) -> Sessi
     }
 
     SessionsReport {
-        all: sessions,
+        sessions,
         without_daemon,
-        not_asked: super::check::failed_read_messages(view.cluster),
+        failed_reads: view.cluster.failed_read_messages(),
     }
 }
 
 impl SessionsReport {
     /// Whether all are established.
     pub fn is_healthy(&self) -> bool {
-        self.all.iter().all(|session| session.established)
+        self.sessions.iter().all(|session| session.established)
     }
 }
 
@@ -100,17 +97,9 @@ impl Report for SessionsReport {
     const KIND: &'static str = "Sessions";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let mut table = TextTable::new(&[
-            "NODE",
-            "DAEMON",
-            "NEIGHBOUR",
-            "STATE",
-            "SINCE",
-            "PREFIXES",
-            "LAST ERROR",
-        ]);
+        let mut table = TextTable::new("NODE, DAEMON, NEIGHBOUR, STATE, SINCE, PREFIXES, LAST ERROR");
 
-        for session in &self.all {
+        for session in &self.sessions {
             let cells = [
                 session.node.clone(),
                 session.daemon.clone(),
@@ -123,24 +112,20 @@ impl Report for SessionsReport {
             table.add_colored_row(cells, (!session.established).then_some(TextColor::Red));
         }
 
-        let mut text = if table.is_empty() {
-            "no agent finds a routing daemon\n".to_owned()
-        } else {
-            table.to_text(style)
-        };
-        if !self.without_daemon.is_empty() && !table.is_empty() {
-            text.push_str("no routing daemon: ");
-            text.push_str(&crate::render::join_first(&self.without_daemon, 8, ", "));
-            text.push('\n');
+        if table.is_empty() {
+            return "no agent finds a routing daemon\n".to_owned();
+        }
+
+        let mut text = table.to_text(style);
+        if !self.without_daemon.is_empty() {
+            let _ = writeln!(text, "no routing daemon: {}", join_first(&self.without_daemon, 8, ", "));
         }
         text
     }
 
     fn object_names(&self) -> Vec<String> {
-        self.all
-            .iter()
-            .map(|session| format!("{} {}", session.node, session.neighbor))
-            .collect()
+        let name = |session: &SessionRow| format!("{} {}", session.node, session.neighbor);
+        self.sessions.iter().map(name).collect()
     }
 }
 
@@ -148,8 +133,8 @@ impl Report for SessionsReport {
 #[serde(rename_all = "camelCase")]
 pub struct RoutesReport {
     nodes: Vec<NodeRoutes>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    not_asked: Vec<String>,
+    #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
+    failed_reads: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -169,7 +154,7 @@ struct UnadvertisedRoute {
 
 /// How many routed addresses each node has, and those that its daemon advertises no route to.
 pub fn list_routes(view: &ClusterView<'_>, node_prefix: Option<&str>) -> RoutesReport {
-    let nodes = reporting_agents(view, node_prefix).filter_map(|(name, agent)| {
+    let nodes = selected_agents(view, node_prefix).filter_map(|(name, agent)| {
         let status = agent.status?;
         let unadvertised = status.unadvertised.iter().map(|route| UnadvertisedRoute {
             address: route.ip.clone(),
@@ -177,7 +162,7 @@ pub fn list_routes(view: &ClusterView<'_>, node_prefix: Option<&str>) -> RoutesR
             message: route.message.clone(),
         });
         Some(NodeRoutes {
-            node: name.clone(),
+            node: name.to_owned(),
             routed: status.routed,
             unadvertised: unadvertised.collect(),
         })
@@ -185,7 +170,7 @@ pub fn list_routes(view: &ClusterView<'_>, node_prefix: Option<&str>) -> RoutesR
 
     RoutesReport {
         nodes: nodes.collect(),
-        not_asked: super::check::failed_read_messages(view.cluster),
+        failed_reads: view.cluster.failed_read_messages(),
     }
 }
 
@@ -200,25 +185,16 @@ impl Report for RoutesReport {
     const KIND: &'static str = "Routes";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let mut table = TextTable::new(&["NODE", "ROUTED", "NOT ADVERTISED", "WHY"]);
+        let mut table = TextTable::new("NODE, ROUTED, NOT ADVERTISED, WHY");
         for node in &self.nodes {
+            let row = |address: &str, message: &str| {
+                [&node.node, &node.routed.to_string(), address, message].map(ToOwned::to_owned)
+            };
             if node.unadvertised.is_empty() {
-                table.add_row([
-                    node.node.clone(),
-                    node.routed.to_string(),
-                    "0".to_owned(),
-                    String::new(),
-                ]);
+                table.add_row(row("0", ""));
             }
-
             for route in &node.unadvertised {
-                let cells = [
-                    node.node.clone(),
-                    node.routed.to_string(),
-                    route.address.clone(),
-                    route.message.clone(),
-                ];
-                table.add_colored_row(cells, Some(TextColor::Red));
+                table.add_colored_row(row(&route.address, &route.message), Some(TextColor::Red));
             }
         }
         table.to_text(style)

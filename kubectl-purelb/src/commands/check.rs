@@ -3,13 +3,16 @@
 use serde::Serialize;
 
 use crate::cluster::ClusterSnapshot;
+use crate::finding::FindingArea::{Groups, Installation, Nodes, Services};
 use crate::finding::{self, CODES, Finding, FindingArea, Severity};
 use crate::manifests::CheckedManifests;
-use crate::render::{Report, TextColor, TextStyle, add_line, pluralize};
+use crate::render::{Report, TextColor, TextStyle, add_line, failed_read_lines, join_all, pluralize};
 use crate::traffic_check::TrafficReport;
-use crate::view::{AgentLiveness, ClusterView};
+use crate::view::{ClusterView, NodeAgent};
 
 const MAX_FINDINGS_PER_CODE: usize = 10;
+
+const NO_FOREIGN_BALANCER: &str = "no other load balancer is in the cluster";
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -17,18 +20,19 @@ pub struct CheckReport {
     pub(crate) errors: usize,
     pub(crate) warnings: usize,
     pub(crate) notes: usize,
-    pub(crate) findings: Vec<Finding>,
+    pub findings: Vec<Finding>,
     #[serde(skip)]
-    pub(crate) well: Vec<(FindingArea, String)>,
-    pub(crate) not_asked: Vec<String>,
+    passed: Vec<(FindingArea, String)>,
+    #[serde(rename = "notAsked")]
+    pub(crate) failed_reads: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) files: Option<FileScope>,
+    pub(crate) files: Option<CheckedFiles>,
 }
 
 /// The part of the files that `check -f` has checked.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct FileScope {
+pub(crate) struct CheckedFiles {
     /// The number of checked objects.
     checked: usize,
     /// The kinds that were not checked.
@@ -37,14 +41,13 @@ pub(crate) struct FileScope {
 
 impl CheckReport {
     fn new(findings: Vec<Finding>, passed: Vec<(FindingArea, String)>, cluster: &ClusterSnapshot) -> Self {
-        let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
         Self {
-            errors: count(Severity::Error),
-            warnings: count(Severity::Warning),
-            notes: count(Severity::Note),
+            errors: Severity::Error.count_in(&findings),
+            warnings: Severity::Warning.count_in(&findings),
+            notes: Severity::Note.count_in(&findings),
             findings,
-            well: passed,
-            not_asked: failed_read_messages(cluster),
+            passed,
+            failed_reads: cluster.failed_read_messages(),
             files: None,
         }
     }
@@ -59,21 +62,28 @@ impl CheckReport {
     pub fn with_traffic(mut self, traffic: TrafficReport) -> Self {
         self.errors += traffic.findings.len();
         self.findings.extend(traffic.findings);
-        self.well
-            .extend(traffic.passed.into_iter().map(|text| (FindingArea::Services, text)));
-        self.not_asked.extend(traffic.skipped);
+        let passed = traffic.passed.into_iter().map(|text| (Services, text));
+        self.passed.extend(passed);
+        self.failed_reads.extend(traffic.skipped);
         self
     }
 
-    pub fn findings(&self) -> &[Finding] {
-        &self.findings
-    }
-}
+    fn summary(&self, style: TextStyle) -> String {
+        if self.is_healthy(true) {
+            let checked = self
+                .files
+                .as_ref()
+                .map(|files| pluralize(files.checked, "checked object"));
+            let scope = checked.map(|checked| format!(" with {checked}")).unwrap_or_default();
+            return style.paint(TextColor::Green, &format!("all is well{scope}"));
+        }
 
-pub fn failed_read_messages(cluster: &ClusterSnapshot) -> Vec<String> {
-    let failed = cluster.failed_reads.iter();
-    let failed = failed.map(|failed| format!("{}: {}", failed.resource, failed.reason));
-    failed.chain(cluster.program_states.failure_messages()).collect()
+        let errors = (self.errors > 0).then(|| style.paint(TextColor::Red, &pluralize(self.errors, "error")));
+        let warnings =
+            (self.warnings > 0).then(|| style.paint(TextColor::Yellow, &pluralize(self.warnings, "warning")));
+        let counts = join_all(errors.into_iter().chain(warnings), ", ");
+        format!("{counts}. kubectl purelb check --explain CODE explains a code")
+    }
 }
 
 pub fn check_cluster(view: &ClusterView<'_>) -> CheckReport {
@@ -83,32 +93,21 @@ pub fn check_cluster(view: &ClusterView<'_>) -> CheckReport {
 }
 
 pub fn check_before_install(view: &ClusterView<'_>) -> CheckReport {
+    let cluster = view.cluster;
     let findings = finding::preinstall_findings(view);
-    let lacks_codes = |codes: &[&str]| !findings.iter().any(|finding| codes.contains(&finding.code));
+    let lacks_code = |code: &str| findings.iter().all(|finding| finding.code != code);
+
     let mut passed = Vec::new();
-
-    if let Some(version) = view
-        .cluster
-        .kubernetes_version
-        .as_ref()
-        .filter(|_| lacks_codes(&["PLB107"]))
-    {
-        passed.push((FindingArea::Installation, format!("Kubernetes {version} is new enough")));
+    if let Some(version) = cluster.kubernetes_version.as_ref().filter(|_| lacks_code("PLB107")) {
+        passed.push((Installation, format!("Kubernetes {version} is new enough")));
     }
-    if lacks_codes(&["PLB106"]) && view.cluster.was_read("workloads") {
-        passed.push((
-            FindingArea::Installation,
-            "no other load balancer is in the cluster".to_owned(),
-        ));
+    if lacks_code("PLB106") && cluster.was_read("workloads") {
+        passed.push((Installation, NO_FOREIGN_BALANCER.to_owned()));
     }
-    if lacks_codes(&["PLB211"]) && view.cluster.kube_proxy.is_some() {
-        passed.push((
-            FindingArea::Nodes,
-            "kube-proxy does not answer ARP for Services".to_owned(),
-        ));
+    if lacks_code("PLB211") && cluster.kube_proxy.is_some() {
+        passed.push((Nodes, "kube-proxy does not answer ARP for Services".to_owned()));
     }
-
-    CheckReport::new(findings, passed, view.cluster)
+    CheckReport::new(findings, passed, cluster)
 }
 
 /// Problems of the files, and those that they would add to a cluster. Objects without a namespace are in `namespace`.
@@ -120,7 +119,7 @@ pub fn check_manifests(before: &ClusterView<'_>, manifests: &CheckedManifests, n
     findings.extend(manifests.findings.iter().cloned());
     findings.sort();
 
-    let scope = FileScope {
+    let scope = CheckedFiles {
         checked: manifests.checked_count,
         other_kinds: manifests.other_kinds.iter().cloned().collect(),
     };
@@ -132,121 +131,64 @@ pub fn check_manifests(before: &ClusterView<'_>, manifests: &CheckedManifests, n
 
 fn passed_checks(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(FindingArea, String)> {
     let cluster = view.cluster;
-    let lacks_codes = |codes: &[&str]| {
-        !findings
-            .iter()
-            .any(|finding| codes.contains(&finding.code) && finding.severity != Severity::Note)
-    };
-
     let mut passed = Vec::new();
-    let mut add = |area: FindingArea, resources: &[&str], codes: &[&str], text: String| {
-        if resources.iter().all(|resource| cluster.was_read(resource)) && lacks_codes(codes) {
-            passed.push((area, text));
-        }
-    };
-
     if !cluster.has_crds {
         return passed;
     }
 
-    let lease = finding::lease_state(cluster);
-    let leader =
-        lease.map(|(holder, age_seconds, _)| format!("{holder} is active (Lease renewed {age_seconds} s ago)"));
+    // A check passes if its resources were read, and none of its codes was found.
+    let mut add = |area: FindingArea, resources: &[&str], codes: &[&str], text: &str| {
+        let is_failure = |finding: &Finding| codes.contains(&finding.code) && finding.severity != Severity::Note;
+        if resources.iter().all(|resource| cluster.was_read(resource)) && !findings.iter().any(is_failure) {
+            passed.push((area, text.to_owned()));
+        }
+    };
+
+    let lease = cluster.leader_lease();
+    let text = lease.map(|lease| format!("{} is active (Lease renewed {} s ago)", lease.holder, lease.age_seconds));
     add(
-        FindingArea::Installation,
+        Installation,
         &["leases"],
         &["PLB101", "PLB102"],
-        leader.unwrap_or_default(),
+        &text.unwrap_or_default(),
     );
+    let reporting = view.reporting_agents().count();
+    let text = format!("{} running, all of the same version", pluralize(reporting, "agent"));
+    add(Installation, &["lbnodes"], &["PLB103", "PLB104", "PLB105"], &text);
+    add(Installation, &["workloads"], &["PLB106"], NO_FOREIGN_BALANCER);
 
-    let reporting = view
-        .agents
-        .values()
-        .filter(|agent| agent.liveness == AgentLiveness::Reporting)
-        .count();
-    add(
-        FindingArea::Installation,
-        &["lbnodes"],
-        &["PLB103", "PLB104", "PLB105"],
-        format!("{} running, all of the same version", pluralize(reporting, "agent")),
-    );
-
-    let text = "no other load balancer is in the cluster".to_owned();
-    add(FindingArea::Installation, &["workloads"], &["PLB106"], text);
-
-    add(
-        FindingArea::Nodes,
-        &["lbnodes"],
-        &["PLB201", "PLB104"],
-        format!("each agent receives gossip from all {reporting}"),
-    );
-
-    let text = "an LBNodeAgent applies to every node and names existing interfaces".to_owned();
-    add(
-        FindingArea::Nodes,
-        &["lbnodeagents", "nodes", "lbnodes"],
-        &["PLB202", "PLB203", "PLB205", "PLB206", "PLB208"],
-        text,
-    );
-
-    let daemons = view
-        .agents
-        .values()
-        .filter(|agent| agent.status.is_some_and(|status| status.routing_daemon.is_some()));
-    let daemons = daemons.count();
+    let text = format!("each agent receives gossip from all {reporting}");
+    add(Nodes, &["lbnodes"], &["PLB201", "PLB104"], &text);
+    let text = "an LBNodeAgent applies to every node and names existing interfaces";
+    let codes = ["PLB202", "PLB203", "PLB205", "PLB206", "PLB208"];
+    add(Nodes, &["lbnodeagents", "nodes", "lbnodes"], &codes, text);
+    let daemons = view.agents.values().filter_map(NodeAgent::routing_daemon).count();
     if daemons > 0 {
-        let text = format!(
-            "the sessions of {} are established",
-            pluralize(daemons, "routing daemon")
-        );
-        add(FindingArea::Nodes, &["lbnodes"], &["PLB209", "PLB210"], text);
+        let daemons = pluralize(daemons, "routing daemon");
+        let text = format!("the sessions of {daemons} are established");
+        add(Nodes, &["lbnodes"], &["PLB209", "PLB210"], &text);
     }
 
-    let groups = view.valid_groups().count();
-    add(
-        FindingArea::Groups,
-        &["servicegroups", "lbnodes"],
-        &["PLB301", "PLB302", "PLB305", "PLB306", "PLB308"],
-        format!(
-            "{} {} out addresses that nodes can announce",
-            pluralize(groups, "group"),
-            if groups == 1 { "gives" } else { "give" }
-        ),
-    );
+    let text = match view.valid_groups().count() {
+        1 => "1 group gives out addresses that nodes can announce".to_owned(),
+        several => format!("{several} groups give out addresses that nodes can announce"),
+    };
+    let codes = ["PLB301", "PLB302", "PLB305", "PLB306", "PLB308"];
+    add(Groups, &["servicegroups", "lbnodes"], &codes, &text);
 
-    let pending_count = view
-        .services
-        .values()
-        .filter(|managed| managed.pending.is_some())
-        .count();
-    if pending_count == 0 {
+    if view.services.values().all(|managed| managed.pending.is_none()) {
         let text = match view.services.len() {
             1 => "1 Service has the addresses that it asks for".to_owned(),
             several => format!("{several} Services have the addresses that they ask for"),
         };
-        add(
-            FindingArea::Services,
-            &["services"],
-            &["PLB420", "PLB421", "PLB419"],
-            text,
-        );
+        add(Services, &["services"], &["PLB420", "PLB421", "PLB419"], &text);
     }
-
-    let addresses = view.services_by_address().len();
-    add(
-        FindingArea::Services,
-        &["services"],
-        &["PLB430", "PLB431", "PLB432", "PLB433", "PLB434"],
-        format!(
-            "{} announced",
-            if addresses == 1 {
-                "1 address is".to_owned()
-            } else {
-                format!("{} are", pluralize(addresses, "address"))
-            }
-        ),
-    );
-
+    let text = match view.services_by_address().len() {
+        1 => "1 address is announced".to_owned(),
+        several => format!("{several} addresses are announced"),
+    };
+    let codes = ["PLB430", "PLB431", "PLB432", "PLB433", "PLB434"];
+    add(Services, &["services"], &codes, &text);
     passed
 }
 
@@ -257,55 +199,30 @@ impl Report for CheckReport {
         let mut text = String::new();
         for area in FindingArea::ALL {
             let findings: Vec<&Finding> = self.findings.iter().filter(|finding| finding.area == area).collect();
-            let passed: Vec<&str> = self
-                .well
-                .iter()
-                .filter(|(passed_area, _)| *passed_area == area)
-                .map(|(_, text)| text.as_str())
-                .collect();
+            let passed: Vec<_> = self.passed.iter().filter(|(of_area, _)| *of_area == area).collect();
             if findings.is_empty() && passed.is_empty() {
                 continue;
             }
 
             add_line!(text, "{}", style.paint(TextColor::Bold, area.title()));
-            for line in passed {
+            for (_, line) in passed {
                 add_line!(text, "  {} {line}", style.paint(TextColor::Green, "√"));
             }
             text.push_str(&render_findings(&findings, style));
         }
 
-        for failure in &self.not_asked {
-            add_line!(text, "{} not asked: {failure}", style.paint(TextColor::Yellow, "?"));
-        }
+        text.push_str(&failed_read_lines(&self.failed_reads, style));
         if let Some(files) = self.files.as_ref().filter(|files| !files.other_kinds.is_empty()) {
             add_line!(text, "kinds that were not checked: {}", files.other_kinds.join(", "));
         }
 
-        let scope = self
-            .files
-            .as_ref()
-            .map(|files| format!(" with {}", pluralize(files.checked, "checked object")));
-        let summary = match (self.errors, self.warnings) {
-            (0, 0) => style.paint(TextColor::Green, &format!("all is well{}", scope.unwrap_or_default())),
-            (errors, warnings) => {
-                let errors = (errors > 0).then(|| style.paint(TextColor::Red, &pluralize(errors, "error")));
-                let warnings = (warnings > 0).then(|| style.paint(TextColor::Yellow, &pluralize(warnings, "warning")));
-                let counts: Vec<String> = errors.into_iter().chain(warnings).collect();
-                format!(
-                    "{}. kubectl purelb check --explain CODE explains a code",
-                    counts.join(", ")
-                )
-            }
-        };
-        add_line!(text, "{summary}");
+        add_line!(text, "{}", self.summary(style));
         text
     }
 
     fn object_names(&self) -> Vec<String> {
-        self.findings
-            .iter()
-            .map(|finding| format!("{} {}", finding.code, finding.object))
-            .collect()
+        let name = |finding: &Finding| format!("{} {}", finding.code, finding.object);
+        self.findings.iter().map(name).collect()
     }
 }
 
@@ -317,19 +234,7 @@ fn render_findings(findings: &[&Finding], style: TextStyle) -> String {
     for code in codes {
         let with_code = || findings.iter().filter(|finding| finding.code == code);
         for finding in with_code().take(MAX_FINDINGS_PER_CODE) {
-            let color = match finding.severity {
-                Severity::Error => TextColor::Red,
-                Severity::Warning => TextColor::Yellow,
-                Severity::Note => TextColor::Gray,
-            };
-            let symbol = style.paint(color, finding.severity.symbol());
-            add_line!(
-                text,
-                "  {symbol} {} {}: {}",
-                finding.code,
-                finding.object,
-                finding.message
-            );
+            add_line!(text, "  {} {finding}", finding.severity.painted_symbol(style));
         }
 
         let more = with_code().count().saturating_sub(MAX_FINDINGS_PER_CODE);
@@ -347,7 +252,8 @@ pub struct CodeExplanation {
     severity: Severity,
     title: &'static str,
     cause: String,
-    see: String,
+    #[serde(rename = "see")]
+    how_to_check: String,
     fix: String,
     page: String,
 }
@@ -361,7 +267,7 @@ pub fn explain_code(code: &str) -> Option<CodeExplanation> {
         severity: entry.severity,
         title: entry.title,
         cause: finding::markdown_to_text(entry.cause),
-        see: finding::markdown_to_text(entry.how_to_check),
+        how_to_check: finding::markdown_to_text(entry.how_to_check),
         fix: finding::markdown_to_text(entry.fix),
         page: entry.docs_url(),
     })
@@ -377,7 +283,7 @@ impl Report for CodeExplanation {
             self.severity.name(),
             self.title,
             self.cause,
-            self.see,
+            self.how_to_check,
             self.fix,
             self.page
         )

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::cluster::ClusterSnapshot;
 use crate::commands::status::{StatusReport, summarize_cluster};
-use crate::render::{Report, TextColor, TextStyle, TextTable, or_dash, pluralize};
+use crate::render::{DASH, Report, TextColor, TextStyle, TextTable, or_dash, pluralize};
 use crate::view::ClusterView;
 
 /// Applies unless the table is wide.
@@ -21,7 +21,8 @@ pub struct ClustersReport {
 struct ClusterRow {
     context: String,
     /// Whether the cluster could be read.
-    looked_at: bool,
+    #[serde(rename = "lookedAt")]
+    was_read: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     status: Option<StatusReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -30,21 +31,21 @@ struct ClusterRow {
 
 /// Summarizes clusters, each under the name of its context.
 pub fn summarize_clusters(snapshots: &[(String, Result<ClusterSnapshot>)]) -> ClustersReport {
-    let row = |(context, snapshot): &(String, Result<ClusterSnapshot>)| {
-        let (status, problem) = match snapshot {
-            Ok(cluster) if cluster.has_crds => (Some(summarize_cluster(&ClusterView::new(cluster))), None),
-            Ok(_) => (None, Some("nothing is installed".to_owned())),
-            Err(error) => (None, Some(format!("{error:#}"))),
-        };
-        ClusterRow {
-            context: context.clone(),
-            looked_at: snapshot.is_ok(),
-            status,
-            problem,
-        }
+    let clusters = snapshots.iter().map(cluster_row).collect();
+    ClustersReport { clusters }
+}
+
+fn cluster_row((context, snapshot): &(String, Result<ClusterSnapshot>)) -> ClusterRow {
+    let (status, problem) = match snapshot {
+        Ok(cluster) if cluster.has_crds => (Some(summarize_cluster(&ClusterView::new(cluster))), None),
+        Ok(_) => (None, Some("nothing is installed".to_owned())),
+        Err(error) => (None, Some(format!("{error:#}"))),
     };
-    ClustersReport {
-        clusters: snapshots.iter().map(row).collect(),
+    ClusterRow {
+        context: context.clone(),
+        was_read: snapshot.is_ok(),
+        status,
+        problem,
     }
 }
 
@@ -53,7 +54,7 @@ impl ClustersReport {
     /// healthy.
     pub fn all_healthy(&self) -> Option<bool> {
         let is_healthy = |row: &ClusterRow| row.status.as_ref().is_none_or(StatusReport::is_healthy);
-        let all_read = self.clusters.iter().all(|row| row.looked_at);
+        let all_read = self.clusters.iter().all(|row| row.was_read);
         all_read.then(|| self.clusters.iter().all(is_healthy))
     }
 }
@@ -66,7 +67,7 @@ fn state_cell(status: &StatusReport, style: TextStyle) -> (String, Option<TextCo
         (errors, _) => (pluralize(errors, "error"), TextColor::Red),
     };
 
-    let worst = status.first.as_deref().unwrap_or_default();
+    let worst = status.worst_finding.as_deref().unwrap_or_default();
     let shortened = if style.is_wide || worst.chars().count() <= MAX_PROBLEM_CHARS {
         worst.to_owned()
     } else {
@@ -79,7 +80,7 @@ impl Report for ClustersReport {
     const KIND: &'static str = "Clusters";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let mut table = TextTable::new(&["CONTEXT", "VERSION", "AGENTS", "ANNOUNCED", "WAIT", "STATE"]);
+        let mut table = TextTable::new("CONTEXT, VERSION, AGENTS, ANNOUNCED, WAIT, STATE");
         for row in &self.clusters {
             let context = row.context.clone();
             if let Some(status) = &row.status {
@@ -87,15 +88,15 @@ impl Report for ClustersReport {
                 let cells = [
                     context,
                     or_dash(Some(status.versions.join(" "))),
-                    format!("{}/{}", status.agents.speaking, status.agents.expected),
+                    format!("{}/{}", status.agents.reporting, status.agents.expected),
                     format!("{}/{}", status.addresses.announced, status.addresses.in_use),
                     status.addresses.waiting.to_string(),
                     state,
                 ];
                 table.add_colored_row(cells, color);
             } else {
-                let dash = || or_dash(None::<String>);
-                let (state, color) = if row.looked_at {
+                let dash = || DASH.to_owned();
+                let (state, color) = if row.was_read {
                     (row.problem.clone().unwrap_or_default(), TextColor::Gray)
                 } else {
                     let reason = row.problem.as_deref().unwrap_or_default();

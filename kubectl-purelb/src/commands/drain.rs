@@ -4,11 +4,16 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use crds::lbnode::LBNodeStatus;
 use decisions::placement::config::namespaced_name;
+use k8s_openapi::api::core::v1::Node;
+use kube::Client;
+use kube::api::{Api, Patch};
 use serde::Serialize;
+use serde_json::json;
 
+use crate::client::patch_params;
 use crate::commands::nodes::find_node;
 use crate::render::{Report, TextStyle, pluralize};
 use crate::view::ClusterView;
@@ -22,11 +27,11 @@ pub const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-b
 pub struct DrainReport {
     node: String,
     #[serde(rename = "drained")]
-    is_away: bool,
-    /// How many addresses it had at first.
-    had: u32,
-    /// How many it has still.
-    has: u32,
+    is_drained: bool,
+    #[serde(rename = "had")]
+    vips_before: u32,
+    #[serde(rename = "has")]
+    vips_left: u32,
     milliseconds: u128,
 }
 
@@ -39,7 +44,8 @@ pub fn ensure_drainable(view: &ClusterView<'_>, node: &str) -> Result<()> {
     if let Some(config) = config.filter(|config| config.spec.ignore_exclude_label == Some(true)) {
         let title = namespaced_name(config);
         bail!(
-            "node {node} ignores the label that drains a node: LBNodeAgent {title} has ignoreExcludeLabel. Give the node an LBNodeAgent without it"
+            "node {node} ignores the label that drains a node: LBNodeAgent {title} has ignoreExcludeLabel. Give the \
+             node an LBNodeAgent without it"
         );
     }
     Ok(())
@@ -53,19 +59,18 @@ pub fn announced_count(view: &ClusterView<'_>, name: &str) -> Option<u32> {
 }
 
 impl DrainReport {
-    /// `had` and `has` count the node's addresses before and after.
-    pub fn new(node: &str, is_drained: bool, (had, has): (u32, u32), duration: Duration) -> Self {
+    pub fn new(node: &str, is_drained: bool, (vips_before, vips_left): (u32, u32), duration: Duration) -> Self {
         Self {
             node: node.to_owned(),
-            is_away: is_drained,
-            had,
-            has,
+            is_drained,
+            vips_before,
+            vips_left,
             milliseconds: duration.as_millis(),
         }
     }
 
     pub const fn is_complete(&self) -> bool {
-        !self.is_away || self.has == 0
+        !self.is_drained || self.vips_left == 0
     }
 }
 
@@ -74,25 +79,31 @@ impl Report for DrainReport {
 
     fn to_text(&self, _: TextStyle) -> String {
         let addresses = |number: u32| pluralize(usize::try_from(number).unwrap_or(usize::MAX), "address");
-        let Self { node, had, has, .. } = self;
-        if !self.is_away {
-            return format!("{node} announces addresses again\n");
+        let (node, milliseconds) = (&self.node, self.milliseconds);
+        if !self.is_drained {
+            format!("{node} announces addresses again\n")
+        } else if self.vips_left > 0 {
+            let (left, before) = (addresses(self.vips_left), self.vips_before);
+            format!("{node} still has {left} of {before} after {milliseconds} ms. Check its agent\n")
+        } else {
+            format!(
+                "{node} is drained: other nodes took over its {} within {milliseconds} ms. To use it again: kubectl \
+                 purelb undrain {node}\n",
+                addresses(self.vips_before)
+            )
         }
-        if *has > 0 {
-            return format!(
-                "{node} still has {} of {had} after {} ms. Check its agent\n",
-                addresses(*has),
-                self.milliseconds
-            );
-        }
-        format!(
-            "{node} is drained: other nodes took over its {} within {} ms. To use it again: kubectl purelb undrain {node}\n",
-            addresses(*had),
-            self.milliseconds
-        )
     }
 
     fn object_names(&self) -> Vec<String> {
         vec![format!("node/{}", self.node)]
     }
+}
+
+/// Sets the label that drains a node, or removes it.
+pub(crate) async fn set_exclude_label(client: &Client, node: &str, is_set: bool) -> Result<()> {
+    let nodes: Api<Node> = Api::all(client.clone());
+    let patch = Patch::Merge(json!({"metadata": {"labels": {EXCLUDE_LABEL: is_set.then_some("")}}}));
+    let patched = nodes.patch_metadata(node, &patch_params(), &patch).await;
+    patched.with_context(|| format!("the label {EXCLUDE_LABEL} of Node {node}"))?;
+    Ok(())
 }

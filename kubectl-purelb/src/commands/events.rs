@@ -4,21 +4,21 @@ use std::net::IpAddr;
 
 use anyhow::Result;
 use crds::ServiceKey;
-use crds::event::{ALLOCATOR, LBNODEAGENT};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
+use crate::cluster::parse_service_key;
 use crate::logs::contains_term;
-use crate::render::{Report, TextColor, TextStyle, TextTable};
+use crate::render::{DASH, Report, TextColor, TextStyle, TextTable, join_all, or_dash, outage_note, text_if};
 use crate::view::ClusterView;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EventsReport {
     events: Vec<EventRow>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    not_asked: Vec<String>,
+    #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
+    failed_reads: Vec<String>,
 }
 
 /// An event or a move.
@@ -37,25 +37,21 @@ pub struct EventRow {
     pub(super) address: Option<IpAddr>,
     pub(super) message: String,
     /// Reporter of the event.
-    pub(super) by: String,
+    #[serde(rename = "by")]
+    pub(super) reporter: String,
     /// How often it occurred.
     pub(super) count: i32,
 }
 
 impl EventRow {
     /// The date and time, without the year.
-    pub(super) fn time_text(&self) -> String {
-        self.time
-            .map_or_else(|| "–".to_owned(), |time| time.strftime("%m-%d %H:%M:%S").to_string())
+    fn time_text(&self) -> String {
+        or_dash(self.time.map(|time| time.strftime("%m-%d %H:%M:%S").to_string()))
     }
 
     pub(super) fn description(&self) -> String {
-        let times = if self.count > 1 {
-            format!(" ({} times)", self.count)
-        } else {
-            String::new()
-        };
-        format!("{} {}{times}", self.reason, self.message)
+        let times = text_if(self.count > 1, format!(" ({} times)", self.count));
+        format!("{} {} {}{times}", self.time_text(), self.reason, self.message)
     }
 }
 
@@ -64,11 +60,6 @@ fn last_observed(event: &Event) -> Option<Timestamp> {
     let first = event.event_time.as_ref().map(|time| time.0);
     let deprecated = event.deprecated_last_timestamp.as_ref().map(|time| time.0);
     series.or(first).or(deprecated)
-}
-
-pub fn is_from_bellwether(event: &Event) -> bool {
-    let reporter = event.reporting_controller.as_deref().unwrap_or_default();
-    [ALLOCATOR, LBNODEAGENT].contains(&reporter)
 }
 
 /// Any user who may create events controls their text and their reporter.
@@ -85,11 +76,7 @@ fn event_row(event: &Event) -> EventRow {
     };
 
     let reporters = [&event.reporting_controller, &event.reporting_instance];
-    let reporters: Vec<&str> = reporters
-        .into_iter()
-        .filter_map(|text| text.as_deref())
-        .filter(|text| !text.is_empty())
-        .collect();
+    let reporters = reporters.into_iter().flatten().filter(|text| !text.is_empty());
 
     EventRow {
         time: last_observed(event),
@@ -98,7 +85,7 @@ fn event_row(event: &Event) -> EventRow {
         object: sanitize_field(Some(&format!("{} {name}", regarding.kind.unwrap_or_default()))),
         address: None,
         message: sanitize_field(event.note.as_deref()),
-        by: sanitize_field(Some(&reporters.join(", "))),
+        reporter: sanitize_field(Some(&join_all(reporters, ", "))),
         count: event.series.as_ref().map_or(1, |series| series.count),
     }
 }
@@ -112,29 +99,17 @@ pub(super) fn move_rows(view: &ClusterView<'_>) -> Vec<EventRow> {
         let moves = view.cluster.program_states.recent_moves(node).or_else(from_status);
         for moved in moves.unwrap_or_default() {
             let address: Option<IpAddr> = moved.ip.parse().ok();
-            let services = address.map(|ip| {
-                view.ledger
-                    .services_holding(ip)
-                    .map(ToString::to_string)
-                    .collect::<Vec<_>>()
-            });
-            let outage = moved
-                .milliseconds
-                .map(|milliseconds| format!(", {milliseconds} ms away"));
+            let services = address.iter().flat_map(|ip| view.ledger.services_holding(*ip));
+            let from = moved.from.as_deref().unwrap_or(DASH);
 
             rows.push(EventRow {
                 time: moved.time.as_ref().map(|time| time.0),
                 kind: "Move".to_owned(),
                 reason: moved.cause.clone(),
-                object: format!("Service {}", services.unwrap_or_default().join(" ")),
+                object: format!("Service {}", join_all(services, " ")),
                 address,
-                message: format!(
-                    "{} {} → {node}{}",
-                    moved.ip,
-                    moved.from.as_deref().unwrap_or("–"),
-                    outage.unwrap_or_default()
-                ),
-                by: node.clone(),
+                message: format!("{} {from} → {node}{}", moved.ip, outage_note(moved.milliseconds)),
+                reporter: node.clone(),
                 count: 1,
             });
         }
@@ -157,7 +132,7 @@ fn release_rows(view: &ClusterView<'_>) -> impl Iterator<Item = EventRow> {
             object: format!("Service {}", change.service),
             address: change.ip.parse().ok(),
             message: format!("{} is no longer assigned to it", change.ip),
-            by: instance.clone(),
+            reporter: instance.clone(),
             count: 1,
         })
 }
@@ -179,9 +154,6 @@ pub(super) fn service_events(view: &ClusterView<'_>, key: &ServiceKey) -> Vec<Ev
 }
 
 /// Events, the earliest first: all, or those of one Service or address.
-///
-/// # Errors
-/// When there is no such Service.
 pub fn list_events(
     view: &ClusterView<'_>,
     target: Option<&str>,
@@ -196,13 +168,7 @@ pub fn list_events(
             rows.retain(|row| row.address == Some(ip) || contains_term(&row.message, &text));
             rows
         }
-        Some((target, Err(_))) => {
-            let key = match target.split_once('/') {
-                Some((namespace, name)) => ServiceKey::new(namespace, name),
-                None => ServiceKey::new(namespace, target),
-            };
-            service_events(view, &key)
-        }
+        Some((target, Err(_))) => service_events(view, &parse_service_key(target, namespace)),
     };
 
     if let Some(max_age_seconds) = max_age_seconds {
@@ -210,7 +176,7 @@ pub fn list_events(
     }
     Ok(EventsReport {
         events: rows,
-        not_asked: super::check::failed_read_messages(view.cluster),
+        failed_reads: view.cluster.failed_read_messages(),
     })
 }
 
@@ -222,12 +188,8 @@ impl Report for EventsReport {
             return "no events. Kubernetes keeps them for an hour\n".to_owned();
         }
 
-        let mut heading = vec!["TIME", "KIND", "REASON", "OBJECT"];
-        if style.is_wide {
-            heading.push("BY");
-        }
-        heading.push("WHAT");
-        let mut table = TextTable::new(&heading);
+        let wide = text_if(style.is_wide, "BY, ");
+        let mut table = TextTable::new(&format!("TIME, KIND, REASON, OBJECT, {wide}WHAT"));
 
         for row in &self.events {
             let mut cells = vec![
@@ -236,9 +198,7 @@ impl Report for EventsReport {
                 row.reason.clone(),
                 row.object.clone(),
             ];
-            if style.is_wide {
-                cells.push(row.by.clone());
-            }
+            cells.extend(style.is_wide.then(|| row.reporter.clone()));
             cells.push(row.message.clone());
             table.add_colored_row(cells, (row.kind == "Warning").then_some(TextColor::Yellow));
         }

@@ -1,41 +1,46 @@
 //! `explain`: describes one Service or address in sentences.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Result, bail};
 use crds::event::line;
 use crds::service::is_load_balancer;
+use crds::servicegroup::Group;
 use crds::state::Interface;
 use crds::{Announce, Family, ServiceKey, annotations};
 use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::ownership::Ownership;
 use decisions::allocation::request::ParsedService;
-use decisions::placement::plan::ForwardingMode;
+use decisions::placement::plan::{ForwardingMode, ManagedService};
 use ipnet::IpNet;
 use serde::Serialize;
 
+use crate::cluster::parse_service_key;
 use crate::commands::events;
 use crate::finding::{self, Finding, Severity};
-use crate::render::{Report, TextColor, TextStyle, add_line, format_age, join_first, pluralize, shell_command};
-use crate::view::{Announcement, AssignedVip, ClusterView, ElectionResult, ServiceView};
+use crate::render::{
+    Report, TextColor, TextStyle, add_line, failed_read_lines, format_age, format_count, join_all, join_first,
+    pluralize, shell_command, text_if,
+};
+use crate::view::{Announcement, AssignedVip, ClusterView, ElectionResult, NodeAgent, PendingReason, ServiceView};
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Explanation {
+struct Explanation {
     object: String,
     headline: String,
-    well: bool,
+    #[serde(rename = "well")]
+    is_healthy: bool,
     /// The four steps from a request to traffic. Empty unless the allocator serves the Service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     steps: Vec<PathStep>,
-    facts: Vec<LabeledFact>,
+    facts: FactList,
     findings: Vec<Finding>,
     /// Commands that correct the problems.
     commands: Vec<String>,
     events: Vec<events::EventRow>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    not_asked: Vec<String>,
+    #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
+    failed_reads: Vec<String>,
 }
 
 /// A step from a request to traffic: `asked`, `given`, `announced` or `traffic`.
@@ -46,149 +51,117 @@ struct PathStep {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
+
 enum StepState {
-    /// Works as requested.
-    Well,
+    #[serde(rename = "well")]
+    Healthy,
     /// Pending or incomplete.
-    Waits,
-    /// Does not work.
-    Wrong,
+    #[serde(rename = "waits")]
+    Pending,
+    #[serde(rename = "wrong")]
+    Failed,
 }
 
 #[derive(Debug, Serialize)]
 struct LabeledFact {
-    about: &'static str,
-    said: String,
+    #[serde(rename = "about")]
+    label: &'static str,
+    #[serde(rename = "said")]
+    text: String,
 }
 
 const MAX_EVENTS: usize = 8;
 
-impl Explanation {
-    pub const fn is_healthy(&self) -> bool {
-        self.well
-    }
-}
-
 /// Explains an address, `namespace/name`, or a name in `namespace`.
 ///
 /// # Errors
-/// When there is no such Service.
-pub fn explain_target(view: &ClusterView<'_>, target: &str, namespace: &str) -> Result<Vec<Explanation>> {
+/// If there is no such Service.
+pub fn explain_target(view: &ClusterView<'_>, target: &str, namespace: &str) -> Result<ExplainReport> {
     if let Ok(ip) = target.parse::<IpAddr>() {
-        return Ok(explain_address(view, ip));
+        let items = explain_address(view, ip);
+        return Ok(ExplainReport { items });
     }
 
-    let target = target
-        .strip_prefix("service/")
-        .or_else(|| target.strip_prefix("svc/"))
-        .unwrap_or(target);
-    let key = match target.split_once('/') {
-        Some((namespace, name)) => ServiceKey::new(namespace, name),
-        None => ServiceKey::new(namespace, target),
-    };
-
-    if view.cluster.find_service(&key.namespace, &key.name).is_some() {
-        return Ok(vec![explain_service(view, &key)]);
+    let name = target.strip_prefix("service/").or(target.strip_prefix("svc/"));
+    let key = parse_service_key(name.unwrap_or(target), namespace);
+    if view.cluster.find_service(&key).is_some() {
+        let items = vec![explain_service(view, &key)];
+        return Ok(ExplainReport { items });
     }
 
-    let same_name = view
-        .cluster
-        .services
-        .iter()
-        .filter(|service| service.metadata.name.as_deref() == Some(&key.name));
-    let same_name: Vec<String> = same_name.map(|service| ServiceKey::of(service).to_string()).collect();
-    if same_name.is_empty() {
-        bail!("there is no Service {key}");
-    }
-    bail!(
-        "there is no Service {key}. Did you mean {}?",
-        join_first(same_name, 4, " or ")
-    )
+    let keys = view.cluster.services.iter().map(ServiceKey::of);
+    let same_name = join_first(keys.filter(|other| other.name == key.name), 4, " or ");
+    let hint = text_if(!same_name.is_empty(), format!(". Did you mean {same_name}?"));
+    bail!("there is no Service {key}{hint}")
 }
 
+#[derive(Debug, Default, Serialize)]
 struct FactList(Vec<LabeledFact>);
 
 impl FactList {
-    fn add(&mut self, about: &'static str, said: impl Into<String>) {
-        self.0.push(LabeledFact {
-            about,
-            said: line(&said.into()).into_owned(),
-        });
+    fn add(&mut self, label: &'static str, text: impl AsRef<str>) {
+        let text = line(text.as_ref()).into_owned();
+        self.0.push(LabeledFact { label, text });
     }
 }
 
 fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
+    let latest_first = events::service_events(view, key).into_iter().rev();
     let mut explanation = Explanation {
         object: format!("Service {key}"),
-        headline: String::new(),
-        well: true,
-        steps: Vec::new(),
-        facts: Vec::new(),
-        findings: Vec::new(),
-        commands: Vec::new(),
-        events: events::service_events(view, key)
-            .into_iter()
-            .rev()
-            .take(MAX_EVENTS)
-            .collect(),
-        not_asked: super::check::failed_read_messages(view.cluster),
+        events: latest_first.take(MAX_EVENTS).collect(),
+        failed_reads: view.cluster.failed_read_messages(),
+        ..Explanation::default()
     };
-
     let Some(managed) = view.services.get(key) else {
-        let (headline, findings) = explain_unmanaged(view, key);
-        explanation.well = findings.is_empty();
-        (explanation.headline, explanation.findings) = (headline, findings);
+        (explanation.headline, explanation.findings) = explain_unmanaged(view, key);
+        explanation.is_healthy = explanation.findings.is_empty();
         return explanation;
     };
 
-    let mut facts = FactList(Vec::new());
-    add_request_facts(&mut facts, view, managed);
-    add_allocation_facts(&mut facts, view, managed);
+    let facts = &mut explanation.facts;
+    add_request_facts(facts, view, managed);
+    add_allocation_facts(facts, view, managed);
     for vip in &managed.vips {
-        add_announcement_facts(&mut facts, view, vip);
+        facts.add("announced", describe_announcement(view, vip));
+        add_election_facts(facts, view, vip.ip);
     }
-    add_traffic_facts(&mut facts, view, key, managed);
-    add_forwarding_facts(&mut facts, view, key, managed);
-    add_move_facts(&mut facts, view, managed);
+    if let Some(announced) = view.announced_service(key) {
+        facts.add("traffic", describe_traffic(managed, announced));
+        add_forwarding_facts(facts, view, managed, announced);
+    }
+    add_move_facts(facts, view, managed);
 
-    explanation.facts = facts.0;
     explanation.steps = path_steps(view, key, managed);
     explanation.findings = related_findings(view, key, managed);
     explanation.commands = suggested_commands(view, key, managed);
-    explanation.well = !explanation
-        .findings
-        .iter()
-        .any(|finding| finding.severity == Severity::Error);
-    explanation.headline = build_headline(view, key, managed, explanation.well);
+    explanation.is_healthy = Severity::Error.count_in(&explanation.findings) == 0;
+    explanation.headline = build_headline(view, key, managed, explanation.is_healthy);
     explanation
 }
 
 fn path_steps(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<PathStep> {
     let requested = match &managed.request_result {
-        ParsedService::Invalid(..) => StepState::Wrong,
-        _ => StepState::Well,
+        ParsedService::Invalid(..) => StepState::Failed,
+        _ => StepState::Healthy,
     };
     let assigned = match &managed.pending {
-        Some(pending) if !pending.is_partial => StepState::Wrong,
-        Some(_) => StepState::Waits,
-        None if managed.vips.is_empty() => StepState::Waits,
-        None => StepState::Well,
+        Some(pending) if !pending.is_partial => StepState::Failed,
+        Some(_) => StepState::Pending,
+        None if managed.vips.is_empty() => StepState::Pending,
+        None => StepState::Healthy,
     };
 
     let announcements = managed.vips.iter().map(|vip| match &vip.announcement {
-        Announcement::Local {
-            stale_seconds: None, ..
-        }
-        | Announcement::Routed { remark: None } => StepState::Well,
-        Announcement::Routed { .. } | Announcement::Unreported => StepState::Waits,
-        Announcement::Local { .. } | Announcement::Nobody { .. } => StepState::Wrong,
+        Announcement::Routed { remark: Some(_) } | Announcement::Unreported => StepState::Pending,
+        announcement if announcement.is_announced() => StepState::Healthy,
+        _ => StepState::Failed,
     });
-    let announced = announcements.max().unwrap_or(StepState::Waits);
+    let announced = announcements.max().unwrap_or(StepState::Pending);
 
     let traffic = match view.announced_service(key) {
-        Some(known) if known.has_endpoints || !known.endpoint_nodes.is_empty() => StepState::Well,
-        _ => StepState::Waits,
+        Some(service) if service.has_endpoints || !service.endpoint_nodes.is_empty() => StepState::Healthy,
+        _ => StepState::Pending,
     };
 
     let step = |(name, state)| PathStep { name, state };
@@ -201,118 +174,79 @@ fn path_steps(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_
     steps.map(step).into()
 }
 
-/// Findings about a Service and its groups.
+/// Findings about a Service, its groups and its owners; for a Service that is not announced, also about the cluster.
 fn related_findings(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<Finding> {
-    let mut findings = finding::service_findings(view, key, managed);
-    let groups: BTreeSet<String> = related_groups(view, managed).into_iter().collect();
+    const CLUSTER_CODES: [&str; 7] = ["PLB102", "PLB104", "PLB202", "PLB203", "PLB205", "PLB206", "PLB208"];
 
-    let announces = |object: &str| {
-        let mut announcements = managed.vips.iter().map(|vip| &vip.announcement);
-        announcements.any(|announcement| matches!(announcement, Announcement::Local { node, .. } if object.strip_prefix("Node ") == Some(node)))
-    };
-    let concerns_owner = |finding: &Finding| finding.code == "PLB214" && announces(&finding.object);
-    findings.extend(finding::collect_findings(view).into_iter().filter(concerns_owner));
-
-    let group_findings = finding::collect_findings(view).into_iter().filter(|finding| {
-        let name = finding
-            .object
-            .strip_prefix("ServiceGroup ")
-            .and_then(|object| object.split_once('/'));
-        name.is_some_and(|(_, name)| groups.contains(name)) && finding.severity != Severity::Note
-    });
-    findings.extend(group_findings);
-
-    let is_unserved = managed.vips.is_empty()
-        || managed
-            .vips
-            .iter()
-            .any(|vip| matches!(vip.announcement, Announcement::Nobody { .. } | Announcement::Unreported));
-    if is_unserved {
-        let cluster_codes = ["PLB102", "PLB104", "PLB202", "PLB203", "PLB205", "PLB206", "PLB208"];
-        findings.extend(
-            finding::collect_findings(view)
-                .into_iter()
-                .filter(|finding| cluster_codes.contains(&finding.code)),
-        );
+    let mut groups: Vec<String> = managed.vips.iter().filter_map(|vip| vip.group.clone()).collect();
+    if let Some(request) = managed.request().filter(|_| groups.is_empty()) {
+        groups.extend(view.ledger.namespaces().group_names_for(request));
     }
+    let announcements = || managed.vips.iter().map(|vip| &vip.announcement);
+    let owners: Vec<&str> = announcements().filter_map(Announcement::owner).collect();
+    let is_unserved = managed.vips.is_empty()
+        || announcements().any(|state| matches!(state, Announcement::Nobody { .. } | Announcement::Unreported));
 
+    let mut findings = finding::collect_findings(view);
+    findings.retain(|finding| {
+        let node = finding.object.strip_prefix("Node ");
+        let group = finding.object.strip_prefix("ServiceGroup ");
+        let group = group.and_then(|key| Some(key.split_once('/')?.1.to_owned()));
+        finding.code == "PLB214" && node.is_some_and(|node| owners.contains(&node))
+            || finding.severity != Severity::Note && group.is_some_and(|name| groups.contains(&name))
+            || is_unserved && CLUSTER_CODES.contains(&finding.code)
+    });
+
+    findings.extend(finding::check_service(view, key, managed));
     findings.sort();
     findings.dedup();
     findings
 }
 
-/// The groups of a Service's addresses, or those that it requests.
-fn related_groups(view: &ClusterView<'_>, managed: &ServiceView<'_>) -> Vec<String> {
-    let vip_groups = managed.vips.iter().filter_map(|vip| vip.group.clone());
-    let mut groups: Vec<String> = vip_groups.collect();
-    if let ParsedService::Request(request) = &managed.request_result
-        && groups.is_empty()
-    {
-        groups.extend(view.ledger.namespaces().group_names_for(request));
-    }
-    groups
-}
-
 fn build_headline(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>, is_healthy: bool) -> String {
     let ips = join_first(managed.vips.iter().map(|vip| vip.ip), 4, ", ");
-    if let Some(pending) = managed.pending.as_ref().filter(|pending| !pending.is_partial) {
-        let since = pending.since.map(|since| {
-            let time = since.strftime("%F %H:%M UTC");
-            format!(" since {time} ({})", format_age(view.seconds_since(since)))
-        });
+    if let Some(PendingReason { since, message, .. }) = managed.refusal() {
+        let since = since.map(|since| format!(" since {} ({})", since.strftime("%F %H:%M UTC"), view.age_text(since)));
         let since = since.unwrap_or_default();
         return if ips.is_empty() {
-            format!("{key} has no address{since}: {}.", pending.message)
+            format!("{key} has no address{since}: {message}.")
         } else {
-            format!(
-                "{key} keeps {ips}, but not what it asks for{since}: {}.",
-                pending.message
-            )
+            format!("{key} keeps {ips}, but not what it asks for{since}: {message}.")
         };
     }
-
-    match &managed.ownership {
-        Ownership::Foreign(foreign_ips) => {
-            return format!("{key} has {}, from another controller.", foreign_ips.join(", "));
-        }
-        _ if managed.vips.is_empty() => return format!("{key} has no address yet."),
-        _ => {}
+    if let Ownership::Foreign(foreign_ips) = &managed.ownership {
+        return format!("{key} has {}, from another controller.", foreign_ips.join(", "));
+    }
+    if managed.vips.is_empty() {
+        return format!("{key} has no address yet.");
     }
 
     let unannounced = managed.vips.iter().find_map(|vip| match &vip.announcement {
-        Announcement::Nobody { .. } => Some(format!("{key} has {ips}, and no node announces {}.", vip.ip)),
-        Announcement::Unreported => Some(format!(
-            "{key} has {ips}, and no node has reported yet that it announces it."
-        )),
+        Announcement::Nobody { .. } => Some(format!("and no node announces {}", vip.ip)),
+        Announcement::Unreported => Some("and no node has reported yet that it announces it".to_owned()),
         _ => None,
     });
-    unannounced.unwrap_or_else(|| {
-        if is_healthy {
-            format!("{key} has {ips}, and it is announced.")
-        } else {
-            format!("{key} has {ips}, but there is a problem.")
-        }
-    })
+    match unannounced {
+        Some(state) => format!("{key} has {ips}, {state}."),
+        None if is_healthy => format!("{key} has {ips}, and it is announced."),
+        None => format!("{key} has {ips}, but there is a problem."),
+    }
 }
 
 fn explain_unmanaged(view: &ClusterView<'_>, key: &ServiceKey) -> (String, Vec<Finding>) {
-    let Some(service) = view.cluster.find_service(&key.namespace, &key.name) else {
+    let Some(service) = view.cluster.find_service(key) else {
         return (format!("there is no Service {key}."), Vec::new());
     };
 
     let spec = service.spec.as_ref();
     let type_ = spec.and_then(|spec| spec.type_.as_deref()).unwrap_or("ClusterIP");
     if !is_load_balancer(service) {
-        return (
-            format!("{key} is of type {type_}: only Services of type LoadBalancer get an address."),
-            Vec::new(),
-        );
+        let headline = format!("{key} is of type {type_}: only Services of type LoadBalancer get an address.");
+        return (headline, Vec::new());
     }
 
-    let findings: Vec<Finding> = finding::collect_findings(view)
-        .into_iter()
-        .filter(|finding| finding.object == format!("Service {key}"))
-        .collect();
+    let mut findings = finding::collect_findings(view);
+    findings.retain(|finding| finding.object == format!("Service {key}"));
     let class = spec.and_then(|spec| spec.load_balancer_class.as_deref());
     let headline = match class {
         Some(class) => format!(
@@ -320,7 +254,8 @@ fn explain_unmanaged(view: &ClusterView<'_>, key: &ServiceKey) -> (String, Vec<F
             view.classes.names().join(" and ")
         ),
         None if !view.classes.serves(None) => format!(
-            "{key} has no loadBalancerClass, and the allocator only handles Services with one (DEFAULT_ANNOUNCER is not {}).",
+            "{key} has no loadBalancerClass, and the allocator only handles Services with one (DEFAULT_ANNOUNCER is \
+             not {}).",
             annotations::BRAND
         ),
         None => format!("{key} gets no address, because it has no cluster IP or belongs to Kubernetes itself."),
@@ -329,71 +264,28 @@ fn explain_unmanaged(view: &ClusterView<'_>, key: &ServiceKey) -> (String, Vec<F
 }
 
 fn add_request_facts(facts: &mut FactList, view: &ClusterView<'_>, managed: &ServiceView<'_>) {
-    let ParsedService::Request(request) = &managed.request_result else {
-        if let ParsedService::Invalid(_, refusal) = &managed.request_result {
-            facts.add("asked", refusal.to_string());
-        }
-        return;
-    };
+    if let ParsedService::Invalid(_, refusal) = &managed.request_result {
+        facts.add("asked", refusal.to_string());
+    }
+    let Some(request) = managed.request() else { return };
 
     let group = view.ledger.namespaces().explain(request);
-    let families: Vec<String> = request.families.iter().map(ToString::to_string).collect();
-    let families = if families.is_empty() {
-        "one address".to_owned()
-    } else {
-        families.join(" and ")
-    };
-    let fallback = if request.may_degrade { ", or one of them" } else { "" };
-
-    let sharing = request
-        .claim
-        .sharing_key()
-        .map(|key| format!(", shared with key {key}"));
-    facts.add(
-        "asked",
-        format!("{group}; {families}{fallback}{}", sharing.unwrap_or_default()),
-    );
+    let families = join_all(&request.families, " and ");
+    let families = if families.is_empty() { "one address" } else { &families };
+    let fallback = text_if(request.may_degrade, ", or one of them");
+    let sharing = request.claim.sharing_key();
+    let sharing = sharing.map_or_else(String::new, |key| format!(", shared with key {key}"));
+    facts.add("asked", format!("{group}; {families}{fallback}{sharing}"));
 }
 
 fn add_allocation_facts(facts: &mut FactList, view: &ClusterView<'_>, managed: &ServiceView<'_>) {
     for vip in &managed.vips {
-        let Some(name) = &vip.group else {
-            facts.add("given", format!("{} from a group that no longer exists", vip.ip));
-            continue;
-        };
-
-        let pool = view
-            .ledger
-            .group(name)
-            .and_then(|group| group.pools().iter().find(|pool| pool.range.contains(vip.ip)));
-        let usage = view.ledger.usage(name, Family::of(vip.ip));
-        let origin = match pool {
-            Some(pool) => format!(
-                "from {} of group {name} ({} used, {} free)",
-                pool.text,
-                usage.used,
-                if usage.free == u64::MAX {
-                    "many".to_owned()
-                } else {
-                    usage.free.to_string()
-                }
-            ),
-            None if view.ledger.retired_address(vip.ip).is_some() => format!("from an old prefix of group {name}"),
-            None => format!("from group {name}, which no longer contains it"),
-        };
-
-        let other_holders = view.ledger.holder_count(vip.ip).saturating_sub(1);
-        let shared = if other_holders > 0 {
-            format!(", shared with {}", pluralize(other_holders, "Service"))
-        } else {
-            String::new()
-        };
-        facts.add("given", format!("{} {origin}{shared}", vip.ip));
+        facts.add("given", format!("{} {}", vip.ip, describe_origin(view, vip)));
     }
 
     if managed.vips.is_empty()
-        && let ParsedService::Request(request) = &managed.request_result
         && managed.pending.is_none()
+        && let Some(request) = managed.request()
         && let Ok(grant) = decide_addresses(&view.ledger, request, &[])
     {
         let ips = join_first(&grant.addresses, 4, ", ");
@@ -401,100 +293,97 @@ fn add_allocation_facts(facts: &mut FactList, view: &ClusterView<'_>, managed: &
     }
 }
 
-fn add_announcement_facts(facts: &mut FactList, view: &ClusterView<'_>, vip: &AssignedVip) {
+fn describe_origin(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
+    let Some(name) = &vip.group else {
+        return "from a group that no longer exists".to_owned();
+    };
+
+    let mut pools = view.ledger.group(name).into_iter().flat_map(Group::pools);
+    let origin = match pools.find(|pool| pool.range.contains(vip.ip)) {
+        Some(pool) => {
+            let usage = view.ledger.usage(name, Family::of(vip.ip));
+            let free = format_count(usage.free);
+            format!("from {} of group {name} ({} used, {free} free)", pool.text, usage.used)
+        }
+        None if view.ledger.retired_address(vip.ip).is_some() => format!("from an old prefix of group {name}"),
+        None => format!("from group {name}, which no longer contains it"),
+    };
+
+    match view.ledger.holder_count(vip.ip) {
+        0 | 1 => origin,
+        holders => format!("{origin}, shared with {}", pluralize(holders - 1, "Service")),
+    }
+}
+
+fn describe_announcement(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
     let ip = vip.ip;
     match &vip.announcement {
         Announcement::Local {
             node,
             interface,
             since,
-            stale_seconds: stale,
+            stale_seconds,
         } => {
-            let node_address = view.agents.get(node).and_then(|agent| {
-                let nets = agent.subnets();
-                let on_link = nets
-                    .into_iter()
-                    .find(|(name, net)| *name == interface.as_str() && net.contains(&ip));
-                on_link.map(|(_, net)| format!(" ({net})"))
-            });
+            let mut subnets = view.agents.get(node).into_iter().flat_map(NodeAgent::subnets);
+            let on_link = subnets.find(|(name, net)| name == interface && net.contains(&ip));
 
-            let since = since
-                .map(|since| format!(", for {}", format_age(view.seconds_since(since))))
-                .unwrap_or_default();
-            let stale = stale.map(|seconds| format!("; its agent has not reported for {}", format_age(seconds)));
-            facts.add(
-                "announced",
-                format!(
-                    "{ip} by {node} on {interface}{}{since}{}",
-                    node_address.unwrap_or_default(),
-                    stale.unwrap_or_default()
-                ),
-            );
+            let mut text = format!("{ip} by {node} on {interface}");
+            text.extend(on_link.map(|(_, net)| format!(" ({net})")));
+            text.extend(since.map(|since| format!(", for {}", view.age_text(since))));
+            text.extend(stale_seconds.map(|age| format!("; its agent has not reported for {}", format_age(age))));
+            text
         }
         Announcement::Routed { remark } => {
-            let nodes = pluralize(view.routing_node_count(), "node");
+            let nodes = pluralize(view.routing_agents().count(), "node");
             let remark = remark.as_ref().map(|remark| format!("; {remark}")).unwrap_or_default();
-            facts.add("announced", format!("{ip} routed, on kube-lb0 of {nodes}{remark}"));
+            format!("{ip} routed, on kube-lb0 of {nodes}{remark}")
         }
-        Announcement::Nobody { message: reason, .. } => {
-            facts.add("announced", format!("{ip} is not announced: {reason}"))
-        }
-        Announcement::Unreported => facts.add("announced", format!("no node has reported yet that it announces {ip}")),
+        Announcement::Nobody { message, .. } => format!("{ip} is not announced: {message}"),
+        Announcement::Unreported => format!("no node has reported yet that it announces {ip}"),
     }
-
-    add_election_facts(facts, view, ip);
 }
 
 fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) {
-    let only = BTreeSet::from([ip]);
-    let order = view.ranked_candidates(ip);
-    let elected = view.run_elections(&BTreeSet::new(), Some(&only)).remove(&ip);
-    let Some(ElectionResult::Node(owner)) = elected else {
-        if let Some(ElectionResult::Nobody(reason)) = elected {
-            facts.add("election", format!("{ip}: {}", reason.description()));
+    let elect = |without: Option<&str>| view.run_elections(without, Some(&[ip])).remove(&ip);
+    let owner = match elect(None) {
+        Some(ElectionResult::Node(owner)) => owner,
+        Some(ElectionResult::Nobody(reason)) => {
+            return facts.add("election", format!("{ip}: {}", reason.description()));
         }
-        return;
+        _ => return,
     };
 
-    let standby = view
-        .run_elections(&BTreeSet::from([owner.as_str()]), Some(&only))
-        .remove(&ip);
     // The announcing node has the better list of members.
-    let reported_standby = view
-        .cluster
-        .program_states
-        .vip_state(&owner, ip)
-        .and_then(|vip| vip.standby.clone());
-    let standby = match reported_standby.map(ElectionResult::Node).or(standby) {
+    let reported = view.cluster.program_states.vip_state(&owner, ip);
+    let reported = reported.and_then(|vip| vip.standby.clone()).map(ElectionResult::Node);
+    let standby = match reported.or_else(|| elect(Some(&owner))) {
         Some(ElectionResult::Node(node)) => format!("; standby {node}{}", describe_probe(view, &node, &owner, ip)),
         _ => "; no standby: no other node can announce it".to_owned(),
     };
 
+    let order = view.ranked_candidates(ip);
     let skips_first = order.first().is_some_and(|first| *first != owner);
-    let reason = if skips_first { " (by endpoints or labels)" } else { "" };
-    facts.add(
-        "election",
-        format!("{} → {owner}{reason}{standby}", join_first(order, 6, " < ")),
-    );
+    let reason = text_if(skips_first, " (by endpoints or labels)");
+    let order = join_first(order, 6, " < ");
+    facts.add("election", format!("{order} → {owner}{reason}{standby}"));
 
-    let ineligible: Vec<String> = view
-        .agents
-        .iter()
-        .filter(|(_, agent)| agent.node.is_some() && !(agent.can_announce() && agent.has_subnet_for(ip)))
-        .map(|(name, agent)| {
-            let reason = if agent.is_excluded {
-                "excluded by its label or a taint".to_owned()
-            } else if !agent.can_announce() {
-                "its agent is not running".to_owned()
-            } else {
-                explain_missing_subnet(view, name, ip)
-            };
-            format!("{name} ({reason})")
-        })
-        .collect();
+    let nodes = view.agents.iter().filter(|(_, agent)| agent.node.is_some());
+    let ineligible = nodes.filter_map(|(name, agent)| describe_ineligible(view, name, agent, ip));
+    let ineligible = join_first(ineligible, 4, ", ");
     if !ineligible.is_empty() {
-        facts.add("no part", join_first(ineligible, 4, ", "));
+        facts.add("no part", ineligible);
     }
+}
+
+/// A node that is no candidate for an address, with the reason.
+fn describe_ineligible(view: &ClusterView<'_>, name: &str, agent: &NodeAgent<'_>, ip: IpAddr) -> Option<String> {
+    let reason = match agent.can_announce() {
+        true if agent.has_subnet_for(ip) => return None,
+        _ if agent.is_excluded => "excluded by its label or a taint".to_owned(),
+        true => explain_missing_subnet(view, name, ip),
+        false => "its agent is not running".to_owned(),
+    };
+    Some(format!("{name} ({reason})"))
 }
 
 /// Describes a standby's probe of the owner, if the standby reports it.
@@ -504,9 +393,7 @@ fn describe_probe(view: &ClusterView<'_>, prober: &str, owner: &str, ip: IpAddr)
     };
 
     let since = probe.since.as_ref();
-    let since = since.map_or_else(String::new, |since| {
-        format!(" for {}", format_age(view.seconds_since(since.0)))
-    });
+    let since = since.map_or_else(String::new, |since| format!(" for {}", view.age_text(since.0)));
 
     let result = match probe.verdict.as_str() {
         "agent" => "its agent answers",
@@ -532,39 +419,32 @@ fn explain_missing_subnet(view: &ClusterView<'_>, node: &str, ip: IpAddr) -> Str
     )
 }
 
-fn add_traffic_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) {
-    let Some(announced) = view.announced_service(key) else {
-        return;
-    };
+fn describe_traffic(managed: &ServiceView<'_>, announced: &ManagedService) -> String {
     let spec = managed.service.spec.as_ref();
-    let policy = spec
-        .and_then(|spec| spec.external_traffic_policy.as_deref())
-        .unwrap_or("Cluster");
-
-    let source_address = if policy == "Local" {
-        "Pods see clients' addresses"
-    } else {
-        "Pods see a node's address"
+    let policy = spec.and_then(|spec| spec.external_traffic_policy.as_deref());
+    let policy = policy.unwrap_or("Cluster");
+    let source_address = match policy {
+        "Local" => "Pods see clients' addresses",
+        _ => "Pods see a node's address",
     };
 
-    let endpoints = if announced.endpoint_nodes.is_empty() {
-        if announced.has_endpoints {
-            "endpoints on no node of the cluster".to_owned()
-        } else {
-            "no endpoint is ready".to_owned()
-        }
-    } else {
+    let endpoints = if !announced.endpoint_nodes.is_empty() {
         format!("ready endpoints on {}", join_first(&announced.endpoint_nodes, 4, ", "))
+    } else if announced.has_endpoints {
+        "endpoints on no node of the cluster".to_owned()
+    } else {
+        "no endpoint is ready".to_owned()
     };
-
-    facts.add("traffic", format!("{endpoints}; policy {policy}: {source_address}"));
+    format!("{endpoints}; policy {policy}: {source_address}")
 }
 
 /// Whether the nodes that receive the Service's packets forward new connections.
-fn add_forwarding_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) {
-    let Some(service) = view.announced_service(key) else {
-        return;
-    };
+fn add_forwarding_facts(
+    facts: &mut FactList,
+    view: &ClusterView<'_>,
+    managed: &ServiceView<'_>,
+    service: &ManagedService,
+) {
     let receives = |node: &&str| {
         managed.vips.iter().any(|vip| match &vip.announcement {
             Announcement::Local { node: owner, .. } => owner == node,
@@ -592,14 +472,9 @@ fn add_forwarding_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &Serv
 fn add_move_facts(facts: &mut FactList, view: &ClusterView<'_>, managed: &ServiceView<'_>) {
     let mut moves = events::move_rows(view);
     moves.retain(|row| managed.vips.iter().any(|vip| row.address == Some(vip.ip)));
-    let moves: Vec<String> = moves
-        .iter()
-        .rev()
-        .take(3)
-        .map(|row| format!("{} {}", row.time_text(), row.description()))
-        .collect();
     if !moves.is_empty() {
-        facts.add("moved", moves.join(" · "));
+        let latest = moves.iter().rev().take(3).map(events::EventRow::description);
+        facts.add("moved", join_all(latest, " · "));
     }
 }
 
@@ -618,16 +493,10 @@ fn suggested_commands(view: &ClusterView<'_>, key: &ServiceKey, managed: &Servic
         }
     }
 
-    if managed
-        .pending
-        .as_ref()
-        .is_some_and(|pending| pending.reason == "UnknownPool")
-        && let ParsedService::Request(request) = &managed.request_result
-        && let Some(requested) = request.groups.first()
-        && let Some(similar) = view
-            .valid_groups()
-            .map(|(name, _)| name)
-            .find(|name| is_similar(name, requested))
+    let mut group_names = view.valid_groups().map(|(name, _)| name);
+    if managed.pending.iter().any(|pending| pending.reason == "UnknownPool")
+        && let Some(requested) = managed.request().and_then(|request| request.groups.first())
+        && let Some(similar) = group_names.find(|name| is_similar(name, requested))
     {
         commands.push(annotate(&[&format!("{}={similar}", annotations::SERVICE_GROUP)]));
     }
@@ -657,21 +526,14 @@ fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Vec<Explanation> {
         return holders.iter().map(|key| explain_service(view, key)).collect();
     }
 
-    let mut facts = FactList(Vec::new());
+    let mut facts = FactList::default();
     let headline = match view.ledger.pool_of(ip) {
         Some((group, pool)) => {
-            let group = group.to_owned();
             facts.add("group", format!("{group}, range {}, subnet {}", pool.text, pool.subnet));
             let foreign_host = view.ledger.foreign_hosts().by_address().get(&ip);
-            let reserved = view
-                .ledger
-                .excluded_ranges(&group)
-                .find(|(range, _)| range.contains(ip));
+            let reserved = view.ledger.excluded_ranges(group).find(|(range, _)| range.contains(ip));
             match (foreign_host, reserved) {
-                (Some(foreign_host), _) => format!(
-                    "{ip} is in use by {foreign_host}, as node {} found out.",
-                    foreign_host.node
-                ),
+                (Some(host), _) => format!("{ip} is in use by {host}, as node {} found out.", host.node),
                 (None, Some((_, reason))) => format!("{ip} {reason}, so no Service gets it."),
                 (None, None) => format!("{ip} is free."),
             }
@@ -688,22 +550,17 @@ fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Vec<Explanation> {
         };
         facts.add("election", format!("no node has its subnet, {consequence}"));
     } else {
-        facts.add(
-            "election",
-            format!("{} could announce it, in this order", join_first(candidates, 6, " < ")),
-        );
+        let order = join_first(candidates, 6, " < ");
+        facts.add("election", format!("{order} could announce it, in this order"));
     }
 
     vec![Explanation {
         object: format!("address {ip}"),
         headline,
-        well: true,
-        steps: Vec::new(),
-        facts: facts.0,
-        findings: Vec::new(),
-        commands: Vec::new(),
-        events: Vec::new(),
-        not_asked: super::check::failed_read_messages(view.cluster),
+        is_healthy: true,
+        facts,
+        failed_reads: view.cluster.failed_read_messages(),
+        ..Explanation::default()
     }]
 }
 
@@ -712,15 +569,9 @@ pub struct ExplainReport {
     items: Vec<Explanation>,
 }
 
-impl From<Vec<Explanation>> for ExplainReport {
-    fn from(items: Vec<Explanation>) -> Self {
-        Self { items }
-    }
-}
-
 impl ExplainReport {
     pub fn is_healthy(&self) -> bool {
-        self.items.iter().all(Explanation::is_healthy)
+        self.items.iter().all(|item| item.is_healthy)
     }
 }
 
@@ -728,8 +579,7 @@ impl Report for ExplainReport {
     const KIND: &'static str = "Explained";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let items: Vec<String> = self.items.iter().map(|item| render_explanation(item, style)).collect();
-        items.join("\n")
+        join_all(self.items.iter().map(|item| render_explanation(item, style)), "\n")
     }
 
     fn object_names(&self) -> Vec<String> {
@@ -738,7 +588,7 @@ impl Report for ExplainReport {
 }
 
 fn render_explanation(explanation: &Explanation, style: TextStyle) -> String {
-    let color = if explanation.well {
+    let color = if explanation.is_healthy {
         TextColor::Green
     } else {
         TextColor::Red
@@ -746,25 +596,15 @@ fn render_explanation(explanation: &Explanation, style: TextStyle) -> String {
     let mut text = style.paint(color, &line(&explanation.headline)) + "\n";
 
     let mut last_label = "";
-    for fact in &explanation.facts {
-        let about = if fact.about == last_label { "" } else { fact.about };
-        last_label = fact.about;
-        add_line!(text, "  {about:<10} {}", fact.said);
+    for fact in &explanation.facts.0 {
+        let label = if fact.label == last_label { "" } else { fact.label };
+        last_label = fact.label;
+        add_line!(text, "  {label:<10} {}", fact.text);
     }
 
     for finding in &explanation.findings {
-        let color = match finding.severity {
-            Severity::Error => TextColor::Red,
-            Severity::Warning => TextColor::Yellow,
-            Severity::Note => TextColor::Gray,
-        };
-        let is_same_object = finding.object == explanation.object;
-        let object = if is_same_object {
-            String::new()
-        } else {
-            format!("{}: ", finding.object)
-        };
-        let symbol = style.paint(color, finding.severity.symbol());
+        let object = text_if(finding.object != explanation.object, format!("{}: ", finding.object));
+        let symbol = finding.severity.painted_symbol(style);
         add_line!(text, "  {symbol} {} {object}{}", finding.code, finding.message);
     }
 
@@ -776,11 +616,7 @@ fn render_explanation(explanation: &Explanation, style: TextStyle) -> String {
         add_line!(text, "  {}", style.paint(TextColor::Gray, "events, the latest first:"));
     }
     for row in &explanation.events {
-        add_line!(text, "  {} {}", row.time_text(), row.description());
+        add_line!(text, "  {}", row.description());
     }
-
-    for failure in &explanation.not_asked {
-        add_line!(text, "{} not asked: {failure}", style.paint(TextColor::Yellow, "?"));
-    }
-    text
+    text + &failed_read_lines(&explanation.failed_reads, style)
 }

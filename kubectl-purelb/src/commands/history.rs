@@ -3,13 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::slice::from_ref;
 
 use crds::ServiceKey;
 use decisions::allocation::history::{HistoryEntry, HistoryEvent};
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
-use crate::render::{Report, TextStyle, TextTable, add_line};
+use crate::cluster::parse_service_key;
+use crate::render::{DASH, Report, TextStyle, TextTable, add_line, failed_read_lines, join_all, outage_note, text_if};
 use crate::view::ClusterView;
 
 #[derive(Debug, Serialize)]
@@ -20,10 +22,10 @@ pub struct HistoryReport {
     /// Entries, the earliest first.
     pub(crate) entries: Vec<HistoryRow>,
     /// The history is incomplete before this time.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) remembers_since: Option<Timestamp>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) not_asked: Vec<String>,
+    #[serde(rename = "remembersSince", skip_serializing_if = "Option::is_none")]
+    pub(crate) history_start: Option<Timestamp>,
+    #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) failed_reads: Vec<String>,
 }
 
 /// A time in which a Service had an address.
@@ -42,6 +44,23 @@ pub(crate) struct HoldingPeriod {
     pub(crate) noticed: bool,
 }
 
+impl HoldingPeriod {
+    /// A period that begins before the history and has not ended.
+    fn unbounded(address: IpAddr, service: &str) -> Self {
+        Self {
+            address,
+            service: service.to_owned(),
+            from: None,
+            until: None,
+            noticed: false,
+        }
+    }
+
+    pub(crate) fn contains(&self, time: Timestamp) -> bool {
+        self.from.is_none_or(|from| from <= time) && self.until.is_none_or(|until| time < until)
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct HistoryRow {
     #[serde(flatten)]
@@ -58,56 +77,49 @@ pub fn list_history(
     namespace: &str,
     max_age_seconds: Option<i64>,
 ) -> HistoryReport {
-    let entries = merged_entries(view);
-    let holders = holding_periods(view, &entries);
-    let holders_at = |ip: IpAddr, time: Timestamp| {
-        let active = holders.iter().filter(move |period| {
-            let has_begun = period.from.is_none_or(|from| from <= time);
-            period.address == ip && has_begun && period.until.is_none_or(|until| time < until)
-        });
-        active.map(|period| period.service.clone()).collect::<Vec<_>>()
-    };
-
-    let rows = entries.iter().map(|entry| HistoryRow {
-        services: match &entry.what {
-            HistoryEvent::Moved { .. } => holders_at(entry.ip, entry.time),
-            HistoryEvent::Given { .. } | HistoryEvent::Taken { .. } => Vec::new(),
-        },
-        entry: entry.clone(),
-    });
-
     let ip: Option<IpAddr> = target.and_then(|target| target.parse().ok());
-    let key = target
-        .filter(|_| ip.is_none())
-        .map(|target| match target.split_once('/') {
-            Some(_) => target.to_owned(),
-            None => format!("{namespace}/{target}"),
-        });
-    let is_selected = |address: IpAddr, services: &[&str]| {
-        ip.is_none_or(|ip| ip == address) && key.as_deref().is_none_or(|key| services.contains(&key))
+    let key = target.filter(|_| ip.is_none());
+    let key = key.map(|target| parse_service_key(target, namespace).to_string());
+    let is_selected = |address: IpAddr, services: &[String]| {
+        ip.is_none_or(|ip| ip == address) && key.as_ref().is_none_or(|key| services.contains(key))
     };
-    let is_recent =
-        |time: Timestamp| max_age_seconds.is_none_or(|max_age_seconds| view.seconds_since(time) <= max_age_seconds);
+    let is_recent = |time: Timestamp| max_age_seconds.is_none_or(|max_age| view.seconds_since(time) <= max_age);
 
-    let rows: Vec<HistoryRow> = rows
-        .filter(|row| {
-            let services: Vec<&str> = match &row.entry.what {
-                HistoryEvent::Given { service, .. } | HistoryEvent::Taken { service, .. } => vec![service],
-                HistoryEvent::Moved { .. } => row.services.iter().map(String::as_str).collect(),
-            };
-            is_selected(row.entry.ip, &services) && is_recent(row.entry.time)
-        })
-        .collect();
-    let holders = holders
-        .iter()
-        .filter(|period| is_selected(period.address, &[period.service.as_str()]) && period.until.is_none_or(is_recent));
+    let entries = merged_entries(view);
+    let mut holders = holding_periods(view, &entries);
+    let remembers_since = entries.iter().map(|entry| entry.time).min();
 
-    HistoryReport {
-        holders: holders.cloned().collect(),
-        entries: rows,
-        remembers_since: entries.iter().map(|entry| entry.time).min(),
-        not_asked: super::check::failed_read_messages(view.cluster),
+    let mut rows = Vec::new();
+    for entry in entries.into_iter().filter(|entry| is_recent(entry.time)) {
+        let (services, subjects) = match &entry.what {
+            HistoryEvent::Given { service, .. } | HistoryEvent::Taken { service, .. } => {
+                (Vec::new(), vec![service.clone()])
+            }
+            HistoryEvent::Moved { .. } => {
+                let services = holders_at(&holders, entry.ip, entry.time);
+                (services.clone(), services)
+            }
+        };
+        if is_selected(entry.ip, &subjects) {
+            rows.push(HistoryRow { entry, services });
+        }
     }
+
+    holders
+        .retain(|period| is_selected(period.address, from_ref(&period.service)) && period.until.is_none_or(is_recent));
+    HistoryReport {
+        holders,
+        entries: rows,
+        history_start: remembers_since,
+        failed_reads: view.cluster.failed_read_messages(),
+    }
+}
+
+fn holders_at(periods: &[HoldingPeriod], ip: IpAddr, time: Timestamp) -> Vec<String> {
+    let active = periods
+        .iter()
+        .filter(|period| period.address == ip && period.contains(time));
+    active.map(|period| period.service.clone()).collect()
 }
 
 /// Stored entries, and moves that the allocator has not written yet, in order of time.
@@ -120,20 +132,17 @@ fn merged_entries(view: &ClusterView<'_>) -> Vec<HistoryEntry> {
     let stored_moves: BTreeSet<(Timestamp, IpAddr, String)> = entries.iter().filter_map(move_id).collect();
 
     for (node, agent) in &view.agents {
-        let moves = agent
-            .status
-            .iter()
-            .flat_map(|status| &status.moves)
-            .filter_map(|moved| {
-                let (time, ip) = (moved.time.as_ref()?.0, moved.ip.parse().ok()?);
-                let what = HistoryEvent::Moved {
-                    from: moved.from.clone(),
-                    to: node.clone(),
-                    cause: moved.cause.clone(),
-                    milliseconds: moved.milliseconds,
-                };
-                Some(HistoryEntry { time, ip, what })
-            });
+        let moves = agent.status.iter().flat_map(|status| &status.moves);
+        let moves = moves.filter_map(|moved| {
+            let (time, ip) = (moved.time.as_ref()?.0, moved.ip.parse().ok()?);
+            let what = HistoryEvent::Moved {
+                from: moved.from.clone(),
+                to: node.clone(),
+                cause: moved.cause.clone(),
+                milliseconds: moved.milliseconds,
+            };
+            Some(HistoryEntry { time, ip, what })
+        });
         entries.extend(moves.filter(|entry| move_id(entry).is_none_or(|id| !stored_moves.contains(&id))));
     }
 
@@ -153,25 +162,17 @@ fn holding_periods(view: &ClusterView<'_>, entries: &[HistoryEntry]) -> Vec<Hold
     let mut open: BTreeMap<(IpAddr, &str), HoldingPeriod> = BTreeMap::new();
     let mut holders = Vec::new();
     for entry in entries {
-        let new_period = |service: &str, from, until, noticed| HoldingPeriod {
-            address: entry.ip,
-            service: service.to_owned(),
-            from,
-            until,
-            noticed,
-        };
         match &entry.what {
             HistoryEvent::Given { service, noticed, .. } => {
-                let period = new_period(service, Some(entry.time), None, *noticed);
+                let mut period = HoldingPeriod::unbounded(entry.ip, service);
+                (period.from, period.noticed) = (Some(entry.time), *noticed);
                 open.entry((entry.ip, service)).or_insert(period);
             }
             HistoryEvent::Taken { service, .. } => {
                 let period = open.remove(&(entry.ip, service.as_str()));
-                let period = period.unwrap_or_else(|| new_period(service, None, None, false));
-                holders.push(HoldingPeriod {
-                    until: Some(entry.time),
-                    ..period
-                });
+                let mut period = period.unwrap_or_else(|| HoldingPeriod::unbounded(entry.ip, service));
+                period.until = Some(entry.time);
+                holders.push(period);
             }
             HistoryEvent::Moved { .. } => {}
         }
@@ -182,13 +183,7 @@ fn holding_periods(view: &ClusterView<'_>, entries: &[HistoryEntry]) -> Vec<Hold
         let name = key.to_string();
         for vip in &managed.vips {
             if !open.contains_key(&(vip.ip, name.as_str())) {
-                holders.push(HoldingPeriod {
-                    address: vip.ip,
-                    service: name.clone(),
-                    from: None,
-                    until: None,
-                    noticed: false,
-                });
+                holders.push(HoldingPeriod::unbounded(vip.ip, &name));
             }
         }
     }
@@ -222,14 +217,10 @@ impl Report for HistoryReport {
         }
 
         if !self.holders.is_empty() {
-            let mut table = TextTable::new(&["ADDRESS", "SERVICE", "FROM", "UNTIL"]);
+            let mut table = TextTable::new("ADDRESS, SERVICE, FROM, UNTIL");
             for period in &self.holders {
                 let from = period.from.map_or_else(|| "before".to_owned(), format_time);
-                let from = if period.noticed {
-                    format!("{from} or earlier")
-                } else {
-                    from
-                };
+                let from = from + &text_if(period.noticed, " or earlier");
                 let until = period.until.map_or_else(|| "now".to_owned(), format_time);
                 table.add_row([period.address.to_string(), period.service.clone(), from, until]);
             }
@@ -238,28 +229,20 @@ impl Report for HistoryReport {
 
         if !self.entries.is_empty() {
             text.push('\n');
-            let mut table = TextTable::new(&["TIME", "ADDRESS", "WHAT", "SERVICE", "HOW"]);
+            let mut table = TextTable::new("TIME, ADDRESS, WHAT, SERVICE, HOW");
             for row in &self.entries {
                 let (action, service, detail) = describe_row(row);
-                table.add_row([
-                    format_time(row.entry.time),
-                    row.entry.ip.to_string(),
-                    action.to_owned(),
-                    service,
-                    detail,
-                ]);
+                let (time, ip) = (format_time(row.entry.time), row.entry.ip.to_string());
+                table.add_row([time, ip, action.to_owned(), service, detail]);
             }
             text.push_str(&table.to_text(TextStyle::default()));
         }
 
-        if let Some(since) = self.remembers_since {
+        if let Some(since) = self.history_start {
             text.push('\n');
             add_line!(text, "history since {}, UTC", format_time(since));
         }
-        for failure in &self.not_asked {
-            add_line!(text, "? not asked: {failure}");
-        }
-        text
+        text + &failed_read_lines(&self.failed_reads, TextStyle::default())
     }
 
     fn object_names(&self) -> Vec<String> {
@@ -268,42 +251,28 @@ impl Report for HistoryReport {
     }
 }
 
+/// The cells WHAT, SERVICE and HOW.
 fn describe_row(row: &HistoryRow) -> (&'static str, String, String) {
-    let noticed_note = |noticed: bool| {
-        if noticed {
-            "noticed when the allocator started"
-        } else {
-            ""
-        }
-    };
-
+    const NOTICED_AT_START: &str = "noticed when the allocator started";
     match &row.entry.what {
         HistoryEvent::Given {
             service,
             group,
             noticed,
         } => {
-            let from = group.as_ref().map(|group| format!("from {group}"));
-            let parts: Vec<String> = from
-                .into_iter()
-                .chain([noticed_note(*noticed).to_owned()])
-                .filter(|part| !part.is_empty())
-                .collect();
-            ("given", service.clone(), parts.join(", "))
+            let origin = group.iter().map(|group| format!("from {group}"));
+            let parts = origin.chain(noticed.then(|| NOTICED_AT_START.to_owned()));
+            ("given", service.clone(), join_all(parts, ", "))
         }
-        HistoryEvent::Taken { service, noticed } => ("taken", service.clone(), noticed_note(*noticed).to_owned()),
+        HistoryEvent::Taken { service, noticed } => ("taken", service.clone(), text_if(*noticed, NOTICED_AT_START)),
         HistoryEvent::Moved {
             from,
             to,
             cause,
             milliseconds,
         } => {
-            let outage = milliseconds.map(|milliseconds| format!(", {milliseconds} ms away"));
-            let detail = format!(
-                "{} → {to}, {cause}{}",
-                from.as_deref().unwrap_or("–"),
-                outage.unwrap_or_default()
-            );
+            let from = from.as_deref().unwrap_or(DASH);
+            let detail = format!("{from} → {to}, {cause}{}", outage_note(*milliseconds));
             ("moved", row.services.join(" "), detail)
         }
     }

@@ -6,6 +6,7 @@ use crds::event::line;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use crate::documents::string_at;
 use crate::import::{ImportRemark, ImportResult, ServiceAnnotations};
 use crate::render::{
     Report, TextColor, TextStyle, add_line, annotate_command, pluralize, to_yaml, yaml_comment, yaml_document,
@@ -36,12 +37,7 @@ pub fn build_report(import: &ImportResult) -> ImportReport {
 }
 
 impl ImportReport {
-    /// Steps that the user has to take by hand.
-    pub fn remarks(&self) -> &[ImportRemark] {
-        &self.remarks
-    }
-
-    /// BGP sessions as a file of values for the chart; `None` where there is none.
+    /// BGP sessions as a file of values for the chart; `None` without sessions.
     pub fn chart_values(&self) -> Option<String> {
         to_yaml(self.values.as_ref()?).ok()
     }
@@ -60,7 +56,8 @@ impl ImportReport {
     pub fn services_hint(&self) -> Option<String> {
         (!self.services.is_empty()).then(|| {
             format!(
-                "Applying the objects takes no Service over. For {}, run kubectl purelb move, or the output of import --commands",
+                "Applying the objects takes no Service over. For {}, run kubectl purelb move, or the output of import \
+                 --commands",
                 pluralize(self.services.len(), "Service")
             )
         })
@@ -94,11 +91,8 @@ impl Report for ImportReport {
         }
         if let Some(hint) = self.services_hint() {
             text.push_str(&yaml_comment(&format!("{hint}:")));
-            text.extend(
-                self.annotate_script()
-                    .lines()
-                    .map(|line| yaml_comment(&format!("  {line}"))),
-            );
+            let script = self.annotate_script();
+            text.extend(script.lines().map(|line| yaml_comment(&format!("  {line}"))));
         }
 
         text.extend(self.items.iter().filter_map(|item| yaml_document(item).ok()));
@@ -106,20 +100,14 @@ impl Report for ImportReport {
     }
 
     fn object_names(&self) -> Vec<String> {
-        self.changed_objects()
-            .map(|item| object_id(&item).to_lowercase())
-            .collect()
+        let objects = self.changed_objects();
+        objects.map(|item| object_id(&item).to_lowercase()).collect()
     }
 }
 
 fn object_id(item: &Value) -> String {
-    let string_at = |pointer: &str| item.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-    format!(
-        "{}/{}/{}",
-        string_at("/kind"),
-        string_at("/metadata/namespace"),
-        string_at("/metadata/name")
-    )
+    let parts = ["/kind", "/metadata/namespace", "/metadata/name"];
+    parts.map(|pointer| string_at(item, pointer)).join("/")
 }
 
 /// Changes that an import would make.
@@ -142,9 +130,10 @@ struct ChangedObject {
 #[derive(Debug, Serialize)]
 struct ChangedField {
     path: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    was: Option<String>,
-    is: String,
+    #[serde(rename = "was", skip_serializing_if = "Option::is_none")]
+    old: Option<String>,
+    #[serde(rename = "is")]
+    new: String,
 }
 
 /// Compares the result of an import with the existing objects.
@@ -156,7 +145,7 @@ pub fn diff_with_cluster(report: &ImportReport, existing: &[Value]) -> DiffRepor
 
         let mut fields = Vec::new();
         for part in ["metadata", "spec"] {
-            let before = current.and_then(|was| was.get(part));
+            let before = current.and_then(|current| current.get(part));
             if let Some(desired) = item.get(part) {
                 diff_values(part, desired, before, &mut fields);
             }
@@ -178,11 +167,11 @@ pub fn diff_with_cluster(report: &ImportReport, existing: &[Value]) -> DiffRepor
     }
 }
 
-fn diff_values(path: &str, is: &Value, was: Option<&Value>, fields: &mut Vec<ChangedField>) {
+fn diff_values(path: &str, new: &Value, old: Option<&Value>, fields: &mut Vec<ChangedField>) {
     let empty = Map::new();
-    match is {
+    match new {
         Value::Object(entries) => {
-            let before = was.and_then(Value::as_object).unwrap_or(&empty);
+            let before = old.and_then(Value::as_object).unwrap_or(&empty);
             for (key, value) in entries {
                 let path = if key.contains(['.', '/']) {
                     format!("{path}[{key}]")
@@ -193,19 +182,12 @@ fn diff_values(path: &str, is: &Value, was: Option<&Value>, fields: &mut Vec<Cha
             }
         }
         Value::Null => {}
-        is if Some(is) != was => fields.push(ChangedField {
+        _ if Some(new) != old => fields.push(ChangedField {
             path: path.to_owned(),
-            was: was.filter(|was| !was.is_null()).map(ToString::to_string),
-            is: is.to_string(),
+            old: old.filter(|old| !old.is_null()).map(ToString::to_string),
+            new: new.to_string(),
         }),
         _ => {}
-    }
-}
-
-impl DiffReport {
-    /// Steps that the user has to take by hand.
-    pub fn remarks(&self) -> &[ImportRemark] {
-        &self.remarks
     }
 }
 
@@ -213,41 +195,27 @@ impl Report for DiffReport {
     const KIND: &'static str = "Difference";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let mut text = String::new();
-        for changed in &self.objects {
-            let sign = if changed.is_new { "+" } else { "~" };
-            add_line!(
-                text,
-                "{}",
-                style.paint(TextColor::Bold, &line(&format!("{sign} {}", changed.object)))
-            );
-
-            for field in &changed.fields {
-                if let Some(was) = &field.was {
-                    add_line!(
-                        text,
-                        "{}",
-                        style.paint(TextColor::Red, &line(&format!("  - {}: {was}", field.path)))
-                    );
-                }
-                add_line!(
-                    text,
-                    "{}",
-                    style.paint(TextColor::Green, &line(&format!("  + {}: {}", field.path, field.is)))
-                );
-            }
+        if self.objects.is_empty() {
+            return "no difference\n".to_owned();
         }
 
-        if text.is_empty() {
-            "no difference\n".clone_into(&mut text);
+        let mut text = String::new();
+        let mut add = |color, content: String| add_line!(text, "{}", style.paint(color, &line(&content)));
+        for changed in &self.objects {
+            let sign = if changed.is_new { "+" } else { "~" };
+            add(TextColor::Bold, format!("{sign} {}", changed.object));
+            for field in &changed.fields {
+                if let Some(old) = &field.old {
+                    add(TextColor::Red, format!("  - {}: {old}", field.path));
+                }
+                add(TextColor::Green, format!("  + {}: {}", field.path, field.new));
+            }
         }
         text
     }
 
     fn object_names(&self) -> Vec<String> {
-        self.objects
-            .iter()
-            .map(|changed| changed.object.to_lowercase())
-            .collect()
+        let objects = self.objects.iter();
+        objects.map(|changed| changed.object.to_lowercase()).collect()
     }
 }

@@ -7,15 +7,15 @@ use decisions::placement::config::NodeConfig;
 use serde::Serialize;
 
 use crate::commands::nodes::find_node;
-use crate::render::{Report, TextStyle, TextTable, format_age, or_dash, pluralize};
+use crate::render::{DASH, Report, TextStyle, TextTable, format_age, or_dash, pluralize};
 use crate::view::{Announcement, ClusterView, NodeAgent};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AddressesReport {
     addresses: Vec<AddressRow>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    not_asked: Vec<String>,
+    #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
+    failed_reads: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -37,7 +37,7 @@ struct AddressRow {
 /// The addresses of all nodes, of one of them, or the nodes that have one address.
 ///
 /// # Errors
-/// When there is no such node.
+/// If there is no such node.
 pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<AddressesReport> {
     let ip: Option<IpAddr> = target.and_then(|target| target.parse().ok());
     let node = match (target, ip) {
@@ -68,7 +68,7 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ad
             }),
             // A node reports only the number of its routed addresses. Assume that each node with any has this one.
             Some(Announcement::Routed { .. }) if ip == Some(address) => {
-                rows.extend(routing_agents(view).map(|(name, agent)| AddressRow {
+                rows.extend(view.routing_agents().map(|(name, agent)| AddressRow {
                     services: services.clone(),
                     ..new_row(name, &dummy_interface(agent), Some(address.to_string()))
                 }));
@@ -78,7 +78,8 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ad
     }
 
     if ip.is_none() {
-        let routing = routing_agents(view).filter(|(name, _)| node.is_none_or(|node| node == *name));
+        let routing = view.routing_agents();
+        let routing = routing.filter(|(name, _)| node.is_none_or(|node| node == *name));
         rows.extend(routing.map(|(name, agent)| AddressRow {
             count: agent.status.map_or(0, |status| status.routed),
             ..new_row(name, &dummy_interface(agent), None)
@@ -89,7 +90,7 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ad
     rows.sort_by(|a, b| (&a.node, &a.interface).cmp(&(&b.node, &b.interface)));
     Ok(AddressesReport {
         addresses: rows,
-        not_asked: super::check::failed_read_messages(view.cluster),
+        failed_reads: view.cluster.failed_read_messages(),
     })
 }
 
@@ -104,24 +105,18 @@ fn new_row(node: &str, interface: &str, address: Option<String>) -> AddressRow {
     }
 }
 
-/// The nodes with routed addresses.
-fn routing_agents<'v, 'c>(view: &'v ClusterView<'c>) -> impl Iterator<Item = (&'v str, &'v NodeAgent<'c>)> {
-    let agents = view.agents.iter().map(|(name, agent)| (name.as_str(), agent));
-    agents.filter(|(_, agent)| agent.can_announce() && agent.status.is_some_and(|status| status.routed > 0))
-}
-
 /// The interface on which a node has routed addresses.
 fn dummy_interface(agent: &NodeAgent<'_>) -> String {
     let local_config = agent.config.and_then(|config| config.spec.local.as_ref());
     let config = NodeConfig::from_spec(local_config.unwrap_or(&crds::lbnodeagent::LocalConfig::default()));
-    config.map_or_else(|_| or_dash(None::<String>), |config| config.dummy_interface)
+    config.map_or_else(|_| DASH.to_owned(), |config| config.dummy_interface)
 }
 
 impl Report for AddressesReport {
     const KIND: &'static str = "Addresses";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let mut table = TextTable::new(&["NODE", "INTERFACE", "ADDRESS", "WHOSE", "SINCE"]);
+        let mut table = TextTable::new("NODE, INTERFACE, ADDRESS, WHOSE, SINCE");
         for row in &self.addresses {
             let holder = match (&row.address, row.services.is_empty()) {
                 (None, _) => "Services, routed".to_owned(),
@@ -134,7 +129,7 @@ impl Report for AddressesReport {
                 row.interface.clone(),
                 row.address.clone().unwrap_or_else(|| pluralize(number, "address")),
                 holder,
-                row.seconds.map_or_else(|| "–".to_owned(), format_age),
+                or_dash(row.seconds.map(format_age)),
             ]);
         }
 

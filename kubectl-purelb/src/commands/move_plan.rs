@@ -11,8 +11,9 @@ use k8s_openapi::api::core::v1::Service;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::cluster::tcp_ports;
 use crate::import::{self, ImportOptions, ImportRemark};
-use crate::render::{Report, TextColor, TextStyle, add_line, pluralize};
+use crate::render::{Annotations, Report, TextColor, TextStyle, add_line, join_all, pluralize};
 use crate::view::ClusterView;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -30,7 +31,7 @@ pub enum MoveStrategy {
 pub struct MoveStep {
     pub strategy: MoveStrategy,
     /// The Services, each with the annotations that it gets.
-    pub services: BTreeMap<ServiceKey, BTreeMap<&'static str, String>>,
+    pub services: BTreeMap<ServiceKey, Annotations>,
     /// Their addresses; none where they get new ones.
     pub addresses: BTreeSet<IpAddr>,
     /// A TCP port of each address, to measure the outage.
@@ -44,7 +45,8 @@ pub struct MovePlan {
     pub skipped: Vec<ImportRemark>,
 }
 
-/// Plans to move all Services with another load balancer's address, or those in `wanted`. `objects` are those that `import` reads.
+/// Plans to move all Services with another load balancer's address, or those in `selected`. `objects` are those that
+/// `import` reads.
 pub fn plan_move(view: &ClusterView<'_>, objects: &[Value], selected: &BTreeSet<ServiceKey>) -> MovePlan {
     let converted = converted_annotations(view, objects);
     let node_ips: BTreeSet<IpAddr> = view
@@ -65,15 +67,13 @@ pub fn plan_move(view: &ClusterView<'_>, objects: &[Value], selected: &BTreeSet<
 
         let annotations = converted.get(&key).cloned().unwrap_or_default();
         let step = if current_ips.iter().all(|ip| node_ips.contains(ip)) {
-            step_for_node_addresses(&key, service, annotations, selected.contains(&key))
+            step_for_node_addresses(&key, annotations, selected.contains(&key))
         } else {
             step_for_pool_addresses(view, &key, service, annotations)
         };
         match step {
             Ok(step) => plan.steps.push(step),
-            Err(message) => plan
-                .skipped
-                .push(ImportRemark::new(&format!("Service {key}"), &message)),
+            Err(message) => plan.skipped.push(ImportRemark::new(format!("Service {key}"), message)),
         }
     }
 
@@ -82,10 +82,7 @@ pub fn plan_move(view: &ClusterView<'_>, objects: &[Value], selected: &BTreeSet<
 }
 
 /// Annotations that `import` would write on each Service, whatever its class.
-fn converted_annotations(
-    view: &ClusterView<'_>,
-    objects: &[Value],
-) -> BTreeMap<ServiceKey, BTreeMap<&'static str, String>> {
+fn converted_annotations(view: &ClusterView<'_>, objects: &[Value]) -> BTreeMap<ServiceKey, Annotations> {
     let without_class = |object: &Value| {
         let mut object = object.clone();
         if let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) {
@@ -96,10 +93,8 @@ fn converted_annotations(
 
     let objects: Vec<Value> = objects.iter().map(without_class).collect();
     let options = ImportOptions {
-        balancers: Vec::new(),
         namespace: view.cluster.namespace.clone(),
-        subnets: Vec::new(),
-        skips_pinning: false,
+        ..ImportOptions::default()
     };
 
     let services = import::import_objects(&objects, &options).services.into_iter();
@@ -109,31 +104,12 @@ fn converted_annotations(
     services.filter_map(entry).collect()
 }
 
-fn load_balancer_class(service: &Service) -> Option<&str> {
-    service.spec.as_ref()?.load_balancer_class.as_deref()
-}
-
-fn first_tcp_port(service: &Service, current_ips: &[IpAddr]) -> BTreeSet<(IpAddr, u16)> {
-    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    let mut tcp = ports.filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
-    let first = tcp.find_map(|port| u16::try_from(port.port).ok());
-    first
-        .into_iter()
-        .flat_map(|port| current_ips.iter().map(move |ip| (*ip, port)))
-        .collect()
-}
-
 /// A Service on the nodes' own addresses, as with K3s' servicelb. No group may contain these.
-fn step_for_node_addresses(
-    key: &ServiceKey,
-    service: &Service,
-    annotations: BTreeMap<&'static str, String>,
-    is_named: bool,
-) -> Result<MoveStep, String> {
+fn step_for_node_addresses(key: &ServiceKey, annotations: Annotations, is_named: bool) -> Result<MoveStep, String> {
     if !is_named {
         return Err(format!(
-            "it uses the nodes' own addresses, which no ServiceGroup can contain, so it would get another one. To accept that: kubectl \
-             purelb move {key}"
+            "it uses the nodes' own addresses, which no ServiceGroup can contain, so it would get another one. To \
+             accept that: kubectl purelb move {key}"
         ));
     }
 
@@ -141,7 +117,7 @@ fn step_for_node_addresses(
         strategy: MoveStrategy::Release,
         services: BTreeMap::from([(key.clone(), annotations)]),
         addresses: BTreeSet::new(),
-        ports: first_tcp_port(service, &[]),
+        ports: BTreeSet::new(),
     })
 }
 
@@ -150,7 +126,7 @@ fn step_for_pool_addresses(
     view: &ClusterView<'_>,
     key: &ServiceKey,
     service: &Service,
-    mut annotations: BTreeMap<&'static str, String>,
+    mut annotations: Annotations,
 ) -> Result<MoveStep, String> {
     let current_ips = ingress(service);
     for ip in &current_ips {
@@ -172,21 +148,22 @@ fn step_for_pool_addresses(
         .entry(annotations::ALLOCATED_BY)
         .or_insert_with(|| BRAND.to_owned());
 
-    let class = load_balancer_class(service);
+    let class = service
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.load_balancer_class.as_deref());
     let strategy = if view.classes.serves(class) {
         MoveStrategy::Overlap
     } else {
+        annotations.insert(annotations::ADDRESSES, join_all(&current_ips, ","));
         MoveStrategy::Release
     };
-    if strategy == MoveStrategy::Release {
-        let ips: Vec<String> = current_ips.iter().map(ToString::to_string).collect();
-        annotations.insert(annotations::ADDRESSES, ips.join(","));
-    }
+    let port = tcp_ports(service).next();
 
     Ok(MoveStep {
         strategy,
         services: BTreeMap::from([(key.clone(), annotations)]),
-        ports: first_tcp_port(service, &current_ips),
+        ports: current_ips.iter().filter_map(|ip| Some((*ip, port?))).collect(),
         addresses: current_ips.into_iter().collect(),
     })
 }
@@ -212,31 +189,22 @@ fn merge_shared_steps(steps: Vec<MoveStep>) -> Vec<MoveStep> {
     merged
 }
 
-pub(crate) fn join_with_commas<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    items.join(", ")
-}
-
 impl MovePlan {
     /// Describes the plan, for confirmation.
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for step in &self.steps {
-            let services = join_with_commas(step.services.keys());
+            let services = join_all(step.services.keys(), ", ");
+            let (addresses, class) = (join_all(&step.addresses, ", "), annotations::LOAD_BALANCER_CLASSES[0]);
             let line = match (step.strategy, step.addresses.is_empty()) {
                 (MoveStrategy::Overlap, _) => format!(
-                    "{services} keeps {}. Both load balancers announce it until you remove the other one",
-                    join_with_commas(&step.addresses)
+                    "{services} keeps {addresses}. Both load balancers announce it until you remove the other one"
                 ),
                 (MoveStrategy::Release, false) => format!(
-                    "{services} keeps {} and gets the class {}. It is unreachable for a moment, while the other load balancer releases it",
-                    join_with_commas(&step.addresses),
-                    annotations::LOAD_BALANCER_CLASSES[0]
+                    "{services} keeps {addresses} and gets the class {class}. It is unreachable for a moment, while \
+                     the other load balancer releases it"
                 ),
-                (MoveStrategy::Release, true) => format!(
-                    "{services} gets ANOTHER ADDRESS and the class {}",
-                    annotations::LOAD_BALANCER_CLASSES[0]
-                ),
+                (MoveStrategy::Release, true) => format!("{services} gets ANOTHER ADDRESS and the class {class}"),
             };
             add_line!(text, "{line}");
         }
@@ -255,7 +223,8 @@ pub enum MeasuredOutage {
     /// The longest time between two successful TCP connections from here with a failed one between them, in
     /// milliseconds.
     ByConnections(u64),
-    /// The address is unreachable from here. This is the time from the change of the Service until a node reported the address.
+    /// The address is unreachable from here. This is the time from the change of the Service until a node reported the
+    /// address.
     ByStatus(u64),
     /// The address is unreachable from here, and both load balancers announced it.
     Overlapping,
@@ -270,12 +239,13 @@ pub struct CompletedMove {
     pub addresses: Vec<IpAddr>,
     /// Announcing nodes, according to the Services.
     pub announced: String,
-    pub gap: MeasuredOutage,
+    #[serde(rename = "gap")]
+    pub outage: MeasuredOutage,
 }
 
 impl CompletedMove {
     pub fn describe(&self) -> String {
-        let gap = match self.gap {
+        let gap = match self.outage {
             MeasuredOutage::ByConnections(0) => "it was always reachable".to_owned(),
             MeasuredOutage::ByConnections(milliseconds) => format!("unreachable for {milliseconds} ms"),
             MeasuredOutage::ByStatus(milliseconds) => {
@@ -292,7 +262,8 @@ impl CompletedMove {
 pub struct MoveReport {
     pub moved: Vec<CompletedMove>,
     /// How many steps are left.
-    pub left: usize,
+    #[serde(rename = "left")]
+    pub steps_left: usize,
     /// Why it ended before all was done.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
@@ -310,12 +281,9 @@ impl Report for MoveReport {
         if let Some(problem) = &self.problem {
             add_line!(text, "{}", style.paint(TextColor::Red, problem));
         }
-        if self.left > 0 {
-            add_line!(
-                text,
-                "{} to do. Run the same command to continue",
-                pluralize(self.left, "step")
-            );
+        if self.steps_left > 0 {
+            let steps = pluralize(self.steps_left, "step");
+            add_line!(text, "{steps} to do. Run the same command to continue");
         } else if self.overlapping {
             text.push_str("the other load balancer still announces them. Remove it now\n");
         }

@@ -1,6 +1,6 @@
 //! `nodes`: what each node announces and can announce, and which nodes would take over its addresses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::{Result, bail};
@@ -8,21 +8,22 @@ use crds::state::AgentState;
 use kube::ResourceExt;
 use serde::Serialize;
 
-use crate::render::{Report, TextColor, TextStyle, TextTable, add_line, format_age, or_dash};
+use crate::render::{
+    Report, TextColor, TextStyle, TextTable, add_line, format_age, join_all, join_first, or_dash, text_if,
+};
 use crate::view::{AgentLiveness, ClusterView, ElectionResult, NodeAgent};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodesReport {
-    #[serde(rename = "nodes")]
-    pub(crate) all: Vec<NodeRow>,
+    nodes: Vec<NodeRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) drain: Option<DrainSimulation>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) not_asked: Vec<String>,
+    #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) failed_reads: Vec<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeRow {
     pub(crate) name: String,
@@ -36,8 +37,8 @@ pub struct NodeRow {
     pub(crate) excluded: bool,
     pub(crate) interfaces: BTreeMap<String, Vec<String>>,
     /// Interfaces on which the agent announces nothing, with the reasons, if it reports them.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) left_out: BTreeMap<String, String>,
+    #[serde(rename = "leftOut", skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) unused_interfaces: BTreeMap<String, String>,
     /// The agent's start time, and the peers that it probes continuously with their states, if it reports them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) started: Option<String>,
@@ -52,7 +53,8 @@ pub struct NodeRow {
     pub(crate) sessions_established: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) problem: Option<String>,
-    pub(crate) well: bool,
+    #[serde(rename = "well")]
+    pub(crate) is_healthy: bool,
 }
 
 /// Effects of the loss of a node.
@@ -73,13 +75,14 @@ struct SimulatedMove {
 #[derive(Debug, Serialize)]
 struct LostAddress {
     address: IpAddr,
-    why: String,
+    #[serde(rename = "why")]
+    reason: String,
 }
 
 /// All nodes, or those whose names begin with `node_prefix`. With `drained`, also simulates the loss of that node.
 ///
 /// # Errors
-/// When there is no such node.
+/// If there is no such node.
 pub fn list_nodes(view: &ClusterView<'_>, node_prefix: Option<&str>, drained: Option<&str>) -> Result<NodesReport> {
     let mut standby_of: BTreeMap<String, usize> = BTreeMap::new();
     for standby in view.standby_nodes().into_values() {
@@ -88,23 +91,21 @@ pub fn list_nodes(view: &ClusterView<'_>, node_prefix: Option<&str>, drained: Op
     let mut rows = node_rows(view, &standby_of);
     rows.retain(|row| node_prefix.is_none_or(|node_prefix| row.name.starts_with(node_prefix)));
     Ok(NodesReport {
-        all: rows,
+        nodes: rows,
         drain: drained.map(|name| simulate_drain(view, name)).transpose()?,
-        not_asked: super::check::failed_read_messages(view.cluster),
+        failed_reads: view.cluster.failed_read_messages(),
     })
 }
 
 /// The nodes, each with the number of addresses that it would take over.
 pub(crate) fn node_rows(view: &ClusterView<'_>, standby_of: &BTreeMap<String, usize>) -> Vec<NodeRow> {
-    let rows = view
-        .agents
-        .iter()
-        .map(|(name, agent)| build_row(name, agent, standby_of.get(name).copied().unwrap_or_default()));
-    let mut rows: Vec<NodeRow> = rows.collect();
-    for row in &mut rows {
-        if let Some(state) = view.cluster.program_states.agents.get(&row.name) {
+    let mut rows = Vec::new();
+    for (name, agent) in &view.agents {
+        let mut row = build_row(name, agent, standby_of.get(name).copied().unwrap_or_default());
+        if let Some(state) = view.cluster.program_states.agents.get(name) {
             row.apply_agent_state(state);
         }
+        rows.push(row);
     }
     rows
 }
@@ -113,7 +114,7 @@ impl NodeRow {
     fn apply_agent_state(&mut self, state: &AgentState) {
         let left_out = state.interfaces.iter();
         let left_out = left_out.filter_map(|interface| Some((interface.name.clone(), interface.why_not.clone()?)));
-        self.left_out = left_out.collect();
+        self.unused_interfaces = left_out.collect();
 
         let local = state.members.iter().find(|member| member.node == state.node);
         self.started = local.and_then(|local| Some(local.started.as_ref()?.0.to_string()));
@@ -123,13 +124,42 @@ impl NodeRow {
             .map(|probe| (format!("{} {}", probe.node, probe.address), probe.verdict.clone()))
             .collect();
     }
+
+    fn cells(&self, style: TextStyle) -> Vec<String> {
+        let interfaces = self.interfaces.iter();
+        let interfaces = interfaces.map(|(name, subnets)| format!("{name} {}", subnets.join(" ")));
+        let sessions = format!("{}/{}", self.sessions_established, self.sessions);
+        let mut cells = vec![
+            self.name.clone(),
+            if self.ready { "yes" } else { "no" }.to_owned(),
+            self.agent.clone(),
+            self.members.to_string(),
+            or_dash(self.configuration.as_deref()),
+            or_dash(Some(join_all(interfaces, ", "))),
+            self.owns.to_string(),
+            self.standby_of.to_string(),
+            self.routes.to_string(),
+            or_dash(self.routing_daemon.as_ref().map(|_| sessions)),
+        ];
+
+        if style.is_wide {
+            let answering = self.watches.values().filter(|state| *state == "agent").count();
+            let probes = (!self.watches.is_empty()).then(|| format!("{answering}/{} answer", self.watches.len()));
+            cells.extend([probes, self.started.clone(), Some(self.version.clone())].map(or_dash));
+        }
+
+        let excluded = text_if(self.excluded, "excluded by its label or a taint");
+        cells.push(self.problem.clone().unwrap_or(excluded));
+        cells
+    }
 }
 
 fn build_row(name: &str, agent: &NodeAgent<'_>, standby_of: usize) -> NodeRow {
     let status = agent.status.cloned().unwrap_or_default();
     let conditions = agent.node.and_then(|node| node.status.as_ref()?.conditions.as_ref());
     let mut conditions = conditions.into_iter().flatten();
-    let daemon = status.routing_daemon.as_ref();
+    let interfaces = status.interfaces.into_iter();
+    let daemon = agent.routing_daemon();
     let sessions = || daemon.into_iter().flat_map(|daemon| &daemon.sessions);
 
     NodeRow {
@@ -144,23 +174,20 @@ fn build_row(name: &str, agent: &NodeAgent<'_>, standby_of: usize) -> NodeRow {
         members: status.members,
         configuration: agent.config.map(ResourceExt::name_any),
         excluded: agent.is_excluded,
-        interfaces: status
-            .interfaces
-            .iter()
-            .map(|interface| (interface.name.clone(), interface.subnets.clone()))
+        interfaces: interfaces
+            .map(|interface| (interface.name, interface.subnets))
             .collect(),
         owns: status.local,
         routes: status.routed,
         standby_of,
-        left_out: BTreeMap::new(),
-        started: None,
-        watches: BTreeMap::new(),
+
         routing_daemon: daemon.map(|daemon| daemon.name.clone()),
         sessions: sessions().count(),
         sessions_established: sessions().filter(|session| session.state == "Established").count(),
-        well: matches!(agent.liveness, AgentLiveness::Reporting) && status.problem.is_none(),
+        is_healthy: matches!(agent.liveness, AgentLiveness::Reporting) && status.problem.is_none(),
         problem: status.problem,
         version: status.version,
+        ..NodeRow::default()
     }
 }
 
@@ -176,44 +203,34 @@ pub fn find_node<'v>(view: &'v ClusterView<'_>, prefix: &str) -> Result<&'v str>
         [name] => Ok(name),
         [] => bail!(
             "there is no node {prefix}. The nodes are {}",
-            crate::render::join_first(names(), 8, ", ")
+            join_first(names(), 8, ", ")
         ),
-        several => bail!(
-            "{prefix} matches several nodes: {}",
-            crate::render::join_first(several, 8, ", ")
-        ),
+        several => bail!("{prefix} matches several nodes: {}", join_first(several, 8, ", ")),
     }
 }
 
 /// Simulates the loss of a node.
 ///
 /// # Errors
-/// When there is no such node.
+/// If there is no such node.
 pub fn simulate_drain(view: &ClusterView<'_>, prefix: &str) -> Result<DrainSimulation> {
     let node = find_node(view, prefix)?;
-    let with_node = view.run_elections(&BTreeSet::new(), None);
-    let without_node = view.run_elections(&BTreeSet::from([node]), None);
+    let without_node = view.run_elections(Some(node), None);
 
     let (mut moves, mut lost) = (Vec::new(), Vec::new());
-    for (ip, before) in with_node {
-        let was_here = before == ElectionResult::Node(node.to_owned());
-        match without_node.get(&ip) {
-            Some(ElectionResult::Node(to)) if was_here => moves.push(SimulatedMove {
-                address: ip,
-                to: to.clone(),
-            }),
-            Some(ElectionResult::Routed) if was_here => moves.push(SimulatedMove {
-                address: ip,
-                to: "all other nodes, routed".to_owned(),
-            }),
+    for (address, before) in view.run_elections(None, None) {
+        let was_owner = before == ElectionResult::Node(node.to_owned());
+        let to = match without_node.get(&address) {
+            Some(ElectionResult::Node(to)) if was_owner => to.clone(),
+            Some(ElectionResult::Routed) if was_owner => "all other nodes, routed".to_owned(),
             Some(ElectionResult::Nobody(reason)) if !matches!(before, ElectionResult::Nobody(_)) => {
-                lost.push(LostAddress {
-                    address: ip,
-                    why: reason.description().to_owned(),
-                })
+                let reason = reason.description().to_owned();
+                lost.push(LostAddress { address, reason });
+                continue;
             }
-            _ => {}
-        }
+            _ => continue,
+        };
+        moves.push(SimulatedMove { address, to });
     }
 
     Ok(DrainSimulation {
@@ -225,7 +242,7 @@ pub fn simulate_drain(view: &ClusterView<'_>, prefix: &str) -> Result<DrainSimul
 
 impl NodesReport {
     pub fn is_healthy(&self) -> bool {
-        self.all.iter().all(|row| row.well)
+        self.nodes.iter().all(|row| row.is_healthy)
     }
 }
 
@@ -233,7 +250,7 @@ impl DrainSimulation {
     /// The addresses that no node would announce, each with the reason.
     pub fn lost_addresses(&self) -> Vec<String> {
         let lost = self.lost.iter();
-        lost.map(|lost| format!("{} ({})", lost.address, lost.why)).collect()
+        lost.map(|lost| format!("{} ({})", lost.address, lost.reason)).collect()
     }
 }
 
@@ -241,70 +258,17 @@ impl Report for NodesReport {
     const KIND: &'static str = "Nodes";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let mut heading = vec![
-            "NODE",
-            "READY",
-            "AGENT",
-            "MEMBERS",
-            "LBNA",
-            "INTERFACES",
-            "OWNS",
-            "STANDBY OF",
-            "ROUTES",
-            "BGP",
-        ];
-        if style.is_wide {
-            heading.extend(["WATCHES", "STARTED", "VERSION"]);
-        }
-        heading.push("PROBLEM");
+        let wide = text_if(style.is_wide, "WATCHES, STARTED, VERSION, ");
+        let heading =
+            format!("NODE, READY, AGENT, MEMBERS, LBNA, INTERFACES, OWNS, STANDBY OF, ROUTES, BGP, {wide}PROBLEM");
         let mut table = TextTable::new(&heading);
-
-        for row in &self.all {
-            let interfaces: Vec<String> = row
-                .interfaces
-                .iter()
-                .map(|(name, subnets)| format!("{name} {}", subnets.join(" ")))
-                .collect();
-            let bgp = row
-                .routing_daemon
-                .as_ref()
-                .map(|_| format!("{}/{}", row.sessions_established, row.sessions));
-
-            let mut cells = vec![
-                row.name.clone(),
-                if row.ready { "yes" } else { "no" }.to_owned(),
-                row.agent.clone(),
-                row.members.to_string(),
-                or_dash(row.configuration.as_deref()),
-                if interfaces.is_empty() {
-                    "–".to_owned()
-                } else {
-                    interfaces.join(", ")
-                },
-                row.owns.to_string(),
-                row.standby_of.to_string(),
-                row.routes.to_string(),
-                or_dash(bgp),
-            ];
-
-            if style.is_wide {
-                let answering = row.watches.values().filter(|state| *state == "agent").count();
-                let watches = (!row.watches.is_empty()).then(|| format!("{answering}/{} answer", row.watches.len()));
-                cells.extend([
-                    or_dash(watches),
-                    or_dash(row.started.as_deref()),
-                    or_dash(Some(row.version.as_str())),
-                ]);
-            }
-
-            let excluded = row.excluded.then(|| "excluded by its label or a taint".to_owned());
-            cells.push(row.problem.clone().or(excluded).unwrap_or_default());
-            table.add_colored_row(cells, (!row.well).then_some(TextColor::Red));
+        for row in &self.nodes {
+            table.add_colored_row(row.cells(style), (!row.is_healthy).then_some(TextColor::Red));
         }
 
         let mut text = table.to_text(style);
-        for row in self.all.iter().filter(|_| style.is_wide) {
-            for (interface, reason) in &row.left_out {
+        for row in self.nodes.iter().filter(|_| style.is_wide) {
+            for (interface, reason) in &row.unused_interfaces {
                 add_line!(text, "{} announces nothing on {interface}: {reason}", row.name);
             }
         }
@@ -315,25 +279,25 @@ impl Report for NodesReport {
     }
 
     fn object_names(&self) -> Vec<String> {
-        self.all.iter().map(|row| format!("node/{}", row.name)).collect()
+        self.nodes.iter().map(|row| format!("node/{}", row.name)).collect()
     }
 }
 
 /// Renders the effects of the loss of a node.
 pub(crate) fn render_simulation(drain: &DrainSimulation, style: TextStyle) -> String {
     let mut text = String::new();
-    let mut by_node: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let mut by_node: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
     for moved in &drain.moves {
-        by_node.entry(&moved.to).or_default().push(moved.address.to_string());
+        by_node.entry(&moved.to).or_default().push(moved.address);
     }
 
     text.push('\n');
     add_line!(text, "if {} fails:", drain.node);
     for (to, addresses) in by_node {
-        add_line!(text, "  {} → {to}", crate::render::join_first(addresses, 12, ", "));
+        add_line!(text, "  {} → {to}", join_first(addresses, 12, ", "));
     }
     for lost in &drain.lost {
-        let line = format!("no node announces {}: {}", lost.address, lost.why);
+        let line = format!("no node announces {}: {}", lost.address, lost.reason);
         add_line!(text, "  {}", style.paint(TextColor::Red, &line));
     }
 

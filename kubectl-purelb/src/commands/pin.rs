@@ -6,10 +6,9 @@ use std::net::IpAddr;
 use crds::annotations;
 use crds::prefix::host_part;
 use decisions::allocation::ownership::Ownership;
-use decisions::allocation::request::ParsedService;
 use serde::Serialize;
 
-use crate::render::{Report, TextStyle, add_line, annotate_command};
+use crate::render::{Annotations, Report, TextStyle, add_line, annotate_command, join_all};
 use crate::view::{ClusterView, ServiceView};
 
 /// Services with the annotation that names their addresses.
@@ -28,12 +27,13 @@ struct PinnedService {
 struct PinMetadata {
     name: String,
     namespace: String,
-    annotations: BTreeMap<&'static str, String>,
+    annotations: Annotations,
 }
 
-/// The text that requests an address again: the host part, if the Service follows the nodes' prefix. `None` if the address is replaced.
+/// The text that requests an address again: the host part, if the Service follows the nodes' prefix. `None` if the
+/// address is replaced.
 fn pin_value(view: &ClusterView<'_>, managed: &ServiceView<'_>, ip: IpAddr) -> Option<String> {
-    if matches!(&managed.request_result, ParsedService::Request(request) if request.pinned.contains(&ip)) {
+    if managed.request().is_some_and(|request| request.pinned.contains(&ip)) {
         return Some(ip.to_string());
     }
     let is_current = |ip| view.ledger.complete_host_part(host_part(ip)) == Some(ip);
@@ -41,25 +41,16 @@ fn pin_value(view: &ClusterView<'_>, managed: &ServiceView<'_>, ip: IpAddr) -> O
     if is_retired && managed.vips.iter().any(|vip| is_current(vip.ip)) {
         return None;
     }
-    Some(
-        if is_retired || is_current(ip) {
-            host_part(ip)
-        } else {
-            ip
-        }
-        .to_string(),
-    )
+    let follows_prefix = is_retired || is_current(ip);
+    Some(if follows_prefix { host_part(ip) } else { ip }.to_string())
 }
 
 /// The Services of a namespace, or of all.
 pub fn pin_addresses(view: &ClusterView<'_>, namespace: Option<&str>) -> PinReport {
     let mut items = Vec::new();
     for (key, managed) in &view.services {
-        let ips: Vec<String> = managed
-            .vips
-            .iter()
-            .filter_map(|vip| pin_value(view, managed, vip.ip))
-            .collect();
+        let ips = managed.vips.iter().filter_map(|vip| pin_value(view, managed, vip.ip));
+        let ips = join_all(ips, ",");
         if namespace.is_some_and(|namespace| namespace != key.namespace)
             || !matches!(managed.ownership, Ownership::Managed(_) | Ownership::Adopted(_))
             || ips.is_empty()
@@ -71,7 +62,7 @@ pub fn pin_addresses(view: &ClusterView<'_>, namespace: Option<&str>) -> PinRepo
             metadata: PinMetadata {
                 name: key.name.to_string(),
                 namespace: key.namespace.to_string(),
-                annotations: BTreeMap::from([(annotations::ADDRESSES, ips.join(","))]),
+                annotations: BTreeMap::from([(annotations::ADDRESSES, ips)]),
             },
         });
     }

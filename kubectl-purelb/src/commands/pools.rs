@@ -1,5 +1,6 @@
 //! `pools`: the ranges of each ServiceGroup, their usage, and the nodes that can announce them.
 
+use std::mem::take;
 use std::net::IpAddr;
 
 use crds::pool::{AddressRange, address, number};
@@ -8,9 +9,10 @@ use crds::{Announce, Family};
 use decisions::allocation::groups::GroupValidity;
 use serde::Serialize;
 
-use crate::finding;
-use crate::render::{Report, TextColor, TextStyle, TextTable, add_line, join_first, or_dash, pluralize, usage_bar};
-use crate::view::ClusterView;
+use crate::render::{
+    DASH, Report, TextColor, TextStyle, TextTable, add_line, format_count, join_first, or_dash, pluralize, usage_bar,
+};
+use crate::view::{ClusterView, NodeAgent, ServiceView, ServicesByAddress};
 
 /// Options of `pools`.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -35,13 +37,13 @@ pub struct PoolsArgs {
 #[serde(rename_all = "camelCase")]
 pub struct PoolsReport {
     pub(crate) groups: Vec<GroupRow>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) left_over: Vec<OutOfRangeVip>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) not_asked: Vec<String>,
+    #[serde(rename = "leftOver", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) out_of_range: Vec<OutOfRangeVip>,
+    #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) failed_reads: Vec<String>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GroupRow {
     pub(crate) name: String,
@@ -102,140 +104,158 @@ const MAX_LISTED_FREE: usize = 8;
 pub fn list_pools(view: &ClusterView<'_>, options: &PoolsArgs) -> PoolsReport {
     let by_address = view.services_by_address();
     let selected = options.group.as_ref().or(options.group_option.as_ref());
+    let is_selected = |name: &str| selected.is_none_or(|selected| selected == name);
+
     let mut groups = Vec::new();
-    for ((namespace, name), validity) in &view.group_validity {
-        if selected.is_some_and(|selected| selected != name) {
-            continue;
-        }
-
-        let waiting = view.services.iter().filter(|(_, managed)| {
-            managed
-                .pending
-                .as_ref()
-                .is_some_and(|pending| !pending.is_partial && pending.group.as_deref() == Some(name))
-        });
-
+    for ((namespace, name), validity) in view.group_validity.iter().filter(|((_, name), _)| is_selected(name)) {
+        let refused_by = |managed: &ServiceView<'_>| managed.refusal().and_then(|refusal| refusal.group.clone());
+        let waiting = view
+            .services
+            .iter()
+            .filter(|(_, managed)| refused_by(managed).as_deref() == Some(name));
         let mut row = GroupRow {
             name: name.to_string(),
             namespace: namespace.to_string(),
-            announce: None,
             source: "pools".to_owned(),
-            families: Vec::new(),
             waiting: waiting.map(|(key, _)| key.to_string()).collect(),
-            served_by: "–".to_owned(),
+            served_by: DASH.to_owned(),
             problem: validity.problem(namespace),
-            holders: Vec::new(),
-            free: Vec::new(),
-            maps: Vec::new(),
+            ..GroupRow::default()
         };
         if let GroupValidity::Valid(group) = validity {
-            fill_group_row(&mut row, view, group, options, &by_address);
+            row.add_usage(view, group);
+            row.add_details(view, group, options, &by_address);
         }
         groups.push(row);
     }
 
-    let left_over = finding::out_of_range_vips(view).into_iter();
-    let left_over = left_over.filter(|(group, _)| selected.is_none_or(|selected| selected == group));
-    let left_over = left_over.flat_map(|(group, vips)| {
-        let in_group = vips
-            .into_iter()
-            .map(move |(address, service)| (group.clone(), address, service));
-        in_group.map(|(group, address, service)| OutOfRangeVip {
-            group,
+    let mut left_over = Vec::new();
+    for (group, vips) in view
+        .out_of_range_vips()
+        .into_iter()
+        .filter(|(group, _)| is_selected(group))
+    {
+        left_over.extend(vips.into_iter().map(|(address, key)| OutOfRangeVip {
+            group: group.to_owned(),
             address,
-            service,
-        })
-    });
+            service: key.to_string(),
+        }));
+    }
 
     PoolsReport {
         groups,
-        left_over: left_over.collect(),
-        not_asked: super::check::failed_read_messages(view.cluster),
+        out_of_range: left_over,
+        failed_reads: view.cluster.failed_read_messages(),
     }
 }
 
-pub(crate) type ServicesByAddress<'a> =
-    std::collections::BTreeMap<IpAddr, Vec<(&'a crds::ServiceKey, &'a crate::view::AssignedVip)>>;
+impl GroupRow {
+    fn add_usage(&mut self, view: &ClusterView<'_>, group: &Group) {
+        self.announce = Some(group.announce.word().to_lowercase());
+        self.served_by = describe_serving_nodes(view, group);
+        self.source = match &group.source {
+            Source::Pools(_) => "pools".to_owned(),
+            Source::External(external) => external.provider.clone(),
+            Source::Netbox(_) => "Netbox".to_owned(),
+        };
 
-fn fill_group_row(
-    row: &mut GroupRow,
-    view: &ClusterView<'_>,
-    group: &Group,
-    options: &PoolsArgs,
-    by_address: &ServicesByAddress<'_>,
-) {
-    row.announce = Some(group.announce.word().to_lowercase());
-    row.source = match &group.source {
-        Source::Pools(_) => "pools".to_owned(),
-        Source::External(external) => external.provider.clone(),
-        Source::Netbox(_) => "Netbox".to_owned(),
-    };
-
-    for family in [Family::V4, Family::V6] {
-        let ranges: Vec<String> = group
-            .pools()
-            .iter()
-            .filter(|pool| pool.range.family() == family)
-            .map(|pool| pool.text.clone())
-            .collect();
-        if ranges.is_empty() {
-            continue;
+        for family in [Family::V4, Family::V6] {
+            let pools = group.pools().iter().filter(|pool| pool.range.family() == family);
+            let usage = view.ledger.usage(&self.name, family);
+            self.families.push(FamilyRow {
+                family: family.to_string(),
+                ranges: pools.map(|pool| pool.text.clone()).collect(),
+                used: usage.used,
+                free: usage.free,
+                left_out: usage.excluded,
+            });
         }
+        self.families.retain(|family| !family.ranges.is_empty());
 
-        let usage = view.ledger.usage(&row.name, family);
-        row.families.push(FamilyRow {
-            family: family.to_string(),
-            ranges,
-            used: usage.used,
-            free: usage.free,
-            left_out: usage.excluded,
-        });
+        let following = &group.following;
+        let off_link = group.pools().iter().find(|pool| !view.is_pool_on_link(pool));
+        if let Some(pool) = following.pools.first().filter(|_| following.prefix.is_none()) {
+            self.problem = Some(format!("no prefix for {}", pool.text));
+        } else if let Some(pool) = off_link
+            && group.announce == Announce::Local
+            && view.cluster.was_read("lbnodes")
+        {
+            self.problem = Some(format!("no node has {}", pool.subnet.trunc()));
+        }
     }
 
-    row.served_by = describe_serving_nodes(view, group);
-    let off_link = group.pools().iter().find(|pool| !finding::is_pool_on_link(view, pool));
-    if let Some(pool) = off_link.filter(|_| group.announce == Announce::Local && view.cluster.was_read("lbnodes")) {
-        row.problem = Some(format!("no node has {}", pool.subnet.trunc()));
-    }
-    if let Some(pool) = group
-        .following
-        .pools
-        .first()
-        .filter(|_| group.following.prefix.is_none())
-    {
-        row.problem = Some(format!("no prefix for {}", pool.text));
+    /// Adds the lists and maps that the options request.
+    fn add_details(
+        &mut self,
+        view: &ClusterView<'_>,
+        group: &Group,
+        options: &PoolsArgs,
+        by_address: &ServicesByAddress<'_>,
+    ) {
+        for pool in group.pools() {
+            let inside = by_address.range(pool.range.first()..=pool.range.last());
+            if options.services {
+                self.holders.extend(inside.map(|(ip, services)| AddressHolders {
+                    address: *ip,
+                    services: services.iter().map(|(key, _)| key.to_string()).collect(),
+                }));
+            }
+            if options.free {
+                self.free.extend(next_free_addresses(view, &self.name, &pool.range));
+            }
+            if options.map {
+                self.maps.push(build_map(view, &self.name, &pool.range, &pool.text));
+            }
+        }
     }
 
-    for pool in group.pools() {
-        let inside = by_address.range(pool.range.first()..=pool.range.last());
-        if options.services {
-            row.holders.extend(inside.map(|(ip, services)| AddressHolders {
-                address: *ip,
-                services: services.iter().map(|(key, _)| key.to_string()).collect(),
-            }));
+    /// Adds one table row for each address family.
+    fn add_to_table(&self, table: &mut TextTable, style: TextStyle) {
+        let kind = match (&self.announce, self.source.as_str()) {
+            (Some(announce), "pools") => announce.clone(),
+            (Some(announce), source) => format!("{announce}, {source}"),
+            (None, _) => DASH.to_owned(),
+        };
+        let problem = self.problem.clone().unwrap_or_default();
+        let color = (!problem.is_empty()).then_some(TextColor::Red);
+
+        let mut usages: Vec<[String; 4]> = self.families.iter().map(|family| family.cells(style)).collect();
+        if usages.is_empty() {
+            usages.push([DASH; 4].map(ToOwned::to_owned));
         }
-        if options.free {
-            row.free.extend(next_free_addresses(view, &row.name, &pool.range));
+
+        // Only the first row has the cells of the whole group.
+        let mut before = [self.name.clone(), kind];
+        let mut after = [self.waiting.len().to_string(), self.served_by.clone(), problem];
+        for usage in usages {
+            let cells = take(&mut before).into_iter().chain(usage).chain(take(&mut after));
+            table.add_colored_row(cells, color);
         }
-        if options.map {
-            row.maps.push(build_map(view, &row.name, &pool.range, &pool.text));
-        }
+    }
+}
+
+impl FamilyRow {
+    /// The cells RANGE, USED, FREE and FULL.
+    fn cells(&self, style: TextStyle) -> [String; 4] {
+        let total = self.used.saturating_add(self.free);
+        let percent = u128::from(self.used) * 100 / u128::from(total.max(1));
+        [
+            join_first(&self.ranges, if style.is_wide { usize::MAX } else { 1 }, " "),
+            self.used.to_string(),
+            format_count(self.free),
+            format!("{} {percent}%", usage_bar(self.used, total)),
+        ]
     }
 }
 
 fn describe_serving_nodes(view: &ClusterView<'_>, group: &Group) -> String {
-    let active = || view.agents.values().filter(|agent| agent.can_announce());
-    let on_link = active().filter(|agent| {
-        group
-            .pools()
-            .iter()
-            .any(|pool| agent.has_subnet_for(pool.range.first()))
-    });
-    let on_link = on_link.count();
+    let pools = group.pools();
+    let is_on_link = |agent: &NodeAgent<'_>| pools.iter().any(|pool| agent.has_subnet_for(pool.range.first()));
+    let on_link = view.active_agents().filter(|(_, agent)| is_on_link(agent)).count();
     if on_link > 0 || group.announce == Announce::Local {
         pluralize(on_link, "node")
     } else {
-        format!("{}, routed", pluralize(active().count(), "node"))
+        format!("{}, routed", pluralize(view.active_agents().count(), "node"))
     }
 }
 
@@ -254,13 +274,13 @@ fn address_symbol(view: &ClusterView<'_>, group: &str, ip: IpAddr) -> char {
 /// The first free addresses of a range.
 fn next_free_addresses(view: &ClusterView<'_>, group: &str, range: &AddressRange) -> Vec<String> {
     let numbers = number(range.first())..=number(range.last());
-    let addresses = numbers
+    numbers
         .take(1 << 16)
-        .filter_map(|number| address(range.family(), number));
-    let free = addresses
+        .filter_map(|number| address(range.family(), number))
         .filter(|ip| address_symbol(view, group, *ip) == '·')
-        .take(MAX_LISTED_FREE);
-    free.map(|ip| ip.to_string()).collect()
+        .take(MAX_LISTED_FREE)
+        .map(|ip| ip.to_string())
+        .collect()
 }
 
 fn build_map(view: &ClusterView<'_>, group: &str, range: &AddressRange, text: &str) -> AddressMap {
@@ -297,7 +317,8 @@ pub struct RangeCells {
     /// The first address.
     pub first: IpAddr,
     /// How many addresses a cell stands for.
-    pub each: u64,
+    #[serde(rename = "each")]
+    pub addresses_per_cell: u64,
     /// A letter for each: `u` used, `p` used in part, `h` a foreign host's, `x` not for Services, `f` free.
     pub cells: String,
     /// There are more addresses than cells.
@@ -320,6 +341,7 @@ pub(crate) fn build_cells(
     let needed = (last - first) / max_cells + 1;
     let each = if needed > MAX_ADDRESSES_PER_CELL { 1 } else { needed };
 
+    let foreign_hosts = view.ledger.foreign_hosts().by_address();
     let mut cells = String::new();
     for cell in 0..max_cells {
         let start = first.saturating_add(cell * each);
@@ -332,13 +354,7 @@ pub(crate) fn build_cells(
         };
 
         let used = by_address.range(from..=to).count() as u128;
-        let is_foreign = view
-            .ledger
-            .foreign_hosts()
-            .by_address()
-            .range(from..=to)
-            .next()
-            .is_some();
+        let is_foreign = foreign_hosts.range(from..=to).next().is_some();
         cells.push(match address_symbol(view, group, from) {
             _ if is_foreign => 'h',
             '█' if each == 1 => 'u',
@@ -352,54 +368,23 @@ pub(crate) fn build_cells(
     RangeCells {
         range: pool.text.clone(),
         first: range.first(),
-        each: u64::try_from(each).unwrap_or(u64::MAX),
+        addresses_per_cell: u64::try_from(each).unwrap_or(u64::MAX),
         cells,
         is_cut: (last - first) / each >= max_cells,
     }
 }
 
 impl PoolsReport {
-    /// For each group: its name, the used and the free addresses, the number of waiting Services, and whether it is
-    /// invalid.
-    pub(super) fn group_totals(&self) -> impl Iterator<Item = (&str, u64, u64, usize, bool)> {
-        self.groups.iter().map(|group| {
-            let used = group
-                .families
-                .iter()
-                .fold(0, |sum: u64, family| sum.saturating_add(family.used));
-            let free = group
-                .families
-                .iter()
-                .fold(0, |sum: u64, family| sum.saturating_add(family.free));
-            (
-                group.name.as_str(),
-                used,
-                free,
-                group.waiting.len(),
-                group.announce.is_none(),
-            )
-        })
-    }
-
     /// Text below the table.
     fn render_details(&self, style: TextStyle) -> String {
         let mut text = String::new();
         for group in &self.groups {
             for map in &group.maps {
                 text.push('\n');
-                add_line!(
-                    text,
-                    "{} {}   █ used  ▒ another host's  x not for Services  · free",
-                    group.name,
-                    map.range
-                );
-
-                let width = map
-                    .rows
-                    .iter()
-                    .map(|(ip, _)| ip.to_string().len())
-                    .max()
-                    .unwrap_or_default();
+                let legend = "█ used  ▒ another host's  x not for Services  · free";
+                add_line!(text, "{} {}   {legend}", group.name, map.range);
+                let widths = map.rows.iter().map(|(ip, _)| ip.to_string().len());
+                let width = widths.max().unwrap_or_default();
                 for (ip, symbols) in &map.rows {
                     add_line!(text, "{:<width$}  {symbols}", ip.to_string());
                 }
@@ -421,16 +406,10 @@ impl PoolsReport {
             }
         }
 
-        if !self.left_over.is_empty() {
-            let entries = self
-                .left_over
-                .iter()
-                .map(|vip| format!("{} {} of {}", vip.address, vip.service, vip.group));
-            add_line!(
-                text,
-                "in use, but outside of the ranges of their group: {}",
-                join_first(entries, 8, ", ")
-            );
+        if !self.out_of_range.is_empty() {
+            let describe = |vip: &OutOfRangeVip| format!("{} {} of {}", vip.address, vip.service, vip.group);
+            let vips = join_first(self.out_of_range.iter().map(describe), 8, ", ");
+            add_line!(text, "in use, but outside of the ranges of their group: {vips}");
         }
         text
     }
@@ -444,71 +423,11 @@ impl Report for PoolsReport {
             return "no matching ServiceGroup\n".to_owned();
         }
 
-        let mut table = TextTable::new(&[
-            "GROUP",
-            "KIND",
-            "RANGE",
-            "USED",
-            "FREE",
-            "FULL",
-            "WAIT",
-            "SERVED BY",
-            "PROBLEM",
-        ]);
+        let mut table = TextTable::new("GROUP, KIND, RANGE, USED, FREE, FULL, WAIT, SERVED BY, PROBLEM");
 
         for group in &self.groups {
-            let kind = match (&group.announce, group.source.as_str()) {
-                (Some(announce), "pools") => announce.clone(),
-                (Some(announce), source) => format!("{announce}, {source}"),
-                (None, _) => "–".to_owned(),
-            };
-            let problem = group.problem.clone().unwrap_or_default();
-            let color = (!problem.is_empty()).then_some(TextColor::Red);
-
-            if group.families.is_empty() {
-                let cells = [
-                    group.name.clone(),
-                    kind,
-                    "–".to_owned(),
-                    "–".to_owned(),
-                    "–".to_owned(),
-                    "–".to_owned(),
-                ];
-                let rest = [group.waiting.len().to_string(), group.served_by.clone(), problem];
-                table.add_colored_row(cells.into_iter().chain(rest), color);
-                continue;
-            }
-
-            for (index, family) in group.families.iter().enumerate() {
-                let total = family.used.saturating_add(family.free);
-                let percent = if total == 0 {
-                    0
-                } else {
-                    u128::from(family.used) * 100 / u128::from(total)
-                };
-                let is_first = index == 0;
-                let first_row_only = |text: String| if is_first { text } else { String::new() };
-                let max_ranges = if style.is_wide { usize::MAX } else { 1 };
-
-                let cells = [
-                    first_row_only(group.name.clone()),
-                    first_row_only(kind.clone()),
-                    join_first(&family.ranges, max_ranges, " "),
-                    family.used.to_string(),
-                    if family.free == u64::MAX {
-                        "many".to_owned()
-                    } else {
-                        family.free.to_string()
-                    },
-                    format!("{} {percent}%", usage_bar(family.used, total)),
-                    first_row_only(group.waiting.len().to_string()),
-                    first_row_only(group.served_by.clone()),
-                    first_row_only(problem.clone()),
-                ];
-                table.add_colored_row(cells, color);
-            }
+            group.add_to_table(&mut table, style);
         }
-
         table.to_text(style) + &self.render_details(style)
     }
 

@@ -4,15 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::lbnode::ForwardingStatus;
 use decisions::allocation::ownership::Ownership;
-use decisions::allocation::request::ParsedService;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 
-use crate::cluster::component_label;
+use crate::cluster::ClusterSnapshot;
 use crate::commands::{events, pools};
 use crate::finding::{self, Severity};
-use crate::render::{Report, TextColor, TextStyle, add_line, join_first, pluralize, terminal_line, usage_bar};
-use crate::view::{AgentLiveness, Announcement, ClusterView};
+use crate::render::{
+    Report, TextColor, TextStyle, add_line, failed_read_lines, format_age, format_count, join_all, join_first,
+    pluralize, terminal_line, text_if, usage_bar,
+};
+use crate::view::{Announcement, ClusterView, NodeAgent, ServiceView};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -29,12 +31,12 @@ pub struct StatusReport {
     pub(crate) forwarding: Vec<ForwardingSummary>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_move: Option<events::EventRow>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) not_asked: Vec<String>,
+    #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) failed_reads: Vec<String>,
     #[serde(skip)]
     pub(crate) last_move_age: String,
     #[serde(skip)]
-    pub(crate) first: Option<String>,
+    pub(crate) worst_finding: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -42,20 +44,46 @@ pub struct StatusReport {
 pub(crate) struct AllocatorSummary {
     pub(crate) ready: usize,
     pub(crate) pods: usize,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) decides: Option<String>,
+    #[serde(rename = "decides", skip_serializing_if = "Option::is_none")]
+    pub(crate) leader: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) renewed_seconds: Option<i64>,
     pub(crate) alive: bool,
 }
 
+impl AllocatorSummary {
+    fn describe(&self, style: TextStyle) -> String {
+        let leader = match (&self.leader, self.renewed_seconds) {
+            (Some(holder), Some(age)) if self.alive => format!("{holder} is active (Lease renewed {age} s ago)"),
+            (Some(holder), Some(age)) => {
+                let message = format!("none is active: {holder} renewed the Lease {} ago", format_age(age));
+                style.paint(TextColor::Red, &message)
+            }
+            _ => style.paint(TextColor::Red, "none is active"),
+        };
+        text_if(self.pods > 0, format!("{}/{} ready, ", self.ready, self.pods)) + &leader
+    }
+}
+
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AgentSummary {
-    pub(crate) speaking: usize,
+    #[serde(rename = "speaking")]
+    pub(crate) reporting: usize,
     pub(crate) expected: usize,
     /// The smallest member count that any agent reports.
     pub(crate) members: u32,
+}
+
+impl AgentSummary {
+    fn describe(&self, style: TextStyle) -> String {
+        let gossip = if self.members as usize == self.reporting {
+            format!("all receive {}", self.members)
+        } else {
+            style.paint(TextColor::Red, &format!("some receive only {}", self.members))
+        };
+        format!("{}/{} running, {gossip}", self.reporting, self.expected)
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -63,10 +91,27 @@ pub(crate) struct AgentSummary {
 pub(crate) struct AddressSummary {
     pub(crate) in_use: usize,
     pub(crate) announced: usize,
-    pub(crate) by_nobody: Vec<String>,
+    #[serde(rename = "byNobody")]
+    pub(crate) unannounced: Vec<String>,
     pub(crate) waiting: usize,
     /// Services that the allocator has not decided about yet.
     pub(crate) undecided: usize,
+}
+
+impl AddressSummary {
+    fn describe(&self, style: TextStyle) -> String {
+        let unannounced = format!(" · {} not announced", join_first(&self.unannounced, 3, ", "));
+        let unannounced = style.paint(TextColor::Red, &text_if(!self.unannounced.is_empty(), unannounced));
+        let waiting = text_if(
+            self.waiting > 0,
+            format!(" · {} wait", pluralize(self.waiting, "Service")),
+        );
+        let waiting = style.paint(TextColor::Red, &waiting);
+        format!(
+            "{} in use, {} announced{unannounced}{waiting}",
+            self.in_use, self.announced
+        )
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -76,16 +121,37 @@ pub(crate) struct GroupSummary {
     used: u64,
     size: u64,
     waiting: usize,
-    refused: bool,
+    #[serde(rename = "refused")]
+    is_invalid: bool,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
+impl GroupSummary {
+    fn describe(&self, style: TextStyle) -> String {
+        if self.is_invalid {
+            return style.paint(TextColor::Red, &format!("{} invalid", self.name));
+        }
+        let (size, bar) = (format_count(self.size), usage_bar(self.used, self.size));
+        let waiting = text_if(self.waiting > 0, format!(" {} wait", self.waiting));
+        format!("{} {}/{size} {bar}{waiting}", self.name, self.used)
+    }
+}
+
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct RoutingSummary {
     daemons: BTreeMap<String, usize>,
     sessions: usize,
     established: usize,
     addresses: usize,
+}
+
+impl RoutingSummary {
+    fn describe(&self) -> String {
+        let daemons = self.daemons.iter();
+        let daemons = daemons.map(|(name, nodes)| format!("{name} on {}", pluralize(*nodes, "node")));
+        let daemons = join_all(daemons, ", ") + &text_if(self.daemons.is_empty(), "no daemon that answers");
+        let sessions = format!("{}/{} sessions", self.established, self.sessions);
+        format!("{daemons}, {sessions} · {} routed", self.addresses)
+    }
 }
 
 /// The nodes with one state of forwarding.
@@ -98,167 +164,107 @@ pub(crate) struct ForwardingSummary {
 
 pub fn summarize_cluster(view: &ClusterView<'_>) -> StatusReport {
     let findings = finding::collect_findings(view);
-    let count_severity = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
-    let lease = finding::lease_state(view.cluster);
-
-    let pods = || {
-        view.cluster
-            .pods
-            .iter()
-            .filter(|pod| component_label(pod) == Some("allocator"))
-    };
-    let reporting = || {
-        view.agents
-            .values()
-            .filter(|agent| agent.liveness == AgentLiveness::Reporting)
-    };
-    let expected = view
-        .agents
-        .values()
-        .filter(|agent| agent.node.is_some() && (agent.is_expected || agent.status.is_some()));
-
-    let last = events::move_rows(view).pop();
-    let last_move_age = last
-        .as_ref()
-        .and_then(|row| row.time)
-        .map(|time| crate::render::format_age(view.seconds_since(time)));
-    let versions: BTreeSet<&str> = reporting()
-        .filter_map(|agent| agent.status.map(|status| status.version.as_str()))
-        .collect();
+    let worst = findings.iter().min_by_key(|finding| finding.severity);
+    let versions: BTreeSet<&String> = view.agent_reports().map(|(_, status)| &status.version).collect();
+    let groups = pools::list_pools(view, &pools::PoolsArgs::default()).groups;
+    let last_move = events::move_rows(view).pop();
+    let last_move_age = last_move.as_ref().and_then(|row| Some(view.age_text(row.time?)));
 
     StatusReport {
         namespace: view.cluster.namespace.clone(),
-        versions: versions.into_iter().map(ToOwned::to_owned).collect(),
-        errors: count_severity(Severity::Error),
-        warnings: count_severity(Severity::Warning),
-        allocator: AllocatorSummary {
-            ready: pods().filter(|pod| is_ready(pod)).count(),
-            pods: pods().count(),
-            decides: lease.map(|(holder, ..)| holder.to_owned()),
-            renewed_seconds: lease.map(|(_, age_seconds, _)| age_seconds),
-            alive: lease.is_some_and(|(.., is_alive)| is_alive),
-        },
-        agents: AgentSummary {
-            speaking: reporting().count(),
-            expected: expected.count(),
-            members: reporting()
-                .filter_map(|agent| agent.status.map(|status| status.members))
-                .min()
-                .unwrap_or_default(),
-        },
+        versions: versions.into_iter().cloned().collect(),
+        errors: Severity::Error.count_in(&findings),
+        warnings: Severity::Warning.count_in(&findings),
+        allocator: summarize_allocator(view.cluster),
+        agents: summarize_agents(view),
         addresses: summarize_addresses(view),
-        groups: summarize_groups(view),
+        groups: groups.into_iter().map(summarize_group).collect(),
         routing: summarize_routing(view),
         forwarding: summarize_forwarding(view),
-        last_move: last,
+        last_move,
         last_move_age: last_move_age.unwrap_or_default(),
-        not_asked: super::check::failed_read_messages(view.cluster),
-        first: findings
-            .iter()
-            .min_by_key(|finding| finding.severity)
-            .map(|finding| format!("{} {}: {}", finding.code, finding.object, finding.message)),
+        failed_reads: view.cluster.failed_read_messages(),
+        worst_finding: worst.map(ToString::to_string),
+    }
+}
+
+fn summarize_allocator(cluster: &ClusterSnapshot) -> AllocatorSummary {
+    let lease = cluster.leader_lease();
+    AllocatorSummary {
+        ready: cluster.component_pods("allocator").filter(|pod| is_ready(pod)).count(),
+        pods: cluster.component_pods("allocator").count(),
+        leader: lease.map(|lease| lease.holder.to_owned()),
+        renewed_seconds: lease.map(|lease| lease.age_seconds),
+        alive: lease.is_some_and(|lease| lease.is_valid),
+    }
+}
+
+fn summarize_agents(view: &ClusterView<'_>) -> AgentSummary {
+    let is_expected = |agent: &&NodeAgent<'_>| agent.node.is_some() && (agent.is_expected || agent.status.is_some());
+    let member_counts = view.agent_reports().map(|(_, status)| status.members);
+    AgentSummary {
+        reporting: view.reporting_agents().count(),
+        expected: view.agents.values().filter(is_expected).count(),
+        members: member_counts.min().unwrap_or_default(),
     }
 }
 
 fn is_ready(pod: &Pod) -> bool {
-    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions
-        .into_iter()
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 fn summarize_addresses(view: &ClusterView<'_>) -> AddressSummary {
     let by_address = view.services_by_address();
-    let announcements = || {
-        by_address
-            .iter()
-            .filter_map(|(ip, holders)| Some((ip, &holders.first()?.1.announcement)))
-    };
+    let vips = || by_address.values().filter_map(|holders| Some(holders.first()?.1));
+    let unannounced = vips().filter(|vip| matches!(vip.announcement, Announcement::Nobody { .. }));
+    let undecided = view.services_without_address().filter(|(_, managed)| {
+        managed.pending.is_none() && managed.request().is_some() && !matches!(managed.ownership, Ownership::Foreign(_))
+    });
 
     AddressSummary {
         in_use: by_address.len(),
-        announced: announcements()
-            .filter(|(_, announcement)| {
-                matches!(
-                    announcement,
-                    Announcement::Local {
-                        stale_seconds: None,
-                        ..
-                    } | Announcement::Routed { .. }
-                )
-            })
-            .count(),
-        by_nobody: announcements()
-            .filter(|(_, announcement)| matches!(announcement, Announcement::Nobody { .. }))
-            .map(|(ip, _)| ip.to_string())
-            .collect(),
-        waiting: view
-            .services
-            .values()
-            .filter(|managed| managed.pending.as_ref().is_some_and(|pending| !pending.is_partial))
-            .count(),
-        undecided: view
-            .services_without_address()
-            .filter(|(_, managed)| {
-                managed.pending.is_none() && matches!(managed.request_result, ParsedService::Request(_))
-            })
-            .filter(|(_, managed)| !matches!(managed.ownership, Ownership::Foreign(_)))
-            .count(),
+        announced: vips().filter(|vip| vip.announcement.is_announced()).count(),
+        unannounced: unannounced.map(|vip| vip.ip.to_string()).collect(),
+        waiting: view.services.values().filter_map(ServiceView::refusal).count(),
+        undecided: undecided.count(),
     }
 }
 
-fn summarize_groups(view: &ClusterView<'_>) -> Vec<GroupSummary> {
-    pools::list_pools(view, &pools::PoolsArgs::default())
-        .group_totals()
-        .map(|(name, used, free, waiting, refused)| GroupSummary {
-            name: name.to_owned(),
-            used,
-            size: used.saturating_add(free),
-            waiting,
-            refused,
-        })
-        .collect()
+fn summarize_group(group: pools::GroupRow) -> GroupSummary {
+    let families = || group.families.iter();
+    let used = families().map(|family| family.used).fold(0, u64::saturating_add);
+    GroupSummary {
+        used,
+        size: families().map(|family| family.free).fold(used, u64::saturating_add),
+        waiting: group.waiting.len(),
+        is_invalid: group.announce.is_none(),
+        name: group.name,
+    }
 }
 
 fn summarize_forwarding(view: &ClusterView<'_>) -> Vec<ForwardingSummary> {
-    let states = view
-        .nodes_by_forwarding()
-        .into_iter()
-        .map(|(status, nodes)| ForwardingSummary {
-            status: status.clone(),
-            nodes: nodes.len(),
-        });
-    states.collect()
+    let states = view.nodes_by_forwarding().into_iter();
+    let summaries = states.map(|(status, nodes)| ForwardingSummary {
+        status: status.clone(),
+        nodes: nodes.len(),
+    });
+    summaries.collect()
 }
 
 fn summarize_routing(view: &ClusterView<'_>) -> RoutingSummary {
-    let reporting = view
-        .agents
-        .values()
-        .filter(|agent| agent.liveness == AgentLiveness::Reporting);
-    let daemons: Vec<_> = reporting
-        .filter_map(|agent| agent.status?.routing_daemon.as_ref())
-        .collect();
-
-    let mut by_name: BTreeMap<String, usize> = BTreeMap::new();
-    for daemon in &daemons {
-        *by_name.entry(daemon.name.clone()).or_default() += 1;
+    let mut summary = RoutingSummary::default();
+    for daemon in view.reporting_agents().filter_map(|(_, agent)| agent.routing_daemon()) {
+        let established = daemon.sessions.iter().filter(|session| session.state == "Established");
+        *summary.daemons.entry(daemon.name.clone()).or_default() += 1;
+        summary.sessions += daemon.sessions.len();
+        summary.established += established.count();
     }
-    let sessions = || daemons.iter().flat_map(|daemon| &daemon.sessions);
 
-    let by_address = view.services_by_address();
-    let is_routed = |holders: &&Vec<_>| {
-        holders
-            .iter()
-            .any(|(_, vip): &(_, &crate::view::AssignedVip)| matches!(vip.announcement, Announcement::Routed { .. }))
-    };
-
-    RoutingSummary {
-        daemons: by_name,
-        sessions: sessions().count(),
-        established: sessions().filter(|session| session.state == "Established").count(),
-        addresses: by_address.values().filter(is_routed).count(),
-    }
+    let vips = view.services.values().flat_map(|managed| &managed.vips);
+    let routed = vips.filter(|vip| matches!(vip.announcement, Announcement::Routed { .. }));
+    summary.addresses = routed.map(|vip| vip.ip).collect::<BTreeSet<_>>().len();
+    summary
 }
 
 impl StatusReport {
@@ -270,7 +276,7 @@ impl StatusReport {
     pub fn is_settled(&self) -> bool {
         self.is_healthy()
             && self.allocator.alive
-            && self.agents.speaking >= self.agents.expected
+            && self.agents.reporting >= self.agents.expected
             && self.addresses.announced == self.addresses.in_use
             && self.addresses.waiting == 0
             && self.addresses.undecided == 0
@@ -278,66 +284,28 @@ impl StatusReport {
 
     /// Problems, on one line.
     pub fn describe_problem(&self) -> String {
-        let progress = || {
-            format!(
+        match &self.worst_finding {
+            Some(finding) if self.errors > 0 => finding.clone(),
+            _ => format!(
                 "{} of {} agents are running, {} of {} addresses are announced, {} waiting",
-                self.agents.speaking,
+                self.agents.reporting,
                 self.agents.expected,
                 self.addresses.announced,
                 self.addresses.in_use,
                 pluralize(self.addresses.waiting + self.addresses.undecided, "Service")
-            )
-        };
-        self.first.clone().filter(|_| self.errors > 0).unwrap_or_else(progress)
-    }
-
-    fn groups_line(&self, style: TextStyle) -> String {
-        let groups = self.groups.iter().map(|group| {
-            if group.refused {
-                return style.paint(TextColor::Red, &format!("{} invalid", group.name));
-            }
-
-            let size = if group.size == u64::MAX {
-                "many".to_owned()
-            } else {
-                group.size.to_string()
-            };
-            let waiting_note = if group.waiting > 0 {
-                format!(" {} wait", group.waiting)
-            } else {
-                String::new()
-            };
-            format!(
-                "{} {}/{size} {}{waiting_note}",
-                group.name,
-                group.used,
-                usage_bar(group.used, group.size)
-            )
-        });
-        join_first(groups, 8, "   ")
-    }
-
-    fn routing_line(&self) -> String {
-        let routing = &self.routing;
-        if routing.daemons.is_empty() && routing.addresses == 0 {
-            return String::new();
+            ),
         }
+    }
 
-        let daemons: Vec<String> = routing
-            .daemons
-            .iter()
-            .map(|(name, nodes)| format!("{name} on {}", pluralize(*nodes, "node")))
-            .collect();
-        let daemons = if daemons.is_empty() {
-            "no daemon that answers".to_owned()
-        } else {
-            daemons.join(", ")
+    fn headline(&self, style: TextStyle) -> String {
+        let advice = |count, noun| format!("{}: kubectl purelb check", pluralize(count, noun));
+        let summary = match (self.errors, self.warnings) {
+            (0, 0) => style.paint(TextColor::Green, "all is well"),
+            (0, warnings) => style.paint(TextColor::Yellow, &advice(warnings, "warning")),
+            (errors, _) => style.paint(TextColor::Red, &advice(errors, "error")),
         };
-        let sessions = format!("{}/{} sessions", routing.established, routing.sessions);
-        terminal_line(&format!(
-            "  routing     {daemons}, {sessions} · {} routed",
-            routing.addresses
-        ))
+        let version = text_if(!self.versions.is_empty(), format!(" {}", self.versions.join(" and ")));
+        format!("purelb{version} in namespace {}   {summary}", self.namespace)
     }
 }
 
@@ -345,108 +313,27 @@ impl Report for StatusReport {
     const KIND: &'static str = "Status";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let version = if self.versions.is_empty() {
-            String::new()
-        } else {
-            format!(" {}", self.versions.join(" and "))
-        };
-
-        let summary = match (self.errors, self.warnings) {
-            (0, 0) => style.paint(TextColor::Green, "all is well"),
-            (0, warnings) => style.paint(
-                TextColor::Yellow,
-                &format!("{}: kubectl purelb check", pluralize(warnings, "warning")),
-            ),
-            (errors, _) => style.paint(
-                TextColor::Red,
-                &format!("{}: kubectl purelb check", pluralize(errors, "error")),
-            ),
-        };
-        let mut text = terminal_line(&format!("purelb{version} in namespace {}   {summary}", self.namespace));
-
-        let allocator = &self.allocator;
-        let ready = if allocator.pods > 0 {
-            format!("{}/{} ready, ", allocator.ready, allocator.pods)
-        } else {
-            String::new()
-        };
-        let leader = match (&allocator.decides, allocator.renewed_seconds) {
-            (Some(holder), Some(seconds)) if allocator.alive => {
-                format!("{holder} is active (Lease renewed {seconds} s ago)")
-            }
-            (Some(holder), Some(seconds)) => {
-                let message = format!(
-                    "none is active: {holder} renewed the Lease {} ago",
-                    crate::render::format_age(seconds)
-                );
-                style.paint(TextColor::Red, &message)
-            }
-            _ => style.paint(TextColor::Red, "none is active"),
-        };
-        add_line!(text, "  allocator   {ready}{leader}");
-
-        let agents = &self.agents;
-        let gossip = if agents.members as usize == agents.speaking {
-            format!("all receive {}", agents.members)
-        } else {
-            style.paint(TextColor::Red, &format!("some receive only {}", agents.members))
-        };
-        add_line!(
-            text,
-            "  agents      {}/{} running, {gossip}",
-            agents.speaking,
-            agents.expected
-        );
-
-        let addresses = &self.addresses;
-        let unannounced = if addresses.by_nobody.is_empty() {
-            String::new()
-        } else {
-            style.paint(
-                TextColor::Red,
-                &format!(" · {} not announced", join_first(&addresses.by_nobody, 3, ", ")),
-            )
-        };
-        let waiting_note = if addresses.waiting > 0 {
-            style.paint(
-                TextColor::Red,
-                &format!(" · {} wait", pluralize(addresses.waiting, "Service")),
-            )
-        } else {
-            String::new()
-        };
-        add_line!(
-            text,
-            "  addresses   {} in use, {} announced{unannounced}{waiting_note}",
-            addresses.in_use,
-            addresses.announced
-        );
-
-        add_line!(text, "  groups      {}", self.groups_line(style));
-        text.push_str(&self.routing_line());
+        let mut text = terminal_line(&self.headline(style));
+        add_line!(text, "  allocator   {}", self.allocator.describe(style));
+        add_line!(text, "  agents      {}", self.agents.describe(style));
+        add_line!(text, "  addresses   {}", self.addresses.describe(style));
+        let groups = self.groups.iter().map(|group| group.describe(style));
+        add_line!(text, "  groups      {}", join_first(groups, 8, "   "));
+        if !self.routing.daemons.is_empty() || self.routing.addresses > 0 {
+            add_line!(text, "  routing     {}", self.routing.describe());
+        }
 
         for ForwardingSummary { status, nodes } in &self.forwarding {
-            let state = status.message.trim_start_matches("forwarding is ");
-            let state = if status.is_fault() {
-                style.paint(TextColor::Yellow, state)
-            } else {
-                state.to_owned()
-            };
+            let mut state = status.message.trim_start_matches("forwarding is ").to_owned();
+            if status.is_fault() {
+                state = style.paint(TextColor::Yellow, &state);
+            }
             add_line!(text, "  forwarding  {}: {state}", pluralize(*nodes, "node"));
         }
 
-        if let Some(last) = &self.last_move {
-            add_line!(
-                text,
-                "  last move   {}, {} ago, {}",
-                last.message,
-                self.last_move_age,
-                last.reason
-            );
+        if let Some(events::EventRow { message, reason, .. }) = &self.last_move {
+            add_line!(text, "  last move   {message}, {} ago, {reason}", self.last_move_age);
         }
-        for failure in &self.not_asked {
-            add_line!(text, "{} not asked: {failure}", style.paint(TextColor::Yellow, "?"));
-        }
-        text
+        text + &failed_read_lines(&self.failed_reads, style)
     }
 }

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::cluster::component_label;
-use crate::render::{Report, TextStyle, add_line, pluralize};
+use crate::render::{Report, TextStyle, add_line, join_all, pluralize};
 use crate::view::ClusterView;
 
 #[derive(Debug, Serialize)]
@@ -28,14 +27,9 @@ pub fn collect_versions(view: &ClusterView<'_>) -> VersionReport {
     }
 
     let mut allocators: BTreeMap<String, usize> = BTreeMap::new();
-    for pod in view
-        .cluster
-        .pods
-        .iter()
-        .filter(|pod| component_label(pod) == Some("allocator"))
-    {
-        let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-        let image = containers.into_iter().find(|container| container.name == "allocator");
+    for pod in view.cluster.component_pods("allocator") {
+        let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+        let image = containers.find(|container| container.name == "allocator");
         if let Some(image) = image.and_then(|container| container.image.clone()) {
             *allocators.entry(image).or_default() += 1;
         }
@@ -55,21 +49,18 @@ impl Report for VersionReport {
 
     fn to_text(&self, _: TextStyle) -> String {
         let mut text = format!("plugin      {}\n", self.plugin);
-        let describe = |counts: &BTreeMap<String, usize>, noun: &str| {
-            let parts: Vec<String> = counts
-                .iter()
-                .map(|(version, number)| format!("{version} ({})", pluralize(*number, noun)))
-                .collect();
-            if parts.is_empty() {
-                "unknown".to_owned()
-            } else {
-                parts.join(", ")
-            }
-        };
 
-        add_line!(text, "agents      {}", describe(&self.agents, "node"));
-        add_line!(text, "allocators  {}", describe(&self.allocators, "Pod"));
+        add_line!(text, "agents      {}", describe_counts(&self.agents, "node"));
+        add_line!(text, "allocators  {}", describe_counts(&self.allocators, "Pod"));
         add_line!(text, "Kubernetes  {}", self.kubernetes.as_deref().unwrap_or("unknown"));
         text
     }
+}
+
+fn describe_counts(counts: &BTreeMap<String, usize>, noun: &str) -> String {
+    if counts.is_empty() {
+        return "unknown".to_owned();
+    }
+    let describe = |(version, count): (&String, &usize)| format!("{version} ({})", pluralize(*count, noun));
+    join_all(counts.iter().map(describe), ", ")
 }

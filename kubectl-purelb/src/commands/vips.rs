@@ -6,8 +6,8 @@ use crds::ServiceKey;
 use serde::Serialize;
 
 use crate::finding;
-use crate::render::{Report, TextColor, TextStyle, TextTable, format_age, or_dash};
-use crate::view::{Announcement, AssignedVip, ClusterView};
+use crate::render::{Report, TextColor, TextStyle, TextTable, format_age, or_dash, pluralize, text_if};
+use crate::view::{Announcement, AssignedVip, ClusterView, ServiceView};
 
 /// Options of `vips`.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -29,13 +29,27 @@ pub struct VipFilter {
     pub problems: bool,
 }
 
+impl VipFilter {
+    fn selects_service(&self, key: &ServiceKey) -> bool {
+        self.namespace.iter().all(|namespace| *namespace == key.namespace)
+    }
+
+    fn selects_row(&self, row: &VipRow) -> bool {
+        let is_owner = |node: &String| row.owner.as_ref().is_some_and(|owner| owner.starts_with(node.as_str()));
+        (self.ip.is_none() || self.ip == row.address)
+            && (self.group.is_none() || self.group == row.group)
+            && self.node.as_ref().is_none_or(is_owner)
+            && (!self.problems || !row.is_healthy)
+    }
+}
+
 /// Addresses, and Services without one.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VipsReport {
     pub(crate) vips: Vec<VipRow>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) not_asked: Vec<String>,
+    #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) failed_reads: Vec<String>,
 }
 
 /// An address, or a Service without one.
@@ -59,9 +73,9 @@ pub struct VipRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) standby: Option<String>,
     /// Since when the standby probes the owner, if it reports that.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) watched_since: Option<String>,
-    /// How many nodes have it, where it is routed.
+    #[serde(rename = "watchedSince", skip_serializing_if = "Option::is_none")]
+    pub(crate) probed_since: Option<String>,
+    /// The number of nodes that hold a routed address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) routed_by: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,211 +85,142 @@ pub struct VipRow {
     pub(crate) endpoint_nodes: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sharing_key: Option<String>,
-    pub(crate) well: bool,
+    #[serde(rename = "well")]
+    pub(crate) is_healthy: bool,
     pub(crate) state: String,
 }
 
 /// The addresses that match the filter.
 pub fn list_vips(view: &ClusterView<'_>, filter: &VipFilter) -> VipsReport {
     let standbys = view.standby_nodes();
-    let mut rows: Vec<VipRow> = Vec::new();
+    let mut vips = Vec::new();
     for (ip, holders) in view.services_by_address() {
-        let Some((key, vip)) = holders.first().copied() else {
-            continue;
-        };
-
-        let is_selected = |key: &ServiceKey| {
-            filter
-                .namespace
-                .as_ref()
-                .is_none_or(|namespace| *namespace == key.namespace)
-        };
-        if !holders.iter().any(|(key, _)| is_selected(key))
-            || filter
-                .group
-                .as_ref()
-                .is_some_and(|group| vip.group.as_ref() != Some(group))
-        {
-            continue;
+        if holders.iter().any(|(key, _)| filter.selects_service(key)) {
+            vips.extend(address_row(view, &holders, standbys.get(&ip)));
         }
+    }
 
-        let sharing_key = match view.services.get(key).map(|managed| &managed.request_result) {
-            Some(decisions::allocation::request::ParsedService::Request(request)) => {
-                request.claim.sharing_key().map(ToOwned::to_owned)
-            }
-            _ => None,
-        };
-        let mut row = VipRow {
-            address: Some(ip),
-            services: holders.iter().map(|(key, _)| key.to_string()).collect(),
-            group: vip.group.clone(),
-            endpoint_nodes: max_endpoint_nodes(view, &holders),
-            sharing_key: sharing_key.filter(|_| holders.len() > 1),
-            well: true,
-            state: "ok".to_owned(),
-            ..VipRow::default()
-        };
+    let pending = view.services_without_address();
+    let pending = pending.filter(|(key, _)| filter.selects_service(key));
+    vips.extend(pending.map(|(key, managed)| pending_row(view, key, managed)));
+    vips.retain(|row| filter.selects_row(row));
+    VipsReport {
+        vips,
+        failed_reads: view.cluster.failed_read_messages(),
+    }
+}
 
-        match &vip.announcement {
+fn address_row(
+    view: &ClusterView<'_>,
+    holders: &[(&ServiceKey, &AssignedVip)],
+    standby: Option<&String>,
+) -> Option<VipRow> {
+    let (key, vip) = *holders.first()?;
+    let request = view.services.get(key).and_then(ServiceView::request);
+    let sharing_key = request.and_then(|request| request.claim.sharing_key());
+    let announced = holders.iter().filter_map(|(key, _)| view.announced_service(key));
+    let mut row = VipRow {
+        address: Some(vip.ip),
+        services: holders.iter().map(|(key, _)| key.to_string()).collect(),
+        group: vip.group.clone(),
+        endpoint_nodes: announced
+            .map(|service| service.endpoint_nodes.len())
+            .fold(0, usize::max),
+        sharing_key: sharing_key.filter(|_| holders.len() > 1).map(ToOwned::to_owned),
+        ..VipRow::default()
+    };
+    row.set_announcement(view, vip, standby);
+
+    let mut services = holders.iter().filter_map(|(key, _)| view.services.get(*key));
+    match services.find_map(|managed| managed.pending.as_ref()) {
+        _ if !row.is_healthy => {}
+        Some(pending) => (row.is_healthy, row.state) = (pending.is_partial, pending.message.clone()),
+        None if row.endpoint_nodes == 0 && view.cluster.was_read("endpointslices") => row.state += ", no endpoint",
+        None => {}
+    }
+    Some(row)
+}
+
+fn pending_row(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> VipRow {
+    let pending = managed.pending.as_ref();
+    let since = pending.and_then(|pending| pending.since);
+    let state = pending.map(|pending| pending.message.clone());
+    let state = state.or_else(|| Some(finding::check_service(view, key, managed).first()?.message.clone()));
+    VipRow {
+        services: vec![key.to_string()],
+        group: pending.and_then(|pending| pending.group.clone()),
+        since: since.map(|since| since.to_string()),
+        seconds: since.map(|since| view.seconds_since(since)),
+        state: state.unwrap_or_else(|| "waiting for the allocator".to_owned()),
+        ..VipRow::default()
+    }
+}
+
+impl VipRow {
+    fn set_announcement(&mut self, view: &ClusterView<'_>, vip: &AssignedVip, standby: Option<&String>) {
+        (self.is_healthy, self.state) = match &vip.announcement {
             Announcement::Local {
                 node,
                 interface,
                 since,
-                stale_seconds: stale,
+                stale_seconds,
             } => {
-                row.owner = Some(node.clone());
-                row.interface = Some(interface.clone());
-                row.standby = standbys.get(&ip).filter(|standby| *standby != node).cloned();
-                row.watched_since = row
-                    .standby
-                    .as_ref()
-                    .and_then(|standby| probed_since(view, standby, node, ip));
-                row.since = since.map(|since| since.to_string());
-                row.seconds = since.map(|since| view.seconds_since(since));
-                if let Some(seconds) = stale {
-                    row.well = false;
-                    row.state = format!("its node has not reported for {}", format_age(*seconds));
+                let standby = standby.filter(|standby| *standby != node);
+                let probe = standby.and_then(|standby| view.probe_of_owner(standby, node, vip.ip));
+                self.owner = Some(node.clone());
+                self.interface = Some(interface.clone());
+                self.standby = standby.cloned();
+                self.probed_since = probe.and_then(|probe| Some(probe.since.as_ref()?.0.to_string()));
+                self.since = since.map(|since| since.to_string());
+                self.seconds = since.map(|since| view.seconds_since(since));
+
+                match stale_seconds {
+                    Some(age) => (false, format!("its node has not reported for {}", format_age(*age))),
+                    None => (true, "ok".to_owned()),
                 }
             }
             Announcement::Routed { remark } => {
-                row.routed_by = Some(view.routing_node_count());
-                row.state = match remark {
-                    Some(remark) => remark.clone(),
-                    None => "ok, routed".to_owned(),
-                };
-                row.well = remark.is_none();
+                self.routed_by = Some(view.routing_agents().count());
+                (remark.is_none(), remark.as_deref().unwrap_or("ok, routed").to_owned())
             }
-            Announcement::Nobody { message, .. } => {
-                row.well = false;
-                row.state = format!("not announced: {message}");
-            }
-            Announcement::Unreported => "not announced yet".clone_into(&mut row.state),
-        }
-
-        if row.well
-            && let Some(managed) = holders
-                .iter()
-                .find_map(|(key, _)| view.services.get(*key).filter(|managed| managed.pending.is_some()))
-        {
-            let pending = managed.pending.as_ref();
-            row.state = pending.map(|pending| pending.message.clone()).unwrap_or_default();
-            row.well = pending.is_some_and(|pending| pending.is_partial);
-        } else if row.well && row.endpoint_nodes == 0 && view.cluster.was_read("endpointslices") {
-            row.state.push_str(", no endpoint");
-        }
-        rows.push(row);
-    }
-
-    rows.extend(pending_rows(view, filter));
-    rows.retain(|row| {
-        let is_owner = |node: &String| row.owner.as_ref().is_some_and(|owner| owner.starts_with(node.as_str()));
-        filter.ip.is_none_or(|ip| row.address == Some(ip))
-            && filter.node.as_ref().is_none_or(is_owner)
-            && (!filter.problems || !row.well)
-    });
-
-    VipsReport {
-        vips: rows,
-        not_asked: super::check::failed_read_messages(view.cluster),
-    }
-}
-
-/// The largest number of nodes with endpoints among the Services of an address.
-fn max_endpoint_nodes(view: &ClusterView<'_>, holders: &[(&ServiceKey, &AssignedVip)]) -> usize {
-    let services = holders.iter().filter_map(|(key, _)| view.announced_service(key));
-    services
-        .map(|service| service.endpoint_nodes.len())
-        .max()
-        .unwrap_or_default()
-}
-
-/// Since when a standby probes the owner of an address, if it reports that.
-fn probed_since(view: &ClusterView<'_>, standby: &str, owner: &str, ip: IpAddr) -> Option<String> {
-    let since = view.probe_of_owner(standby, owner, ip)?.since.as_ref()?;
-    Some(since.0.to_string())
-}
-
-fn pending_rows<'v>(view: &'v ClusterView<'_>, filter: &'v VipFilter) -> impl Iterator<Item = VipRow> + 'v {
-    view.services_without_address().filter_map(move |(key, managed)| {
-        if filter
-            .namespace
-            .as_ref()
-            .is_some_and(|namespace| *namespace != key.namespace)
-        {
-            return None;
-        }
-
-        let pending = managed.pending.as_ref();
-        let group = pending.and_then(|pending| pending.group.clone());
-        if filter
-            .group
-            .as_ref()
-            .is_some_and(|selected| group.as_ref() != Some(selected))
-        {
-            return None;
-        }
-
-        let findings = finding::service_findings(view, key, managed);
-        let state = match pending {
-            Some(pending) => pending.message.clone(),
-            None => findings.first().map_or_else(
-                || "waiting for the allocator".to_owned(),
-                |finding| finding.message.clone(),
-            ),
+            Announcement::Nobody { message, .. } => (false, format!("not announced: {message}")),
+            Announcement::Unreported => (true, "not announced yet".to_owned()),
         };
-        Some(VipRow {
-            services: vec![key.to_string()],
-            group,
-            since: pending.and_then(|pending| pending.since).map(|since| since.to_string()),
-            seconds: pending
-                .and_then(|pending| pending.since)
-                .map(|since| view.seconds_since(since)),
-            state,
-            ..VipRow::default()
-        })
-    })
+    }
+
+    /// The cells ADDRESS, SERVICE, GROUP, OWNER and STANDBY.
+    pub(crate) fn main_cells(&self) -> [String; 5] {
+        let more = self.services.len().saturating_sub(1) + self.more_services.unwrap_or_default();
+        let service = self.services.first().cloned().unwrap_or_default();
+        let routing_nodes = self.routed_by.map(|nodes| pluralize(nodes, "node"));
+        [
+            self.address.map_or_else(|| "<pending>".to_owned(), |ip| ip.to_string()),
+            service + &text_if(more > 0, format!(" +{more}")),
+            or_dash(self.group.as_deref()),
+            or_dash(routing_nodes.or_else(|| self.owner.clone())),
+            or_dash(self.standby.as_deref()),
+        ]
+    }
 }
 
 impl Report for VipsReport {
     const KIND: &'static str = "Vips";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let mut heading = vec!["ADDRESS", "SERVICE", "GROUP", "OWNER", "STANDBY", "SINCE"];
-        if style.is_wide {
-            heading.extend(["WATCHED SINCE", "INTERFACE", "ENDPOINTS"]);
-        }
-        heading.push("STATE");
-        let mut table = TextTable::new(&heading);
-
+        let wide = text_if(style.is_wide, "WATCHED SINCE, INTERFACE, ENDPOINTS, ");
+        let mut table = TextTable::new(&format!("ADDRESS, SERVICE, GROUP, OWNER, STANDBY, SINCE, {wide}STATE"));
         for row in &self.vips {
-            let owner = match row.routed_by {
-                Some(1) => "1 node".to_owned(),
-                Some(nodes) => format!("{nodes} nodes"),
-                None => or_dash(row.owner.as_deref()),
-            };
-            let service = match row.services.as_slice() {
-                [] => String::new(),
-                [only] => only.clone(),
-                [first, others @ ..] => format!("{first} +{}", others.len()),
-            };
-
-            let mut cells = vec![
-                row.address.map_or_else(|| "<pending>".to_owned(), |ip| ip.to_string()),
-                service,
-                or_dash(row.group.as_deref()),
-                owner,
-                or_dash(row.standby.as_deref()),
-                row.seconds.map_or_else(|| "–".to_owned(), format_age),
-            ];
+            let mut cells = row.main_cells().to_vec();
+            cells.push(or_dash(row.seconds.map(format_age)));
             if style.is_wide {
-                cells.push(or_dash(row.watched_since.as_deref()));
+                cells.push(or_dash(row.probed_since.as_deref()));
                 cells.push(or_dash(row.interface.as_deref()));
-                cells.push(format!("on {}", crate::render::pluralize(row.endpoint_nodes, "node")));
+                cells.push(format!("on {}", pluralize(row.endpoint_nodes, "node")));
             }
 
             let shared = row.sharing_key.as_ref().map(|key| format!(", shared (key {key})"));
             cells.push(format!("{}{}", row.state, shared.unwrap_or_default()));
-            table.add_colored_row(cells, (!row.well).then_some(TextColor::Red));
+            table.add_colored_row(cells, (!row.is_healthy).then_some(TextColor::Red));
         }
 
         if table.is_empty() {

@@ -1,8 +1,9 @@
-//! The codes of all findings, each with its explanation. `check --explain` prints it, and docs/codes.md is made from it.
+//! The codes of all findings, each with its explanation. `check --explain` prints it, and docs/codes.md is made from
+//! it.
 
 use std::fmt::Write as _;
 
-use super::{FindingArea, FindingCode, Severity, area_of_code};
+use super::model::{FindingArea, FindingCode, Severity, area_of_code};
 
 macro_rules! codes {
     ($($name:ident $severity:ident $title:literal $cause:literal $see:literal $fix:literal;)*) => {
@@ -24,23 +25,24 @@ macro_rules! codes {
 
 codes! {
     PLB101 Error "the API server has no ServiceGroups"
-        "The custom resource definitions of purelb.io are missing. Either nothing is installed, or somebody deleted the definitions, and with \
-         them all ServiceGroups and LBNodeAgents."
+        "The custom resource definitions of purelb.io are missing. Either nothing is installed, or somebody deleted \
+         the definitions, and with them all ServiceGroups and LBNodeAgents."
         "`kubectl get crd servicegroups.purelb.io`"
-        "[Install](install.md) the load balancer. If it was installed before, apply the definitions and your ServiceGroups again.";
+        "[Install](install.md) the load balancer. If it was installed before, apply the definitions and your \
+         ServiceGroups again.";
     PLB102 Error "no allocator is active"
-        "The allocators elect one of them with the Lease `purelb-allocator`. Nobody holds the Lease, or its holder no longer renews it. Services \
-         keep their addresses. New Services get none, and deleted Services give none back."
+        "The allocators elect one of them with the Lease `purelb-allocator`. Nobody holds the Lease, or its holder no \
+         longer renews it. Services keep their addresses. New Services get none, and deleted Services give none back."
         "`kubectl get pods -n purelb -l component=allocator` and `kubectl get lease -n purelb purelb-allocator -o yaml`"
         "Read the log and the events of the allocator's Pods. If there is no Pod, look at the Deployment `allocator`.";
     PLB103 Error "a Pod of the load balancer does not start"
         "The message has the kubelet's reason: the image cannot be pulled, or the program ends right after its start."
         "`kubectl describe pod -n purelb POD` and `kubectl logs -n purelb POD --previous`"
-        "For `ErrImagePull` and `ImagePullBackOff`, import the image on the node or correct `image.repository`. For `CrashLoopBackOff`, the last \
-         lines of the log name the cause.";
+        "For `ErrImagePull` and `ImagePullBackOff`, import the image on the node or correct `image.repository`. For \
+         `CrashLoopBackOff`, the last lines of the log name the cause.";
     PLB104 Error "a node has no working agent"
-        "Each agent updates the LBNode of its node once a minute. This one never did, has stopped, or has been silent for more than two and a half \
-         minutes. Other nodes took over its addresses."
+        "Each agent updates the LBNode of its node once a minute. This one never did, has stopped, or has been silent \
+         for more than two and a half minutes. Other nodes took over its addresses."
         "`kubectl get lbnodes -n purelb` and `kubectl get pods -n purelb -l component=lbnodeagent -o wide`"
         "Check whether the node is up and reaches the API server, then look at the agent's Pod there.";
     PLB105 Warning "agents of different versions are running"
@@ -50,41 +52,41 @@ codes! {
     PLB106 Warning "another load balancer is in the cluster"
         "Two controllers that handle the same Service overwrite each other's address."
         "The message names the workload by which the other load balancer was recognised."
-        "Limit the other load balancer to Services of its own class, or remove it. [Migrate](coming-from.md) says how to take its Services \
-         over.";
+        "Limit the other load balancer to Services of its own class, or remove it. [Migrate](coming-from.md) says how \
+         to take its Services over.";
     PLB107 Error "this Kubernetes is too old"
         "The definitions use features of Kubernetes 1.31."
         "`kubectl version`"
         "Upgrade Kubernetes.";
     PLB108 Warning "PureLB's BGP speaker ends with its DaemonSet"
-        "PureLB runs k8gobgp in the DaemonSet `lbnodeagent`, and an installation replaces that DaemonSet. Then all routers lose the routes to \
-         routed addresses, unless another routing daemon announces them."
+        "PureLB runs k8gobgp in the DaemonSet `lbnodeagent`, and an installation replaces that DaemonSet. Then all \
+         routers lose the routes to routed addresses, unless another routing daemon announces them."
         "`kubectl get configs.bgp.purelb.io -A`"
-        "Run `kubectl purelb import purelb --values > bgp.yaml` and install with these values, or have a [routing daemon](routing.md) of your own \
-         announce `kube-lb0` before.";
+        "Run `kubectl purelb import purelb --values > bgp.yaml` and install with these values, or have a [routing \
+         daemon](routing.md) of your own announce `kube-lb0` before.";
     PLB109 Warning "the allocator does not take over an address that PureLB gave out"
-        "The address is in no ServiceGroup that the allocator reads, for example since it came from Netbox or another provider. The agents remove \
-         such an address from the nodes."
+        "The address is in no ServiceGroup that the allocator reads, for example since it came from Netbox or another \
+         provider. The agents remove such an address from the nodes."
         "`kubectl purelb explain SERVICE`"
         "Create a ServiceGroup that contains the address before you install, or give the Service a new address.";
     PLB110 Warning "a field of an object cannot be read"
-        "The API server has stored a value that the programs cannot represent, such as a number above 4294967295. They use the rest of the \
-         object. Other objects are not affected."
+        "The API server has stored a value that the programs cannot represent, such as a number above 4294967295. \
+         They use the rest of the object. Other objects are not affected."
         "`kubectl get events -A --field-selector reason=FieldUnreadable`"
         "Correct or remove the field that the message names.";
     PLB201 Error "agents do not receive gossip from each other"
-        "An agent that reaches no other agent announces all addresses that it can, also those that another node announces. The check reports an \
-         agent that has just died, too, until its LBNode is out of date."
+        "An agent that reaches no other agent announces all addresses that it can, also those that another node \
+         announces. The check reports an agent that has just died, too, until its LBNode is out of date."
         "The column MEMBERS of `kubectl purelb nodes`"
-        "Open TCP and UDP port 7934 between all nodes. All agents need the same key, which is in the Secret `purelb-memberlist`. The \
-         [ports](security.md) are listed in the docs.";
+        "Open TCP and UDP port 7934 between all nodes. All agents need the same key, which is in the Secret \
+         `purelb-memberlist`. The [ports](security.md) are listed in the docs.";
     PLB202 Warning "there is no LBNodeAgent"
         "Somebody deleted it, or a tool pruned it. The nodes announce on the interface of their default route."
         "`kubectl get lbnodeagents -A`"
         "Create the LBNodeAgent again. One without settings is enough: `spec: {local: {}}`.";
     PLB203 Error "no LBNodeAgent applies to a node"
-        "Each LBNodeAgent has a `nodeSelector`, and none selects this node. So the node announces nothing. If the LBNodeAgent that applied was \
-         deleted, the node goes on with it until its agent restarts."
+        "Each LBNodeAgent has a `nodeSelector`, and none selects this node. So the node announces nothing. If the \
+         LBNodeAgent that applied was deleted, the node goes on with it until its agent restarts."
         "`kubectl get lbnodeagents -n purelb` and `kubectl get node NODE --show-labels`"
         "Add the node's label to a `nodeSelector`, or create an LBNodeAgent without one.";
     PLB204 Warning "an LBNodeAgent applies to no node"
@@ -104,23 +106,23 @@ codes! {
         "`kubectl get lbnodeagents -A`"
         "Create it in that namespace, and delete this one.";
     PLB208 Error "all nodes are excluded"
-        "Every node has the label `node.kubernetes.io/exclude-from-external-load-balancers` or a taint of a node that is about to be deleted. So no \
-         node announces addresses. kubeadm sets the label on control-plane nodes."
+        "Every node has the label `node.kubernetes.io/exclude-from-external-load-balancers` or a taint of a node that \
+         is about to be deleted. So no node announces addresses. kubeadm sets the label on control-plane nodes."
         "`kubectl get nodes -L node.kubernetes.io/exclude-from-external-load-balancers`"
-        "Remove the label from some nodes: `kubectl label node NODE node.kubernetes.io/exclude-from-external-load-balancers-`. Or set \
-         `ignoreExcludeLabel` in their LBNodeAgent.";
+        "Remove the label from some nodes: `kubectl label node NODE \
+         node.kubernetes.io/exclude-from-external-load-balancers-`. Or set `ignoreExcludeLabel` in their LBNodeAgent.";
     PLB209 Error "a BGP session is down"
         "Routers behind this neighbour do not learn this node's routed addresses."
         "`kubectl purelb bgp sessions`"
-        "Check the neighbour's address, the AS numbers and the password on both sides, and whether TCP port 179 is open. See \
-         [routing](routing.md).";
+        "Check the neighbour's address, the AS numbers and the password on both sides, and whether TCP port 179 is \
+         open. See [routing](routing.md).";
     PLB210 Error "a routing daemon does not answer its agent"
         "The agent connects to the daemon's socket on the node, and gets no answer."
         "`kubectl purelb bgp sessions` shows the error."
         "Start the daemon, or correct `lbnodeagent.routingDaemon`.";
     PLB211 Warning "every node answers ARP for every address"
-        "kube-proxy is in IPVS mode and puts all addresses on an interface of each node. Without `strictARP` every node answers for them, and \
-         clients reach the wrong one."
+        "kube-proxy is in IPVS mode and puts all addresses on an interface of each node. Without `strictARP` every \
+         node answers for them, and clients reach the wrong one."
         "`kubectl get configmap -n kube-system kube-proxy -o yaml`"
         "Set `ipvs.strictARP: true` in that ConfigMap and restart kube-proxy.";
     PLB212 Warning "another LBNodeAgent takes precedence on a node"
@@ -128,31 +130,32 @@ codes! {
         "`kubectl get lbnodeagents -n purelb`"
         "Change the `nodeSelector` of one of them.";
     PLB213 Warning "agents do not answer on UDP port 7935"
-        "A firewall or a network policy drops the packets by which nodes monitor each other. Failover still works, but can take longer."
+        "A firewall or a network policy drops the packets by which nodes monitor each other. Failover still works, \
+         but can take longer."
         "`kubectl get lbnodes -n purelb`, column PROBLEM"
         "Open UDP port 7935 between all nodes. See [failover](failover.md).";
     PLB214 Error "kube-proxy does not work on a node"
-        "kube-proxy answered at its health port before. For half a minute it has not answered, or has reported an error. Connections to addresses \
-         of this node can fail."
+        "kube-proxy answered at its health port before. For half a minute it has not answered, or has reported an \
+         error. Connections to addresses of this node can fail."
         "`kubectl get pods -n kube-system -o wide --field-selector spec.nodeName=NODE`"
         "Read the log of kube-proxy on that node and restart it.";
     PLB215 Warning "the host or the network prevents forwarding"
-        "The node serves the connections that it receives, as with plain layer 2. Services answer, but their open connections break if the node \
-         with their address dies."
+        "The node serves the connections that it receives, as with plain layer 2. Services answer, but their open \
+         connections break if the node with their address dies."
         "`kubectl get lbnodes -n purelb -o wide`"
-        "Change what the message names; [Failover](failover.md#when-forwarding-is-off) lists all causes. To accept it, set \
-         `directServerReturn: false` in the ServiceGroups.";
+        "Change what the message names; [Failover](failover.md#when-forwarding-is-off) lists all causes. To accept \
+         it, set `directServerReturn: false` in the ServiceGroups.";
     PLB219 Warning "addresses of Services open the ports of a node"
-        "The node's agent cannot close other ports than those of the Services. So daemons of the node, such as SSH, and NodePorts answer \
-         on these addresses. The Services work."
+        "The node's agent cannot close other ports than those of the Services. So daemons of the node, such as SSH, \
+         and NodePorts answer on these addresses. The Services work."
         "`nft list table ip purelb-ports` on the node"
         "The message says what to change. `openNodePorts: true` in a ServiceGroup accepts open ports on its addresses.";
     PLB301 Error "no node has the subnet of a local group"
-        "Addresses of a `local` group are announced on an interface in their subnet. No node has one, so the group's addresses are not \
-         announced."
+        "Addresses of a `local` group are announced on an interface in their subnet. No node has one, so the group's \
+         addresses are not announced."
         "`kubectl purelb nodes` lists the subnets of all nodes."
-        "Correct the `subnet` of the range. Or let `localInterface` of the LBNodeAgent match the interface that has the subnet. Or make the group \
-         `remote`.";
+        "Correct the `subnet` of the range. Or let `localInterface` of the LBNodeAgent match the interface that has \
+         the subnet. Or make the group `remote`.";
     PLB302 Error "a ServiceGroup assigns no addresses"
         "It cannot be parsed, or an older group has some of its addresses. Services keep the addresses that they have."
         "`kubectl describe servicegroup -n purelb NAME`"
@@ -166,27 +169,31 @@ codes! {
         "`kubectl purelb pools`"
         "Add a range to the group.";
     PLB305 Error "a ServiceGroup is in the wrong namespace"
-        "Only ServiceGroups in the namespace of the load balancer are read. PureLB read those of all namespaces until version 0.16."
+        "Only ServiceGroups in the namespace of the load balancer are read. PureLB read those of all namespaces until \
+         version 0.16."
         "`kubectl get servicegroups -A`"
         "The message has the command that copies it. Then delete this one.";
     PLB306 Warning "no agent finds a routing daemon for routed addresses"
-        "Clients reach a routed address only if a router learns it from a routing daemon. Often the reason is a mistyped subnet: a group of \
-         `purelb.io/v1` is routed if no node has its subnet. The warning remains if a daemon runs that agents cannot ask, such as Calico's."
+        "Clients reach a routed address only if a router learns it from a routing daemon. Often the reason is a \
+         mistyped subnet: a group of `purelb.io/v1` is routed if no node has its subnet. The warning remains if a \
+         daemon runs that agents cannot ask, such as Calico's."
         "`kubectl purelb bgp sessions` and `kubectl purelb nodes`"
         "Correct the subnet, or run a [routing daemon](routing.md).";
     PLB307 Warning "Services keep addresses outside of their group"
         "The group was edited. That takes no address away from a Service."
         "`kubectl purelb pools` lists them as left over."
-        "To give a Service an address of the new ranges: `kubectl annotate service -n NAMESPACE NAME purelb.io/re-evaluate=true`.";
+        "To give a Service an address of the new ranges: `kubectl annotate service -n NAMESPACE NAME \
+         purelb.io/re-evaluate=true`.";
     PLB308 Warning "there is no ServiceGroup"
         "Services wait until a ServiceGroup exists."
         "`kubectl get servicegroups -A`"
         "Create one with the name `default` in the namespace of the load balancer. See [quick start](quick-start.md).";
     PLB309 Warning "other hosts use addresses of a ServiceGroup"
-        "Hosts outside the cluster answer for many addresses of the group. No Service gets these addresses. Only a few Services are moved away \
-         from such addresses at a time."
+        "Hosts outside the cluster answer for many addresses of the group. No Service gets these addresses. Only a \
+         few Services are moved away from such addresses at a time."
         "`kubectl purelb pools GROUP --map`"
-        "Give those hosts other addresses, or exclude the addresses from the group's ranges. See [allocation](allocation.md).";
+        "Give those hosts other addresses, or exclude the addresses from the group's ranges. See \
+         [allocation](allocation.md).";
     PLB310 Warning "a namespace has several ServiceGroups and no default"
         "Services of this namespace that name no group use the group `default`."
         "`kubectl get servicegroups -n purelb -o yaml`"
@@ -198,7 +205,8 @@ codes! {
     PLB402 Warning "an annotation belongs to another load balancer"
         "It is not read here."
         "`kubectl purelb explain SERVICE`"
-        "The message names the annotation that does the same. Keep the other one only while the other load balancer runs.";
+        "The message names the annotation that does the same. Keep the other one only while the other load balancer \
+         runs.";
     PLB403 Warning "the value of an annotation has no effect"
         "The value is not one of those that are allowed, or it does something other than it seems to say."
         "`kubectl purelb explain SERVICE`"
@@ -206,11 +214,13 @@ codes! {
     PLB404 Error "the load-balancer class is misspelt"
         "`spec.loadBalancerClass` resembles `purelb.io/purelb`, and no controller handles this Service."
         "`kubectl get service -n NAMESPACE NAME -o jsonpath={.spec.loadBalancerClass}`"
-        "Delete the Service and create it again with the right class. Kubernetes does not allow changing the class of a load balancer.";
+        "Delete the Service and create it again with the right class. Kubernetes does not allow changing the class of \
+         a load balancer.";
     PLB410 Error "the ServiceGroup does not exist"
         "The Service names a group that does not exist, or names none and there is no group `default`."
         "`kubectl purelb pools`"
-        "The message lists the groups that exist. Correct the annotation `purelb.io/service-group`, or create the group.";
+        "The message lists the groups that exist. Correct the annotation `purelb.io/service-group`, or create the \
+         group.";
     PLB411 Error "the ServiceGroup is invalid"
         "The Service waits for a group that assigns no addresses."
         "`kubectl purelb check` reports the group with PLB302."
@@ -228,7 +238,8 @@ codes! {
         "`kubectl purelb explain ADDRESS`"
         "Correct `purelb.io/addresses`, or add a range that contains the address.";
     PLB415 Error "the Service cannot share the address that it asks for"
-        "Another Service has the address and uses the same port, another sharing key, or is in a namespace that is not allowed."
+        "Another Service has the address and uses the same port, another sharing key, or is in a namespace that is \
+         not allowed."
         "`kubectl purelb explain ADDRESS`"
         "The rules for shared addresses are in [allocation](allocation.md).";
     PLB416 Error "the namespace cannot use the ServiceGroup"
@@ -244,22 +255,24 @@ codes! {
         "`kubectl purelb explain SERVICE`"
         "Remove one of the two settings.";
     PLB419 Error "another controller replaced the Service's address"
-        "The Service's own address remains reserved for it. It is not announced until the other entry is removed. K3s' servicelb does this."
+        "The Service's own address remains reserved for it. It is not announced until the other entry is removed. \
+         K3s' servicelb does this."
         "`kubectl get service -n NAMESPACE NAME -o yaml`, field `status.loadBalancer`"
         "Stop the other controller, for example K3s' with `--disable=servicelb`.";
     PLB420 Error "the allocator has not handled a Service"
-        "There is a free address for the Service, and the allocator has not assigned it. The allocator is not running, is cut off from the API \
-         server, or an admission policy rejects its update."
+        "There is a free address for the Service, and the allocator has not assigned it. The allocator is not \
+         running, is cut off from the API server, or an admission policy rejects its update."
         "`kubectl purelb status` and `kubectl purelb logs SERVICE`"
         "Follow PLB102 if no allocator is active. Otherwise the log names the error.";
     PLB421 Warning "another controller gave the Service its address"
         "The Service keeps that address. The allocator gives it no other, and the agents do not announce it."
         "`kubectl purelb explain SERVICE`"
-        "To have the Service handled here with the same address, run `kubectl purelb move NAMESPACE/NAME`; a ServiceGroup must contain the address. \
-         To leave it to the other controller, create it again with that controller's `loadBalancerClass`: the class of an existing load balancer \
-         cannot be changed.";
+        "To have the Service handled here with the same address, run `kubectl purelb move NAMESPACE/NAME`; a \
+         ServiceGroup must contain the address. To leave it to the other controller, create it again with that \
+         controller's `loadBalancerClass`: the class of an existing load balancer cannot be changed.";
     PLB422 Note "the Service has only some of the addresses that it asks for"
-        "It asks for `PreferDualStack` and its group has one IP family. Or it asks for an address of each range, and some ranges are full."
+        "It asks for `PreferDualStack` and its group has one IP family. Or it asks for an address of each range, and \
+         some ranges are full."
         "`kubectl purelb explain SERVICE`"
         "Add a range, if the Service needs the missing address.";
     PLB430 Error "no node announces an address"
@@ -279,8 +292,8 @@ codes! {
         "`kubectl purelb bgp routes`"
         "Check the routing daemon of the nodes in the message.";
     PLB434 Error "the node that announced an address is silent"
-        "No other node reported that it took over. Either no other node can announce the address, or all agents are cut off from the API \
-         server."
+        "No other node reported that it took over. Either no other node can announce the address, or all agents are \
+         cut off from the API server."
         "`kubectl purelb nodes`"
         "Check the node, and the connection of the agents to the API server.";
     PLB435 Note "the Service has no ready endpoint"
@@ -290,15 +303,16 @@ codes! {
     PLB436 Error "an address does not answer inside the cluster"
         "`check --traffic` could not connect from a Pod or from a node, although a Pod of the Service is ready."
         "`kubectl purelb check --traffic`"
-        "Check that the program in the Pod listens on `targetPort`, that kube-proxy works on the node in the message, and that no NetworkPolicy \
-         blocks the connection.";
+        "Check that the program in the Pod listens on `targetPort`, that kube-proxy works on the node in the message, \
+         and that no NetworkPolicy blocks the connection.";
     PLB501 Error "the API server would reject an object"
-        "An object in the files of `check -f` has an unknown field, a wrong type or an invalid value, or breaks a rule of its definition. The \
-         other checks leave it out."
+        "An object in the files of `check -f` has an unknown field, a wrong type or an invalid value, or breaks a \
+         rule of its definition. The other checks leave it out."
         "`kubectl apply --dry-run=server -f FILE`"
         "Correct the field that the message names. The [reference](reference.md) lists all fields.";
     PLB502 Warning "files were not checked"
-        "The files of `check -f` contain no Service, ServiceGroup or LBNodeAgent, or a file in a directory is not valid YAML."
+        "The files of `check -f` contain no Service, ServiceGroup or LBNodeAgent, or a file in a directory is not \
+         valid YAML."
         "The message names the file."
         "Pass the manifests that you apply. Render templates first, for example with `helm template`.";
     PLB503 Note "an object belongs to another load balancer"
@@ -333,51 +347,35 @@ pub fn markdown_to_text(markdown: &str) -> String {
 /// docs/codes.md.
 pub fn render_codes_page() -> String {
     let mut page = String::from(
-        "# Codes\n\n<!-- made by `make crds` -->\n\n`kubectl purelb check` reports these problems. `kubectl purelb check --explain CODE` prints \
-         the same text.\n\n| Severity | Meaning |\n|---|---|\n",
+        "# Codes\n\n<!-- made by `make crds` -->\n\n`kubectl purelb check` reports these problems. `kubectl purelb \
+         check --explain CODE` prints the same text.\n\n| Severity | Meaning |\n|---|---|\n",
     );
     for severity in [Severity::Error, Severity::Warning, Severity::Note] {
-        let _ = writeln!(
-            page,
-            "| {} {} | {} |",
-            severity.symbol(),
-            severity.name(),
-            severity.meaning()
-        );
+        let (symbol, name) = (severity.symbol(), severity.name());
+        let _ = writeln!(page, "| {symbol} {name} | {} |", severity.meaning());
     }
 
     page.push_str("\nThe examples assume the namespace `purelb`.\n");
 
     for section in FindingArea::ALL {
-        let mut title = section.title().to_owned();
-        if let Some(first) = title.get_mut(..1) {
-            first.make_ascii_uppercase();
-        }
+        let title = capitalize(section.title());
         let _ = writeln!(page, "\n## {title}\n\n| Problem | Check and fix |\n|---|---|");
 
         for code in CODES.iter().filter(|code| area_of_code(code.name) == section) {
-            let sign = code.severity.symbol();
-            let FindingCode {
-                name,
-                title,
-                cause,
-                how_to_check,
-                fix,
-                ..
-            } = code;
-
-            let mut title = (*title).to_owned();
-            if let Some(first) = title.get_mut(..1) {
-                first.make_ascii_uppercase();
-            }
+            let (symbol, name, title) = (code.severity.symbol(), code.name, capitalize(code.title));
             let anchor = name.to_lowercase();
-            let [cause, see, fix] = [cause, how_to_check, fix].map(|text| text.replace('|', "\\|"));
+            let [cause, check, fix] = [code.cause, code.how_to_check, code.fix].map(|text| text.replace('|', "\\|"));
             let _ = writeln!(
                 page,
-                "| <a id=\"{anchor}\"></a>{sign} **{name}: {title}.** {cause} | {see}<br>**Fix:** {fix} |"
+                "| <a id=\"{anchor}\"></a>{symbol} **{name}: {title}.** {cause} | {check}<br>**Fix:** {fix} |"
             );
         }
     }
 
     page
+}
+
+fn capitalize(text: &str) -> String {
+    let (first, rest) = text.split_at_checked(1).unwrap_or(("", text));
+    first.to_ascii_uppercase() + rest
 }

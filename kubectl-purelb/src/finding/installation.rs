@@ -5,26 +5,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
-use super::{Finding, PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108, PLB110};
+use super::codes::{PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108, PLB110};
+use super::model::Finding;
 use crate::cluster::{ClusterSnapshot, ForeignBalancer};
-use crate::render::format_age;
+use crate::render::{format_age, join_all, join_first};
 use crate::view::{AgentLiveness, ClusterView, NodeAgent};
 
 const MIN_KUBERNETES_VERSION: (u32, u32) = (1, 31);
-/// A Lease may be overdue by this much, which allows for the time that the read takes.
-const LEASE_GRACE_SECONDS: i64 = 5;
 
-pub(super) fn collect(view: &ClusterView<'_>) -> Vec<Finding> {
+pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let cluster = view.cluster;
     let mut findings = check_prerequisites(view);
     if !cluster.has_crds {
-        let message = "the API server has no ServiceGroups, so nothing is installed. Install with helm install or kubectl apply -f install.yaml; kubectl purelb check --pre checks the cluster before";
-        findings.push(Finding::new(&PLB101, "purelb.io", message));
+        let message = "the API server has no ServiceGroups, so nothing is installed. Install with helm install or \
+                       kubectl apply -f install.yaml; kubectl purelb check --pre checks the cluster before";
+        findings.push(PLB101.finding("purelb.io", message));
         return findings;
     }
 
     let unreadable = cluster.parse_faults.iter();
-    findings.extend(unreadable.map(|(object, fault)| Finding::new(&PLB110, object, fault.to_string())));
+    findings.extend(unreadable.map(|(object, fault)| PLB110.finding(object, fault.to_string())));
     findings.extend(check_lease(cluster));
     findings.extend(cluster.pods.iter().filter_map(check_pod));
     if cluster.was_read("lbnodes") {
@@ -43,36 +43,35 @@ pub(super) fn check_prerequisites(view: &ClusterView<'_>) -> Vec<Finding> {
     {
         let (major, minor) = MIN_KUBERNETES_VERSION;
         let message = format!("Kubernetes {version} is too old: {major}.{minor} is the oldest that works. Upgrade it");
-        findings.push(Finding::new(&PLB107, "Kubernetes", message));
+        findings.push(PLB107.finding("Kubernetes", message));
     }
 
     if let Some(workload) = &view.cluster.purelb_speaker {
-        let message = "PureLB's BGP speaker runs in it, and ends when an installation replaces it. Then routers lose all routed addresses, unless \
-                       another routing daemon announces them. Its settings as values of the chart: kubectl purelb import purelb --values";
-        findings.push(Finding::new(&PLB108, workload, message));
+        let message = "PureLB's BGP speaker runs in it, and ends when an installation replaces it. Then routers lose \
+                       all routed addresses, unless another routing daemon announces them. Its settings as values of \
+                       the chart: kubectl purelb import purelb --values";
+        findings.push(PLB108.finding(workload, message));
     }
 
     let mut by_balancer: BTreeMap<(&str, &str), Vec<&ForeignBalancer>> = BTreeMap::new();
     for balancer in &view.cluster.foreign_balancers {
-        by_balancer
-            .entry((balancer.name, balancer.advice))
-            .or_default()
-            .push(balancer);
+        let key = (balancer.name, balancer.advice);
+        by_balancer.entry(key).or_default().push(balancer);
     }
     for ((name, advice), workloads) in by_balancer {
-        let workload_names: Vec<&str> = workloads.iter().map(|balancer| balancer.workload.as_str()).collect();
-        let workload_names = crate::render::join_first(&workload_names, 2, ", ");
+        let workload_names = join_first(workloads.iter().map(|balancer| &balancer.workload), 2, ", ");
         let mut classes = workloads.iter().filter_map(|balancer| balancer.class.as_ref());
         let message = match classes.find(|class| view.classes.serves(Some(class.as_str()))) {
             Some(class) => format!(
-                "{name} ({workload_names}) serves the class {class}, too, and only one controller can. Remove it, or remove the class from \
-                 loadBalancerClasses"
+                "{name} ({workload_names}) serves the class {class}, too, and only one controller can. Remove it, or \
+                 remove the class from loadBalancerClasses"
             ),
             None => format!(
-                "{name} is in the cluster ({workload_names}) and may handle the same Services. Then both overwrite each other's addresses. {advice}"
+                "{name} is in the cluster ({workload_names}) and may handle the same Services. Then both overwrite \
+                 each other's addresses. {advice}"
             ),
         };
-        findings.push(Finding::new(&PLB106, name, message));
+        findings.push(PLB106.finding(name, message));
     }
     findings
 }
@@ -84,16 +83,6 @@ fn parse_version(version: &str) -> Option<(u32, u32)> {
     Some((major, minor.parse().ok()?))
 }
 
-/// The Lease's holder, the seconds since its renewal, and whether it is still valid; `None` without a holder.
-pub fn lease_state(cluster: &ClusterSnapshot) -> Option<(&str, i64, bool)> {
-    let spec = cluster.lease.as_ref()?.spec.as_ref()?;
-    let holder = spec.holder_identity.as_deref().filter(|holder| !holder.is_empty())?;
-    let renewed = spec.renew_time.as_ref()?.0;
-    let age_seconds = cluster.now.duration_since(renewed).as_secs();
-    let duration = i64::from(spec.lease_duration_seconds.unwrap_or(10));
-    Some((holder, age_seconds, age_seconds <= duration + LEASE_GRACE_SECONDS))
-}
-
 fn check_lease(cluster: &ClusterSnapshot) -> Option<Finding> {
     if !cluster.was_read("leases") {
         return None;
@@ -101,32 +90,28 @@ fn check_lease(cluster: &ClusterSnapshot) -> Option<Finding> {
 
     let list_pods = "kubectl get pods -l component=allocator";
     let namespace = &cluster.namespace;
-    let message = match lease_state(cluster) {
-        Some((_, _, true)) => return None,
-        Some((holder, age_seconds, false)) => format!(
-            "no allocator is active: {holder} renewed the Lease {} ago and not since. No Service gets an address or gives one back; \
-             Services keep theirs. Check the allocator's Pods: {list_pods} -n {namespace}",
-            format_age(age_seconds)
+    let message = match cluster.leader_lease() {
+        Some(lease) if lease.is_valid => return None,
+        Some(lease) => format!(
+            "no allocator is active: {} renewed the Lease {} ago and not since. No Service gets an address or gives \
+             one back; Services keep theirs. Check the allocator's Pods: {list_pods} -n {namespace}",
+            lease.holder,
+            format_age(lease.age_seconds)
         ),
         None => format!(
-            "no allocator is active: none holds the Lease, so no Service gets an address. Check the allocator's Pods: {list_pods} -n {namespace}"
+            "no allocator is active: none holds the Lease, so no Service gets an address. Check the allocator's Pods: \
+             {list_pods} -n {namespace}"
         ),
     };
 
-    Some(Finding::new(
-        &PLB102,
-        format!("Lease {namespace}/{}", crds::LEASE),
-        message,
-    ))
+    Some(PLB102.finding(format!("Lease {namespace}/{}", crds::LEASE), message))
 }
 
 /// Why a container of a Pod does not run.
 fn container_problem(pod: &Pod) -> Option<String> {
-    let statuses = pod.status.iter().flat_map(|status| {
-        let init = status.init_container_statuses.iter().flatten();
-        init.chain(status.container_statuses.iter().flatten())
-    });
-    statuses.into_iter().find_map(|status| {
+    let status = pod.status.as_ref()?;
+    let init = status.init_container_statuses.iter();
+    init.chain(&status.container_statuses).flatten().find_map(|status| {
         let waiting = status.state.as_ref()?.waiting.as_ref()?;
         let reason = waiting.reason.as_deref()?;
         let is_failure = ["BackOff", "Err", "Invalid"].iter().any(|part| reason.contains(part));
@@ -144,7 +129,7 @@ fn check_pod(pod: &Pod) -> Option<Finding> {
     let namespace = pod.namespace().unwrap_or_default();
     let name = pod.name_any();
     let message = format!("{problem}. Read its log: kubectl logs -n {namespace} {name} --previous");
-    Some(Finding::new(&PLB103, format!("Pod {namespace}/{name}"), message))
+    Some(PLB103.finding(format!("Pod {namespace}/{name}"), message))
 }
 
 fn check_agent(name: &str, agent: &NodeAgent<'_>) -> Option<Finding> {
@@ -170,26 +155,18 @@ fn check_agent(name: &str, agent: &NodeAgent<'_>) -> Option<Finding> {
             format_age(seconds)
         ),
     };
-    Some(Finding::new(&PLB104, object, message))
+    Some(PLB104.finding(object, message))
 }
 
 fn check_versions(view: &ClusterView<'_>) -> Option<Finding> {
-    let reporting = view
-        .agents
-        .values()
-        .filter(|agent| agent.liveness == AgentLiveness::Reporting);
-    let versions: BTreeSet<&str> = reporting
-        .filter_map(|agent| agent.status.map(|status| status.version.as_str()))
-        .filter(|version| !version.is_empty())
-        .collect();
-
+    let versions = view.agent_reports().map(|(_, status)| &status.version);
+    let versions: BTreeSet<&String> = versions.filter(|version| !version.is_empty()).collect();
     (versions.len() > 1).then(|| {
-        let sorted: Vec<&str> = versions.into_iter().collect();
         let message = format!(
             "agents of versions {} are running. Finish the upgrade: kubectl rollout status daemonset/lbnodeagent -n {}",
-            sorted.join(" and "),
+            join_all(versions, " and "),
             view.cluster.namespace
         );
-        Finding::new(&PLB105, "DaemonSet lbnodeagent", message)
+        PLB105.finding("DaemonSet lbnodeagent", message)
     })
 }

@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use crds::bgp::{As, BfdTimers, BgpConfig, BgpNeighbor, SecretKey};
+use crds::bgp::{BfdTimers, BgpConfig, BgpNeighbor, SecretKey};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
-use super::ImportDraft;
+use super::draft::{BgpSessionSettings, ImportDraft};
 use super::field::InputField;
 
 /// Hops to a neighbor for which the other load balancer only switches multihop on.
@@ -16,31 +16,6 @@ const BGP_PORT: u16 = 179;
 /// Timers of an LBNodeAgent that sets none.
 const DEFAULT_BFD_INTERVAL: u16 = 300;
 const DEFAULT_BFD_MULTIPLIER: u8 = 3;
-
-/// A session of nodes with a router.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct BgpSessionSettings {
-    /// Name by which advertisements refer to it.
-    pub(super) name: Option<String>,
-    /// An IP address, or `gateway`.
-    pub(super) address: Option<String>,
-    /// Interface that leads to the router, for a session without an address.
-    pub(super) interface: Option<String>,
-    pub(super) peer_as: Option<As>,
-    pub(super) local_as: Option<u32>,
-    pub(super) port: Option<u16>,
-    pub(super) multihop: Option<u8>,
-    pub(super) secret: Option<SecretKey>,
-    /// The password is in the settings themselves, and not in a Secret.
-    pub(super) has_inline_password: bool,
-    /// None: no BFD.
-    pub(super) bfd: Option<BfdTimers>,
-    /// In seconds.
-    pub(super) hold_time: Option<u16>,
-    pub(super) has_graceful_restart: bool,
-    /// Any of these selects a node; none: all nodes.
-    pub(super) selectors: Vec<LabelSelector>,
-}
 
 impl BgpSessionSettings {
     /// The entries of `spec.bgp.neighbors`, one for each selector; none without a router or its AS number.
@@ -74,10 +49,8 @@ impl BgpSessionSettings {
 /// Adds a session, and a remark with the steps that remain for the user.
 pub(super) fn add_session(draft: &mut ImportDraft, origin: &str, session: BgpSessionSettings) {
     if session.to_neighbors().is_empty() {
-        draft.add_failure(
-            origin,
-            "it is a BGP session without a router or its AS number, and is left out",
-        );
+        let message = "it is a BGP session without a router or its AS number, and is left out";
+        draft.add_failure(origin, message);
         return;
     }
 
@@ -87,12 +60,14 @@ pub(super) fn add_session(draft: &mut ImportDraft, origin: &str, session: BgpSes
     if let Some(SecretKey { name, .. }) = &session.secret {
         let _ = write!(
             message,
-            ". Copy the Secret {name} with its password into the namespace of the release, and name it in the chart's bgp.passwordSecrets"
+            ". Copy the Secret {name} with its password into the namespace of the release, and name it in the chart's \
+             bgp.passwordSecrets"
         );
     }
     if session.has_inline_password {
         message.push_str(
-            ". Its password is not carried over: store it in a Secret, and name the Secret in passwordSecret of the neighbor",
+            ". Its password is not carried over: store it in a Secret, and name the Secret in passwordSecret of the \
+             neighbor",
         );
     }
     draft.add_remark(origin, message);

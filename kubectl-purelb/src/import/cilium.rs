@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use crds::bgp::{As, RouteAttributes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use super::bgp::{self, BgpSessionSettings};
+use super::bgp;
+use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, L2Announcer, RangeWithText};
 use super::field::{InputField, filter_by_kind};
+use super::input::{ControllerNamespaces, ImportInput, SourceBalancer};
+use super::metallb;
+use super::ranges::{parse_ranges, routed_mode, without_first_and_last};
 use super::routes::{Coverage, LearnedRoutes, merge_attributes, parse_community, route_entries};
-use super::{
-    ControllerNamespaces, ForeignPool, ImportDraft, ImportInput, L2Announcer, RangeWithText, SourceBalancer, metallb,
-    parse_ranges, routed_mode, selects_object, without_first_and_last,
-};
+use super::selectors::{selects_object, to_service_selector};
 
 const API_GROUP: &str = "cilium.io";
 /// The label that stands for a Service's namespace in selectors.
@@ -75,10 +76,8 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     {
         for object in clusters.iter().chain(&configs) {
             object.mark_read();
-            draft.add_remark(
-                object.title(),
-                "it is left out: the input has no pool, and no advertisement for Services",
-            );
+            let message = "it is left out: the input has no pool, and no advertisement for Services";
+            draft.add_remark(object.title(), message);
         }
         return;
     }
@@ -106,18 +105,16 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
             "to give a node other settings, use neighbors with nodeSelector and localAS in spec.bgp of an LBNodeAgent";
         draft.add_remark(object.title(), message);
     }
-    draft.add_remark(
-        "Cilium",
-        "Cilium assigns addresses as long as it has pools. Delete its CiliumLoadBalancerIPPools after you create the ServiceGroups, \
-         or set defaultLBServiceIPAM: none",
-    );
+    let message = "Cilium assigns addresses as long as it has pools. Delete its CiliumLoadBalancerIPPools after you \
+                   create the ServiceGroups, or set defaultLBServiceIPAM: none";
+    draft.add_remark("Cilium", message);
 }
 
 /// Warns that the sessions of an object carry routes that Bellwether does not announce.
 fn warn_of_other_routes(origin: &str, routes: &str, draft: &mut ImportDraft) {
     let message = format!(
-        "Cilium's sessions also carry other routes ({routes}), and Bellwether announces only the addresses of load balancers. If you \
-         move the sessions, routers lose these routes. Keep the sessions in Cilium if you need them"
+        "Cilium's sessions also carry other routes ({routes}), and Bellwether announces only the addresses of load \
+         balancers. If you move the sessions, routers lose these routes. Keep the sessions in Cilium if you need them"
     );
     draft.add_remark(origin, message);
 }
@@ -145,10 +142,9 @@ fn read_advert(object: &InputField, entry: &InputField, draft: &mut ImportDraft)
 
     let selector = entry.selector("selector");
     if selector.is_none() {
-        draft.add_remark(
-            &origin,
-            "it has no selector, so Cilium announced no Service by it. import reads it as one for all Services",
-        );
+        let message =
+            "it has no selector, so Cilium announced no Service by it. import reads it as one for all Services";
+        draft.add_remark(&origin, message);
     }
     let kinds = ["standard", "wellKnown", "large"].into_iter();
     let communities = kinds.flat_map(|kind| entry.list(&format!("attributes.communities.{kind}")));
@@ -228,8 +224,8 @@ fn neighbor_adverts(
         .partition(|(afi, _)| own_family.is_none() || *afi == own_family);
     for (afi, _) in others {
         let message = format!(
-            "its session also carried routes of {}. Here a session with an address carries those of its own family: add a neighbor with \
-             the router's other address",
+            "its session also carried routes of {}. Here a session with an address carries those of its own family: \
+             add a neighbor with the router's other address",
             afi.unwrap_or_default()
         );
         draft.add_remark(&origin, message);
@@ -280,7 +276,8 @@ fn selector_requirements(selector: &LabelSelector) -> impl Iterator<Item = (&str
     labels.chain(expressions)
 }
 
-/// How many Services of a pool a selector of Services selects. Nearly all Services lack a label that a selector excludes.
+/// How many Services of a pool a selector of Services selects. Nearly all Services lack a label that a selector
+/// excludes.
 fn selector_coverage(selector: &LabelSelector, pool: &LabelSelector) -> Coverage {
     let requirement_coverage = |(key, operator, values): (&str, &str, BTreeSet<&str>)| {
         let Some((_, _, pool_values)) =
@@ -332,14 +329,12 @@ fn learned_routes(
         } else {
             ", without communities and local preference"
         };
-        draft.add_remark(
-            origin,
-            format!(
-                "{} announced only Services with some labels (selector), and a ServiceGroup announces all of its Services{suffix}: use a group of \
-                 its own for the others",
-                first.origin
-            ),
+        let message = format!(
+            "{} announced only Services with some labels (selector), and a ServiceGroup announces all of its \
+             Services{suffix}: use a group of its own for the others",
+            first.origin
         );
+        draft.add_remark(origin, message);
         if is_same {
             full.push(*first);
         }
@@ -348,15 +343,13 @@ fn learned_routes(
             .iter()
             .filter(|part| part.attributes != RouteAttributes::default())
         {
-            draft.add_remark(
-                origin,
-                format!(
-                    "{} sets {} for Services with some labels (selector), and spec.routes is for all Services of a ServiceGroup: use a group \
-                     of its own for them",
-                    part.origin,
-                    describe_attributes(&part.attributes)
-                ),
+            let message = format!(
+                "{} sets {} for Services with some labels (selector), and spec.routes is for all Services of a \
+                 ServiceGroup: use a group of its own for them",
+                part.origin,
+                describe_attributes(&part.attributes)
             );
+            draft.add_remark(origin, message);
         }
     }
 
@@ -406,17 +399,21 @@ fn read_pool(object: &InputField, l2: &[LabelSelector], neighbors: &[NeighborAdv
         (true, true) => {}
         (true, false) => draft.add_remark(
             origin,
-            "addresses are announced by L2 policies and by BGP, but a ServiceGroup is either local or remote: this one is local, \
-             without the attributes of its routes. Put addresses outside the nodes' subnets into a remote group",
+            "addresses are announced by L2 policies and by BGP, but a ServiceGroup is either local or remote: this \
+             one is local, without the attributes of its routes. Put addresses outside the nodes' subnets into a \
+             remote group",
         ),
         (false, true) => draft.add_remark(
             origin,
-            "no CiliumL2AnnouncementPolicy and no BGP advertisement selects its Services, so its addresses were not announced. \
-             Bellwether announces each of them from one node",
+            "no CiliumL2AnnouncementPolicy and no BGP advertisement selects its Services, so its addresses were not \
+             announced. Bellwether announces each of them from one node",
         ),
         (false, false) => {
             pool.mode = routed_mode(origin, adverts.iter().map(|advert| advert.lengths), &pool.ranges, draft);
-            let learned: Vec<LearnedRoutes> = neighbors.iter().map(|neighbor| learned_routes(origin, &selector, neighbor, draft)).collect();
+            let learned: Vec<LearnedRoutes> = neighbors
+                .iter()
+                .map(|neighbor| learned_routes(origin, &selector, neighbor, draft))
+                .collect();
             pool.routes = route_entries(origin, &learned, draft);
         }
     }
@@ -491,51 +488,44 @@ fn split_service_selector(
     );
     // Cilium has these for metadata that are no labels.
     let is_special = keys.into_iter().any(|key| key.starts_with("io.kubernetes.service."));
-    let labels = super::to_service_selector(labels).ok().filter(|_| !is_special);
+    let labels = to_service_selector(labels).ok().filter(|_| !is_special);
 
     let Some(labels) = labels else {
-        draft.add_remark(
-            origin,
-            "its selector cannot be converted to a serviceSelector, so Services must name their group. Services that already have \
-             one of its addresses get the annotation",
-        );
+        let message = "its selector cannot be converted to a serviceSelector, so Services must name their group. \
+                       Services that already have one of its addresses get the annotation";
+        draft.add_remark(origin, message);
         return (BTreeSet::new(), None, false);
     };
 
     if !namespaces.is_empty() || labels.is_some() {
-        draft.add_remark(
-            origin,
-            "only the Services that it selects (serviceSelector) got its addresses, but any Service can name a ServiceGroup. Set \
-             namespaces and enforceNamespaces: true to close the group to other namespaces. Its namespaces then cannot use other \
-             groups",
-        );
+        let message = "only the Services that it selects (serviceSelector) got its addresses, but any Service can \
+                       name a ServiceGroup. Set namespaces and enforceNamespaces: true to close the group to other \
+                       namespaces. Its namespaces then cannot use other groups";
+        draft.add_remark(origin, message);
     }
     (namespaces, labels, true)
 }
 
-/// Reads a `CiliumL2AnnouncementPolicy`, and returns its selector of Services; `None` if it announces no address of a load balancer.
+/// Reads a `CiliumL2AnnouncementPolicy`, and returns its selector of Services; `None` if it announces no address of a
+/// load balancer.
 fn read_l2_policy(policy: &InputField, draft: &mut ImportDraft) -> Option<LabelSelector> {
     let origin = policy.title();
     if policy.is_enabled("spec.externalIPs") {
-        draft.add_remark(
-            &origin,
-            "it announces spec.externalIPs, which Bellwether does not: set type LoadBalancer and purelb.io/addresses in these Services",
-        );
+        let message = "it announces spec.externalIPs, which Bellwether does not: set type LoadBalancer and \
+                       purelb.io/addresses in these Services";
+        draft.add_remark(&origin, message);
     }
     if !policy.is_enabled("spec.loadBalancerIPs") {
-        draft.add_remark(
-            origin,
-            "it is left out: without loadBalancerIPs: true, it announces no address of a pool",
-        );
+        let message = "it is left out: without loadBalancerIPs: true, it announces no address of a pool";
+        draft.add_remark(origin, message);
         return None;
     }
 
     let selector = policy.selector("spec.serviceSelector").unwrap_or_default();
     if selector != LabelSelector::default() {
-        draft.add_remark(
-            &origin,
-            "it selects only some Services (serviceSelector), but Bellwether announces every address of a local group",
-        );
+        let message =
+            "it selects only some Services (serviceSelector), but Bellwether announces every address of a local group";
+        draft.add_remark(&origin, message);
     }
     let interfaces = match policy.texts("spec.interfaces").as_slice() {
         [] => None,
@@ -584,12 +574,10 @@ fn read_sessions(object: &InputField, configs: &[&InputField], draft: &mut Impor
         }
     }
 
-    draft.add_remark(
-        origin,
-        "Cilium can keep its sessions and announce the addresses of this load balancer: give a CiliumBGPAdvertisement the entry \
-         {advertisementType: Interface, interface: {name: kube-lb0}}, and leave bird.enabled off. Versions without that type need the chart's \
-         routing daemon",
-    );
+    let message = "Cilium can keep its sessions and announce the addresses of this load balancer: give a \
+                   CiliumBGPAdvertisement the entry {advertisementType: Interface, interface: {name: kube-lb0}}, and \
+                   leave bird.enabled off. Versions without that type need the chart's routing daemon";
+    draft.add_remark(origin, message);
 }
 
 /// The options of a session: in its `CiliumBGPPeerConfig`, or in the neighbor itself with the old API.

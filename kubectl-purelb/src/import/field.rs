@@ -1,7 +1,7 @@
 //! Input of the converters: a tree of fields, each of which records whether a converter has read it.
 //!
-//! Converters get values only through this type. [`super::unread`] then reports every field that is left, so a converter cannot drop a
-//! setting by not knowing it.
+//! Converters get values only through this type. [`super::unread`] then reports every field that is left, so a
+//! converter cannot drop a setting by not knowing it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -10,7 +10,8 @@ use std::str::FromStr;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
 use serde_json::Value;
 
-/// An object of the input, or a part of one. Paths such as `spec.addresses` lead to its parts; the empty path is the field itself.
+/// An object of the input, or a part of one. Paths such as `spec.addresses` lead to its parts; the empty path is the
+/// field itself.
 #[derive(Clone, Debug)]
 pub(super) struct InputField {
     content: FieldContent,
@@ -80,9 +81,9 @@ impl InputField {
     }
 
     /// The part with this key, which can contain dots.
-    pub(super) fn child(&self, child: &str) -> Option<&Self> {
+    pub(super) fn child(&self, key: &str) -> Option<&Self> {
         match &self.content {
-            FieldContent::Map(fields) => fields.get(child),
+            FieldContent::Map(fields) => fields.get(key),
             _ => None,
         }
     }
@@ -209,7 +210,8 @@ impl InputField {
         entries.collect()
     }
 
-    /// A label selector, also in the spelling of MetalLB's `ConfigMap`. One that selects everything is the default value.
+    /// A label selector, also in the spelling of MetalLB's `ConfigMap`. One that selects everything is the default
+    /// value.
     pub(super) fn selector(&self, path: &str) -> Option<LabelSelector> {
         let field = self.get_path(path)?;
         if !matches!(field.content, FieldContent::Map(_)) {

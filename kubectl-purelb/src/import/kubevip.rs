@@ -1,4 +1,5 @@
-//! kube-vip and its cloud provider: a `ConfigMap` with pools by namespace, and a `DaemonSet` whose environment says how it announces.
+//! kube-vip and its cloud provider: a `ConfigMap` with pools by namespace, and a `DaemonSet` whose environment
+//! configures the announcements.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +7,13 @@ use crds::Family;
 use crds::bgp::{As, SecretKey};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use super::bgp::{self, BgpSessionSettings, MAX_HOPS};
+use super::bgp::{self, MAX_HOPS};
+use super::draft::{BgpSessionSettings, DEFAULT_GROUP, ForeignPool, ImportDraft, L2Announcer, PoolMode, RangeWithText};
 use super::field::{InputField, ReadState, filter_by_kind};
-use super::{
-    ControllerNamespaces, ForeignPool, ImportDraft, ImportInput, L2Announcer, PoolMode, RangeWithText, SourceBalancer,
-    exact_name_regex, merge_overlapping, parse_ranges, unread, without_buggy_ips, without_first_and_last,
-};
+use super::input::{ControllerNamespaces, ImportInput, SourceBalancer};
+use super::ranges::{merge_overlapping, parse_ranges, without_buggy_ips, without_first_and_last};
+use super::selectors::exact_name_regex;
+use super::unread;
 
 /// Name of the `ConfigMap`, unless the cloud provider has another.
 const DEFAULT_CONFIG_MAP: &str = "kubevip";
@@ -71,11 +73,9 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     trusted.namespaces.extend(config_namespaces(input));
     let configs = trusted.select_trusted(find_config_maps(input, &providers, draft).into_iter(), draft);
     if configs.is_empty() && !modes.is_empty() {
-        draft.add_remark(
-            "kube-vip",
-            "the input has no ConfigMap of its cloud provider, so there is no pool. Write a ServiceGroup with the addresses of the \
-             Services",
-        );
+        let message = "the input has no ConfigMap of its cloud provider, so there is no pool. Write a ServiceGroup \
+                       with the addresses of the Services";
+        draft.add_remark("kube-vip", message);
     }
     for config in configs {
         if modes.is_empty() {
@@ -99,7 +99,8 @@ pub(super) fn config_namespaces(input: &ImportInput) -> Vec<String> {
     providers.filter_map(namespace).collect()
 }
 
-/// The `ConfigMap`s with pools: those that the cloud providers name, or any with a global pool if the input has no provider.
+/// The `ConfigMap`s with pools: those that the cloud providers name, or any with a global pool if the input has no
+/// provider.
 fn find_config_maps<'a>(
     input: &'a ImportInput,
     providers: &[&InputField],
@@ -220,18 +221,15 @@ fn read_speaker(workload: &InputField, draft: &mut ImportDraft) -> Option<Speake
             );
             draft.add_failure(origin, message);
         } else {
-            draft.add_remark(
-                origin,
-                "it serves no Services (svc_enable), so nothing of it is converted and it can stay",
-            );
+            let message = "it serves no Services (svc_enable), so nothing of it is converted and it can stay";
+            draft.add_remark(origin, message);
         }
         return None;
     }
     if serves_api {
-        draft.add_remark(
-            &origin,
-            "it serves the API server's address, which belongs to no Service: keep kube-vip for that, with svc_enable: \"false\"",
-        );
+        let message = "it serves the API server's address, which belongs to no Service: keep kube-vip for that, with \
+                       svc_enable: \"false\"";
+        draft.add_remark(&origin, message);
     }
 
     let mode = read_announce_mode(&origin, &settings, read_node_selectors(workload, draft), draft);
@@ -264,23 +262,23 @@ fn read_announce_mode(
     if has_bgp {
         read_sessions(origin, settings, &selectors, draft);
     } else if has_table {
-        draft.add_remark(
-            origin,
-            "it writes routes into a table for your routing daemon (vip_routingtable). Make that daemon announce the addresses of \
-             kube-lb0 (docs/routing.md)",
-        );
+        let message = "it writes routes into a table for your routing daemon (vip_routingtable). Make that daemon \
+                       announce the addresses of kube-lb0 (docs/routing.md)";
+        draft.add_remark(origin, message);
     }
 
     if selectors.iter().any(selects_control_plane) {
-        // kube-vip is there for the API server. With its selector, a cluster of kubeadm would have no node that announces.
+        // kube-vip is there for the API server. With its selector, a cluster of kubeadm would have no node that
+        // announces.
         let effect = if has_bgp {
-            "so do the sessions of its neighbors. Remove that label from these nodes, or set ignoreExcludeLabel of an LBNodeAgent"
+            "so do the sessions of its neighbors. Remove that label from these nodes, or set ignoreExcludeLabel of an \
+             LBNodeAgent"
         } else {
             "its groups have no nodeSelector, so all other nodes can announce"
         };
         let message = format!(
-            "Bellwether does not use nodes with the label node.kubernetes.io/exclude-from-external-load-balancers, which kubeadm puts \
-             on the control plane. This kube-vip runs only there; {effect}"
+            "Bellwether does not use nodes with the label node.kubernetes.io/exclude-from-external-load-balancers, \
+             which kubeadm puts on the control plane. This kube-vip runs only there; {effect}"
         );
         draft.add_remark(origin, message);
         selectors.clear();
@@ -316,13 +314,15 @@ fn selects_control_plane(selector: &LabelSelector) -> bool {
     })
 }
 
-/// The nodes of a workload by its `nodeSelector` and its required node affinity. Any of the selectors selects a node; none: all nodes.
+/// The nodes of a workload by its `nodeSelector` and its required node affinity. Any of the selectors selects a node;
+/// none: all nodes.
 fn read_node_selectors(workload: &InputField, draft: &mut ImportDraft) -> Vec<LabelSelector> {
     let Some(spec) = pod_spec(workload) else {
         return Vec::new();
     };
     if workload.kind() == "Pod" {
-        let message = "it is a Pod of some nodes, but here all nodes announce. To choose nodes, set nodeSelector of the groups and neighbors";
+        let message = "it is a Pod of some nodes, but here all nodes announce. To choose nodes, set nodeSelector of \
+                       the groups and neighbors";
         draft.add_remark(workload.title(), message);
         return Vec::new();
     }
@@ -391,14 +391,13 @@ fn read_sessions(origin: &str, settings: &InputField, selectors: &[LabelSelector
     if single.address.is_some() {
         bgp::add_session(draft, &format!("{origin}, bgp_peeraddress"), single);
     } else if entries.is_empty() {
-        draft.add_failure(
-            origin,
-            "it uses BGP, but bgp_peers and bgp_peeraddress name no router: write spec.bgp of an LBNodeAgent",
-        );
+        let message = "it uses BGP, but bgp_peers and bgp_peeraddress name no router: write spec.bgp of an LBNodeAgent";
+        draft.add_failure(origin, message);
     }
 }
 
-/// Names the parts of `address:AS:password:multihop:port:MP-BGP:BFD`. The address can be `[IPv6]` or `unnumbered:INTERFACE`.
+/// Names the parts of `address:AS:password:multihop:port:MP-BGP:BFD`. The address can be `[IPv6]` or
+/// `unnumbered:INTERFACE`.
 fn split_peer_entry(entry: &str) -> InputField {
     let (key, entry) = entry
         .strip_prefix("unnumbered:")
@@ -472,10 +471,8 @@ fn read_pools(config: &InputField, mode: &SpeakerMode, draft: &mut ImportDraft) 
             .into_iter()
             .find(|key| entries.iter().any(|(known, _)| known == key));
         if let Some(used) = used.filter(|used| used != key) {
-            draft.add_remark(
-                origin,
-                format!("left out: kube-vip never used it, since {used} comes first"),
-            );
+            let message = format!("left out: kube-vip never used it, since {used} comes first");
+            draft.add_remark(origin, message);
             continue;
         }
 
@@ -483,7 +480,7 @@ fn read_pools(config: &InputField, mode: &SpeakerMode, draft: &mut ImportDraft) 
         let assignable = assignable_ranges(&origin, value, key.starts_with("cidr") && skips_ends, draft);
         draft.pools.push(ForeignPool {
             origin,
-            name: if is_global { super::DEFAULT_GROUP } else { namespace }.to_owned(),
+            name: if is_global { DEFAULT_GROUP } else { namespace }.to_owned(),
             ranges: assignable,
             mode: mode.pool_mode,
             node_selector: mode.node_selector.clone(),
@@ -500,11 +497,9 @@ fn assignable_ranges(origin: &str, value: &str, skips_ends: bool, draft: &mut Im
     let is_dhcp = |part: &&str| part.split(['/', '-']).any(|ip| ip.trim() == "0.0.0.0");
     let (dhcp, parts): (Vec<&str>, Vec<&str>) = value.split(',').partition(is_dhcp);
     if !dhcp.is_empty() {
-        draft.add_remark(
-            origin,
-            "0.0.0.0 requests an address from DHCP, which Bellwether does not support. Write a range that your DHCP server does not \
-             assign, or use an external IPAM (docs/ipam.md)",
-        );
+        let message = "0.0.0.0 requests an address from DHCP, which Bellwether does not support. Write a range that \
+                       your DHCP server does not assign, or use an external IPAM (docs/ipam.md)";
+        draft.add_remark(origin, message);
     }
 
     let trim = |written: RangeWithText| {
@@ -523,16 +518,18 @@ fn assignable_ranges(origin: &str, value: &str, skips_ends: bool, draft: &mut Im
 fn advice_for_key(key: &str) -> Option<&'static str> {
     if key.starts_with("interface-") {
         Some(
-            "it names an interface for a namespace, but localInterface of an LBNodeAgent applies to all addresses of a node",
+            "it names an interface for a namespace, but localInterface of an LBNodeAgent applies to all addresses of \
+             a node",
         )
     } else if key.starts_with("allow-share-") {
         Some(
-            "Services need the same annotation purelb.io/allow-shared-ip to share an address. Services that already share one get \
-             the annotation",
+            "Services need the same annotation purelb.io/allow-shared-ip to share an address. Services that already \
+             share one get the annotation",
         )
     } else if key == "search-order" {
         Some(
-            "Bellwether assigns the lowest free address first. With balancePools, it uses the range with the fewest addresses in use",
+            "Bellwether assigns the lowest free address first. With balancePools, it uses the range with the fewest \
+             addresses in use",
         )
     } else {
         None

@@ -1,4 +1,5 @@
-//! `MetalLB`: pools with advertisements beside them, and the `ConfigMap` of releases up to 0.12, which has both in one text.
+//! `MetalLB`: pools with advertisements beside them, and the `ConfigMap` of releases up to 0.12, which has both in one
+//! text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,13 +8,14 @@ use crds::selector;
 use crds::servicegroup::{MOST_PREFERENCES, PreferredNodes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use super::bgp::{self, BgpSessionSettings, MAX_HOPS};
+use super::bgp::{self, MAX_HOPS};
+use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, L2Announcer};
 use super::field::{InputField, filter_by_kind};
+use super::input::{ControllerNamespaces, ImportInput, SourceBalancer};
+use super::ranges::{parse_ranges, routed_mode, without_buggy_ips};
 use super::routes::{LearnedRoutes, merge_attributes, parse_community, route_entries};
-use super::{
-    ControllerNamespaces, ForeignPool, ImportDraft, ImportInput, L2Announcer, SourceBalancer, exact_name_regex,
-    parse_ranges, routed_mode, selects_object, to_service_selector, unread, without_buggy_ips,
-};
+use super::selectors::{exact_name_regex, selects_object, to_service_selector};
+use super::unread;
 use crate::documents;
 
 const API_GROUP: &str = "metallb.io";
@@ -93,10 +95,8 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
             .into_iter()
             .filter(is_missing)
         {
-            draft.add_remark(
-                advertisement.title(),
-                format!("it names the pool {name}, which is not in the input"),
-            );
+            let message = format!("it names the pool {name}, which is not in the input");
+            draft.add_remark(advertisement.title(), message);
         }
     }
     for advertisement in l2 {
@@ -113,7 +113,7 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     }
 }
 
-/// An `IPAddressPool`, announced as the advertisements say.
+/// An `IPAddressPool`, with the settings of its advertisements.
 fn read_address_pool(
     object: &InputField,
     l2: &[&InputField],
@@ -147,16 +147,19 @@ fn read_address_pool(
         (false, true) => {}
         (false, false) => draft.add_remark(
             &pool.origin,
-            "it is advertised by L2 and by BGP, but a ServiceGroup is either local or remote: this one is local. Put addresses outside \
-             the nodes' subnets into a remote group",
+            "it is advertised by L2 and by BGP, but a ServiceGroup is either local or remote: this one is local. Put \
+             addresses outside the nodes' subnets into a remote group",
         ),
         (true, true) => draft.add_remark(
             &pool.origin,
-            "no L2Advertisement and no BGPAdvertisement selects it, so its addresses were not announced. Here one node announces each of \
-             them",
+            "no L2Advertisement and no BGPAdvertisement selects it, so its addresses were not announced. Here one \
+             node announces each of them",
         ),
         (true, false) => {
-            let specs: Vec<&InputField> = bgp.iter().map(|advertisement| advertisement.get_path("spec").unwrap_or(advertisement)).collect();
+            let specs: Vec<&InputField> = bgp
+                .iter()
+                .map(|advertisement| advertisement.get_path("spec").unwrap_or(advertisement))
+                .collect();
             make_routed(&mut pool, &specs, &CRD_FIELD_NAMES, names, draft);
         }
     }
@@ -256,10 +259,8 @@ fn read_route_attributes(
     };
     let listed: BTreeSet<&str> = parsed.iter().flat_map(|(peers, _)| peers.iter().copied()).collect();
     for name in listed.iter().filter(|name| !names.neighbors.contains(name)) {
-        draft.add_remark(
-            origin,
-            format!("it is advertised to the BGPPeer {name}, which is not in the input"),
-        );
+        let message = format!("it is advertised to the BGPPeer {name}, which is not in the input");
+        draft.add_remark(origin, message);
     }
 
     let learned: Vec<LearnedRoutes> = if names.neighbors.is_empty() {
@@ -277,11 +278,9 @@ fn read_service_allocation(pool: &mut ForeignPool, settings: &InputField, draft:
 
     let by_namespace = !settings.selectors("namespaceSelectors").is_empty();
     if by_namespace {
-        draft.add_remark(
-            origin,
-            "it selects namespaces by their labels (serviceAllocation.namespaceSelectors): write their names into spec.namespaces of \
-             its group",
-        );
+        let message = "it selects namespaces by their labels (serviceAllocation.namespaceSelectors): write their \
+                       names into spec.namespaces of its group";
+        draft.add_remark(origin, message);
     }
 
     let selectors = settings.narrowing_selectors("serviceSelectors");
@@ -291,11 +290,10 @@ fn read_service_allocation(pool: &mut ForeignPool, settings: &InputField, draft:
     };
     let lacks_selector = !selectors.is_empty() && selector.is_none();
     if lacks_selector {
-        draft.add_remark(
-            origin,
-            "it selects Services by their labels (serviceAllocation.serviceSelectors), but a ServiceGroup has only one \
-             serviceSelector. Services must name their group. Services that already have one of its addresses get the annotation",
-        );
+        let message = "it selects Services by their labels (serviceAllocation.serviceSelectors), but a ServiceGroup \
+                       has only one serviceSelector. Services must name their group. Services that already have one \
+                       of its addresses get the annotation";
+        draft.add_remark(origin, message);
     }
     pool.is_auto_assigned &= !by_namespace && !lacks_selector;
     pool.service_selector = selector;
@@ -305,17 +303,17 @@ fn read_service_allocation(pool: &mut ForeignPool, settings: &InputField, draft:
         return;
     }
     if pool.is_auto_assigned {
-        draft.add_remark(
-            origin,
-            "only the namespaces that it lists got its addresses, but any Service can name a ServiceGroup. Set enforceNamespaces: \
-             true to close the group to other namespaces. Its namespaces then cannot use other groups",
-        );
+        let message = "only the namespaces that it lists got its addresses, but any Service can name a ServiceGroup. \
+                       Set enforceNamespaces: true to close the group to other namespaces. Its namespaces then cannot \
+                       use other groups";
+        draft.add_remark(origin, message);
         pool.namespaces = namespaces.into_iter().map(ToOwned::to_owned).collect();
     } else {
         // The group of a namespace serves all its Services that name none.
         let message = format!(
-            "only some Services of namespace {} got its addresses. Its group lists no namespace, because all Services there would \
-             use it: Services must name the group. To exclude other namespaces, set namespaces and enforceNamespaces: true",
+            "only some Services of namespace {} got its addresses. Its group lists no namespace, because all Services \
+             there would use it: Services must name the group. To exclude other namespaces, set namespaces and \
+             enforceNamespaces: true",
             namespaces.join(" and ")
         );
         draft.add_remark(origin, message);
@@ -338,11 +336,9 @@ fn advertises_pool(advertisement: &InputField, pool: &InputField) -> bool {
 fn read_l2_advertisement(advertisement: &InputField, draft: &mut ImportDraft) {
     let names = advertisement.texts("spec.interfaces");
     if names.is_empty() {
-        draft.add_remark(
-            advertisement.title(),
-            "it names no interfaces, so MetalLB answers on all of them. Bellwether uses those with a default route or the Node's \
-             address: set localInterface of an LBNodeAgent for others",
-        );
+        let message = "it names no interfaces, so MetalLB answers on all of them. Bellwether uses those with a \
+                       default route or the Node's address: set localInterface of an LBNodeAgent for others";
+        draft.add_remark(advertisement.title(), message);
     }
     draft.announcers.push(L2Announcer {
         origin: advertisement.title(),
@@ -367,11 +363,9 @@ fn common_node_selector(advertisements: &[&InputField]) -> Option<LabelSelector>
 fn warn_of_lost_node_selectors(advertisements: &[&InputField], draft: &mut ImportDraft) {
     for advertisement in advertisements {
         if !advertisement.narrowing_selectors("spec.nodeSelectors").is_empty() {
-            draft.add_remark(
-                advertisement.title(),
-                "only some nodes advertised its routes (nodeSelectors). All nodes with a routing daemon will advertise them, unless \
-                 you set spec.nodeSelector of the group",
-            );
+            let message = "only some nodes advertised its routes (nodeSelectors). All nodes with a routing daemon \
+                           will advertise them, unless you set spec.nodeSelector of the group";
+            draft.add_remark(advertisement.title(), message);
         }
     }
 }
@@ -479,10 +473,8 @@ fn read_legacy_peer(
 }
 
 fn warn_of_missing_profile(origin: &str, name: &str, draft: &mut ImportDraft) -> BfdTimers {
-    draft.add_remark(
-        origin,
-        format!("its BFD profile {name} is not in the input: the default timers are used"),
-    );
+    let message = format!("its BFD profile {name} is not in the input: the default timers are used");
+    draft.add_remark(origin, message);
     BfdTimers::default()
 }
 

@@ -8,10 +8,11 @@ use crds::bgp::{As, BfdTimers, RouteAttributes, RoutedPrefixes, SecretKey, route
 use crds::{Family, ServiceGroup, ServiceGroupSpec};
 use ipnet::IpNet;
 
-use super::bgp::{self, BgpSessionSettings, MAX_HOPS};
+use super::bgp::{self, MAX_HOPS};
+use super::draft::{BgpSessionSettings, ImportDraft};
 use super::field::{InputField, filter_by_kind};
+use super::input::{ControllerNamespaces, ImportInput, SourceBalancer};
 use super::routes::{Coverage, LearnedRoutes, parse_community, route_entries};
-use super::{ControllerNamespaces, ImportDraft, ImportInput, SourceBalancer};
 
 const API_GROUP: &str = "bgp.purelb.io";
 /// The interface that has the routed addresses.
@@ -27,11 +28,10 @@ pub(super) fn read_objects(input: &ImportInput, groups: &[ServiceGroup], draft: 
 
 fn read_configuration(object: &InputField, draft: &mut ImportDraft) {
     let origin = object.title();
-    draft.add_remark(
-        &origin,
-        "the upgrade removes PureLB's BGP speaker, so routers lose the routed addresses. Install with the chart values from this \
-         import. For settings that are not carried over, start a routing daemon of your own first (docs/routing.md)",
-    );
+    let message = "the upgrade removes PureLB's BGP speaker, so routers lose the routed addresses. Install with the \
+                   chart values from this import. For settings that are not carried over, start a routing daemon of \
+                   your own first (docs/routing.md)";
+    draft.add_remark(&origin, message);
 
     let interfaces = object.texts("spec.netlinkImport.interfaceList").into_iter();
     let (dummy, interfaces): (Vec<&str>, Vec<&str>) = interfaces.partition(|name| *name == DUMMY_INTERFACE);
@@ -43,10 +43,11 @@ fn read_configuration(object: &InputField, draft: &mut ImportDraft) {
         );
         draft.add_remark(&origin, message);
     } else if !imports_dummy {
-        draft.add_remark(
-            &origin,
-            format!("it does not announce {DUMMY_INTERFACE}, so no routed address was announced by it. The chart's routing daemons do that"),
+        let message = format!(
+            "it does not announce {DUMMY_INTERFACE}, so no routed address was announced by it. The chart's routing \
+             daemons do that"
         );
+        draft.add_remark(&origin, message);
     }
 
     let local_as = object.positive_number("spec.global.asn");
@@ -121,7 +122,8 @@ fn read_session(neighbor: &InputField, levels: &[&InputField], local_as: Option<
     }
 }
 
-/// Reports the address families that a session no longer carries: one with an address carries only the routes of its family.
+/// Reports the address families that a session no longer carries: one with an address carries only the routes of its
+/// family.
 fn report_other_families(origin: &str, levels: &[&InputField], session: &BgpSessionSettings, draft: &mut ImportDraft) {
     let carried = match &session.address {
         Some(address) if address.contains(':') => &["ipv6-unicast"][..],
@@ -137,7 +139,7 @@ fn report_other_families(origin: &str, levels: &[&InputField], session: &BgpSess
 }
 
 /// The `applyPolicy` of all neighbors, of groups of them, and of single ones.
-fn apply_policies(object: &InputField) -> impl Iterator<Item = &InputField> {
+fn assigned_policies(object: &InputField) -> impl Iterator<Item = &InputField> {
     let levels = object
         .get_path("spec.global")
         .into_iter()
@@ -149,21 +151,19 @@ fn apply_policies(object: &InputField) -> impl Iterator<Item = &InputField> {
 /// Writes `spec.routes` of the remote groups, for the policies by which neighbors learn their routes.
 fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut ImportDraft) {
     let origin = object.title();
-    for policy in apply_policies(object).filter_map(|policies| policies.get_path("importPolicy")) {
+    for policy in assigned_policies(object).filter_map(|policies| policies.get_path("importPolicy")) {
         policy.mark_read();
         draft.add_remark(&origin, "not carried over: importPolicy. The nodes accept no routes");
     }
 
-    if apply_policies(object).all(|policies| policies.get_path("exportPolicy").is_none()) {
+    if assigned_policies(object).all(|policies| policies.get_path("exportPolicy").is_none()) {
         if let Some(unused) = object
             .get_path("spec.policyDefinitions")
             .filter(|policies| !policies.is_empty())
         {
             unused.mark_read();
-            draft.add_remark(
-                &origin,
-                "not carried over: policyDefinitions, which no exportPolicy uses",
-            );
+            let message = "not carried over: policyDefinitions, which no exportPolicy uses";
+            draft.add_remark(&origin, message);
         }
         return;
     }
@@ -177,11 +177,9 @@ fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut Im
         .collect();
 
     if remote.is_empty() {
-        draft.add_remark(
-            &origin,
-            "its policies become spec.routes of remote ServiceGroups, but no such group exists. Change groups of purelb.io/v1 to \
-             remote first",
-        );
+        let message = "its policies become spec.routes of remote ServiceGroups, but no such group exists. Change \
+                       groups of purelb.io/v1 to remote first";
+        draft.add_remark(&origin, message);
     }
 
     let is_enabled = |neighbor: &&InputField| !neighbor.is_enabled("config.adminDown");
@@ -259,10 +257,9 @@ impl<'a> PolicyEvaluator<'a> {
         let neighbor_policy = self.neighbor.get_path(path);
         let neighbor_policy = neighbor_policy.or_else(|| find_peer_group(self.object, self.neighbor)?.get_path(path));
         if neighbor_policy.is_some() {
-            draft.add_remark(
-                &origin,
-                "GoBGP uses applyPolicy of a neighbor for route servers only. import converts it anyway: check spec.routes",
-            );
+            let message = "GoBGP uses applyPolicy of a neighbor for route servers only. import converts it anyway: \
+                           check spec.routes";
+            draft.add_remark(&origin, message);
         }
 
         let mut attributes = RouteAttributes::default();
@@ -283,8 +280,8 @@ impl<'a> PolicyEvaluator<'a> {
                     Coverage::None => continue,
                     Coverage::Some => {
                         let message = format!(
-                            "it applies to a part of the routes of ServiceGroup {group}, but spec.routes applies to all of them. It \
-                             is left out for this group: split the group"
+                            "it applies to a part of the routes of ServiceGroup {group}, but spec.routes applies to \
+                             all of them. It is left out for this group: split the group"
                         );
                         draft.add_remark(name, message);
                         continue;
@@ -334,10 +331,8 @@ impl<'a> PolicyEvaluator<'a> {
             .filter(|(key, value)| !is_known(key) && !value.is_empty());
         let unknown: Vec<&str> = unknown.map(|(key, _)| key).collect();
         if !unknown.is_empty() {
-            draft.add_remark(
-                name,
-                format!("left out, because of its conditions: {}", unknown.join(", ")),
-            );
+            let message = format!("left out, because of its conditions: {}", unknown.join(", "));
+            draft.add_remark(name, message);
             return Coverage::None;
         }
 
@@ -353,39 +348,41 @@ impl<'a> PolicyEvaluator<'a> {
         let matches_family = families.peek().is_none() || families.any(|family| route_families.contains(&family));
 
         let is_local = conditions.text("routeType").is_none_or(|kind| kind == "local");
-        let is_for_neighbor = conditions.get_path("neighborSet").is_none_or(|set| {
-            let is_listed = self.find_defined_set(set).is_some_and(|set| {
-                let single = |text: &str| text.parse::<IpAddr>().map(IpNet::from).ok();
-                let mut listed = set
-                    .texts("list")
-                    .into_iter()
-                    .filter_map(|text| text.parse().ok().or_else(|| single(text)));
-                listed.any(|net: IpNet| self.address.is_some_and(|address| net.contains(&address)))
-            });
-            is_listed != (set.text("match") == Some("invert"))
-        });
+        let neighbor_set = conditions.get_path("neighborSet");
+        let is_for_neighbor = neighbor_set.is_none_or(|condition| self.matches_neighbor_set(condition));
         if !matches_family || !is_local || !is_for_neighbor {
             return Coverage::None;
         }
 
-        conditions.get_path("prefixSet").map_or(Coverage::All, |set| {
-            let prefixes = self.find_defined_set(set).map(read_prefix_set).unwrap_or_default();
-            let coverages = routes.iter().map(|route| {
-                let coverages = prefixes.iter().map(|prefix| prefix.coverage(route));
-                coverages.max().unwrap_or(Coverage::None)
-            });
-            let (min, max) = (coverages.clone().min(), coverages.max());
-            let coverage = if min == max {
-                min.unwrap_or(Coverage::None)
-            } else {
-                Coverage::Some
-            };
-            match (coverage, set.text("match")) {
-                (Coverage::All, Some("invert")) => Coverage::None,
-                (Coverage::None, Some("invert")) => Coverage::All,
-                (coverage, _) => coverage,
-            }
-        })
+        let prefix_set = conditions.get_path("prefixSet");
+        prefix_set.map_or(Coverage::All, |condition| self.prefix_set_coverage(condition, routes))
+    }
+
+    fn matches_neighbor_set(&self, condition: &InputField) -> bool {
+        let is_listed = self.find_defined_set(condition).is_some_and(|set| {
+            let parse = |text: &str| text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok();
+            let mut listed = set.texts("list").into_iter().filter_map(parse);
+            listed.any(|net| self.address.is_some_and(|address| net.contains(&address)))
+        });
+        is_listed != (condition.text("match") == Some("invert"))
+    }
+
+    fn prefix_set_coverage(&self, condition: &InputField, routes: &[&RoutedPrefixes]) -> Coverage {
+        let prefixes = self
+            .find_defined_set(condition)
+            .map(read_prefix_set)
+            .unwrap_or_default();
+        let coverages = routes.iter().map(|route| {
+            let coverages = prefixes.iter().map(|prefix| prefix.coverage(route));
+            coverages.max().unwrap_or(Coverage::None)
+        });
+        let coverage = coverages.reduce(|a, b| if a == b { a } else { Coverage::Some });
+
+        match (coverage.unwrap_or(Coverage::None), condition.text("match")) {
+            (Coverage::All, Some("invert")) => Coverage::None,
+            (Coverage::None, Some("invert")) => Coverage::All,
+            (coverage, _) => coverage,
+        }
     }
 
     /// The defined set that a condition refers to.
@@ -411,30 +408,9 @@ impl<'a> PolicyEvaluator<'a> {
 
         let mut lost = Vec::new();
         for (key, action) in ["community", "largeCommunity"].map(|key| (key, actions.get_path(key))) {
-            let Some(action) = action else { continue };
-            let mut values = Vec::new();
-            for text in action.texts("communities") {
-                match parse_community(text) {
-                    Some(value) => values.push(value),
-                    None => lost.push(format!("community {text}")),
-                }
+            if let Some(action) = action {
+                lost.extend(apply_community_action(action, key == "largeCommunity", attributes));
             }
-
-            let communities = attributes.communities.get_or_insert_default();
-            match action.text("type") {
-                Some("remove") => communities.retain(|known| !values.contains(known)),
-                Some("replace") => {
-                    let is_large = |value: &str| value.matches(':').count() == 2;
-                    let is_same_kind = |value: &str| is_large(value) == (key == "largeCommunity");
-                    communities.retain(|known| !is_same_kind(known));
-                    communities.extend(values);
-                }
-                _ => {
-                    values.retain(|value| !communities.contains(value));
-                    communities.extend(values);
-                }
-            }
-            attributes.communities.take_if(|communities| communities.is_empty());
         }
 
         if let Some(med) = actions.get_path("med") {
@@ -466,6 +442,32 @@ impl<'a> PolicyEvaluator<'a> {
             draft.add_remark(name, format!("not carried over: {}", lost.join(", ")));
         }
     }
+}
+
+/// Adds, removes or replaces standard or large communities. Returns the values that cannot be converted.
+fn apply_community_action(action: &InputField, is_large: bool, attributes: &mut RouteAttributes) -> Vec<String> {
+    let (mut values, mut lost) = (Vec::new(), Vec::new());
+    for text in action.texts("communities") {
+        match parse_community(text) {
+            Some(value) => values.push(value),
+            None => lost.push(format!("community {text}")),
+        }
+    }
+
+    let communities = attributes.communities.get_or_insert_default();
+    match action.text("type") {
+        Some("remove") => communities.retain(|known| !values.contains(known)),
+        Some("replace") => {
+            communities.retain(|known| (known.matches(':').count() == 2) != is_large);
+            communities.extend(values);
+        }
+        _ => {
+            values.retain(|value| !communities.contains(value));
+            communities.extend(values);
+        }
+    }
+    attributes.communities.take_if(|communities| communities.is_empty());
+    lost
 }
 
 /// Repetitions of an AS number that `spec.routes` allows.

@@ -2,8 +2,8 @@
 
 use crds::bgp::RouteAttributes;
 
-use super::ImportDraft;
 use super::bgp::truncate_name;
+use super::draft::ImportDraft;
 
 /// Routes of a group that a neighbor learns.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,13 +41,11 @@ pub(super) fn route_entries(
         if let Some(same) = seen.iter().find(|seen| seen.neighbor == routes.neighbor) {
             if same.attributes != routes.attributes {
                 let name = routes.neighbor.as_deref().unwrap_or_default();
-                draft.add_remark(
-                    origin,
-                    format!(
-                        "several neighbors are called {name}, and they learned different routes. spec.routes has those of the first: give the \
-                         neighbors different names in the LBNodeAgent, and add entries for them"
-                    ),
+                let message = format!(
+                    "several neighbors are called {name}, and they learned different routes. spec.routes has those of \
+                     the first: give the neighbors different names in the LBNodeAgent, and add entries for them"
                 );
+                draft.add_remark(origin, message);
             }
             continue;
         }

@@ -1,7 +1,8 @@
 //! K3s' servicelb, which has no pools: it serves Services on the nodes' own addresses.
 
+use super::draft::ImportDraft;
 use super::field::filter_by_kind;
-use super::{ImportDraft, ImportInput};
+use super::input::ImportInput;
 
 /// The label by which K3s confines it to some nodes.
 const ENABLE_LABEL: &str = "svccontroller.k3s.cattle.io/enablelb";
@@ -12,15 +13,13 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     let Some(daemonset) = daemonsets.next() else { return };
 
     let count = 1 + daemonsets.count();
-    draft.add_remark(
-        "K3s' servicelb",
-        format!(
-            "it serves {count} Services (such as {}) on the nodes' own addresses, which a ServiceGroup cannot assign. Create the \
-             ServiceGroup default with a range of the nodes' subnet that DHCP does not use. Then start K3s with --disable=servicelb. \
-             These Services get new addresses",
-            daemonset.title()
-        ),
+    let message = format!(
+        "it serves {count} Services (such as {}) on the nodes' own addresses, which a ServiceGroup cannot assign. \
+         Create the ServiceGroup default with a range of the nodes' subnet that DHCP does not use. Then start K3s \
+         with --disable=servicelb. These Services get new addresses",
+        daemonset.title()
     );
+    draft.add_remark("K3s' servicelb", message);
 
     let nodes = filter_by_kind(&input.objects, "", "Node").into_iter();
     let mut enabled = nodes.filter(|node| {
@@ -29,12 +28,10 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
             .is_some_and(|value| value == "true")
     });
     if let Some(node) = enabled.next() {
-        draft.add_remark(
-            node.title(),
-            format!(
-                "the label {ENABLE_LABEL} confines servicelb to some nodes: nodeSelector: {{matchLabels: {{{ENABLE_LABEL}: \"true\"}}}} of an LBNodeAgent \
-                 does the same"
-            ),
+        let message = format!(
+            "the label {ENABLE_LABEL} confines servicelb to some nodes: nodeSelector: {{matchLabels: \
+             {{{ENABLE_LABEL}: \"true\"}}}} of an LBNodeAgent does the same"
         );
+        draft.add_remark(node.title(), message);
     }
 }

@@ -10,13 +10,13 @@ use crds::servicegroup::Group;
 use crds::{ServiceKey, class};
 use decisions::allocation::lint;
 use k8s_openapi::api::core::v1::Service;
+use serde::Serialize;
 use serde_json::Value;
 
+use super::draft::{DEFAULT_GROUP, ForeignPool, ImportDraft, PoolMode, variable_hint};
 use super::field::InputField;
-use super::{
-    DEFAULT_GROUP, ExistingObjects, ForeignPool, ImportDraft, ImportOptions, PoolMode, ServiceAnnotations,
-    SourceBalancer, variable_hint,
-};
+use super::input::{ExistingObjects, ImportOptions, SourceBalancer};
+use crate::render::{Annotations, join_all};
 use crate::schema::KindSchema;
 
 /// Prefixes of the annotations of other load balancers.
@@ -46,10 +46,8 @@ pub(super) fn annotate_services<'a>(
                 let errors = KindSchema::for_object(object).map(|schema| schema.check_fields(object));
                 let cause = errors.filter(|errors| !errors.is_empty());
                 let cause = cause.map_or_else(|| error.to_string(), |errors| errors.join("; "));
-                draft.add_failure(
-                    field.title(),
-                    format!("it is left out, because it cannot be parsed: {cause}"),
-                );
+                let message = format!("it is left out, because it cannot be parsed: {cause}");
+                draft.add_failure(field.title(), message);
             }
             _ => continue,
         }
@@ -66,8 +64,8 @@ pub(super) fn annotate_services<'a>(
         if !annotations.is_empty() {
             let metadata = &service.metadata;
             if metadata.namespace.is_none() {
-                let message = "its file has no namespace, so its command uses that of your context. Add --namespace, or pass the output of \
-                               kustomize build";
+                let message = "its file has no namespace, so its command uses that of your context. Add --namespace, \
+                               or pass the output of kustomize build";
                 draft.add_remark(service_title(service), message);
             }
             annotated.push(ServiceAnnotations {
@@ -107,13 +105,14 @@ fn requested_addresses(service: &Service) -> Vec<IpAddr> {
     ips.filter(|ip| !ip.is_unspecified()).collect()
 }
 
-/// An address, with the key under which a Service shares it. Services that have an address share it whatever their keys are.
+/// An address, with the key under which a Service shares it. Services that have an address share it whatever their keys
+/// are.
 type SharedAddress<'a> = (IpAddr, Option<&'a str>);
 
 /// The addresses that a Service has, or that it would share with other Services of the same request.
 ///
-/// Services in files have no status. MetalLB shares a requested address across namespaces by key, and kube-vip without one. Cilium has
-/// its own annotation for this.
+/// Services in files have no status. MetalLB shares a requested address across namespaces by key, and kube-vip without
+/// one. Cilium has its own annotation for this.
 fn shared_addresses(service: &Service) -> Vec<SharedAddress<'_>> {
     let key = foreign_annotation(service, SourceBalancer::Metallb, annotations::ALLOW_SHARED_IP).map(String::as_str);
     let key = key.or_else(|| foreign_annotation(service, SourceBalancer::KubeVip, annotations::ADDRESSES).map(|_| ""));
@@ -166,7 +165,7 @@ fn convert_annotations(
     existing: &ExistingObjects,
     options: &ImportOptions,
     users: &AddressUsers<'_>,
-) -> BTreeMap<&'static str, String> {
+) -> Annotations {
     let key = ServiceKey::of(service);
     let object = service_title(service);
     let current_ips = ingress(service);
@@ -176,13 +175,12 @@ fn convert_annotations(
     let mut desired = convert_requests(&object, service, balancers, draft);
     if let Some(class) = class::of(service).filter(|_| class::is_left_alone(service, &options.namespace)) {
         if !desired.is_empty() || current_ips.iter().any(|ip| find_pool(&draft.pools, *ip).is_some()) {
-            draft.add_remark(
-                object,
-                format!(
-                    "its loadBalancerClass {class} belongs to another load balancer and cannot be edited. kubectl purelb move {key} \
-                     replaces the class and keeps the address. To keep the class, add it to the chart's loadBalancerClasses"
-                ),
+            let message = format!(
+                "its loadBalancerClass {class} belongs to another load balancer and cannot be edited. kubectl purelb \
+                 move {key} replaces the class and keeps the address. To keep the class, add it to the chart's \
+                 loadBalancerClasses"
             );
+            draft.add_remark(object, message);
         }
         return BTreeMap::new();
     }
@@ -192,40 +190,23 @@ fn convert_annotations(
         return BTreeMap::new();
     }
 
-    let pools: Vec<&ForeignPool> = current_ips
-        .iter()
-        .filter_map(|ip| find_pool(&draft.pools, *ip))
-        .collect();
-    let groups: Vec<(String, PoolMode)> = pools.iter().map(|pool| (pool.group.clone(), pool.mode)).collect();
-    let all_in_pools = !current_ips.is_empty() && pools.len() == current_ips.len();
-    let outside: Vec<String> = current_ips
-        .iter()
-        .filter(|ip| find_pool(&draft.pools, **ip).is_none())
-        .map(ToString::to_string)
-        .collect();
-    if !outside.is_empty() && (!desired.is_empty() || !pools.is_empty()) {
-        draft.add_remark(
-            &object,
-            format!(
-                "it has {}, which is in none of these pools, so Bellwether ignores the Service. Add a range with this address, and \
-                 import again",
-                outside.join(" and ")
-            ),
+    let pools = current_ips.iter().filter_map(|ip| find_pool(&draft.pools, *ip));
+    let groups: Vec<(String, PoolMode)> = pools.map(|pool| (pool.group.clone(), pool.mode)).collect();
+    let all_in_pools = !current_ips.is_empty() && groups.len() == current_ips.len();
+    let outside = current_ips.iter().filter(|ip| find_pool(&draft.pools, **ip).is_none());
+    let outside = join_all(outside, " and ");
+    if !outside.is_empty() && (!desired.is_empty() || !groups.is_empty()) {
+        let message = format!(
+            "it has {outside}, which is in none of these pools, so Bellwether ignores the Service. Add a range with \
+             this address, and import again"
         );
+        draft.add_remark(&object, message);
     }
 
     if all_in_pools {
         desired.insert(annotations::ALLOCATED_BY, BRAND.to_owned());
-        let is_implicit = |group: &str| {
-            let mut group_pools = draft.pools.iter().filter(|pool| pool.group == group);
-            group == DEFAULT_GROUP || group_pools.any(|pool| pool.namespaces.contains(key.namespace.as_str()))
-        };
-        let mut names: Vec<&str> = groups.iter().map(|(group, _)| group.as_str()).collect();
-        names.dedup();
-        if names.len() > 1 || !names.iter().copied().all(is_implicit) {
-            desired
-                .entry(annotations::SERVICE_GROUP)
-                .or_insert_with(|| names.join(","));
+        if let Some(names) = explicit_groups(&groups, &key, &draft.pools) {
+            desired.entry(annotations::SERVICE_GROUP).or_insert(names);
         }
 
         pin_addresses(&object, &current_ips, draft, options, &mut desired);
@@ -235,10 +216,9 @@ fn convert_annotations(
     } else if let Some(ips) = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref())
         && ips == "0.0.0.0"
     {
-        draft.add_remark(
-            &object,
-            "spec.loadBalancerIP 0.0.0.0 requests an address from DHCP, which Bellwether does not support: remove the field",
-        );
+        let message = "spec.loadBalancerIP 0.0.0.0 requests an address from DHCP, which Bellwether does not support: \
+                       remove the field";
+        draft.add_remark(&object, message);
     }
 
     if current_ips.is_empty() && (!desired.is_empty() || !draft.pools.is_empty()) {
@@ -252,18 +232,30 @@ fn convert_annotations(
         current.get(*key) != Some(value) && (*key == annotations::ALLOCATED_BY || !current.contains_key(*key))
     });
 
-    // Check the result with the allocator's parser.
-    let mut after = service.clone();
-    let added = desired.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
-    let native = current
-        .iter()
-        .filter(|(key, _)| key.starts_with(OURS))
-        .map(|(key, value)| (key.clone(), value.clone()));
-    after.metadata.annotations = Some(native.chain(added).collect());
-    if let Some(warning) = lint::lint_annotations(&after) {
-        draft.add_remark(&object, warning.message);
+    if let Some(message) = lint_result(service, &desired) {
+        draft.add_remark(&object, message);
     }
     desired
+}
+
+/// The value of the annotation that names these groups; `None` if the Service gets its group without one.
+fn explicit_groups(groups: &[(String, PoolMode)], key: &ServiceKey, pools: &[ForeignPool]) -> Option<String> {
+    let is_implicit = |group: &str| {
+        let mut group_pools = pools.iter().filter(|pool| pool.group == group);
+        group == DEFAULT_GROUP || group_pools.any(|pool| pool.namespaces.contains(key.namespace.as_str()))
+    };
+    let mut names: Vec<&str> = groups.iter().map(|(group, _)| group.as_str()).collect();
+    names.dedup();
+    (names.len() > 1 || !names.iter().copied().all(is_implicit)).then(|| names.join(","))
+}
+
+/// Checks the resulting annotations with the allocator's parser.
+fn lint_result(service: &Service, added: &Annotations) -> Option<String> {
+    let mut after = service.clone();
+    let annotations = after.metadata.annotations.get_or_insert_default();
+    annotations.retain(|key, _| key.starts_with(OURS));
+    annotations.extend(added.iter().map(|(key, value)| ((*key).to_owned(), value.clone())));
+    Some(lint::lint_annotations(&after)?.message)
 }
 
 /// Converts the requests in a Service's annotations.
@@ -272,7 +264,7 @@ fn convert_requests(
     service: &Service,
     balancers: &[SourceBalancer],
     draft: &mut ImportDraft,
-) -> BTreeMap<&'static str, String> {
+) -> Annotations {
     let mut desired = BTreeMap::new();
     for (key, value) in service.metadata.annotations.iter().flatten() {
         if !FOREIGN_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
@@ -293,10 +285,8 @@ fn convert_requests(
             .iter()
             .find_map(|balancer| foreign_annotation(service, *balancer, native_key));
         if first != Some(value) {
-            draft.add_remark(
-                object,
-                format!("{key} is left out: another annotation has a different value for {native_key}"),
-            );
+            let message = format!("{key} is left out: another annotation has a different value for {native_key}");
+            draft.add_remark(object, message);
             continue;
         }
 
@@ -304,20 +294,16 @@ fn convert_requests(
             annotations::ADDRESSES => {
                 let ips: Vec<&str> = value.split(',').map(str::trim).filter(|ip| !ip.is_empty()).collect();
                 if ips.contains(&"0.0.0.0") {
-                    draft.add_remark(
-                        object,
-                        format!(
-                            "{key} requests an address from DHCP, which Bellwether does not support: the Service gets an address of \
-                             its group"
-                        ),
+                    let message = format!(
+                        "{key} requests an address from DHCP, which Bellwether does not support: the Service gets an \
+                         address of its group"
                     );
+                    draft.add_remark(object, message);
                 } else if ips.iter().all(|ip| ip.parse::<IpAddr>().is_ok()) {
                     desired.insert(*native_key, ips.join(","));
                 } else {
-                    draft.add_remark(
-                        object,
-                        format!("{key} is not a list of addresses: {value}{}", variable_hint(value)),
-                    );
+                    let message = format!("{key} is not a list of addresses: {value}{}", variable_hint(value));
+                    draft.add_remark(object, message);
                 }
             }
             annotations::SERVICE_GROUP => {
@@ -341,10 +327,9 @@ fn pin_addresses(
     current_ips: &[IpAddr],
     draft: &mut ImportDraft,
     options: &ImportOptions,
-    desired: &mut BTreeMap<&'static str, String>,
+    desired: &mut Annotations,
 ) {
-    let ips: Vec<String> = current_ips.iter().map(ToString::to_string).collect();
-    let ips = ips.join(",");
+    let ips = join_all(current_ips, ",");
     match desired.get(annotations::ADDRESSES) {
         Some(other) if *other != ips => draft.add_remark(
             object,
@@ -356,7 +341,7 @@ fn pin_addresses(
 }
 
 /// Adds the annotations that let Services keep sharing an address.
-fn preserve_sharing(service: &Service, users: &AddressUsers<'_>, desired: &mut BTreeMap<&'static str, String>) {
+fn preserve_sharing(service: &Service, users: &AddressUsers<'_>, desired: &mut Annotations) {
     let key = ServiceKey::of(service);
     let addresses = shared_addresses(service);
     let others = addresses.iter().filter_map(|address| users.get(address)).flatten();
@@ -387,4 +372,15 @@ fn find_pool(pools: &[ForeignPool], ip: IpAddr) -> Option<&ForeignPool> {
     pools
         .iter()
         .find(|pool| pool.ranges.iter().any(|written| written.range.contains(ip)))
+}
+
+/// Annotations of a Service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ServiceAnnotations {
+    /// Its namespace, unless its file leaves that out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    pub name: String,
+    /// Annotations to add.
+    pub annotations: Annotations,
 }

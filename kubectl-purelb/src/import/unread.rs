@@ -1,15 +1,16 @@
-//! Reports the fields and objects of the input that no converter has read. Remarks name fields and never their values, which can be
-//! passwords.
+//! Reports the fields and objects of the input that no converter has read. Remarks name fields and never their values,
+//! which can be passwords.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::annotations::FOREIGN;
 
+use super::draft::{ImportDraft, variable_hint};
 use super::field::{FieldContent, InputField, ReadState};
-use super::{CUSTOM_KINDS, ImportDraft, SourceBalancer, variable_hint};
+use super::input::{CUSTOM_KINDS, SourceBalancer};
 
-/// Fields without effect on the addresses of Services, by kind. An entry matches these keys anywhere in a path, with everything below
-/// them. With `=` it matches only that value, and `*` is any path.
+/// Fields without effect on the addresses of Services, by kind. An entry matches these keys anywhere in a path, with
+/// everything below them. With `=` it matches only that value, and `*` is any path.
 const FIELDS_WITHOUT_EFFECT: &[(&str, &[&str])] = &[
     // A session carries the family of its address. The Secret has to be copied anyway.
     (
@@ -243,8 +244,8 @@ pub(super) fn report_custom_resources(objects: &[InputField], balancers: &[Sourc
 
     for (title, count) in copies.into_iter().filter(|(_, count)| *count > 1) {
         let message = format!(
-            "the input has {count} different objects of this name, and all are converted. Pass the files of one cluster, or the output \
-             of kustomize build"
+            "the input has {count} different objects of this name, and all are converted. Pass the files of one \
+             cluster, or the output of kustomize build"
         );
         draft.add_remark(title, message);
     }
@@ -282,8 +283,8 @@ pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBa
 
         if let Some(setting) = settings.iter().find(|setting| mentions(object, setting)) {
             let message = format!(
-                "it contains settings of a load balancer ({setting}) that are not converted. Import from the cluster, or pass the \
-                 output of helm template"
+                "it contains settings of a load balancer ({setting}) that are not converted. Import from the cluster, \
+                 or pass the output of helm template"
             );
             draft.add_skipped(object.title(), message);
         }

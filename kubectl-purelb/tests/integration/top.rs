@@ -1,12 +1,4 @@
 //! `top` on a test terminal: its screen and its keys.
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "a test may panic"
-)]
-
-mod world;
 
 use kubectl_purelb::dashboard::build_dashboard;
 use kubectl_purelb::top::{KeyAction, TopScreen, run_action};
@@ -14,7 +6,8 @@ use kubectl_purelb::view::ClusterView;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-use world::{NOW, cluster_with, healthy_cluster, large_cluster};
+
+use crate::fixtures::{NOW, SERVICE_WITH_TYPO, cluster_with, healthy_cluster, large_cluster};
 
 fn draw_screen(top: &mut TopScreen, width: u16, height: u16) -> String {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
@@ -34,11 +27,13 @@ fn type_text(top: &mut TopScreen, text: &str) {
 
 #[test]
 fn screen_shows_all_sections() {
-    let typo = "{kind: Service, metadata: {name: typo, annotations: {purelb.io/service-group: defualt}}, spec: {type: LoadBalancer, clusterIP: 10.96.0.2, ports: [{port: 80}]}}";
     let mut top = TopScreen::default();
     assert!(draw_screen(&mut top, 120, 20).contains("reading the cluster"));
 
-    top.set_data(build_dashboard(&ClusterView::new(&cluster_with(&[typo])), "prod-7"));
+    top.set_data(build_dashboard(
+        &ClusterView::new(&cluster_with(&[SERVICE_WITH_TYPO])),
+        "prod-7",
+    ));
     let output = draw_screen(&mut top, 140, 20);
     for part in [
         "purelb prod-7",

@@ -1,5 +1,4 @@
 //! The files of `-f`: how they are read, and how `check` validates their objects.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,6 +14,7 @@ use kubectl_purelb::run::{CommandOutcome, run_command};
 use kubectl_purelb::view::ClusterView;
 
 const V4_POOL: &str = "v4pool: {pool: 10.0.0.1-10.0.0.9, subnet: 10.0.0.0/24}";
+
 const METALLB_POOL: &str =
     "apiVersion: metallb.io/v1beta1\nkind: IPAddressPool\nmetadata: {name: a}\nspec: {addresses: [10.0.0.0/28]}\n";
 
@@ -146,7 +146,8 @@ fn valid_objects_pass_all_rules() {
         ),
         purelb_manifest(
             "ServiceGroup",
-            "{remote: {v6pools: [{pool: 'fd00::1-fd00::9', subnet: 'fd00::/64', aggregation: /128}]}, routes: [{med: 1}]}",
+            "{remote: {v6pools: [{pool: 'fd00::1-fd00::9', subnet: 'fd00::/64', aggregation: /128}]}, \
+             routes: [{med: 1}]}",
         ),
         purelb_manifest(
             "ServiceGroup",
@@ -162,7 +163,8 @@ fn valid_objects_pass_all_rules() {
             "{bgp: {as: 4294967295, neighbors: [{interface: eth0, as: external}, {address: 'fd00::1', as: 2}]}}",
         ),
         service_manifest(
-            "ports: [{name: a, port: 53, targetPort: dns}, {name: b, port: 53, protocol: UDP}], loadBalancerSourceRanges: [10.0.0.1/8]",
+            "ports: [{name: a, port: 53, targetPort: dns}, {name: b, port: 53, protocol: UDP}], \
+             loadBalancerSourceRanges: [10.0.0.1/8]",
         ),
         service_manifest("ports: [{port: 80}], externalIPs: [10.0.0.1]")
             .replace("---", "status: {loadBalancer: {}}\n---"),

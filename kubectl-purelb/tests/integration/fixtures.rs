@@ -1,76 +1,13 @@
-//! Fixtures: snapshots of clusters, built from YAML.
+//! Snapshots of clusters, built from YAML, and functions that several tests share.
 
 use kubectl_purelb::cluster::ClusterSnapshot;
+use kubectl_purelb::finding::collect_findings;
+use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::view::ClusterView;
 use serde_json::{Value, json};
 
 /// The time of all snapshots.
 pub(crate) const NOW: &str = "2026-01-01T12:00:00Z";
-
-const HEALTHY_OBJECTS: &str = "
-kind: Node
-metadata: {name: a, labels: {kubernetes.io/os: linux}}
-status: {addresses: [{type: InternalIP, address: 10.0.0.101}], conditions: [{type: Ready, status: 'True'}]}
----
-kind: Node
-metadata: {name: b, labels: {kubernetes.io/os: linux}}
-status: {addresses: [{type: InternalIP, address: 10.0.0.102}], conditions: [{type: Ready, status: 'True'}]}
----
-kind: Node
-metadata: {name: c, labels: {kubernetes.io/os: linux}}
-status: {addresses: [{type: InternalIP, address: 10.0.0.103}], conditions: [{type: Ready, status: 'True'}]}
----
-kind: DaemonSet
-metadata: {name: lbnodeagent, namespace: purelb, labels: {component: lbnodeagent}}
-spec:
-  selector: {}
-  template: {spec: {nodeSelector: {kubernetes.io/os: linux}, containers: []}}
----
-kind: Lease
-metadata: {name: purelb-allocator, namespace: purelb}
-spec: {holderIdentity: allocator-a, leaseDurationSeconds: 10, renewTime: '2026-01-01T11:59:58.000000Z'}
----
-kind: ServiceGroup
-metadata: {name: default, namespace: purelb, creationTimestamp: '2026-01-01T10:00:00Z'}
-spec: {local: {v4pool: {pool: 10.0.0.1-10.0.0.9, subnet: 10.0.0.0/16}}}
----
-kind: LBNodeAgent
-metadata: {name: default, namespace: purelb}
-spec: {local: {}}
----
-kind: Service
-metadata: {name: web, creationTimestamp: '2026-01-01T11:00:00Z'}
-spec: {type: LoadBalancer, clusterIP: 10.96.0.1, clusterIPs: [10.96.0.1], ports: [{port: 80}]}
-status:
-  loadBalancer: {ingress: [{ip: 10.0.0.1}]}
-  conditions:
-  - {type: purelb.io/Allocated, status: 'True', reason: Assigned, message: from pool default, lastTransitionTime: '2026-01-01T11:00:00Z'}
-  - {type: purelb.io/Granted, status: 'True', reason: Local, message: 10.0.0.1 from default, lastTransitionTime: '2026-01-01T11:00:00Z'}
-  - {type: purelb.io/Announced, status: 'True', reason: Announced, message: 10.0.0.1 by a (eth0), lastTransitionTime: '2026-01-01T11:00:00Z'}
----
-kind: EndpointSlice
-metadata: {name: web-1, namespace: default, labels: {kubernetes.io/service-name: web}}
-endpoints: [{nodeName: a, addresses: [10.244.0.2], conditions: {ready: true}}]
----
-kind: Event
-metadata: {name: web.1, namespace: default}
-reason: AddressAssigned
-type: Normal
-note: Assigned
-eventTime: '2026-01-01T11:50:00.000000Z'
-regarding: {kind: Service, namespace: default, name: web}
-reportingController: purelb-allocator
-";
-
-fn healthy_lbnode(name: &str, index: usize) -> Value {
-    let ip = format!("10.0.0.{}/16", 101 + index);
-    json!({
-        "kind": "LBNode",
-        "metadata": {"name": name, "namespace": "purelb"},
-        "spec": {},
-        "status": {"version": "0.1.0", "members": 3, "renewed": "2026-01-01T11:59:30Z", "configuration": "purelb/default",
-            "interfaces": [{"name": "eth0", "subnets": [ip]}], "local": 0, "routed": 0},
-    })
-}
 
 /// Three nodes and one Service, without any problem.
 pub(crate) fn healthy_cluster() -> ClusterSnapshot {
@@ -97,7 +34,8 @@ pub(crate) fn objects_with(extra: &[&str]) -> Vec<Value> {
         object["status"]["local"] = json!(1);
         object["status"]["announcing"] =
             json!([{"interface": "eth0", "addresses": [{"ip": "10.0.0.1", "since": "2026-01-01T11:58:50Z"}]}]);
-        object["status"]["moves"] = json!([{"time": "2026-01-01T11:58:50Z", "ip": "10.0.0.1", "from": "c", "cause": "silent", "milliseconds": 101}]);
+        object["status"]["moves"] = json!([{"time": "2026-01-01T11:58:50Z", "ip": "10.0.0.1", "from": "c",
+            "cause": "silent", "milliseconds": 101}]);
     }
 
     for text in extra {
@@ -161,11 +99,6 @@ pub(crate) fn cluster_from(objects: Vec<Value>) -> ClusterSnapshot {
     cluster
 }
 
-fn parse_object<T: serde::de::DeserializeOwned>(object: Value) -> T {
-    let text = object.to_string();
-    serde_json::from_value(object).unwrap_or_else(|error| panic!("{error}: {text}"))
-}
-
 /// Many Services on many nodes, each announced by one of them.
 pub(crate) fn large_cluster(services: usize, nodes: usize) -> ClusterSnapshot {
     let vip_at = |index: usize| format!("10.{}.{}.{}", 1 + index / 65_536, index / 256 % 256, index % 256);
@@ -180,7 +113,10 @@ pub(crate) fn large_cluster(services: usize, nodes: usize) -> ClusterSnapshot {
     for index in 0..services {
         let (ip, node) = (vip_at(index), index % nodes);
         let time = "2026-01-01T11:00:00Z";
-        let condition = |type_: &str, reason: &str, message: String| json!({"type": type_, "status": "True", "reason": reason, "message": message, "lastTransitionTime": time});
+        let condition = |type_: &str, reason: &str, message: String| {
+            json!({"type": type_, "status": "True", "reason": reason, "message": message,
+                "lastTransitionTime": time})
+        };
         let name = format!("s{index}");
         objects.push(
             json!({"kind": "Service", "metadata": {"name": name, "creationTimestamp": time},
@@ -191,8 +127,10 @@ pub(crate) fn large_cluster(services: usize, nodes: usize) -> ClusterSnapshot {
                 condition("purelb.io/Announced", "Announced", format!("{ip} by n{node} (eth0)")),
             ]}}),
         );
-        objects.push(json!({"kind": "EndpointSlice", "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
-            "endpoints": [{"nodeName": format!("n{node}"), "addresses": ["10.244.0.2"], "conditions": {"ready": true}}]}));
+        objects.push(json!({"kind": "EndpointSlice",
+            "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
+            "endpoints": [{"nodeName": format!("n{node}"), "addresses": ["10.244.0.2"],
+                "conditions": {"ready": true}}]}));
     }
 
     for node in 0..nodes {
@@ -206,11 +144,120 @@ pub(crate) fn large_cluster(services: usize, nodes: usize) -> ClusterSnapshot {
             "status": {"addresses": [{"type": "InternalIP", "address": node_ip}]}}));
         objects.push(
             json!({"kind": "LBNode", "metadata": {"name": name, "namespace": "purelb"}, "spec": {},
-            "status": {"version": "0.1.0", "members": nodes, "renewed": "2026-01-01T11:59:30Z", "local": announced.len(),
+            "status": {"version": "0.1.0", "members": nodes, "renewed": "2026-01-01T11:59:30Z",
+                "local": announced.len(),
                 "interfaces": [{"name": "eth0", "subnets": [format!("{node_ip}/8")]}],
                 "announcing": [{"interface": "eth0", "addresses": announced}]}}),
         );
     }
 
     cluster_from(objects)
+}
+
+/// Whether a text has no control characters, apart from newlines.
+pub(crate) fn is_sanitized(text: &str) -> bool {
+    let mut lines = text.split('\n');
+    lines.all(|line| matches!(crds::event::line(line), std::borrow::Cow::Borrowed(_)))
+}
+
+/// A Service that names a group which does not exist.
+pub(crate) const SERVICE_WITH_TYPO: &str = "{kind: Service, \
+    metadata: {name: typo, annotations: {purelb.io/service-group: defualt}}, \
+    spec: {type: LoadBalancer, clusterIP: 10.96.0.2, ports: [{port: 80}]}}";
+
+const HEALTHY_OBJECTS: &str = "
+kind: Node
+metadata: {name: a, labels: {kubernetes.io/os: linux}}
+status: {addresses: [{type: InternalIP, address: 10.0.0.101}], conditions: [{type: Ready, status: 'True'}]}
+---
+kind: Node
+metadata: {name: b, labels: {kubernetes.io/os: linux}}
+status: {addresses: [{type: InternalIP, address: 10.0.0.102}], conditions: [{type: Ready, status: 'True'}]}
+---
+kind: Node
+metadata: {name: c, labels: {kubernetes.io/os: linux}}
+status: {addresses: [{type: InternalIP, address: 10.0.0.103}], conditions: [{type: Ready, status: 'True'}]}
+---
+kind: DaemonSet
+metadata: {name: lbnodeagent, namespace: purelb, labels: {component: lbnodeagent}}
+spec:
+  selector: {}
+  template: {spec: {nodeSelector: {kubernetes.io/os: linux}, containers: []}}
+---
+kind: Lease
+metadata: {name: purelb-allocator, namespace: purelb}
+spec: {holderIdentity: allocator-a, leaseDurationSeconds: 10, renewTime: '2026-01-01T11:59:58.000000Z'}
+---
+kind: ServiceGroup
+metadata: {name: default, namespace: purelb, creationTimestamp: '2026-01-01T10:00:00Z'}
+spec: {local: {v4pool: {pool: 10.0.0.1-10.0.0.9, subnet: 10.0.0.0/16}}}
+---
+kind: LBNodeAgent
+metadata: {name: default, namespace: purelb}
+spec: {local: {}}
+---
+kind: Service
+metadata: {name: web, creationTimestamp: '2026-01-01T11:00:00Z'}
+spec: {type: LoadBalancer, clusterIP: 10.96.0.1, clusterIPs: [10.96.0.1], ports: [{port: 80}]}
+status:
+  loadBalancer: {ingress: [{ip: 10.0.0.1}]}
+  conditions:
+  - {type: purelb.io/Allocated, status: 'True', reason: Assigned, message: from pool default, \
+      lastTransitionTime: '2026-01-01T11:00:00Z'}
+  - {type: purelb.io/Granted, status: 'True', reason: Local, message: 10.0.0.1 from default, \
+      lastTransitionTime: '2026-01-01T11:00:00Z'}
+  - {type: purelb.io/Announced, status: 'True', reason: Announced, message: 10.0.0.1 by a (eth0), \
+      lastTransitionTime: '2026-01-01T11:00:00Z'}
+---
+kind: EndpointSlice
+metadata: {name: web-1, namespace: default, labels: {kubernetes.io/service-name: web}}
+endpoints: [{nodeName: a, addresses: [10.244.0.2], conditions: {ready: true}}]
+---
+kind: Event
+metadata: {name: web.1, namespace: default}
+reason: AddressAssigned
+type: Normal
+note: Assigned
+eventTime: '2026-01-01T11:50:00.000000Z'
+regarding: {kind: Service, namespace: default, name: web}
+reportingController: purelb-allocator
+";
+
+fn healthy_lbnode(name: &str, index: usize) -> Value {
+    let ip = format!("10.0.0.{}/16", 101 + index);
+    json!({
+        "kind": "LBNode",
+        "metadata": {"name": name, "namespace": "purelb"},
+        "spec": {},
+        "status": {"version": "0.1.0", "members": 3, "renewed": "2026-01-01T11:59:30Z",
+            "configuration": "purelb/default",
+            "interfaces": [{"name": "eth0", "subnets": [ip]}], "local": 0, "routed": 0},
+    })
+}
+
+fn parse_object<T: serde::de::DeserializeOwned>(object: Value) -> T {
+    let text = object.to_string();
+    serde_json::from_value(object).unwrap_or_else(|error| panic!("{error}: {text}"))
+}
+
+pub(crate) fn render_table(report: &impl Report) -> String {
+    render_as(report, OutputFormat::Table, TextStyle::default()).unwrap()
+}
+
+pub(crate) fn codes_and_objects(cluster: &ClusterSnapshot) -> Vec<(&'static str, String)> {
+    let all_findings = collect_findings(&ClusterView::new(cluster)).into_iter();
+    all_findings.map(|finding| (finding.code, finding.object)).collect()
+}
+
+pub(crate) fn finding_message(cluster: &ClusterSnapshot, code: &str) -> String {
+    let all_findings = collect_findings(&ClusterView::new(cluster));
+    let finding = all_findings.iter().find(|finding| finding.code == code);
+    finding
+        .unwrap_or_else(|| panic!("{code} is not among {all_findings:#?}"))
+        .message
+        .clone()
+}
+
+pub(crate) fn agent_status(cluster: &mut ClusterSnapshot, index: usize) -> &mut crds::LBNodeStatus {
+    cluster.lbnodes[index].status.as_mut().unwrap()
 }

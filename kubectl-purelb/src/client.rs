@@ -1,0 +1,130 @@
+//! Connects to the API server, and lists objects.
+
+use std::fmt::Debug;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use crds::Parsed;
+use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::fmt::rfc2822;
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, PatchParams};
+use kube::client::Body;
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::{Client, Config, ResourceExt};
+use serde::de::DeserializeOwned;
+
+const PAGE_SIZE: u32 = 500;
+
+/// A connection to the API server of a context, and the context's namespace.
+///
+/// # Errors
+/// If no kubeconfig can be read, or it lacks the context.
+pub(crate) async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) -> Result<(Client, String)> {
+    let options = KubeConfigOptions {
+        context: context.map(ToOwned::to_owned),
+        ..KubeConfigOptions::default()
+    };
+    let config = match kubeconfig {
+        Some(path) => Config::from_custom_kubeconfig(read_kubeconfig(path)?, &options).await,
+        None => Config::from_kubeconfig(&options).await,
+    };
+
+    let config = match config {
+        Ok(config) => config,
+        // A Pod needs no kubeconfig.
+        Err(_) if context.is_none() && kubeconfig.is_none() && Config::incluster().is_ok() => Config::incluster()?,
+        Err(error) => return Err(error).context("no cluster: set KUBECONFIG, --kubeconfig or --context"),
+    };
+
+    let namespace = config.default_namespace.clone();
+    Ok((Client::try_from(config)?, namespace))
+}
+
+pub(crate) fn read_kubeconfig(path: &Path) -> Result<Kubeconfig> {
+    Kubeconfig::read_from(path).with_context(|| format!("reading {}", path.display()))
+}
+
+/// Name of a cluster: its context, if it has one.
+pub(crate) fn context_name(kubeconfig: Option<&Path>, context: Option<&str>) -> String {
+    let file = kubeconfig.map_or_else(Kubeconfig::read, Kubeconfig::read_from).ok();
+    let current = file.and_then(|file| file.current_context);
+    let chosen = context.map(ToOwned::to_owned).or(current);
+    chosen.unwrap_or_else(|| "cluster".to_owned())
+}
+
+/// The API server's clock.
+pub(crate) async fn server_time(client: &Client) -> Result<Timestamp> {
+    let request = http::Request::get("/version").body(Body::empty())?;
+    let response = client.send(request).await.context("the API server does not answer")?;
+    let date = response.headers().get("date").and_then(|date| date.to_str().ok());
+    let date = date.and_then(|date| rfc2822::parse(date).ok());
+    Ok(date.map_or_else(Timestamp::now, |date| date.timestamp()))
+}
+
+/// Lists objects, without their unreadable fields.
+pub(crate) async fn list_objects<K>(api: Api<Parsed<K>>, params: &ListParams) -> kube::Result<Vec<K>>
+where
+    K: Clone + DeserializeOwned + Debug,
+{
+    let parsed = list_parsed(api, params).await?;
+    Ok(parsed.into_iter().map(|parsed| parsed.object).collect())
+}
+
+/// Lists objects page by page, and parses each by itself.
+pub(crate) async fn list_parsed<K>(api: Api<Parsed<K>>, params: &ListParams) -> kube::Result<Vec<Parsed<K>>>
+where
+    K: Clone + DeserializeOwned + Debug,
+{
+    let mut objects = Vec::new();
+    let mut params = params.clone().limit(PAGE_SIZE);
+    loop {
+        let page = api.list(&params).await?;
+        objects.extend(page.items);
+        match page.metadata.continue_.filter(|token| !token.is_empty()) {
+            Some(token) => params = params.continue_token(&token),
+            None => return Ok(objects),
+        }
+    }
+}
+
+/// The objects of a kind in the newest version that is served, and that version; none if the API server does not know
+/// the kind.
+pub(crate) async fn list_newest_version(
+    client: &Client,
+    group: &str,
+    versions: &[&str],
+    kind: &str,
+    selector: &str,
+) -> kube::Result<(String, Vec<DynamicObject>)> {
+    let params = if selector.is_empty() {
+        ListParams::default()
+    } else {
+        ListParams::default().fields(selector)
+    };
+
+    for version in versions {
+        let kind = GroupVersionKind::gvk(group, version, kind);
+        let resource = match kind.kind.as_str() {
+            "BGPConfiguration" => ApiResource::from_gvk_with_plural(&kind, "configs"),
+            _ => ApiResource::from_gvk(&kind),
+        };
+        match list_objects(Api::all_with(client.clone(), &resource), &params).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => {}
+            found => return found.map(|found| (kind.api_version(), found)),
+        }
+    }
+    Ok((String::new(), Vec::new()))
+}
+
+/// Names the plugin as the field manager.
+pub(crate) fn patch_params() -> PatchParams {
+    PatchParams {
+        field_manager: Some("kubectl-purelb".to_owned()),
+        ..PatchParams::default()
+    }
+}
+
+/// `namespace/name`.
+pub(crate) fn object_key(object: &impl ResourceExt) -> String {
+    format!("{}/{}", object.namespace().unwrap_or_default(), object.name_any())
+}

@@ -1,0 +1,152 @@
+//! A finding, with its code, severity and area.
+
+use std::fmt;
+
+use crds::event::line;
+use serde::Serialize;
+
+use crate::render::{TextColor, TextStyle};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Something does not work, or soon will not.
+    Error,
+    /// Works, but probably not as intended.
+    Warning,
+    /// Information, which never counts.
+    Note,
+}
+
+impl Severity {
+    pub const fn symbol(self) -> &'static str {
+        match self {
+            Self::Error => "×",
+            Self::Warning => "‼",
+            Self::Note => "·",
+        }
+    }
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Error => "error",
+            Self::Warning => "warning",
+            Self::Note => "note",
+        }
+    }
+
+    /// Consequence of this severity.
+    pub const fn meaning(self) -> &'static str {
+        match self {
+            Self::Error => "Something does not work, or soon will not. The exit code is 1.",
+            Self::Warning => "It works, but probably not as intended. The exit code is 1 with `--strict`.",
+            Self::Note => "Information. It never changes the exit code.",
+        }
+    }
+
+    pub(crate) fn painted_symbol(self, style: TextStyle) -> String {
+        let color = match self {
+            Self::Error => TextColor::Red,
+            Self::Warning => TextColor::Yellow,
+            Self::Note => TextColor::Gray,
+        };
+        style.paint(color, self.symbol())
+    }
+
+    pub(crate) fn count_in(self, findings: &[Finding]) -> usize {
+        findings.iter().filter(|finding| finding.severity == self).count()
+    }
+}
+
+/// Subject of a finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FindingArea {
+    /// Definitions, allocator, agents, other load balancers.
+    Installation,
+    /// Nodes, gossip, LBNodeAgents, routing daemons.
+    Nodes,
+    /// ServiceGroups.
+    Groups,
+    /// Services and their addresses.
+    Services,
+    /// Manifests of `check -f`.
+    Files,
+}
+
+impl FindingArea {
+    /// In the order in which they are shown.
+    pub const ALL: [Self; 5] = [
+        Self::Installation,
+        Self::Nodes,
+        Self::Groups,
+        Self::Services,
+        Self::Files,
+    ];
+
+    pub const fn title(self) -> &'static str {
+        match self {
+            Self::Installation => "installation",
+            Self::Nodes => "nodes",
+            Self::Groups => "groups",
+            Self::Services => "Services",
+            Self::Files => "files",
+        }
+    }
+}
+
+/// A kind of finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FindingCode {
+    /// Such as `PLB301`.
+    pub name: &'static str,
+    pub severity: Severity,
+    /// The problem in a few words.
+    pub title: &'static str,
+    /// The cause and its effect, in Markdown.
+    pub cause: &'static str,
+    pub how_to_check: &'static str,
+    pub fix: &'static str,
+}
+
+impl FindingCode {
+    /// A finding with this code.
+    pub(crate) fn finding(&self, object: impl AsRef<str>, message: impl AsRef<str>) -> Finding {
+        Finding {
+            area: area_of_code(self.name),
+            severity: self.severity,
+            code: self.name,
+            object: line(object.as_ref()).into_owned(),
+            message: line(message.as_ref()).into_owned(),
+        }
+    }
+}
+
+/// A problem of one object.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Finding {
+    pub area: FindingArea,
+    pub severity: Severity,
+    /// The code, as the docs explain it.
+    pub code: &'static str,
+    /// The object, such as `Service shop/web`.
+    pub object: String,
+    /// Problem and correction.
+    pub message: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}: {}", self.code, self.object, self.message)
+    }
+}
+
+pub(super) fn area_of_code(code: &str) -> FindingArea {
+    match code.as_bytes().get(3) {
+        Some(b'1') => FindingArea::Installation,
+        Some(b'2') => FindingArea::Nodes,
+        Some(b'3') => FindingArea::Groups,
+        Some(b'5') => FindingArea::Files,
+        _ => FindingArea::Services,
+    }
+}

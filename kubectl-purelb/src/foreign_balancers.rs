@@ -1,0 +1,245 @@
+//! Detects other load balancers in a cluster, and reads the configuration of kube-proxy.
+
+use crds::Parsed;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, PodSpec, PodTemplateSpec};
+use kube::api::{Api, ListParams, PartialObjectMeta};
+use kube::{Client, ResourceExt};
+use serde_json::Value;
+
+use crate::client::{list_newest_version, list_objects, object_key};
+use crate::cluster::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig};
+
+/// Each entry has a substring of a workload's name or image, the load balancer's name, and advice on keeping it away
+/// from Bellwether's Services.
+const KNOWN_BALANCERS: [(&str, &str, &str); 10] = [
+    (
+        "metallb",
+        "MetalLB",
+        "Start its controller and speakers with --lb-class=metallb.io/metallb, so that it handles only Services of \
+         that class, or remove it",
+    ),
+    ("svclb-", "K3s' servicelb", "Start K3s with --disable=servicelb"),
+    ("klipper-lb", "K3s' servicelb", "Start K3s with --disable=servicelb"),
+    (
+        "kube-vip",
+        "kube-vip",
+        "Set its variable lb_class_only to \"true\", or svc_enable to \"false\"",
+    ),
+    ("openelb", "OpenELB", GENERIC_ADVICE),
+    ("porter-manager", "OpenELB", GENERIC_ADVICE),
+    ("purelb/purelb/", "PureLB", PURELB_ADVICE),
+    ("purelb/purelb:", "PureLB", PURELB_ADVICE),
+    ("purelb/purelb@", "PureLB", PURELB_ADVICE),
+    ("cloud-provider-kind", "cloud-provider-kind", "Stop it"),
+];
+
+/// Advice that applies to any other load balancer.
+const GENERIC_ADVICE: &str = "Remove it, or set defaultAnnouncer of the chart to another name than PureLB: \
+                              then only Services that were created with \
+                              the class purelb.io/purelb are handled here";
+
+const PURELB_ADVICE: &str =
+    "Install into its namespace, where its allocator and agents are replaced, or remove them. Its resources can stay";
+
+const PURELB_SPEAKER_IMAGE: &str = "purelb/k8gobgp";
+
+/// Objects of other load balancers, and of kube-proxy.
+pub(crate) struct ForeignObjects {
+    workloads: [kube::Result<Vec<ForeignBalancer>>; 3],
+    cilium: Option<ForeignBalancer>,
+    kube_proxy_config: kube::Result<Option<ConfigMap>>,
+    /// Workloads named like PureLB's, with their images. Bellwether's have the same names.
+    same_name_workloads: Vec<(String, Vec<String>)>,
+    has_bgp_configuration: bool,
+}
+
+pub(crate) async fn read_foreign_objects(client: &Client) -> ForeignObjects {
+    let unfiltered = ListParams::default();
+    let configs: Api<ConfigMap> = Api::namespaced(client.clone(), "kube-system");
+    let allocators = ListParams::default().fields("metadata.name=allocator");
+    let agents = ListParams::default().fields("metadata.name=lbnodeagent");
+    let (deployments, daemonsets, pods, config, cilium, allocators, agents, has_bgp_configuration) = tokio::join!(
+        list_objects::<PartialObjectMeta<Deployment>>(Api::all(client.clone()), &unfiltered),
+        list_objects::<PartialObjectMeta<DaemonSet>>(Api::all(client.clone()), &unfiltered),
+        list_objects::<PartialObjectMeta<Pod>>(Api::namespaced(client.clone(), "kube-system"), &unfiltered),
+        configs.get_opt("kube-proxy"),
+        detect_cilium(client),
+        list_objects::<Deployment>(Api::all(client.clone()), &allocators),
+        list_objects::<DaemonSet>(Api::all(client.clone()), &agents),
+        has_bgp_configuration(client),
+    );
+
+    let allocators = allocators.into_iter().flatten().map(|deployment| {
+        let name = format!("Deployment {}", object_key(&deployment));
+        (name, container_images(deployment.spec.map(|spec| spec.template)))
+    });
+    let agents = agents.into_iter().flatten().map(|daemonset| {
+        let name = format!("DaemonSet {}", object_key(&daemonset));
+        (name, container_images(daemonset.spec.map(|spec| spec.template)))
+    });
+
+    let mut workloads = [
+        identify_workloads("Deployment", deployments),
+        identify_workloads("DaemonSet", daemonsets),
+        identify_workloads("Pod", pods),
+    ];
+    for balancer in workloads.iter_mut().flatten().flatten() {
+        if ["MetalLB", "kube-vip"].contains(&balancer.name) {
+            balancer.class = read_configured_class(client, &balancer.workload).await;
+        }
+    }
+
+    ForeignObjects {
+        same_name_workloads: allocators.chain(agents).collect(),
+        has_bgp_configuration,
+        workloads,
+        cilium,
+        kube_proxy_config: config,
+    }
+}
+
+fn container_images(template: Option<PodTemplateSpec>) -> Vec<String> {
+    let containers = template
+        .and_then(|template| template.spec)
+        .unwrap_or_default()
+        .containers;
+    containers.into_iter().filter_map(|container| container.image).collect()
+}
+
+impl ForeignObjects {
+    pub(crate) fn add_to_snapshot(self, cluster: &mut ClusterSnapshot) {
+        let mut found: Vec<ForeignBalancer> = Vec::new();
+        for workloads in self.workloads {
+            // Only the first failure is recorded.
+            if workloads.is_ok() || cluster.was_read("workloads") {
+                found.extend(cluster.or_record_failure("workloads", workloads));
+            }
+        }
+
+        for (workload, images) in &self.same_name_workloads {
+            let (kind, key) = workload.split_once(' ').unwrap_or_default();
+            found.extend(identify_balancer(kind, key, images.iter().map(String::as_str)));
+            if self.has_bgp_configuration && images.iter().any(|image| image.contains(PURELB_SPEAKER_IMAGE)) {
+                cluster.purelb_speaker = Some(workload.clone());
+            }
+        }
+        found.extend(self.cilium);
+
+        // Leave out the Pods of a workload that was identified.
+        let is_pod = |balancer: &ForeignBalancer| balancer.workload.starts_with("Pod ");
+        let controllers = found.iter().filter(|balancer| !is_pod(balancer));
+        let identified: Vec<&str> = controllers.map(|balancer| balancer.name).collect();
+        found.retain(|balancer| !is_pod(balancer) || !identified.contains(&balancer.name));
+        found.sort();
+        found.dedup();
+        cluster.foreign_balancers = found;
+
+        let config = cluster.or_record_failure("kube-proxy's ConfigMap", self.kube_proxy_config);
+        cluster.kube_proxy = config.as_ref().and_then(parse_kube_proxy_config);
+    }
+}
+
+/// The load balancers among workloads of a kind.
+fn identify_workloads<K: Clone>(
+    kind: &str,
+    listed: kube::Result<Vec<PartialObjectMeta<K>>>,
+) -> kube::Result<Vec<ForeignBalancer>> {
+    let found = listed?.into_iter().filter_map(|object| {
+        let metadata = object.metadata;
+        let labels = metadata.labels.unwrap_or_default();
+        let labels = ["app", "app.kubernetes.io/name"].map(|label| labels.get(label));
+        let (namespace, name) = (
+            metadata.namespace.unwrap_or_default(),
+            metadata.name.unwrap_or_default(),
+        );
+        identify_balancer(
+            kind,
+            &format!("{namespace}/{name}"),
+            labels.into_iter().flatten().map(String::as_str),
+        )
+    });
+    Ok(found.collect())
+}
+
+/// The known load balancer that a workload belongs to, by the workload's name or by `images`, which can also be labels.
+pub fn identify_balancer<'a>(
+    kind: &str,
+    key: &'a str,
+    images: impl IntoIterator<Item = &'a str>,
+) -> Option<ForeignBalancer> {
+    let (_, name) = key.split_once('/').unwrap_or(("", key));
+    let texts: Vec<&str> = std::iter::once(name).chain(images).collect();
+    let (_, name, advice) = KNOWN_BALANCERS
+        .iter()
+        .find(|(pattern, ..)| texts.iter().any(|text| text.contains(pattern)))?;
+
+    Some(ForeignBalancer {
+        name,
+        workload: format!("{kind} {key}"),
+        advice,
+        class: None,
+    })
+}
+
+/// The load-balancer class that a Pod of `MetalLB` or kube-vip is configured to serve.
+pub fn configured_class(pod: &PodSpec) -> Option<&str> {
+    let mut classes = pod.containers.iter().filter_map(|container| {
+        let args = container.command.iter().chain(&container.args).flatten();
+        let mut args = args.flat_map(|arg| arg.splitn(2, '='));
+        let class_flag = args.find(|arg| arg.trim_start_matches('-') == "lb-class");
+
+        let mut variables = container.env.iter().flatten();
+        let class_variable = variables.find(|variable| variable.name == "lb_class_name");
+        let from_flag = class_flag.and_then(|_| args.next());
+        from_flag.or_else(|| class_variable?.value.as_deref())
+    });
+    classes.find(|class| !class.is_empty())
+}
+
+/// The load-balancer class that a workload, such as `DaemonSet metallb-system/speaker`, is configured to serve.
+async fn read_configured_class(client: &Client, workload: &str) -> Option<String> {
+    let (kind, key) = workload.split_once(' ')?;
+    let (namespace, name) = key.split_once('/')?;
+    let template = match kind {
+        "Deployment" => {
+            let api: Api<Parsed<Deployment>> = Api::namespaced(client.clone(), namespace);
+            api.get(name).await.ok()?.object.spec?.template
+        }
+        "DaemonSet" => {
+            let api: Api<Parsed<DaemonSet>> = Api::namespaced(client.clone(), namespace);
+            api.get(name).await.ok()?.object.spec?.template
+        }
+        _ => return None,
+    };
+    configured_class(&template.spec?).map(ToOwned::to_owned)
+}
+
+/// Whether PureLB's BGP speaker is configured.
+async fn has_bgp_configuration(client: &Client) -> bool {
+    let found = list_newest_version(client, "bgp.purelb.io", &["v1"], "BGPConfiguration", "").await;
+    found.is_ok_and(|(_, objects)| !objects.is_empty())
+}
+
+/// Detects Cilium's LB-IPAM by its pools.
+async fn detect_cilium(client: &Client) -> Option<ForeignBalancer> {
+    let kind = "CiliumLoadBalancerIPPool";
+    let listed = list_newest_version(client, "cilium.io", &["v2", "v2alpha1"], kind, "").await;
+    let (_, pools) = listed.ok()?;
+    Some(ForeignBalancer {
+        name: "Cilium LB-IPAM",
+        workload: format!("{kind} {}", pools.first()?.name_any()),
+        advice: "set defaultLBServiceIPAM: none, or take the pool out",
+        class: None,
+    })
+}
+
+fn parse_kube_proxy_config(config: &ConfigMap) -> Option<KubeProxyConfig> {
+    let text = config.data.as_ref()?.get("config.conf")?;
+    let value: Value = serde_saphyr::from_str(text).ok()?;
+    let mode = value.pointer("/mode").and_then(Value::as_str);
+    Some(KubeProxyConfig {
+        mode: mode.unwrap_or_default().to_owned(),
+        strict_arp: value.pointer("/ipvs/strictARP") == Some(&Value::Bool(true)),
+    })
+}

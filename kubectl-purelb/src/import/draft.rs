@@ -1,0 +1,195 @@
+//! The intermediate result of an import: pools, sessions and remarks, whichever load balancer they come from.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use crds::ServiceGroup;
+use crds::bgp::{As, BfdTimers, RouteAttributes, SecretKey};
+use crds::event::line;
+use crds::pool::AddressRange;
+use crds::servicegroup::PreferredNodes;
+use ipnet::IpNet;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use serde::Serialize;
+
+/// The group of Services that name none.
+pub(super) const DEFAULT_GROUP: &str = "default";
+
+/// The limit in the definition of ServiceGroups.
+pub(super) const MAX_RANGES_PER_FAMILY: usize = 64;
+
+/// Intermediate result of an import.
+#[derive(Debug, Default)]
+pub(super) struct ImportDraft {
+    pub(super) pools: Vec<ForeignPool>,
+    pub(super) announcers: Vec<L2Announcer>,
+    pub(super) sessions: Vec<BgpSessionSettings>,
+    /// Existing ServiceGroups, with their changes.
+    pub(super) changed_groups: Vec<ServiceGroup>,
+    pub(super) remarks: Vec<ImportRemark>,
+    /// The first remark about input that could not be read.
+    pub(super) failure: Option<ImportRemark>,
+    /// The first remark about an object with settings that was not used.
+    pub(super) skipped: Option<ImportRemark>,
+}
+
+impl ImportDraft {
+    pub(super) fn add_remark(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
+        let remark = ImportRemark::new(object, message);
+        if !self.remarks.contains(&remark) {
+            self.remarks.push(remark);
+        }
+    }
+
+    /// A remark about input that cannot be read. The import is then incomplete.
+    pub(super) fn add_failure(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
+        self.failure.get_or_insert_with(|| ImportRemark::new(&object, &message));
+        self.add_remark(object, message);
+    }
+
+    /// A remark about an object that is not used. The import is incomplete if no other object leads to a result.
+    pub(super) fn add_skipped(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
+        self.skipped.get_or_insert_with(|| ImportRemark::new(&object, &message));
+        self.add_remark(object, message);
+    }
+}
+
+/// A pool of another load balancer.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ForeignPool {
+    /// The object that it comes from, as remarks name it.
+    pub(super) origin: String,
+    /// Its name in the other load balancer.
+    pub(super) name: String,
+    /// The name of its ServiceGroup.
+    pub(super) group: String,
+    pub(super) ranges: Vec<RangeWithText>,
+    pub(super) mode: PoolMode,
+    /// Services get its addresses without naming it.
+    pub(super) is_auto_assigned: bool,
+    /// Among auto-assigned pools, the lowest comes first.
+    pub(super) priority: u64,
+    /// Its position among the auto-assigned pools.
+    pub(super) order: Option<u32>,
+    pub(super) namespaces: BTreeSet<String>,
+    pub(super) is_enforced: bool,
+    /// Labels of the Services that get its addresses without naming it; none: any.
+    pub(super) service_selector: Option<LabelSelector>,
+    /// Services keep its addresses, and get no more.
+    pub(super) is_disabled: bool,
+    /// Attributes of its routes.
+    pub(super) routes: Option<Vec<RouteAttributes>>,
+    /// Labels of the nodes that announce it; none: any.
+    pub(super) node_selector: Option<LabelSelector>,
+    /// Nodes that announce it if they can.
+    pub(super) preferred_nodes: Option<Vec<PreferredNodes>>,
+}
+
+impl ForeignPool {
+    /// Whether any Service gets its addresses without naming it.
+    pub(super) fn serves_all_services(&self) -> bool {
+        self.is_auto_assigned && self.namespaces.is_empty() && self.service_selector.is_none()
+    }
+}
+
+/// How the addresses of a pool reach the network.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum PoolMode {
+    /// One node answers for each.
+    #[default]
+    Local,
+    /// Routers learn them, as prefixes of these lengths.
+    Routed { v4: u8, v6: u8 },
+}
+
+/// A range, and how it is written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct RangeWithText {
+    pub(super) range: AddressRange,
+    pub(super) text: String,
+}
+
+impl RangeWithText {
+    pub(super) fn from_net(net: IpNet) -> Self {
+        let net = net.trunc();
+        let (range, text) = (AddressRange::from(net), net.to_string());
+        Self { range, text }
+    }
+
+    pub(super) fn from_range(range: AddressRange) -> Self {
+        let is_single = range.first() == range.last();
+        let text = if is_single {
+            range.first().to_string()
+        } else {
+            range.to_string()
+        };
+        Self { range, text }
+    }
+}
+
+/// Interfaces on which addresses are announced, by which nodes.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct L2Announcer {
+    pub(super) origin: String,
+    /// A regular expression; none: any.
+    pub(super) interfaces: Option<String>,
+    /// Any of them selects a node; none: all nodes.
+    pub(super) selectors: Vec<LabelSelector>,
+}
+
+/// A session of nodes with a router.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct BgpSessionSettings {
+    /// Name by which advertisements refer to it.
+    pub(super) name: Option<String>,
+    /// An IP address, or `gateway`.
+    pub(super) address: Option<String>,
+    /// Interface that leads to the router, for a session without an address.
+    pub(super) interface: Option<String>,
+    pub(super) peer_as: Option<As>,
+    pub(super) local_as: Option<u32>,
+    pub(super) port: Option<u16>,
+    pub(super) multihop: Option<u8>,
+    pub(super) secret: Option<SecretKey>,
+    /// The password is in the settings themselves, and not in a Secret.
+    pub(super) has_inline_password: bool,
+    /// None: no BFD.
+    pub(super) bfd: Option<BfdTimers>,
+    /// In seconds.
+    pub(super) hold_time: Option<u16>,
+    pub(super) has_graceful_restart: bool,
+    /// Any of these selects a node; none: all nodes.
+    pub(super) selectors: Vec<LabelSelector>,
+}
+
+/// Something that has no equivalent, or a slightly different one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct ImportRemark {
+    /// The object, such as `Service shop/web`.
+    pub object: String,
+    /// The difference, and what to do about it.
+    pub message: String,
+}
+
+impl ImportRemark {
+    /// Both texts contain untrusted input and end up in YAML and terminals, so they are reduced to one line.
+    pub fn new(object: impl AsRef<str>, message: impl AsRef<str>) -> Self {
+        let [object, message] = [object.as_ref(), message.as_ref()].map(|text| line(text).into_owned());
+        Self { object, message }
+    }
+}
+
+impl fmt::Display for ImportRemark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.object, self.message)
+    }
+}
+
+/// A hint for a value that contains a variable of Flux, envsubst, Ansible or Helm; empty for other values.
+pub(super) fn variable_hint(value: &str) -> &'static str {
+    if value.contains('$') || value.contains("{{") {
+        " (fill in variables first, for example with envsubst)"
+    } else {
+        ""
+    }
+}

@@ -1,0 +1,268 @@
+//! Builds ServiceGroups from the pools of a draft: their names, order and subnets.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crds::pool::{AddressRange, number};
+use crds::servicegroup::{AddressPool, LocalPools, Pools, RemotePools};
+use crds::{Family, ServiceGroup, ServiceGroupSpec};
+use decisions::allocation::groups::{GroupKey, GroupValidity, validate_groups};
+use ipnet::IpNet;
+
+use super::draft::{DEFAULT_GROUP, ForeignPool, ImportDraft, MAX_RANGES_PER_FAMILY, PoolMode, RangeWithText};
+use super::input::ExistingObjects;
+use crate::render::join_all;
+
+/// Gives each pool a unique group name, and the name `default` to the first pool that serves all Services.
+pub(super) fn assign_group_names(draft: &mut ImportDraft, existing: &ExistingObjects) {
+    let mut pools = std::mem::take(&mut draft.pools);
+    assign_unique_names(&mut pools, draft);
+
+    let has_default = pools.iter().any(|pool| pool.group == DEFAULT_GROUP);
+    let candidates = pools
+        .iter_mut()
+        .filter(|pool| !has_default && pool.serves_all_services());
+    let first = candidates.min_by_key(|pool| (pool.priority, pool.group.clone()));
+    let keeps_default = first.as_ref().is_some_and(|first| has_other_default(first, existing));
+    if let Some(first) = first.filter(|_| !keeps_default) {
+        let old_name = std::mem::replace(&mut first.group, DEFAULT_GROUP.to_owned());
+        let message = format!(
+            "{old_name} becomes the group {DEFAULT_GROUP}, which serves Services that name no group. Write \
+             {DEFAULT_GROUP} in manifests that name this pool"
+        );
+        draft.add_remark(&first.origin, message);
+    }
+
+    let mut auto_assigned = Vec::new();
+    for pool in pools.iter_mut().filter(|pool| pool.is_auto_assigned) {
+        if keeps_default && pool.serves_all_services() {
+            let message = format!(
+                "Services that named no pool used this one. They will use your group {DEFAULT_GROUP}, unless they \
+                 name {} or you set order in that group",
+                pool.group
+            );
+            draft.add_remark(&pool.origin, message);
+        } else {
+            auto_assigned.push(pool);
+        }
+    }
+
+    // If the first cannot serve a Service, the next one does.
+    if auto_assigned.len() > 1 {
+        auto_assigned.sort_by_key(|pool| (pool.priority, pool.group != DEFAULT_GROUP, pool.group.clone()));
+        for (pool, number) in auto_assigned.into_iter().zip(1..) {
+            pool.order = Some(number);
+        }
+    }
+    draft.pools = pools;
+}
+
+/// Only a pool that serves all Services keeps the name `default`.
+fn assign_unique_names(pools: &mut [ForeignPool], draft: &mut ImportDraft) {
+    let mut taken: BTreeSet<String> = BTreeSet::new();
+    for pool in pools.iter_mut() {
+        let name = to_dns_name(&pool.name);
+        pool.group.clone_from(&name);
+        for number in 2.. {
+            if taken.insert(pool.group.clone()) {
+                break;
+            }
+            pool.group = format!("{name}-{number}");
+        }
+    }
+
+    let default = pools.iter_mut().find(|pool| pool.group == DEFAULT_GROUP);
+    if let Some(pool) = default.filter(|pool| !pool.serves_all_services()) {
+        pool.group = format!("{DEFAULT_GROUP}-pool");
+        while taken.contains(&pool.group) {
+            pool.group.push('x');
+        }
+        let message = format!(
+            "its group is called {}: only some Services used this pool automatically, but the group {DEFAULT_GROUP} \
+             serves all that name no group",
+            pool.group
+        );
+        draft.add_remark(&pool.origin, message);
+    }
+}
+
+/// Whether a group `default` exists that is not this pool. If the two overlap, the pool was imported before.
+fn has_other_default(pool: &ForeignPool, existing: &ExistingObjects) -> bool {
+    let mut groups = existing.groups.iter();
+    let default = groups.find(|group| group.metadata.name.as_deref() == Some(DEFAULT_GROUP));
+    default.and_then(|group| group.spec.parse().ok()).is_some_and(|group| {
+        let overlaps = |written: &RangeWithText| group.pools().iter().any(|pool| pool.range.overlaps(&written.range));
+        !pool.ranges.iter().any(overlaps)
+    })
+}
+
+/// Converts a text to a valid object name.
+fn to_dns_name(text: &str) -> String {
+    let allowed = |c: char| {
+        let c = c.to_ascii_lowercase();
+        if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' }
+    };
+
+    let name: String = text.chars().map(allowed).take(63).collect();
+    let name = name.trim_matches(['-', '.']);
+    if name.is_empty() {
+        "pool".to_owned()
+    } else {
+        name.to_owned()
+    }
+}
+
+/// The groups that pools become.
+pub(super) fn build_groups(draft: &mut ImportDraft, existing: &ExistingObjects, namespace: &str) -> Vec<ServiceGroup> {
+    let mut groups = Vec::new();
+    let mut guessed = BTreeSet::new();
+    for pool in draft.pools.clone() {
+        let pools = Pools {
+            v4pools: build_address_pools(&pool, Family::V4, &existing.subnets, &mut guessed, draft),
+            v6pools: build_address_pools(&pool, Family::V6, &existing.subnets, &mut guessed, draft),
+            ..Pools::default()
+        };
+
+        let mut spec = ServiceGroupSpec {
+            namespaces: (!pool.namespaces.is_empty()).then(|| pool.namespaces.into_iter().collect()),
+            enforce_namespaces: pool.is_enforced.then_some(true),
+            service_selector: pool.service_selector,
+            node_selector: pool.node_selector,
+            preferred_nodes: pool.preferred_nodes,
+            order: pool.order,
+            disabled: pool.is_disabled.then_some(true),
+            ..ServiceGroupSpec::default()
+        };
+        if pool.mode == PoolMode::Local {
+            spec.local = Some(LocalPools {
+                pools,
+                ..LocalPools::default()
+            });
+        } else {
+            (spec.remote, spec.routes) = (Some(RemotePools { pools }), pool.routes);
+        }
+
+        let mut group = ServiceGroup::new(&pool.group, spec);
+        group.metadata.namespace = Some(namespace.to_owned());
+        groups.push(group);
+    }
+
+    if !guessed.is_empty() {
+        let message = format!(
+            "these subnets are guesses, because the pools name none: {}. Nodes announce a local pool only if they are \
+             in its subnet. Pass the nodes' subnet with --subnet, or correct them",
+            join_all(guessed, ", ")
+        );
+        draft.add_remark("subnets", message);
+    }
+    groups
+}
+
+/// The ranges of one family with their subnets. Adds to `guessed` if the nodes' subnets of that family are unknown.
+fn build_address_pools(
+    pool: &ForeignPool,
+    family: Family,
+    node_subnets: &[IpNet],
+    guessed: &mut BTreeSet<String>,
+    draft: &mut ImportDraft,
+) -> Option<Vec<AddressPool>> {
+    let ranges = || pool.ranges.iter().filter(|written| written.range.family() == family);
+    if let Some(first_omitted) = ranges().nth(MAX_RANGES_PER_FAMILY) {
+        let message = format!(
+            "it has {} ranges of {family}, and a ServiceGroup has {MAX_RANGES_PER_FAMILY} at most: those from {} on \
+             are left out. Write another group for them",
+            ranges().count(),
+            first_omitted.text
+        );
+        draft.add_remark(&pool.origin, message);
+    }
+
+    let mut entries = Vec::new();
+    for RangeWithText { range, text } in ranges().take(MAX_RANGES_PER_FAMILY) {
+        let (subnet, is_certain) = subnet_for_range(*range, pool.mode, node_subnets);
+        if !is_certain && node_subnets.iter().any(|net| Family::of(net.addr()) == family) {
+            let message = format!(
+                "no node would announce {text}: it is in none of the nodes' subnets. Give the nodes an address in its \
+                 subnet, or make the group remote and route it to the nodes. Its subnet {subnet} is a guess"
+            );
+            draft.add_remark(&pool.origin, message);
+        } else if !is_certain {
+            guessed.insert(format!("{} ({subnet})", pool.group));
+        }
+
+        entries.push(AddressPool {
+            pool: text.clone(),
+            subnet: subnet.to_string(),
+            aggregation: match pool.mode {
+                PoolMode::Local => None,
+                PoolMode::Routed { v4, v6 } => Some(format!("/{}", if family == Family::V4 { v4 } else { v6 })),
+            },
+        });
+    }
+    (!entries.is_empty()).then_some(entries)
+}
+
+/// The subnet of a range, and whether it is certain. It is the narrowest node subnet that contains the range. Otherwise
+/// it is a guess that contains the range, and whose broadcast address, which no Service gets, is outside of it.
+fn subnet_for_range(range: AddressRange, mode: PoolMode, node_subnets: &[IpNet]) -> (IpNet, bool) {
+    let contains_range = |net: &&IpNet| net.contains(&range.first()) && net.contains(&range.last());
+    let containing = node_subnets.iter().filter(contains_range);
+    if let Some(net) = containing.max_by_key(|net| net.prefix_len()) {
+        return (*net, true);
+    }
+
+    let bits = u32::from(range.family().bits());
+    let differing = 128 - (number(range.first()) ^ number(range.last())).leading_zeros();
+    let widest = if range.family() == Family::V4 { 24 } else { 64 };
+    let mut prefix = bits.saturating_sub(differing).min(widest);
+
+    let net = |prefix: u32| {
+        let prefix = u8::try_from(prefix).unwrap_or(0);
+        IpNet::new(range.first(), prefix).map_or_else(|_| IpNet::from(range.first()), |net| net.trunc())
+    };
+    while range.family() == Family::V4 && prefix > 8 && range.contains(net(prefix).broadcast()) {
+        prefix -= 1;
+    }
+    // A routed range needs no real subnet.
+    (net(prefix), mode != PoolMode::Local)
+}
+
+/// Validates the groups with the allocator's code, together with the existing ones, and removes the invalid ones.
+pub(super) fn drop_invalid_groups(
+    groups: &mut Vec<ServiceGroup>,
+    draft: &mut ImportDraft,
+    existing: &ExistingObjects,
+    namespace: &str,
+) {
+    let key = |group: &ServiceGroup| -> Option<GroupKey> {
+        let metadata = &group.metadata;
+        Some((metadata.namespace.as_deref()?.into(), metadata.name.as_deref()?.into()))
+    };
+
+    let all_groups = existing.groups.iter().chain(groups.iter());
+    let all_groups = all_groups.filter_map(|group| Some((key(group)?, Arc::new(group.clone()))));
+    let validities = validate_groups(&all_groups.collect(), namespace, |_| None);
+
+    groups.retain(|group| {
+        let Some(key) = key(group) else { return false };
+        let Some(validity) = validities.get(&key) else {
+            return false;
+        };
+        let Some(fault) = validity.problem(&key.0) else {
+            return true;
+        };
+
+        let origin = draft.pools.iter().find(|pool| pool.group == *key.1);
+        let origin = origin.map_or_else(|| format!("ServiceGroup {}", key.1), |pool| pool.origin.clone());
+        // Of two overlapping groups, the second assigns nothing. Only the user knows which one to change.
+        let is_retained = matches!(validity, GroupValidity::Overlaps { .. });
+        let fault = format!("ServiceGroup {}: {fault}", key.1);
+        if is_retained {
+            let advice = "remove the common addresses from one of them: until then it assigns no addresses";
+            draft.add_remark(origin, format!("{fault}; {advice}"));
+        } else {
+            draft.add_failure(origin, format!("{fault}; it is left out"));
+        }
+        is_retained
+    });
+}

@@ -1,0 +1,240 @@
+//! The input of an import: the supported load balancers, their objects, and the namespaces that are trusted.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crds::ServiceGroup;
+use ipnet::IpNet;
+use serde_json::Value;
+
+use super::draft::ImportDraft;
+use super::field::{InputField, filter_by_kind};
+
+/// A load balancer whose objects are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum SourceBalancer {
+    /// MetalLB: its custom resources, and the configuration of releases up to 0.12
+    Metallb,
+    /// kube-vip and its cloud provider
+    KubeVip,
+    /// Cilium's LB-IPAM, L2 announcements and BGP
+    Cilium,
+    /// K3s' servicelb (Klipper)
+    Servicelb,
+    /// `PureLB`: its BGP configuration. All else of it is read as it is
+    Purelb,
+}
+
+impl SourceBalancer {
+    pub(super) const ALL: [Self; 5] = [
+        Self::Metallb,
+        Self::KubeVip,
+        Self::Cilium,
+        Self::Servicelb,
+        Self::Purelb,
+    ];
+
+    /// Its name as people write it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Metallb => "MetalLB",
+            Self::KubeVip => "kube-vip",
+            Self::Cilium => "Cilium",
+            Self::Servicelb => "K3s' servicelb",
+            Self::Purelb => "PureLB",
+        }
+    }
+}
+
+/// Options of an import.
+#[derive(Clone, Debug, Default)]
+pub struct ImportOptions {
+    /// Load balancers to read. Empty: all.
+    pub balancers: Vec<SourceBalancer>,
+    /// The namespace that the programs run in.
+    pub namespace: String,
+    /// Subnets of the nodes, in addition to those that LBNodes report.
+    pub subnets: Vec<IpNet>,
+    /// Do not pin the Services to their current addresses.
+    pub skips_pinning: bool,
+}
+
+/// The custom resources of a load balancer that are converted.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CustomKinds {
+    pub(super) balancer: SourceBalancer,
+    pub(super) group: &'static str,
+    /// The newest first.
+    pub(super) versions: &'static [&'static str],
+    pub(super) kinds: &'static [&'static str],
+}
+
+pub(super) const CUSTOM_KINDS: [CustomKinds; 3] = [
+    CustomKinds {
+        balancer: SourceBalancer::Purelb,
+        group: "bgp.purelb.io",
+        versions: &["v1"],
+        kinds: &["BGPConfiguration"],
+    },
+    CustomKinds {
+        balancer: SourceBalancer::Metallb,
+        group: "metallb.io",
+        versions: &["v1beta2", "v1beta1"],
+        kinds: &[
+            "IPAddressPool",
+            "AddressPool",
+            "L2Advertisement",
+            "BGPAdvertisement",
+            "BGPPeer",
+            "BFDProfile",
+            "Community",
+        ],
+    },
+    CustomKinds {
+        balancer: SourceBalancer::Cilium,
+        group: "cilium.io",
+        versions: &["v2", "v2alpha1"],
+        kinds: &[
+            "CiliumLoadBalancerIPPool",
+            "CiliumL2AnnouncementPolicy",
+            "CiliumBGPPeeringPolicy",
+            "CiliumBGPClusterConfig",
+            "CiliumBGPAdvertisement",
+            "CiliumBGPPeerConfig",
+            "CiliumBGPNodeConfigOverride",
+        ],
+    },
+];
+
+/// Whether this is a custom resource that `import` converts.
+pub(crate) fn is_convertible(group: &str, kind: &str) -> bool {
+    let mut custom_kinds = CUSTOM_KINDS.iter();
+    custom_kinds.any(|custom| custom.group == group && custom.kinds.contains(&kind))
+}
+
+/// The objects that the converters read.
+pub(super) struct ImportInput {
+    pub(super) objects: Vec<InputField>,
+    /// The user has chosen the objects. In a cluster, any owner of a namespace can add some.
+    pub(super) is_from_files: bool,
+}
+
+impl ImportInput {
+    pub(super) fn new(objects: &[Value], is_from_files: bool) -> Self {
+        let objects = objects.iter().map(InputField::from).collect();
+        Self { objects, is_from_files }
+    }
+}
+
+/// Where a load balancer's administrator writes its objects: the namespaces that its controller runs in.
+///
+/// Any owner of a namespace can write a pool or a `ConfigMap` of any name there, and even run a controller. Only
+/// administrators write `ClusterRoleBinding`s, so these identify the real controller.
+#[derive(Debug)]
+pub(super) struct ControllerNamespaces {
+    pub(super) balancer: SourceBalancer,
+    pub(super) namespaces: BTreeSet<String>,
+    /// Files without bindings can use any namespace, as long as they use only one.
+    pub(super) allows_any_single: bool,
+}
+
+impl ControllerNamespaces {
+    /// The namespaces of `balancer`: those of the accounts in `ClusterRoleBinding`s with its name, else the usual one.
+    pub(super) fn for_balancer(input: &ImportInput, balancer: SourceBalancer) -> Self {
+        let (name_part, defaults) = match balancer {
+            SourceBalancer::Metallb => ("metallb", &["metallb-system"][..]),
+            SourceBalancer::Purelb => ("purelb:", &["purelb", "purelb-system"][..]),
+            SourceBalancer::Cilium => ("cilium", &["kube-system"][..]),
+            SourceBalancer::KubeVip | SourceBalancer::Servicelb => ("kube-vip", &["kube-system"][..]),
+        };
+
+        let bindings = filter_by_kind(&input.objects, "rbac.authorization.k8s.io", "ClusterRoleBinding").into_iter();
+        let bindings = bindings.filter(|binding| binding.name().contains(name_part));
+        let subjects = bindings.flat_map(|binding| binding.list("subjects"));
+        let accounts = subjects.filter(|subject| subject.kind() == "ServiceAccount");
+        let mut namespaces: BTreeSet<String> = accounts
+            .filter_map(|subject| Some(subject.peek_text("namespace")?.to_owned()))
+            .collect();
+
+        let allows_any_single = input.is_from_files && namespaces.is_empty();
+        // Static Pods of kube-vip have no account.
+        if namespaces.is_empty() || balancer == SourceBalancer::KubeVip {
+            namespaces.extend(defaults.iter().map(ToString::to_string));
+        }
+        Self {
+            balancer,
+            namespaces,
+            allows_any_single,
+        }
+    }
+
+    /// Whether an object is in one of the namespaces. Files may leave the namespace out.
+    pub(super) fn contains(&self, object: &InputField) -> bool {
+        object
+            .namespace()
+            .is_none_or(|namespace| self.namespaces.contains(namespace))
+    }
+
+    /// Selects the objects that an administrator wrote. A remark names the others.
+    pub(super) fn select_trusted<'a>(
+        &self,
+        objects: impl Iterator<Item = &'a InputField>,
+        draft: &mut ImportDraft,
+    ) -> Vec<&'a InputField> {
+        let objects: Vec<&InputField> = objects.collect();
+        let used: BTreeSet<&str> = objects.iter().filter_map(|object| object.namespace()).collect();
+        if self.allows_any_single && used.len() == 1 {
+            return objects;
+        }
+
+        let (trusted, untrusted): (Vec<&InputField>, Vec<&InputField>) =
+            objects.into_iter().partition(|object| self.contains(object));
+        let namespaces: Vec<&str> = self.namespaces.iter().map(String::as_str).collect();
+        for object in untrusted {
+            let message = format!(
+                "ignored: {} runs in namespace {}, and objects of other namespaces are not trusted. If it does run in \
+                 this one, pass only the objects of this namespace with -f",
+                self.balancer.name(),
+                namespaces.join(" and ")
+            );
+            object.mark_read();
+            draft.add_skipped(object.title(), message);
+        }
+        trusted
+    }
+}
+
+/// Existing objects, apart from those of other load balancers.
+pub(super) struct ExistingObjects {
+    /// Bellwether's ServiceGroups.
+    pub(super) groups: Vec<ServiceGroup>,
+    /// Subnets of nodes.
+    pub(super) subnets: Vec<IpNet>,
+    /// Addresses of nodes.
+    pub(super) node_ips: BTreeSet<IpAddr>,
+}
+
+impl ExistingObjects {
+    pub(super) fn from_input(objects: &[Value], input: &ImportInput, options: &ImportOptions) -> Self {
+        let purelb_objects = input.objects.iter().zip(objects);
+        let purelb_objects = purelb_objects.filter(|(field, _)| field.is_kind(crds::API_GROUP, "ServiceGroup"));
+        let groups = purelb_objects.filter_map(|(_, object)| serde_json::from_value(object.clone()).ok());
+
+        let nodes = filter_by_kind(&input.objects, crds::API_GROUP, "LBNode").into_iter();
+        let nodes = nodes.filter(|node| node.namespace().is_none_or(|namespace| namespace == options.namespace));
+        let interfaces = nodes.flat_map(|node| node.list("status.interfaces"));
+        let subnets = interfaces.flat_map(|interface| interface.texts("subnets"));
+        let subnets = subnets.filter_map(|net| net.parse::<IpNet>().ok());
+        let given = options.subnets.iter().copied();
+
+        let nodes = filter_by_kind(&input.objects, "", "Node").into_iter();
+        let addresses = nodes.flat_map(|node| node.list("status.addresses"));
+        let addresses = addresses.filter_map(|address| address.peek_text("address")?.parse().ok());
+
+        Self {
+            groups: groups.collect(),
+            subnets: given.chain(subnets).map(|net| net.trunc()).collect(),
+            node_ips: addresses.collect(),
+        }
+    }
+}

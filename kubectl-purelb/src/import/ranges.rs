@@ -1,0 +1,141 @@
+//! Parses and adjusts the address ranges of other load balancers.
+
+use std::collections::BTreeSet;
+
+use crds::Family;
+use crds::pool::{address, number};
+use ipnet::IpNet;
+
+use super::draft::{ImportDraft, MAX_RANGES_PER_FAMILY, PoolMode, RangeWithText, variable_hint};
+use crate::render::join_all;
+
+/// Parses `from-to`, CIDRs and single addresses, separated by commas. Invalid parts become failures.
+pub(super) fn parse_ranges(
+    origin: &str,
+    texts: impl IntoIterator<Item = impl AsRef<str>>,
+    draft: &mut ImportDraft,
+) -> Vec<RangeWithText> {
+    let list = join_all(texts.into_iter().map(|text| text.as_ref().to_owned()), ",");
+    let mut ranges = Vec::new();
+    for text in list.split(',').map(str::trim).filter(|text| !text.is_empty()) {
+        let net = text.parse().map(RangeWithText::from_net);
+        match net.or_else(|_| text.parse().map(RangeWithText::from_range)) {
+            Ok(range) => ranges.push(range),
+            Err(error) => {
+                let message = format!("its range {text} is left out: {error}{}", variable_hint(text));
+                draft.add_failure(origin, message);
+            }
+        }
+    }
+    ranges
+}
+
+/// A CIDR without its first and its last address, unless it has only one or two.
+pub(super) fn without_first_and_last(written: RangeWithText) -> RangeWithText {
+    let range = written.range;
+    let inner = || {
+        let first = address(range.family(), number(range.first()).checked_add(1)?)?;
+        let last = address(range.family(), number(range.last()).checked_sub(1)?)?;
+        format!("{first}-{last}").parse().ok().filter(|_| first <= last)
+    };
+    inner().map_or(written, RangeWithText::from_range)
+}
+
+/// Merges overlapping ranges, and sorts them by address. A range that was not merged keeps its text.
+pub(super) fn merge_overlapping(mut ranges: Vec<RangeWithText>) -> Vec<RangeWithText> {
+    ranges.sort_by_key(|written| (written.range.first(), std::cmp::Reverse(written.range.last())));
+    let mut merged: Vec<RangeWithText> = Vec::new();
+    for written in ranges {
+        match merged.last_mut().filter(|last| last.range.overlaps(&written.range)) {
+            Some(last) if written.range.last() > last.range.last() => {
+                let both = format!("{}-{}", last.range.first(), written.range.last());
+                if let Ok(range) = both.parse() {
+                    *last = RangeWithText::from_range(range);
+                }
+            }
+            Some(_) => {}
+            None => merged.push(written),
+        }
+    }
+    merged
+}
+
+/// Ranges without the IPv4 addresses that end in 0 or 255, which some old routers and clients take for those of
+/// networks.
+pub(super) fn without_buggy_ips(
+    origin: &str,
+    ranges: Vec<RangeWithText>,
+    draft: &mut ImportDraft,
+) -> Vec<RangeWithText> {
+    let mut result = Vec::new();
+    for written in ranges {
+        let range = written.range;
+        let (first, last) = (number(range.first()), number(range.last()));
+        let blocks = (last >> 8) - (first >> 8) + 1;
+
+        if range.family() == Family::V6 {
+            result.push(written);
+        } else if blocks > MAX_RANGES_PER_FAMILY as u128 {
+            let message = format!(
+                "{} is imported whole: leaving out addresses that end in 0 and 255 would need more than \
+                 {MAX_RANGES_PER_FAMILY} ranges. If clients cannot use such addresses, write a smaller range",
+                written.text
+            );
+            draft.add_remark(origin, message);
+            result.push(written);
+        } else {
+            let before = result.len();
+            for block in (first >> 8)..=(last >> 8) {
+                let (from, to) = (first.max((block << 8) | 1), last.min((block << 8) | 0xfe));
+                if let (Some(from), Some(to)) = (address(Family::V4, from), address(Family::V4, to))
+                    && from <= to
+                    && let Ok(range) = format!("{from}-{to}").parse()
+                {
+                    result.push(RangeWithText::from_range(range));
+                }
+            }
+
+            let is_same = result.len() == before + 1 && result.last().is_some_and(|written| written.range == range);
+            if is_same && let Some(last) = result.last_mut() {
+                *last = written;
+            }
+        }
+    }
+    result
+}
+
+/// The mode of a pool whose routes have these prefix lengths; none: host routes. A ServiceGroup has one length, so the
+/// longest is used, by which all routers find the right node.
+pub(super) fn routed_mode(
+    origin: &str,
+    lengths: impl Iterator<Item = (Option<u8>, Option<u8>)>,
+    ranges: &[RangeWithText],
+    draft: &mut ImportDraft,
+) -> PoolMode {
+    let (mut v4, mut v6) = (BTreeSet::new(), BTreeSet::new());
+    for (v4_length, v6_length) in lengths {
+        v4.insert(v4_length.unwrap_or(32));
+        v6.insert(v6_length.unwrap_or(128));
+    }
+
+    let mut lost = BTreeSet::new();
+    for (family, lengths) in [(Family::V4, &v4), (Family::V6, &v6)] {
+        let ranges = || ranges.iter().filter(|written| written.range.family() == family);
+        for length in lengths.iter().rev().skip(1) {
+            let ends = ranges().flat_map(|written| [written.range.first(), written.range.last()]);
+            lost.extend(ends.filter_map(|ip| Some(IpNet::new(ip, *length).ok()?.trunc())));
+        }
+    }
+
+    let (v4, v6) = (v4.last().copied().unwrap_or(32), v6.last().copied().unwrap_or(128));
+    if !lost.is_empty() {
+        let message = format!(
+            "it was announced with several prefix lengths, but a ServiceGroup has one: /{v4} for IPv4, /{v6} for \
+             IPv6. The nodes will not announce {}, so routers that reject longer prefixes lose the route. Set \
+             aggregation to that length, or use a routing daemon of your own (docs/routing.md)",
+            join_all(lost, " and ")
+        );
+        draft.add_remark(origin, message);
+    }
+    PoolMode::Routed { v4, v6 }
+}

@@ -1,0 +1,35 @@
+//! Label selectors and interface patterns.
+
+use crds::selector::SelectorError;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use kube::core::{Selector, SelectorExt as _};
+
+use super::field::InputField;
+use crate::render::join_all;
+
+/// A regular expression for these interfaces by name.
+pub(super) fn exact_name_regex(names: &[&str]) -> Option<String> {
+    let escape = |c: char| {
+        let is_plain = c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '@' | ':');
+        (!is_plain).then_some('\\').into_iter().chain([c])
+    };
+    let escaped = names
+        .iter()
+        .map(|name| name.chars().flat_map(escape).collect::<String>());
+    (!names.is_empty()).then(|| format!("^({})$", join_all(escaped, "|")))
+}
+
+/// A selector as ServiceGroups have it; none if it selects all Services. An error: ServiceGroups cannot have it.
+pub(super) fn to_service_selector(selector: LabelSelector) -> Result<Option<LabelSelector>, SelectorError> {
+    match crds::selector::read("serviceSelector", &selector) {
+        Ok(_) => Ok(Some(selector)),
+        Err(SelectorError::Empty(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether a label selector selects an object. An invalid one selects nothing: its load balancer rejects it.
+pub(super) fn selects_object(selector: &LabelSelector, object: &InputField) -> bool {
+    let selector = Selector::try_from(selector.clone());
+    selector.is_ok_and(|selector| selector.matches(&object.labels("metadata.labels")))
+}

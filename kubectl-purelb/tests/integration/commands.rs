@@ -1,0 +1,464 @@
+//! The commands that list or summarize a cluster.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kubectl_purelb::cluster::ClusterSnapshot;
+use kubectl_purelb::commands::move_plan::MoveStrategy;
+use kubectl_purelb::commands::{
+    bgp, check, clusters, drain, events, history, ip, move_plan, nodes, pin, pools, status, version, vips,
+};
+use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::view::ClusterView;
+use serde_json::json;
+
+use crate::fixtures::{agent_status, cluster_with, healthy_cluster, large_cluster, render_table};
+
+#[test]
+fn status_summarizes_cluster() {
+    let cluster = healthy_cluster();
+    let report = status::summarize_cluster(&ClusterView::new(&cluster));
+    assert!(report.is_settled());
+    assert_eq!(
+        render_table(&report),
+        "purelb 0.1.0 in namespace purelb   all is well
+  allocator   allocator-a is active (Lease renewed 2 s ago)
+  agents      3/3 running, all receive 3
+  addresses   1 in use, 1 announced
+  groups      default 1/9 ▇▇░░░░░░░░
+  last move   10.0.0.1 c → a, 101 ms away, 1m10s ago, silent
+"
+    );
+
+    let mut dead = healthy_cluster();
+    dead.lease = None;
+    let report = status::summarize_cluster(&ClusterView::new(&dead));
+    assert!(
+        !report.is_settled() && report.describe_problem().starts_with("PLB102"),
+        "{}",
+        report.describe_problem()
+    );
+
+    // The allocator has not seen it yet, and nothing is wrong.
+    let mut young = healthy_cluster();
+    let mut service = young.services[0].clone();
+    service.metadata.name = Some("young".into());
+    service.metadata.creation_timestamp = Some(Time(young.now));
+    (service.metadata.annotations, service.status) = (None, None);
+    young.services.push(service);
+    let report = status::summarize_cluster(&ClusterView::new(&young));
+    assert!(report.is_healthy() && !report.is_settled(), "{report:?}");
+    assert!(
+        report.describe_problem().ends_with("1 Service waiting"),
+        "{}",
+        report.describe_problem()
+    );
+}
+
+#[test]
+fn move_picks_strategy_per_service() {
+    let service = |name: &str, ip: &str, port: u16, extra: &str| {
+        format!(
+            "{{kind: Service, metadata: {{name: {name}}}, spec: {{type: LoadBalancer, clusterIP: 10.96.0.9, \
+             ports: [{{port: {port}}}]{extra}}}, status: {{loadBalancer: {{ingress: [{{ip: {ip}}}]}}}}}}"
+        )
+    };
+    let objects = [
+        service("plain", "10.0.0.4", 80, ""),
+        service("fixed", "10.0.0.5", 80, ", loadBalancerClass: metallb.io/metallb"),
+        service("one", "10.0.0.6", 80, ""),
+        service("other", "10.0.0.6", 81, ", loadBalancerClass: metallb.io/metallb"),
+        service("node", "10.0.0.101", 80, ""),
+        service("outside", "10.7.0.1", 80, ""),
+        service("new", "''", 80, ""),
+    ];
+    let cluster = cluster_with(&objects.each_ref().map(String::as_str));
+    let view = ClusterView::new(&cluster);
+
+    let plan = move_plan::plan_move(&view, &[], &BTreeSet::new());
+    let steps: Vec<(String, MoveStrategy)> = plan
+        .steps
+        .iter()
+        .map(|step| {
+            let names: Vec<&str> = step.services.keys().map(|key| key.name.as_str()).collect();
+            (names.join(" "), step.strategy)
+        })
+        .collect();
+    let expected = [
+        ("fixed", MoveStrategy::Release),
+        ("one other", MoveStrategy::Release),
+        ("plain", MoveStrategy::Overlap),
+    ];
+    assert_eq!(steps, expected.map(|(names, strategy)| (names.to_owned(), strategy)));
+
+    let fixed = plan.steps[0].services.values().next().unwrap();
+    assert_eq!(fixed["purelb.io/addresses"], "10.0.0.5");
+    assert_eq!(fixed["purelb.io/allocated-by"], "PureLB");
+
+    let output = plan.describe();
+    for part in [
+        "default/plain keeps 10.0.0.4. Both load balancers announce it",
+        "default/fixed keeps 10.0.0.5 and gets the class purelb.io/purelb",
+        "not moved: Service default/node: it uses the nodes' own addresses",
+        "not moved: Service default/outside: no ServiceGroup contains 10.7.0.1",
+    ] {
+        assert!(output.contains(part), "{part}: {output}");
+    }
+    assert!(
+        !output.contains("default/web") && !output.contains("default/new"),
+        "{output}"
+    );
+
+    // A user who names the Service accepts another address.
+    let named = BTreeSet::from([crds::ServiceKey::new("default", "node")]);
+    let plan = move_plan::plan_move(&view, &[], &named);
+    assert_eq!((plan.steps.len(), plan.skipped.len()), (1, 0));
+    assert!(plan.describe().contains("gets ANOTHER ADDRESS"), "{}", plan.describe());
+}
+
+#[test]
+fn all_contexts_has_one_row_per_cluster() {
+    let mut dead = healthy_cluster();
+    dead.lease = None;
+    let empty = ClusterSnapshot {
+        has_crds: false,
+        ..ClusterSnapshot::default()
+    };
+    let mut snapshots = vec![
+        ("prod".to_owned(), Ok(healthy_cluster())),
+        ("edge".to_owned(), Ok(dead)),
+        ("new".to_owned(), Ok(empty)),
+    ];
+
+    let summary = clusters::summarize_clusters(&snapshots);
+    let output = render_table(&summary);
+    let lines: Vec<&str> = output.lines().collect();
+    assert_eq!(
+        lines[..2],
+        [
+            "CONTEXT  VERSION  AGENTS  ANNOUNCED  WAIT  STATE",
+            "prod     0.1.0    3/3     1/1        0     all is well",
+        ]
+    );
+    assert!(
+        lines[2].starts_with("edge     0.1.0    3/3     1/1        0     1 error, first PLB102 Lease"),
+        "{output}"
+    );
+    assert_eq!(
+        lines[3],
+        "new      –        –       –          –     nothing is installed"
+    );
+    assert_eq!(summary.all_healthy(), Some(false));
+
+    drop(snapshots.remove(1));
+    assert_eq!(clusters::summarize_clusters(&snapshots).all_healthy(), Some(true));
+
+    snapshots.push(("gone".to_owned(), Err(anyhow::anyhow!("connection refused"))));
+    let summary = clusters::summarize_clusters(&snapshots);
+    assert_eq!(summary.all_healthy(), None);
+    assert!(render_table(&summary).ends_with("not reachable: connection refused\n"));
+}
+
+#[test]
+fn ip_lists_addresses_by_interface() {
+    let routed = [
+        "{kind: ServiceGroup, metadata: {name: far, namespace: purelb}, \
+         spec: {remote: {v4pool: {pool: 10.9.0.1-10.9.0.4, subnet: 10.9.0.0/24, aggregation: /32}}}}",
+        "{kind: Service, metadata: {name: far}, spec: {type: LoadBalancer, clusterIP: 10.96.0.2, \
+         ports: [{port: 80}]}, status: {loadBalancer: {ingress: [{ip: 10.9.0.1}]}, conditions: [
+            {type: purelb.io/Allocated, status: 'True', reason: Assigned, message: from pool far, \
+                lastTransitionTime: '2026-01-01T11:00:00Z'},
+            {type: purelb.io/Granted, status: 'True', reason: Remote, message: 10.9.0.1 from far, \
+                lastTransitionTime: '2026-01-01T11:00:00Z'}]}}",
+    ];
+    let mut cluster = cluster_with(&routed);
+    agent_status(&mut cluster, 0).routed = 1;
+    let view = ClusterView::new(&cluster);
+    let output = |target: Option<&str>| render_table(&ip::list_addresses(&view, target).unwrap());
+
+    assert_eq!(
+        output(Some("a")),
+        "NODE  INTERFACE  ADDRESS        WHOSE             SINCE
+a     eth0       10.0.0.101/16  the node          –
+a     eth0       10.0.0.1       default/web       1m10s
+a     kube-lb0   1 address      Services, routed  –
+"
+    );
+    assert_eq!(output(None).lines().count(), 6);
+    assert!(output(Some("10.0.0.1")).contains("a     eth0       10.0.0.1  default/web  1m10s"));
+    assert!(output(Some("10.9.0.1")).contains("a     kube-lb0   10.9.0.1  default/far  –"));
+    assert_eq!(output(Some("10.0.0.7")), "no node reports this address\n");
+    assert!(ip::list_addresses(&view, Some("x")).is_err());
+}
+
+#[test]
+fn vips_show_owner_and_standby() {
+    let cluster = cluster_with(&[
+        "{kind: Service, metadata: {name: bad, annotations: {purelb.io/service-group: defualt}}, \
+         spec: {type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{port: 80}]}}",
+    ]);
+    let view = ClusterView::new(&cluster);
+
+    let report = vips::list_vips(&view, &vips::VipFilter::default());
+    assert_eq!(
+        render_table(&report),
+        "ADDRESS    SERVICE      GROUP    OWNER  STANDBY  SINCE  STATE
+10.0.0.1   default/web  default  a      c        1m10s  ok
+<pending>  default/bad  defualt  –      –        –      unknown pool \"defualt\": the ServiceGroups are default
+"
+    );
+
+    let names_for = |filter: vips::VipFilter| vips::list_vips(&view, &filter).object_names();
+    let problems = vips::VipFilter {
+        problems: true,
+        ..vips::VipFilter::default()
+    };
+    assert_eq!(names_for(problems), ["default/bad"]);
+    let node = |node: &str| vips::VipFilter {
+        node: Some(node.to_owned()),
+        ..vips::VipFilter::default()
+    };
+    assert_eq!(
+        (names_for(node("a")), names_for(node("c")).len()),
+        (vec!["10.0.0.1".to_owned()], 0)
+    );
+}
+
+#[test]
+fn pools_show_usage_and_serving_nodes() {
+    let cluster = cluster_with(&[
+        "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: nowhere, namespace: purelb}, \
+         spec: {local: {v4pool: {pool: 10.9.0.1-10.9.0.4, subnet: 10.9.0.0/24}}}}",
+    ]);
+    let view = ClusterView::new(&cluster);
+
+    let report = pools::list_pools(&view, &pools::PoolsArgs::default());
+    assert_eq!(
+        render_table(&report),
+        "GROUP    KIND   RANGE              USED  FREE  FULL            WAIT  SERVED BY  PROBLEM
+default  local  10.0.0.1-10.0.0.9  1     8     ▇▇░░░░░░░░ 11%  0     3 nodes
+nowhere  local  10.9.0.1-10.9.0.4  0     4     ░░░░░░░░░░ 0%   0     0 nodes    no node has 10.9.0.0/24
+"
+    );
+
+    let options = pools::PoolsArgs {
+        group: Some("default".to_owned()),
+        map: true,
+        free: true,
+        services: true,
+        ..pools::PoolsArgs::default()
+    };
+    let output = render_table(&pools::list_pools(&view, &options));
+    assert!(output.contains("10.0.0.1  █········\n"), "{output}");
+    assert!(output.contains("default next free: 10.0.0.2 10.0.0.3"), "{output}");
+    assert!(output.contains("10.0.0.1  default/web\n"), "{output}");
+}
+
+#[test]
+fn simulated_drain_follows_election() {
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let report = render_table(&nodes::list_nodes(&view, None, Some("a")).unwrap());
+    assert!(
+        report.ends_with("\nif a fails:\n  10.0.0.1 → c\n  all its addresses remain announced\n"),
+        "{report}"
+    );
+
+    let report = render_table(&nodes::list_nodes(&view, None, Some("c")).unwrap());
+    assert!(
+        report.ends_with("\nif c fails:\n  all its addresses remain announced\n"),
+        "{report}"
+    );
+
+    assert!(
+        nodes::list_nodes(&view, None, Some("x"))
+            .unwrap_err()
+            .to_string()
+            .contains("The nodes are a, b, c")
+    );
+
+    let mut alone = healthy_cluster();
+    alone
+        .lbnodes
+        .retain(|lbnode| lbnode.metadata.name.as_deref() == Some("a"));
+    let report = render_table(&nodes::list_nodes(&ClusterView::new(&alone), None, Some("a")).unwrap());
+    assert!(
+        report.contains("no node announces 10.0.0.1: no node can announce addresses"),
+        "{report}"
+    );
+}
+
+#[test]
+fn node_ignoring_label_cannot_be_drained() {
+    for ignores in [false, true] {
+        let mut cluster = healthy_cluster();
+        let label = (drain::EXCLUDE_LABEL.to_owned(), String::new());
+        cluster.nodes[0].metadata.labels.get_or_insert_default().extend([label]);
+        cluster.agent_configs[0].spec.ignore_exclude_label = Some(ignores);
+        let view = ClusterView::new(&cluster);
+        assert_eq!(view.agents["a"].is_excluded, !ignores);
+        let refusal = drain::ensure_drainable(&view, "a").err().map(|error| error.to_string());
+        assert_eq!(refusal.is_some(), ignores, "{refusal:?}");
+        assert!(refusal.is_none_or(|reason| reason.contains("LBNodeAgent purelb/default has ignoreExcludeLabel")));
+    }
+}
+
+#[test]
+fn events_and_moves_are_sorted_by_time() {
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let output = render_table(&events::list_events(&view, None, "default", None).unwrap());
+    assert_eq!(
+        output,
+        "TIME            KIND    REASON           OBJECT               WHAT
+01-01 11:50:00  Normal  AddressAssigned  Service default/web  Assigned
+01-01 11:58:50  Move    silent           Service default/web  10.0.0.1 c → a, 101 ms away
+"
+    );
+
+    let count = |target: Option<&str>, seconds| {
+        let report = events::list_events(&view, target, "default", seconds).unwrap();
+        report.object_names().len()
+    };
+    assert_eq!(count(Some("web"), None), 2);
+    assert_eq!(count(Some("web"), Some(120)), 1);
+    assert_eq!(count(Some("10.0.0.1"), None), 1);
+    assert_eq!(count(Some("10.0.0.10"), None), 0);
+    assert_eq!(count(Some("other"), None), 0);
+}
+
+#[test]
+fn history_lists_holders_and_moves() {
+    let mut cluster = healthy_cluster();
+    let input = [
+        concat!(
+            r#"{"time":"2026-01-01T08:00:00Z","ip":"10.0.0.1","what":"given","#,
+            r#""service":"shop/old","group":"default","noticed":true}"#
+        ),
+        r#"{"time":"2026-01-01T10:00:00Z","ip":"10.0.0.1","what":"taken","service":"shop/old"}"#,
+        r#"{"time":"2026-01-01T11:00:00Z","ip":"10.0.0.1","what":"given","service":"default/web","group":"default"}"#,
+        r#"{"time":"2026-01-01T09:00:00Z","ip":"10.0.0.1","what":"moved","from":"a","to":"c","cause":"departed"}"#,
+        r#"{"time":"2026-01-01T09:30:00Z","ip":"10.0.0.2","what":"taken","service":"shop/other","noticed":true}"#,
+    ];
+    cluster.history = decisions::allocation::history::parse_entries(&input.join("\n")).collect();
+    let view = ClusterView::new(&cluster);
+    let output =
+        |target: Option<&str>, seconds| render_table(&history::list_history(&view, target, "default", seconds));
+
+    assert_eq!(
+        output(Some("10.0.0.1"), None),
+        "ADDRESS   SERVICE      FROM                            UNTIL
+10.0.0.1  shop/old     2026-01-01 08:00:00 or earlier  2026-01-01 10:00:00
+10.0.0.1  default/web  2026-01-01 11:00:00             now
+
+TIME                 ADDRESS   WHAT   SERVICE      HOW
+2026-01-01 08:00:00  10.0.0.1  given  shop/old     from default, noticed when the allocator started
+2026-01-01 09:00:00  10.0.0.1  moved  shop/old     a → c, departed
+2026-01-01 10:00:00  10.0.0.1  taken  shop/old
+2026-01-01 11:00:00  10.0.0.1  given  default/web  from default
+2026-01-01 11:58:50  10.0.0.1  moved  default/web  c → a, silent, 101 ms away
+
+history since 2026-01-01 08:00:00, UTC
+"
+    );
+
+    let web_history = output(Some("web"), None);
+    assert!(
+        !web_history.contains("shop/old") && web_history.contains("c → a, silent"),
+        "{web_history}"
+    );
+    assert!(output(Some("shop/other"), None).contains("before  2026-01-01 09:30:00"));
+    assert!(!output(None, Some(1_800)).contains("given"));
+    assert!(output(Some("shop/nobody"), None).starts_with("no history"));
+
+    // Without a history, the current state is shown.
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let output = render_table(&history::list_history(&view, Some("10.0.0.1"), "default", None));
+    assert!(output.contains("10.0.0.1  default/web  before  now"), "{output}");
+}
+
+#[test]
+fn pin_prints_commands_not_manifests() {
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let output = render_table(&pin::pin_addresses(&view, None));
+    assert_eq!(
+        output.lines().skip(1).collect::<Vec<_>>(),
+        ["kubectl annotate --overwrite service/web --namespace=default purelb.io/addresses=10.0.0.1"]
+    );
+    assert!(json!(pin::pin_addresses(&view, None))["items"][0].get("kind").is_none());
+    assert!(pin::pin_addresses(&view, Some("shop")).object_names().is_empty());
+}
+
+#[test]
+fn bgp_and_version_show_node_reports() {
+    let mut cluster = healthy_cluster();
+    assert_eq!(
+        render_table(&bgp::list_sessions(&ClusterView::new(&cluster), None)),
+        "no agent finds a routing daemon\n"
+    );
+
+    agent_status(&mut cluster, 0).routing_daemon = Some(
+        serde_json::from_value(
+            serde_json::json!({"name": "BIRD", "sessions": [{"neighbor": "10.0.9.9", "state": "Active"}]}),
+        )
+        .unwrap(),
+    );
+    agent_status(&mut cluster, 0).routed = 1;
+    let view = ClusterView::new(&cluster);
+
+    assert_eq!(
+        render_table(&bgp::list_sessions(&view, None)),
+        "NODE  DAEMON  NEIGHBOUR  STATE   SINCE  PREFIXES  LAST ERROR
+a     BIRD    10.0.9.9   Active  –      –         –
+no routing daemon: b, c
+"
+    );
+    assert!(render_table(&bgp::list_routes(&view, None)).contains("a     1       0"));
+    let output = render_table(&version::collect_versions(&view));
+    assert!(output.contains("agents      0.1.0 (3 nodes)\n"), "{output}");
+}
+
+#[test]
+fn json_and_yaml_have_kind_and_version() {
+    let cluster = healthy_cluster();
+    let view = ClusterView::new(&cluster);
+    let report = status::summarize_cluster(&view);
+    let json: serde_json::Value =
+        serde_json::from_str(&render_as(&report, OutputFormat::Json, TextStyle::default()).unwrap()).unwrap();
+    assert_eq!(
+        (json["kind"].as_str(), json["version"].as_u64()),
+        (Some("Status"), Some(1))
+    );
+    assert_eq!(json["allocator"]["decides"], "allocator-a");
+
+    let yaml = render_as(&report, OutputFormat::Yaml, TextStyle::default()).unwrap();
+    let yaml: serde_json::Value = serde_saphyr::from_str(&yaml).unwrap();
+    assert_eq!(yaml, json);
+}
+
+#[test]
+fn commands_are_fast_with_2000_vips() {
+    let cluster = large_cluster(2_000, 50);
+
+    let started = Instant::now();
+    let view = ClusterView::new(&cluster);
+    let view_time = started.elapsed();
+    let report = status::summarize_cluster(&view);
+    let status_time = started.elapsed();
+    let vips = vips::list_vips(&view, &vips::VipFilter::default());
+    let vips_time = started.elapsed();
+    let checked = check::check_cluster(&view);
+    let total_time = started.elapsed();
+
+    assert!(
+        report.is_healthy() && vips.object_names().len() == 2_000,
+        "{}",
+        render_table(&report)
+    );
+    assert!(checked.is_healthy(false), "{}", render_table(&checked));
+    println!("view {view_time:?}, status by {status_time:?}, vips by {vips_time:?}, check by {total_time:?}");
+    assert!(total_time < Duration::from_mins(1), "{total_time:?}");
+}

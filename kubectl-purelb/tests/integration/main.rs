@@ -1,0 +1,14 @@
+//! Tests of the plugin on snapshots and files, without a cluster.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
+
+mod check;
+mod commands;
+mod dashboard;
+mod dashboard_server;
+mod explain;
+mod findings;
+mod fixtures;
+mod import;
+mod manifests;
+mod top;
+mod untrusted_text;
