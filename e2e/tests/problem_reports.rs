@@ -47,7 +47,7 @@
 //! Two problems cannot be detected:
 //! - The replacement of kube-proxy is dead on a node where nothing has answered at its health port since the agent
 //!   started: it may have no such port.
-//! - Port 7935 is closed between nodes of which none watches the other. Each node has three watchers.
+//! - Port 7935 is closed between nodes of which none watches the other. Each node has two watchers.
 
 use std::time::{Duration, Instant};
 

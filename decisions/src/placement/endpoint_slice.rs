@@ -236,6 +236,12 @@ impl NamedPort {
     pub const fn needs_conntrack_helper(&self) -> bool {
         matches!((self.protocol, self.port), (TCP, 21) | (UDP, 69))
     }
+
+    /// Whether it is a port of QUIC, by its number or its name.
+    pub fn is_quic(&self) -> bool {
+        let is_named = self.name.split('-').any(|word| matches!(word, "quic" | "http3" | "h3"));
+        self.protocol == UDP && (self.port == 443 || is_named)
+    }
 }
 
 #[derive(Deserialize)]

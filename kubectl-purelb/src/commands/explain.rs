@@ -11,6 +11,7 @@ use crds::{Announce, Family, ServiceKey, annotations};
 use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::ownership::Ownership;
 use decisions::allocation::request::ParsedService;
+use decisions::placement::endpoint_slice::UDP;
 use decisions::placement::plan::{ForwardingMode, ManagedService};
 use ipnet::IpNet;
 use serde::Serialize;
@@ -23,6 +24,9 @@ use crate::render::{
     pluralize, shell_command, text_if,
 };
 use crate::view::{Announcement, AssignedVip, ClusterView, ElectionResult, NodeAgent, PendingReason, ServiceView};
+
+/// Ports of a Service that are listed as not forwarded.
+const MAX_PLAIN_PORTS: usize = 4;
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -128,7 +132,7 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
     }
     if let Some(announced) = view.announced_service(key) {
         facts.add("traffic", describe_traffic(managed, announced));
-        add_forwarding_facts(facts, view, managed, announced);
+        add_forwarding_facts(facts, view, key, managed, announced);
     }
     add_move_facts(facts, view, managed);
 
@@ -442,6 +446,7 @@ fn describe_traffic(managed: &ServiceView<'_>, announced: &ManagedService) -> St
 fn add_forwarding_facts(
     facts: &mut FactList,
     view: &ClusterView<'_>,
+    key: &ServiceKey,
     managed: &ServiceView<'_>,
     service: &ManagedService,
 ) {
@@ -453,19 +458,41 @@ fn add_forwarding_facts(
         })
     };
 
+    let mode = ForwardingMode::for_service(view.api_cache.groups(), service);
+    let has_hints = view.api_cache.endpoints(key).any(|slice| slice.has_hints);
+    let service_state = match mode {
+        ForwardingMode::Never => Some("off: its group has directServerReturn: false"),
+        _ if service.has_other_proxy => Some("off: it has the label service.kubernetes.io/service-proxy-name"),
+        _ if has_hints && !service.is_traffic_local => Some("off: it has trafficDistribution or topology hints"),
+        ForwardingMode::Auto if service.is_sticky => {
+            Some("off: session affinity needs directServerReturn: true in its group")
+        }
+        _ if !service.ports.iter().any(|port| mode.is_safe_for(port)) => Some("off for all its ports"),
+        _ => None,
+    };
+
     for (status, mut nodes) in view.nodes_by_forwarding() {
         nodes.retain(receives);
-        let state = match ForwardingMode::for_service(view.api_cache.groups(), service) {
-            ForwardingMode::Never => "off: its group has directServerReturn: false",
+        let state = service_state.unwrap_or_else(|| match mode {
             ForwardingMode::Always if status.needs_evidence() => "on: its group has directServerReturn: true",
-            ForwardingMode::Auto if service.is_sticky => {
-                "off: session affinity needs directServerReturn: true in its group"
-            }
             _ => status.message.trim_start_matches("forwarding is "),
-        };
+        });
         if !nodes.is_empty() {
             facts.add("forwarding", format!("{}: {state}", join_first(nodes, 4, ", ")));
         }
+    }
+
+    let plain_ports = service.ports.iter().filter(|port| !mode.is_safe_for(port));
+    for port in plain_ports
+        .take(MAX_PLAIN_PORTS)
+        .filter(|_| mode != ForwardingMode::Never)
+    {
+        let cause = match port.protocol {
+            _ if port.needs_conntrack_helper() => "it needs a helper of connection tracking",
+            UDP => "UDP needs directServerReturn: true in its group",
+            _ => "only TCP and UDP are forwarded",
+        };
+        facts.add("forwarding", format!("off for port {}: {cause}", port.port));
     }
 }
 

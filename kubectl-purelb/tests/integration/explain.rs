@@ -1,15 +1,17 @@
 //! `explain`, and the details that the programs' state adds.
 
+use crds::lbnode::ForwardingStatus;
 use crds::state::AgentState;
 use kubectl_purelb::cluster::{ClusterSnapshot, ProgramStates};
 use kubectl_purelb::commands::{events, explain, nodes, pin, vips};
 use kubectl_purelb::render::{Report, TextStyle};
 use kubectl_purelb::support_bundle;
 use kubectl_purelb::view::ClusterView;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::fixtures::{
-    SERVICE_WITH_TYPO, agent_status, cluster_with, codes_and_objects, finding_message, healthy_cluster, render_table,
+    SERVICE_WITH_TYPO, agent_status, cluster_from, cluster_with, codes_and_objects, finding_message, healthy_cluster,
+    objects_with, render_table,
 };
 
 #[test]
@@ -223,4 +225,50 @@ fn explain_steps_show_where_service_is_stuck() {
         steps(&cluster_with(&[silent, unready]), "web"),
         ["well", "well", "wrong", "waits"]
     );
+}
+
+#[test]
+fn explain_names_why_service_is_not_forwarded() {
+    let ports = |ports: &str| ("Service", "spec", format!("{{ports: [{ports}]}}"));
+    let proxy_label = "{labels: {service.kubernetes.io/service-proxy-name: other}}";
+    let hinted = "[{nodeName: a, addresses: [10.244.0.2], hints: {forZones: [{name: z}]}}]";
+    let rows = [
+        (ports("{port: 80}, {port: 443, protocol: UDP}"), vec!["a: on"]),
+        (
+            ports("{port: 80}, {port: 53, protocol: UDP}"),
+            vec!["a: on", "off for port 53: UDP needs directServerReturn: true"],
+        ),
+        (
+            ports("{port: 21}"),
+            vec!["a: off for all its ports", "off for port 21: it needs a helper"],
+        ),
+        (
+            ports("{port: 80}, {port: 9, protocol: SCTP}"),
+            vec!["a: on", "off for port 9: only TCP and UDP"],
+        ),
+        (
+            ("Service", "metadata", proxy_label.to_owned()),
+            vec!["a: off: it has the label"],
+        ),
+        (
+            ("EndpointSlice", "endpoints", hinted.to_owned()),
+            vec!["a: off: it has trafficDistribution"],
+        ),
+    ];
+
+    for ((kind, field, change), expected) in rows {
+        let mut objects = objects_with(&[]);
+        let object = objects.iter_mut().find(|object| object["kind"] == kind).unwrap();
+        match (&mut object[field], serde_saphyr::from_str(&change).unwrap()) {
+            (Value::Object(fields), Value::Object(changed)) => fields.extend(changed),
+            (value, changed) => *value = changed,
+        }
+        let mut cluster = cluster_from(objects);
+        agent_status(&mut cluster, 0).forwarding = Some(ForwardingStatus::active());
+
+        let report = explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap();
+        let text = render_table(&report);
+        assert!(expected.iter().all(|part| text.contains(part)), "{change}: {text}");
+        assert_eq!(text.contains("off for port"), expected.len() == 2, "{change}: {text}");
+    }
 }

@@ -25,6 +25,16 @@ impl ForwardingMode {
         });
         modes.min().unwrap_or(Self::Auto)
     }
+
+    /// Whether forwarding cannot break a port unnoticed. UDP has no handshake that shows a failure; clients of QUIC
+    /// fall back to TCP, which has.
+    pub fn is_safe_for(self, port: &NamedPort) -> bool {
+        match port.protocol {
+            _ if port.needs_conntrack_helper() => false,
+            UDP => self != Self::Auto || port.is_quic(),
+            protocol => protocol == TCP,
+        }
+    }
 }
 
 /// The state of forwarding on all nodes. Every agent derives the same from the gossip.

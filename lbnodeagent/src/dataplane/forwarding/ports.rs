@@ -16,7 +16,6 @@ pub const MAX_PORTS_PER_VIP: usize = crds::slim::MAX_PORTS;
 pub(super) const MAX_LOCAL_PODS: usize = 32;
 /// Nodes in the [`BackendNodes`] of all ports of a Service, and in all distinct ones.
 pub(super) const MAX_BACKEND_NODES: usize = 1 << 17;
-const HTTP3_PORT: u16 = 443;
 
 /// The facts besides the Service that decide which nodes serve one of its VIPs.
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +83,7 @@ pub fn served_ports<'a>(
         let pods = cached.get_or_insert_with(|| find_pods(service, port_slices, ctx));
         node_count += pods.backends.weights.len();
 
-        if is_unsafe_to_forward(port, ctx.mode) && !pods.backends.is_remote_only {
+        if !ctx.mode.is_safe_for(port) && !pods.backends.is_remote_only {
             entry.backends = Some(BackendNodes::default());
         } else if node_count <= MAX_BACKEND_NODES {
             entry.backends = Some(pods.backends.clone());
@@ -97,18 +96,6 @@ pub fn served_ports<'a>(
         served.push(entry);
     }
     served
-}
-
-/// Whether a port is QUIC's, by its number or its name.
-pub(super) fn is_quic(port: &endpoint_slice::NamedPort) -> bool {
-    let is_named = port.name.split('-').any(|word| matches!(word, "quic" | "http3" | "h3"));
-    port.protocol == UDP && (port.port == HTTP3_PORT || is_named)
-}
-
-/// Whether forwarding could break a port unnoticed. UDP has no handshake that shows a failure; clients of QUIC fall
-/// back to TCP, which has.
-fn is_unsafe_to_forward(port: &endpoint_slice::NamedPort, mode: ForwardingMode) -> bool {
-    port.needs_conntrack_helper() || (mode == ForwardingMode::Auto && port.protocol == UDP && !is_quic(port))
 }
 
 fn are_same_slices(left: &[&SliceEndpoints], right: &[&SliceEndpoints]) -> bool {
@@ -328,10 +315,7 @@ mod tests {
             (&[UDP_PORT], ""),
             (&[UDP_PORT, MODE_ALWAYS], "aab++"),
             (&[POLICY_LOCAL, REMOTE_PODS, UDP_PORT], "bd!"),
-            (
-                &[UDP_PORT, |fixture| fixture.service.ports[0].port = HTTP3_PORT],
-                "aab++",
-            ),
+            (&[UDP_PORT, |fixture| fixture.service.ports[0].port = 443], "aab++"),
             (&[EDGE_NODES, MODE_ALWAYS], "ac"),
             (&[EDGE_NODES, POLICY_LOCAL], "aa"),
             (&[EDGE_NODES, POLICY_LOCAL, REMOTE_PODS], "bd!"),

@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use super::TableUpdate;
 use super::backend_ids::{BackendsId, BackendsRegistry};
 use super::peers::PeerList;
-use super::ports::{MAX_PORTS_PER_VIP, ServedPort, is_quic};
+use super::ports::{MAX_PORTS_PER_VIP, ServedPort};
 
 /// Ports of all VIPs together.
 pub(super) const MAX_PORTS: usize = 1 << 16;
@@ -182,7 +182,7 @@ impl VipTable {
             ForwardedPort {
                 protocol: served.port.protocol,
                 port: served.port.port,
-                is_quic: is_quic(served.port),
+                is_quic: served.port.is_quic(),
                 mode: served.mode,
                 backends: id.unwrap_or(BackendsId::NO_ROOM),
                 local_pods: served.local_pods.into(),
