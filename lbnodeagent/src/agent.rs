@@ -1,26 +1,38 @@
-//! The agent of a node as a value. Each change (of an object of the API, of a member, of the kernel) leads to a turn, and so does time.
+//! The node agent as a state machine. It decides which VIPs (addresses of Services) this node has, and announces them.
 //!
-//! [`Agent::step`] has the order of all steps. It reaches the node only through a [`Host`]: [`crate::runtime`] is one, and so is a simulation.
-//! Each part of the agent owns its state. No step waits for the API server: while it is away, the last known objects count.
+//! The runtime passes events to [`Agent::handle_input`], and calls [`Agent::step`] after them and at
+//! [`Agent::next_deadline`]. There are two kinds of steps:
+//!
+//! - A *full sync* reads the kernel, evaluates all nodes, and places all VIPs. It follows changes of the members, the
+//!   kernel or the configuration.
+//! - Any other step places only the VIPs that have changed, by the results of the last full sync.
+//!
+//! This file has the order of the work. Each field of [`Agent`] is a part that owns its state. A part reads `ctx`, and
+//! adds its actions and deadlines to `effects`. The agent reaches the node only through a [`Host`]: Linux in
+//! [`crate::runtime`], or a model in the simulation. No step waits for the API server: while that is unreachable, the
+//! cached objects apply.
 
 mod announcements;
 mod bypass;
 mod config_selector;
 mod conflicts;
 mod context;
+mod effect;
 mod effect_queue;
 mod forwarding;
 mod host;
 mod isolated_vips;
-mod jobs;
-mod liveness;
+mod job;
+mod job_scheduler;
+mod last_sync;
 mod owners;
 mod participation;
+mod peers;
 mod port_filter;
 mod reporter;
 mod shutdown;
 mod stale_prefixes;
-mod status;
+mod state;
 mod vips;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,10 +41,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
+use crds::lbnode::LBNodeStatus;
 pub use daemon::Now;
 use decisions::placement::api_cache::WatchEvent;
 use decisions::placement::config::NodeConfig;
-use decisions::placement::plan::AddressUser;
+use decisions::placement::plan;
 use decisions::placement::scope::{LinkAddress, ReconcileScope};
 use kube::runtime::watcher;
 
@@ -40,83 +53,83 @@ use self::bypass::BypassController;
 use self::config_selector::ConfigSelector;
 use self::context::Context;
 pub use self::context::{AgentSettings, PeerView};
-use self::effect_queue::EffectQueue;
+pub use self::effect::{AnnouncedVipsDelta, Effect};
+use self::effect_queue::{EffectQueue, RETRY_DELAY};
 use self::forwarding::ForwardingController;
-pub use self::host::{AnnouncedVipsDelta, Effect, ForwardingOutcome, Host};
-pub use self::jobs::{Job, JobResult};
-use self::jobs::{JobInputs, JobScheduler};
-use self::liveness::{CandidateSet, PeerTracker};
+pub use self::host::{ForwardingOutcome, Host};
+pub use self::job::{Job, JobResult};
+use self::job_scheduler::{JobInputs, JobScheduler};
+use self::last_sync::LastFullSync;
 use self::participation::ElectionParticipation;
+use self::peers::PeerTracker;
 use self::port_filter::PortFilterController;
 use self::reporter::NodeReporter;
 use self::stale_prefixes::StalePrefixDetector;
 use self::vips::VipPlanner;
 use crate::dataplane::port_filter::external_ips::ExternalIpService;
 use crate::liveness::members::NodeMeta;
+use crate::report::lbnode::{self, StatusInput};
 use crate::report::metrics::AgentMetrics;
-use crate::vips::kernel::{KernelError, KernelSnapshot};
+use crate::vips::kernel::{AddressChange, KernelError, KernelSnapshot, diff_addresses};
 use crate::vips::neighbor::frame::Mac;
 use crate::vips::routers::LinkPrefix;
 
-/// Wait before a failed step is tried again.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time between looks at everything if no change is known.
+/// Time between full syncs if nothing changes.
 const FULL_SYNC_INTERVAL: Duration = Duration::from_mins(5);
 
-/// A single event.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "moved once per watch event")]
 pub enum AgentInput {
-    /// An object of the API came, changed or went.
+    /// An API object was created, changed or deleted.
     Watch(WatchEvent),
-    /// A Service that is no load balancer came, changed or went.
+    /// The same for a Service that is not of type LoadBalancer.
     OtherService(watcher::Event<ExternalIpService>),
-    /// The answer to an [`Effect::Ask`]: who has which of these addresses.
+    /// The result of [`Effect::ProbeConflicts`]: the probed addresses, and the foreign hosts that use some of them.
     ConflictProbeDone(Vec<LinkAddress>, io::Result<BTreeMap<IpAddr, Mac>>),
-    /// A host told the neighbours on a link that an address lives there, though this node announces it.
+    /// Another host has announced a VIP of this node.
     AddressClaimed(LinkAddress, Mac),
-    /// The answer to an [`Effect::ProbeIsolatedVips`]: the host that answers for each address.
+    /// The result of [`Effect::ProbeIsolatedVips`]: the host that answers for each address.
     IsolationProbeDone(BTreeMap<IpAddr, Mac>),
-    /// The answer to an [`Effect::SolicitRouters`]: the advertised prefixes.
+    /// The result of [`Effect::SolicitRouters`].
     PrefixesAdvertised(BTreeSet<LinkPrefix>),
     /// Another node considered this one dead, and has announced its VIPs meanwhile.
     TakenOver,
-    /// A [`Job`] has ended.
+    /// The result of [`Effect::StartJob`].
     JobDone(JobResult),
 }
 
-/// Results of the last look at everything. Until the next one, single VIPs are decided by them.
-#[derive(Debug)]
-struct LastFullSync {
-    config: NodeConfig,
-    /// Links and addresses, without VIPs.
-    kernel: KernelSnapshot,
-    nodes: CandidateSet,
-    /// Addresses that no Service may have.
-    reserved: BTreeMap<IpAddr, AddressUser>,
-}
-
-/// The agent of one node.
 #[derive(Debug)]
 pub struct Agent {
+    /// Settings, time, cached API objects, and the state of the other nodes.
     ctx: Context,
+    /// Actions for the host, and the deadlines of the next steps.
     effects: EffectQueue,
+    /// Schedules slow work that runs in the background, such as writes of the LBNode.
     jobs: JobScheduler,
-    /// None while this node takes no part in elections.
+    /// Configuration, links and candidates for placing single VIPs. `None` while this node takes no part in elections.
     last_sync: Option<LastFullSync>,
+    /// Selects the LBNodeAgent that applies to this node.
     config_selector: ConfigSelector,
+    /// Decides whether this node takes part in elections, and gossips its metadata.
     participation: ElectionParticipation,
+    /// Detects IPv6 prefixes that routers have stopped advertising.
     stale_prefixes: StalePrefixDetector,
-    liveness: PeerTracker,
+    /// Decides which other nodes are candidates for VIPs, and which ones to probe.
+    peers: PeerTracker,
+    /// Elects the owner of each VIP, and computes this node's addresses and announcements.
     vips: VipPlanner,
+    /// Forwards packets to the node that serves their connection.
     forwarding: ForwardingController,
+    /// Closes the ports of VIPs that no Service uses.
     port_filter: PortFilterController,
-    dataplane: BypassController,
+    /// Routes new connections around Pods of dead nodes.
+    bypass: BypassController,
+    /// Emits events, and paces the updates of the LBNode.
     reporter: NodeReporter,
 }
 
 impl Agent {
-    /// An agent that knows nothing yet. `generation` is greater than that of any process before it on this node, and no 0.
+    /// `generation` must be greater than 0, and than that of any earlier process on this node.
     pub fn new(settings: AgentSettings, metrics: AgentMetrics, generation: u64) -> Self {
         Self {
             ctx: Context::new(settings, metrics),
@@ -126,25 +139,27 @@ impl Agent {
             config_selector: ConfigSelector::default(),
             participation: ElectionParticipation::new(generation),
             stale_prefixes: StalePrefixDetector::default(),
-            liveness: PeerTracker::default(),
+            peers: PeerTracker::default(),
             vips: VipPlanner::default(),
             forwarding: ForwardingController::default(),
             port_filter: PortFilterController::default(),
-            dataplane: BypassController::default(),
+            bypass: BypassController::default(),
             reporter: NodeReporter::default(),
         }
     }
 
-    /// Notes an event. The next [`Agent::step`] decides about all events since the last one.
+    /// Records an event. The next [`Agent::step`] acts on all events since the last one.
     pub fn handle_input(&mut self, now: Now, input: AgentInput) {
         let Self { ctx, effects, .. } = self;
+        let uptime = now.uptime;
         ctx.now = now;
+
         match input {
             AgentInput::Watch(event) => {
                 self.port_filter.apply_event(ctx, &event, effects);
                 ctx.apply_event(event, effects);
                 if self.last_sync.is_none() {
-                    effects.requeue_all(now.uptime);
+                    effects.requeue_all(uptime);
                 }
             }
             AgentInput::OtherService(event) => self.port_filter.apply_other_event(ctx, &event, effects),
@@ -154,19 +169,18 @@ impl Agent {
                     self.forwarding.finish_check(ctx, check);
                 }
                 if self.jobs.handle_result(ctx, result) {
-                    effects.requeue_all(now.uptime);
+                    effects.requeue_all(uptime);
                 }
             }
             AgentInput::ConflictProbeDone(addresses, result) => {
-                self.vips.handle_conflict_probe(ctx, &addresses, result, effects)
+                self.vips.handle_conflict_probe(ctx, &addresses, result, effects);
             }
-            AgentInput::IsolationProbeDone(hosts) => self
-                .vips
-                .isolated_mut()
-                .handle_probe_result(now.uptime, &hosts, effects),
-            AgentInput::PrefixesAdvertised(prefixes) => self
-                .stale_prefixes
-                .handle_advertisements(now.uptime, &prefixes, effects),
+            AgentInput::IsolationProbeDone(hosts) => {
+                self.vips.isolated_mut().handle_probe_result(uptime, &hosts, effects);
+            }
+            AgentInput::PrefixesAdvertised(prefixes) => {
+                self.stale_prefixes.handle_advertisements(uptime, &prefixes, effects);
+            }
             AgentInput::AddressClaimed(address, mac) => {
                 if let Some(last_sync) = &self.last_sync {
                     self.vips.handle_claim(ctx, last_sync, address, mac, effects);
@@ -175,63 +189,57 @@ impl Agent {
         }
     }
 
-    /// Notes the families in which other nodes probe this one, and the number of gossip bytes received since the start. Returns whether a
-    /// turn about everything is necessary.
+    /// Records the families in which other nodes probe this one, and the gossip bytes received since the start. Returns
+    /// whether a full sync is necessary.
     pub(crate) fn record_inbound_traffic(&mut self, probed_families: BTreeSet<Family>, gossip_bytes: u64) -> bool {
-        self.liveness.record_inbound_traffic(probed_families, gossip_bytes)
+        self.peers.record_inbound_traffic(probed_families, gossip_bytes)
     }
 
-    /// When the next turn is due if nothing happens.
+    /// The uptime at which the next step is due if nothing happens.
     pub fn next_deadline(&self) -> Option<Duration> {
-        // Only turns with a basis do these.
-        let while_participating = [self.reporter.next_deadline(), self.vips.conflicts().next_deadline()]
-            .map(|deadline| deadline.filter(|_| self.last_sync.is_some()));
-        let others = [
+        let is_participating = self.last_sync.is_some();
+        let deadlines = [
+            self.reporter.next_deadline().filter(|_| is_participating),
+            self.vips.conflicts().next_deadline().filter(|_| is_participating),
             self.effects.next_deadline(),
             self.vips.next_reannounce(),
             self.jobs.next_deadline(),
+            self.port_filter.next_deadline(),
         ];
-        let deadlines = while_participating
-            .into_iter()
-            .chain(others)
-            .chain([self.port_filter.next_deadline()]);
-        deadlines.flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 
-    /// Takes a turn: about everything if `is_full_sync`, or if an event or the time requires it, and else about single VIPs.
+    /// Does all work that is due. It is a full sync if `force_full_sync` is set, or an event or a deadline requires it.
     ///
     /// # Errors
     /// If the connection to the kernel has ended. After other errors the agent tries again.
-    pub async fn step(&mut self, host: &mut impl Host, is_full_sync: bool) -> Result<(), KernelError> {
+    pub async fn step(&mut self, host: &mut impl Host, force_full_sync: bool) -> Result<(), KernelError> {
         self.ctx.now = host.now();
-        let changed_vips = self.ctx.cluster.take_dirty_scope();
-        let scope = self
-            .effects
-            .take_due_scope(self.ctx.now.uptime, changed_vips, is_full_sync);
+        let (uptime, changed_vips) = (self.ctx.now.uptime, self.ctx.cluster.take_dirty_scope());
+        let scope = self.effects.take_due_scope(uptime, changed_vips, force_full_sync);
         let is_full_sync = scope == ReconcileScope::All;
+
         self.last_sync = match (scope, self.last_sync.take()) {
+            (ReconcileScope::All, last_sync) => {
+                let dead_nodes = self.ctx.update_peer_view(host.peer_view(), &mut self.effects);
+                if let Some(last_sync) = last_sync.filter(|_| !dead_nodes.is_empty()) {
+                    self.fail_over(host, last_sync, &dead_nodes).await;
+                }
+                let result = self.reconcile_all(host).await;
+                result.or_else(|error| self.schedule_retry(error))?
+            }
             (ReconcileScope::Vips(vips), Some(mut last_sync)) => {
                 self.reconcile_vips(host, &mut last_sync, vips).await;
-                if self
-                    .reporter
-                    .is_status_due(self.ctx.now.uptime, self.vips.plan().placements.len())
-                {
+                let vip_count = self.vips.plan().placements.len();
+                if self.reporter.is_status_due(self.ctx.now.uptime, vip_count) {
                     self.update_status(&last_sync.kernel, Some(&last_sync.config));
                 }
                 Some(last_sync)
             }
             // This node takes no part in elections: only jobs are due.
             (ReconcileScope::Vips(_), None) => None,
-            (ReconcileScope::All, last_sync) => {
-                let dead_nodes = self.ctx.update_peer_view(host.peer_view(), &mut self.effects);
-                if let Some(last_sync) = last_sync.filter(|_| !dead_nodes.is_empty()) {
-                    self.fail_over(host, last_sync, &dead_nodes).await;
-                }
-                self.reconcile_all(host)
-                    .await
-                    .or_else(|error| self.schedule_retry(error))?
-            }
         };
+
         self.update_dataplane(host, is_full_sync).await;
         self.sync_port_filter(host).await;
         self.start_jobs();
@@ -239,21 +247,23 @@ impl Agent {
         Ok(())
     }
 
-    /// Replaces nodes that have just died, by the last look at everything: clients wait for this.
+    /// Takes over the VIPs of nodes that have just died. Clients wait for this, so it runs before the kernel is read.
     async fn fail_over(&mut self, host: &mut impl Host, mut last_sync: LastFullSync, dead_nodes: &BTreeSet<String>) {
-        self.reconcile_vips(host, &mut last_sync, self.vips.vips_owned_by(dead_nodes))
-            .await;
-        self.dataplane.update_suspects(&self.ctx);
+        let vips = self.vips.vips_owned_by(dead_nodes);
+        self.reconcile_vips(host, &mut last_sync, vips).await;
+
+        self.bypass.update_suspects(&self.ctx);
         self.mark_dead_peers();
         self.sync_forwarding(host).await;
     }
 
-    /// Decides about single VIPs by the last look at everything.
+    /// Places single VIPs by the results of the last full sync.
     async fn reconcile_vips(&mut self, host: &mut impl Host, last_sync: &mut LastFullSync, vips: BTreeSet<IpAddr>) {
         if vips.is_empty() {
             return;
         }
         self.ctx.metrics.record_reconcile("some");
+
         last_sync.kernel.addresses.extend(host.cached_addresses(&vips));
         if self.place_vips(host, last_sync, ReconcileScope::Vips(vips)).await {
             self.effects.start_batching(self.ctx.now.uptime);
@@ -262,9 +272,9 @@ impl Agent {
         last_sync.kernel.addresses.retain(|address| !address.is_managed);
     }
 
-    /// Judges all nodes, and decides about all VIPs. Returns no basis while this node takes no part in elections.
+    /// The full sync. Returns `None` while this node takes no part in elections.
     async fn reconcile_all(&mut self, host: &mut impl Host) -> Result<Option<LastFullSync>, KernelError> {
-        self.liveness.update_allowlist(&self.ctx, &mut self.effects);
+        self.peers.update_allowlist(&self.ctx, &mut self.effects);
         if !self.ctx.cluster.is_ready() || !self.participation.try_join(&self.ctx, &mut self.effects) {
             return Ok(None);
         }
@@ -273,18 +283,24 @@ impl Agent {
         };
         let Self { ctx, effects, .. } = self;
         ctx.metrics.record_reconcile("all");
+
+        // Adjust the snapshot: which interfaces and subnets may carry VIPs, and which addresses the agent manages.
         self.config_selector.add_fallback_interfaces(ctx, &mut kernel);
         self.vips.adopt_leftovers(ctx, &config, &mut kernel);
         self.stale_prefixes.deprecate_stale(ctx, &config, &mut kernel, effects);
-        self.liveness.damp_links(ctx, &mut kernel, effects);
+        self.peers.damp_links(ctx, &mut kernel, effects);
+
+        // A node that has just started waits a moment for others that start with it.
         let Some(local) = self.participation.build_meta(ctx, &kernel, &config, effects) else {
-            let others = self.liveness.peer_candidates(ctx, false);
-            self.vips.record_current_owners(ctx, &kernel, &config, &others);
+            let peers = self.peers.peer_candidates(ctx, false);
+            self.vips.record_current_owners(ctx, &kernel, &config, &peers);
             return Ok(None);
         };
+
+        // Determine the candidates, and place all VIPs among them.
         let families = self.vips.families_in_use(ctx);
         let nodes = self
-            .liveness
+            .peers
             .evaluate_nodes(ctx, &kernel, &config, &local, families, effects);
         self.forwarding.update_peers(ctx, &kernel, &config, &local);
         let reserved = self.vips.prepare_election(ctx, &kernel, &nodes);
@@ -296,101 +312,90 @@ impl Agent {
         };
         self.place_vips(host, &last_sync, ReconcileScope::All).await;
         self.update_status(&last_sync.kernel, Some(&last_sync.config));
-        // The members come last: they release the addresses that have moved here.
+
+        // The members get this node's metadata last: they then release the VIPs that have moved here.
         let meta = NodeMeta {
             is_starting: false,
             handback_count: self.vips.handback_count(),
             ..local.meta.with_forwarding(self.forwarding.flags(&self.ctx))
         };
         self.participation.publish_meta(meta, &mut self.effects);
+
         self.effects.requeue_all(self.ctx.now.uptime + FULL_SYNC_INTERVAL);
         last_sync.kernel.addresses.retain(|address| !address.is_managed);
         Ok(Some(last_sync))
     }
 
-    /// Lists the kernel's state, and selects the settings of this node. Withdraws everything if no LBNodeAgent applies.
+    /// Reads the kernel, selects this node's configuration, and creates the dummy interface for routed VIPs. Withdraws
+    /// everything and returns `None` if no LBNodeAgent applies.
     async fn load_config(&mut self, host: &mut impl Host) -> Result<Option<(NodeConfig, KernelSnapshot)>, KernelError> {
-        self.flush_effects(host).await;
-        let mut kernel = host.snapshot().await?;
-        self.ctx.now = host.now();
+        let mut kernel = self.read_kernel(host).await?;
         let (config, warnings) = self.config_selector.select_config(&self.ctx, &kernel);
         self.reporter.emit_config_events(&self.ctx, warnings, &mut self.effects);
         let Some(config) = config else {
             self.withdraw_all(host, &kernel).await;
             return Ok(None);
         };
+
         if !self.config_selector.is_dummy_ready(&config, &kernel) {
-            let link = host.ensure_dummy(&config.dummy_interface).await?;
-            self.config_selector
-                .use_dummy(&config.dummy_interface, &link, &mut self.effects);
-            self.flush_effects(host).await;
-            kernel = host.snapshot().await?;
-            self.ctx.now = host.now();
+            let name = &config.dummy_interface;
+            let link = host.ensure_dummy(name).await?;
+            self.config_selector.use_dummy(name, &link, &mut self.effects);
+            kernel = self.read_kernel(host).await?;
         }
         Ok(Some((config, kernel)))
     }
 
-    /// Decides about VIPs, has the kernel hold them, and informs neighbours and users. Returns whether any address was changed.
+    /// Elects the owners of the VIPs in `scope`, changes this node's addresses, and announces the result. Returns
+    /// whether any address was changed.
     async fn place_vips(&mut self, host: &mut impl Host, last_sync: &LastFullSync, scope: ReconcileScope) -> bool {
         let Self { ctx, effects, .. } = self;
-        let started_at = ctx.now.uptime;
-        let (decision, changes) = self
-            .vips
-            .plan_vips(ctx, last_sync, scope, self.reporter.history(), effects);
-        self.liveness
-            .update_probe_targets(&decision.plan, &decision.scope, &last_sync.nodes, effects);
-        // Open connections need their rules before the first packet arrives.
+        let (started_at, history) = (ctx.now.uptime, self.reporter.history());
+        let (decision, changes) = self.vips.plan_vips(ctx, last_sync, scope, history, effects);
+        let (plan, scope) = (&decision.plan, &decision.scope);
+        self.peers.update_probe_targets(plan, scope, &last_sync.nodes, effects);
+
+        // Rules come before addresses: open connections need them when the first packet arrives.
         self.forwarding.apply_plan(ctx, &decision);
         self.sync_forwarding(host).await;
-        if self
-            .port_filter
-            .reconcile(&self.ctx, &last_sync.kernel, &decision.scope)
-        {
+        if self.port_filter.reconcile(&self.ctx, &last_sync.kernel, scope) {
             self.sync_port_filter(host).await;
         }
-        let applied = host.change_addresses(changes).await;
 
+        // Change the addresses, and announce them to the neighbours at once.
+        let applied = host.change_addresses(changes).await;
         let Self { ctx, effects, .. } = self;
         ctx.now = host.now();
         let announced = self.vips.handle_applied(ctx, last_sync, &decision, &applied, effects);
         self.flush_effects(host).await;
 
-        let Self { ctx, effects, .. } = self;
-        self.reporter
-            .emit_vip_events(ctx, &self.vips, &decision, &announced, effects);
+        let Self { ctx, effects, vips, .. } = self;
+        self.reporter.emit_vip_events(ctx, vips, &decision, &announced, effects);
         self.reporter.record_takeovers(ctx, &decision.takeovers, started_at);
-        self.vips.commit_decision(ctx, decision);
-        if !self
-            .vips
-            .families_in_use(ctx)
-            .is_subset(&last_sync.nodes.probed_families)
-        {
-            // The first VIP of its family: from now on nodes monitor each other by that family all the time.
+        vips.commit_decision(ctx, decision);
+        if !vips.families_in_use(ctx).is_subset(&last_sync.nodes.probed_families) {
+            // The first VIP of its family: from now on, nodes probe each other continuously by that family.
             effects.requeue_all(ctx.now.uptime);
         }
         !applied.is_empty()
     }
 
-    /// Directs connections to living nodes, and new ones away from Pods of dead nodes.
+    /// Forwards connections to live nodes, and routes new ones around Pods of dead nodes.
     async fn update_dataplane(&mut self, host: &mut impl Host, is_full_sync: bool) {
-        let Self {
-            ctx,
-            effects,
-            dataplane,
-            ..
-        } = self;
-        let changed_services = ctx.cluster.take_changed_services();
-        self.forwarding
-            .reconcile_services(ctx, &changed_services, &self.vips.plan().placements);
+        let Self { ctx, effects, .. } = self;
+        let (changed, placements) = (ctx.cluster.take_changed_services(), &self.vips.plan().placements);
+        self.forwarding.reconcile_services(ctx, &changed, placements);
+
         let has_joined = self.participation.has_joined();
         if is_full_sync && has_joined {
-            dataplane.update_suspects(ctx);
+            self.bypass.update_suspects(ctx);
         }
         if !ctx.settings.bypass_dead_nodes {
-            dataplane.remove_stale_table();
-        } else if has_joined && dataplane.bypass_dead_pods(ctx, is_full_sync, &changed_services, effects) {
+            self.bypass.remove_stale_table();
+        } else if has_joined && self.bypass.bypass_dead_pods(ctx, is_full_sync, &changed, effects) {
             self.reporter.request_status_update(ctx.now.uptime);
         }
+
         if is_full_sync {
             self.mark_dead_peers();
         }
@@ -400,43 +405,127 @@ impl Agent {
         self.participation.update_forwarding(flags, &mut self.effects);
     }
 
+    /// Excludes nodes that do not answer from forwarding.
     fn mark_dead_peers(&mut self) {
-        let is_dead = |node: &str| self.dataplane.seems_dead(&self.ctx, node);
+        let is_dead = |node: &str| self.bypass.seems_dead(&self.ctx, node);
         self.forwarding.mark_dead(&self.ctx, is_dead);
     }
 
-    /// Updates the kernel's table that closes other ports of VIPs.
-    async fn sync_port_filter(&mut self, host: &mut impl Host) {
-        if self.port_filter.write_table(&mut self.ctx, host).await {
-            self.reporter.request_status_update(self.ctx.now.uptime);
-        }
-    }
-
-    /// Starts the work that is due, and for which no turn waits.
+    /// Starts the periodic announcements, probes and background jobs that are due.
     fn start_jobs(&mut self) {
         let Self { ctx, effects, .. } = self;
         if let Some(last_sync) = &self.last_sync {
             self.vips.probe_upcoming_if_due(ctx, last_sync, effects);
         }
         self.vips.announcements_mut().reannounce_due(ctx.now.uptime, effects);
-        let job_inputs = JobInputs {
-            status: self.reporter.status(),
-            suspects: self.dataplane.suspects(),
-            bypassed: self.dataplane.bypassed_ports(),
-            routed: self.vips.announcements_mut().routed_vips(),
-            is_isolated: self.liveness.is_isolated(),
-            port_filter: self.port_filter.fingerprint(),
-        };
+
         let has_table = self.forwarding.flags(ctx).has_table;
         if self.jobs.start_forwarding_check(ctx.now.uptime, has_table) {
             effects.push(Effect::StartJob(Job::CheckForwarding(self.forwarding.begin_check(ctx))));
         }
+
+        let job_inputs = JobInputs {
+            status: self.reporter.status(),
+            suspects: self.bypass.suspects(),
+            bypassed: self.bypass.bypassed_ports(),
+            routed: self.vips.announcements_mut().routed_vips(),
+            is_isolated: self.peers.is_isolated(),
+            port_filter: self.port_filter.fingerprint(),
+        };
         for job in self.jobs.start_due_jobs(ctx, &job_inputs) {
             effects.push(Effect::StartJob(job));
         }
     }
 
-    /// Carries out the effects so far, and updates the nodes to which the kernel forwards packets.
+    /// Leaves the elections, and removes all addresses and rules of the agent.
+    async fn withdraw_all(&mut self, host: &mut impl Host, kernel: &KernelSnapshot) {
+        self.participation.withdraw(&mut self.effects);
+        self.vips.withdraw_all(&self.ctx, &mut self.effects);
+        self.remove_addresses(host, diff_addresses(&BTreeSet::new(), kernel), "no LBNodeAgent applies")
+            .await;
+
+        self.forwarding.clear();
+        self.port_filter.clear();
+        self.reporter.forget_unadvertised();
+        self.config_selector.remove_dummy(&mut self.effects);
+        self.ctx.metrics.local_subnets.set(0);
+
+        self.update_status(kernel, None);
+    }
+
+    /// Builds the status of this node's LBNode from all parts. `config` is `None` if no LBNodeAgent applies.
+    fn update_status(&mut self, kernel: &KernelSnapshot, config: Option<&NodeConfig>) {
+        let ctx = &self.ctx;
+        let peer_view = &ctx.peer_view;
+        self.reporter.record_local_vips(ctx, &self.vips);
+
+        let members = peer_view.live_members.keys().map(String::as_str);
+        let members = members.filter(|member| *member == ctx.node_name() || !self.peers.is_gossip_silent());
+        let input = StatusInput {
+            node: ctx.node_name(),
+            members: members.collect(),
+            dead_nodes: self.bypass.dead_nodes().collect(),
+            configuration: self.config_selector.agent_name(),
+            problem: self.config_selector.problem().map(ToOwned::to_owned),
+            is_withdrawn: ctx.cluster.is_excluded(ctx.node_name()),
+            proxy_fault: ctx.job_results.proxy_fault.zip(ctx.settings.proxy_port),
+            is_serving: self.participation.is_serving(),
+            not_ready_problem: self.participation.problem(ctx),
+            closed_port_problem: self.peers.blocked_port_problem(),
+            open_ports_problem: self.port_filter.problem(),
+            answers_arp_for_all: config.is_some_and(|config| {
+                let mut offered = plan::subnets_by_interface(kernel, config).into_keys();
+                offered.any(|interface| peer_view.arp_flux_interfaces.contains(&interface))
+            }),
+            config,
+            kernel,
+            plan: self.vips.plan(),
+            services: ctx.cluster.managed_services(),
+            failed: &self.vips.kernel_errors(),
+            unadvertised: &ctx.job_results.unadvertised,
+            daemon: ctx.settings.routing_daemon.as_ref(),
+            routing: ctx.job_results.sessions.as_ref(),
+            history: self.reporter.history(),
+        };
+
+        let problems = lbnode::collect_problems(&input);
+        ctx.metrics.set_problems(&problems);
+        let status = LBNodeStatus {
+            forwarding: Some(self.forwarding.status(ctx)),
+            ..lbnode::build_status(&input, problems)
+        };
+        self.reporter.set_status(ctx.now.uptime, status);
+    }
+
+    /// Schedules another full sync after one has failed, unless the connection to the kernel has ended.
+    fn schedule_retry(&mut self, error: KernelError) -> Result<Option<LastFullSync>, KernelError> {
+        if matches!(error, KernelError::Closed) {
+            return Err(error);
+        }
+        tracing::error!(%error, "reconciling failed, will try again");
+        self.effects.requeue_all(self.ctx.now.uptime + RETRY_DELAY);
+        Ok(None)
+    }
+
+    /// Executes the pending effects, and lists the kernel's links, addresses and default routes.
+    async fn read_kernel(&mut self, host: &mut impl Host) -> Result<KernelSnapshot, KernelError> {
+        self.flush_effects(host).await;
+        let kernel = host.snapshot().await?;
+        self.ctx.now = host.now();
+        Ok(kernel)
+    }
+
+    /// Executes the pending effects, and removes addresses.
+    async fn remove_addresses(&mut self, host: &mut impl Host, changes: Vec<AddressChange>, cause: &str) {
+        self.flush_effects(host).await;
+        if !changes.is_empty() {
+            let applied = host.change_addresses(changes).await;
+            let failed = applied.iter().filter(|outcome| outcome.result.is_err()).count();
+            tracing::info!(addresses = applied.len(), failed, cause, "addresses were withdrawn");
+        }
+    }
+
+    /// Executes the pending effects, and writes the kernel's table that forwards packets, if it has changed.
     async fn sync_forwarding(&mut self, host: &mut impl Host) {
         self.flush_effects(host).await;
         if let Some(update) = self.forwarding.next_update(&self.ctx, &mut self.effects) {
@@ -446,20 +535,16 @@ impl Agent {
         }
     }
 
-    /// Carries out the effects so far.
+    /// Writes the kernel's table that closes unused ports of VIPs, if that is due.
+    async fn sync_port_filter(&mut self, host: &mut impl Host) {
+        if self.port_filter.write_table(&mut self.ctx, host).await {
+            self.reporter.request_status_update(self.ctx.now.uptime);
+        }
+    }
+
     async fn flush_effects(&mut self, host: &mut impl Host) {
         for effect in self.effects.take_effects() {
             host.execute(effect).await;
         }
-    }
-
-    /// Has a failed look at everything repeated, if that can help.
-    fn schedule_retry(&mut self, error: KernelError) -> Result<Option<LastFullSync>, KernelError> {
-        if matches!(error, KernelError::Closed) {
-            return Err(error);
-        }
-        tracing::error!(%error, "reconciling failed, will try again");
-        self.effects.requeue_all(self.ctx.now.uptime + RETRY_DELAY);
-        Ok(None)
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use crds::event::LBNODEAGENT;
 use crds::state::AgentState;
-use daemon::{EventRecorder, Readiness, StateRequest, StateRequests, WatchSelector};
+use daemon::{EventRecorder, Readiness, StateRequest, StateRequests, WatchSelector, spawn_watch};
 use decisions::placement::api_cache::{self, WatchEvent};
 use futures::future::LocalBoxFuture;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -19,7 +19,7 @@ use kube::api::Api;
 use nix::net::if_::if_nametoindex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior, sleep_until};
 
 use crate::agent::{Agent, AgentInput, AgentSettings, Effect, ForwardingOutcome, Host, Job, JobResult, Now, PeerView};
 use crate::dataplane::forwarding::health::HopProbe;
@@ -27,8 +27,8 @@ use crate::dataplane::forwarding::{self, ForwardingCheck, TableUpdate};
 use crate::dataplane::port_filter::{self, FilterChange, TableFingerprint};
 use crate::dataplane::{bypass, kube_proxy, netfilter};
 use crate::liveness::allowlist::PeerAllowlist;
-use crate::liveness::detector::{self, DetectorError, DetectorHandle, PeerState, TargetTiming};
-use crate::liveness::members::{self, GossipError, GossipKeys, LiveMembers, Membership, PeerAddresses};
+use crate::liveness::detector::{DetectorConfig, DetectorHandle, PeerState, PeerStates, TargetTiming};
+use crate::liveness::members::{GossipConfig, GossipKeys, LiveMembers, Membership, PeerAddresses};
 use crate::liveness::{isolation, restart};
 use crate::report::bgp_monitor::DaemonSnapshot;
 use crate::report::lbnode;
@@ -36,7 +36,7 @@ use crate::report::metrics::AgentMetrics;
 use crate::vips::kernel::{
     AddressChange, AppliedChange, DummyLink, IPVS_INTERFACE, KernelAddress, KernelClient, KernelError, KernelSnapshot,
 };
-use crate::vips::neighbor::NeighborAnnouncer;
+use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget, NeighborAnnouncer};
 use crate::vips::reannounce::AnnouncedVips;
 use crate::vips::{claims, conflict_probe, routers};
 
@@ -66,7 +66,7 @@ async fn run_event_loop(
     settings: AgentSettings,
     keys: GossipKeys,
     metrics: AgentMetrics,
-    (ready, mut state_requests): (Readiness, StateRequests),
+    (readiness, mut state_requests): (Readiness, StateRequests),
     mut stop: LocalBoxFuture<'static, ()>,
 ) -> anyhow::Result<()> {
     let kernel = KernelClient::connect().context("reaching the kernel; the agent needs NET_ADMIN")?;
@@ -75,10 +75,20 @@ async fn run_event_loop(
         .with_counters(metrics.announcements.clone());
 
     let allowlist = PeerAllowlist::default();
-    let (members, live_members) = start_gossip(&settings, &keys, &allowlist, &metrics).await?;
-    let detector = start_failure_detector(&settings, keys, &allowlist, &metrics)?;
-    let (input_tx, mut inputs) = mpsc::unbounded_channel();
+    let (members, live_members) = Membership::start(GossipConfig {
+        allowlist: allowlist.clone(),
+        refused_streams: metrics.gossip.streams_refused.clone(),
+        ..GossipConfig::new(&settings.node, settings.host, keys.clone())
+    })
+    .await?;
+    let detector = DetectorHandle::start(&DetectorConfig {
+        counters: metrics.detector.clone(),
+        allowlist: allowlist.clone(),
+        ..DetectorConfig::new(&settings.node, keys)
+    })?;
 
+    let (input_tx, mut inputs) = mpsc::unbounded_channel();
+    let events_dropped = metrics.client.events_dropped.clone();
     let mut host = LinuxHost {
         started: Instant::now(),
         kernel: &kernel,
@@ -88,13 +98,8 @@ async fn run_event_loop(
         live_members,
         peer_states: detector.peer_states(),
         allowlist,
-        reporter: EventRecorder::new(
-            client.clone(),
-            LBNODEAGENT,
-            &settings.node,
-            metrics.client.events_dropped.clone(),
-        ),
-        ready,
+        recorder: EventRecorder::new(client.clone(), LBNODEAGENT, &settings.node, events_dropped),
+        readiness,
         inputs: input_tx,
         client,
         settings: Arc::new(settings.clone()),
@@ -103,7 +108,7 @@ async fn run_event_loop(
         status_write: None,
     };
 
-    start_api_watches(&host.client, &settings.namespace, &host.reporter, &host.inputs);
+    host.spawn_api_watches();
     host.spawn_claim_listener();
     let mut join_loop = std::pin::pin!(members.keep_joined(host.peers.subscribe()));
 
@@ -113,7 +118,8 @@ async fn run_event_loop(
     let proxy_rules = JobResult::ProxyRules(kube_proxy::has_kernel_rules(host.settings.host).await);
     agent.handle_input(host.now(), AgentInput::JobDone(proxy_rules));
 
-    let mut inbound_check = inbound_check_ticker();
+    let mut inbound_check = tokio::time::interval(INBOUND_CHECK_INTERVAL);
+    inbound_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let deadline = agent.next_deadline().map(|at| host.started + at);
         let mut is_full_sync = true;
@@ -135,13 +141,15 @@ async fn run_event_loop(
                 continue;
             }
             _ = inbound_check.tick() => {
-                if !agent.record_inbound_traffic(detector.probed_families(), gossip_metrics.received_bytes()) { continue }
+                if !agent.record_inbound_traffic(detector.probed_families(), gossip_metrics.received_bytes()) {
+                    continue;
+                }
             }
             request = state_requests.next() => {
                 tokio::spawn(respond_with_state(request, agent.state(host.now()), detector.timings()));
                 continue;
             }
-            () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => is_full_sync = false,
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => is_full_sync = false,
             // Without memberlist, nodes would consider each other dead.
             () = &mut join_loop => anyhow::bail!("gossip has ended"),
             () = &mut stop => break,
@@ -168,9 +176,9 @@ async fn run_event_loop(
 async fn respond_with_state(
     request: StateRequest,
     mut state: AgentState,
-    timings: oneshot::Receiver<Vec<TargetTiming>>,
+    timings_rx: oneshot::Receiver<Vec<TargetTiming>>,
 ) {
-    let timings = timings.await.unwrap_or_default();
+    let timings = timings_rx.await.unwrap_or_default();
     let timings: HashMap<(&str, String), &TargetTiming> = timings
         .iter()
         .map(|timing| ((timing.target.node.as_str(), timing.target.address.to_string()), timing))
@@ -190,77 +198,6 @@ async fn respond_with_state(
 fn process_generation() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     since_epoch.map_or(1, |since_epoch| since_epoch.as_secs().max(1))
-}
-
-/// A late tick delays the following ones.
-fn inbound_check_ticker() -> tokio::time::Interval {
-    let mut ticks = tokio::time::interval(INBOUND_CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    ticks
-}
-
-async fn start_gossip(
-    settings: &AgentSettings,
-    keys: &GossipKeys,
-    allowlist: &PeerAllowlist,
-    metrics: &AgentMetrics,
-) -> Result<(Membership, watch::Receiver<LiveMembers>), GossipError> {
-    Membership::start(members::GossipConfig {
-        allowlist: allowlist.clone(),
-        refused_streams: metrics.gossip.streams_refused.clone(),
-        ..members::GossipConfig::new(&settings.node, settings.host, keys.clone())
-    })
-    .await
-}
-
-fn start_failure_detector(
-    settings: &AgentSettings,
-    keys: GossipKeys,
-    allowlist: &PeerAllowlist,
-    metrics: &AgentMetrics,
-) -> Result<DetectorHandle, DetectorError> {
-    DetectorHandle::start(&detector::DetectorConfig {
-        counters: metrics.detector.clone(),
-        allowlist: allowlist.clone(),
-        ..detector::DetectorConfig::new(&settings.node, keys)
-    })
-}
-
-/// Starts all watches. The allocator reports unreadable fields of the kinds that it reads too.
-fn start_api_watches(
-    client: &Client,
-    namespace: &str,
-    reporter: &EventRecorder,
-    inputs: &mpsc::UnboundedSender<AgentInput>,
-) {
-    let everything = WatchSelector::default();
-    // First, so that the port filter is ready before the agent adds addresses.
-    let other_services = WatchSelector::OTHER_SERVICES;
-    daemon::spawn_watch(
-        Api::all(client.clone()),
-        other_services,
-        inputs,
-        AgentInput::OtherService,
-    );
-    daemon::spawn_watch(Api::all(client.clone()), WatchSelector::LOAD_BALANCERS, inputs, |e| {
-        AgentInput::Watch(WatchEvent::Service(e))
-    });
-    daemon::spawn_watch(Api::all(client.clone()), everything, inputs, |e| {
-        AgentInput::Watch(WatchEvent::Node(e))
-    });
-    let slices = WatchSelector {
-        labels: Some(api_cache::SLICE_LABEL_SELECTOR),
-        ..everything
-    };
-    daemon::spawn_watch_with_events(Api::all(client.clone()), slices, reporter, inputs, |e| {
-        AgentInput::Watch(WatchEvent::Slice(e))
-    });
-    daemon::spawn_watch(Api::namespaced(client.clone(), namespace), everything, inputs, |e| {
-        AgentInput::Watch(WatchEvent::Group(e))
-    });
-    daemon::spawn_watch(Api::namespaced(client.clone(), namespace), everything, inputs, |e| {
-        AgentInput::Watch(WatchEvent::Agent(e))
-    });
 }
 
 /// The interfaces on which the kernel answers ARP for the addresses of all other interfaces. The greater `arp_ignore`
@@ -296,13 +233,13 @@ struct LinuxHost<'a> {
     live_members: watch::Receiver<LiveMembers>,
     peers: watch::Sender<PeerAddresses>,
     detector: &'a DetectorHandle,
-    peer_states: watch::Receiver<detector::PeerStates>,
+    peer_states: watch::Receiver<PeerStates>,
     announcer: Arc<NeighborAnnouncer>,
     announced_vips: watch::Sender<AnnouncedVips>,
     /// Hosts that may contact this agent.
     allowlist: PeerAllowlist,
-    reporter: EventRecorder,
-    ready: Readiness,
+    recorder: EventRecorder,
+    readiness: Readiness,
     inputs: mpsc::UnboundedSender<AgentInput>,
     /// The last write of the LBNode.
     status_write: Option<JoinHandle<()>>,
@@ -374,33 +311,10 @@ impl Host for LinuxHost<'_> {
             Effect::UpdateAnnouncedVips(change) => self.announced_vips.send_modify(|announced| change.apply(announced)),
             Effect::Announce {
                 target,
-                repetition,
+                schedule,
                 verify_ownership,
-            } => {
-                // Each round first checks that the VIP is still on that link, that the link is up, and that its MAC is
-                // the same.
-                let (announcer, announced) = (self.announcer.clone(), self.announced_vips.subscribe());
-                tokio::spawn(async move {
-                    let is_still_local = || announced.borrow().get(&target.ip) == Some(&target);
-                    announcer
-                        .announce_repeatedly(target, repetition, || !verify_ownership || is_still_local())
-                        .await;
-                });
-            }
-            Effect::Reannounce(targets) => {
-                let (announcer, announced) = (self.announcer.clone(), self.announced_vips.subscribe());
-                tokio::spawn(async move {
-                    for target in targets {
-                        // The address may have moved while the link's queue was full.
-                        let is_still_local = announced.borrow().get(&target.ip) == Some(&target);
-                        if is_still_local && let Err(error) = announcer.announce(&target).await {
-                            tracing::debug!(vip = %target.ip, link = target.link, %error, "repeated announcement not sent");
-                        }
-                        // Gossip shares the threads with thousands of these.
-                        tokio::task::consume_budget().await;
-                    }
-                });
-            }
+            } => self.spawn_announcement(target, schedule, verify_ownership),
+            Effect::Reannounce(targets) => self.spawn_reannouncement(targets),
             Effect::ProbeConflicts(addresses, probe) => {
                 let (announcer, inputs) = (self.announcer.clone(), self.inputs.clone());
                 tokio::spawn(async move {
@@ -410,17 +324,14 @@ impl Host for LinuxHost<'_> {
             }
             Effect::ProbeIsolatedVips(probe) => {
                 let announcer = self.announcer.clone();
-                self.spawn_probe(
-                    async move { conflict_probe::find_foreign_hosts(&announcer, &probe).await },
-                    AgentInput::IsolationProbeDone,
-                );
+                let find_hosts = async move { conflict_probe::find_foreign_hosts(&announcer, &probe).await };
+                self.spawn_probe(find_hosts, AgentInput::IsolationProbeDone);
             }
             Effect::SolicitRouters(prefixes) => {
-                self.spawn_probe(
-                    async move { routers::solicit_prefixes(&prefixes).await },
-                    AgentInput::PrefixesAdvertised,
-                );
+                let solicit = async move { routers::solicit_prefixes(&prefixes).await };
+                self.spawn_probe(solicit, AgentInput::PrefixesAdvertised);
             }
+
             Effect::SetPeers(peers) => _ = self.peers.send_replace(peers),
             Effect::SetAllowlist(addresses) => self.allowlist.set(addresses),
             Effect::UpdateMeta(meta) => match self.members.set_meta(&meta).await {
@@ -431,8 +342,8 @@ impl Host for LinuxHost<'_> {
             Effect::SetProbeTargets(assignment) => self.detector.set_targets(assignment),
             Effect::SetAlertRecipients(members) => self.detector.set_alert_recipients(members),
             Effect::ResetPeerState(target) => self.detector.reset_target(target),
-            Effect::EmitEvent(object, notice) => self.reporter.emit_event_for_ref(*object, &notice),
-            Effect::SetReady(ready) => self.ready.set(ready),
+            Effect::EmitEvent(object, notice) => self.recorder.emit_event_for_ref(*object, &notice),
+            Effect::SetReady(result) => self.readiness.set(result),
             Effect::StartJob(job) => self.spawn_job(job),
             Effect::Sleep(pause) => tokio::time::sleep(pause).await,
         }
@@ -440,6 +351,55 @@ impl Host for LinuxHost<'_> {
 }
 
 impl LinuxHost<'_> {
+    /// The allocator reports unreadable fields of the kinds that it reads too, so only those of EndpointSlices cause
+    /// events here.
+    fn spawn_api_watches(&self) {
+        let (inputs, namespace) = (&self.inputs, self.settings.namespace.as_str());
+        let (client, all) = (|| self.client.clone(), WatchSelector::default());
+
+        // First, so that the port filter is ready before the agent adds addresses.
+        let other_services = WatchSelector::OTHER_SERVICES;
+        spawn_watch(Api::all(client()), other_services, inputs, AgentInput::OtherService);
+        let to_input = |event| AgentInput::Watch(WatchEvent::Service(event));
+        spawn_watch(Api::all(client()), WatchSelector::LOAD_BALANCERS, inputs, to_input);
+        let to_input = |event| AgentInput::Watch(WatchEvent::Node(event));
+        spawn_watch(Api::all(client()), all, inputs, to_input);
+
+        let labels = Some(api_cache::SLICE_LABEL_SELECTOR);
+        let slices = WatchSelector { labels, ..all };
+        let to_input = |event| AgentInput::Watch(WatchEvent::Slice(event));
+        daemon::spawn_watch_with_events(Api::all(client()), slices, &self.recorder, inputs, to_input);
+
+        let to_input = |event| AgentInput::Watch(WatchEvent::Group(event));
+        spawn_watch(Api::namespaced(client(), namespace), all, inputs, to_input);
+        let to_input = |event| AgentInput::Watch(WatchEvent::Agent(event));
+        spawn_watch(Api::namespaced(client(), namespace), all, inputs, to_input);
+    }
+
+    fn spawn_announcement(&self, target: AnnounceTarget, schedule: AnnounceSchedule, verify_ownership: bool) {
+        let (announcer, vips_rx) = (self.announcer.clone(), self.announced_vips.subscribe());
+        tokio::spawn(async move {
+            let is_owner = || !verify_ownership || is_announced(&vips_rx, &target);
+            announcer.announce_repeatedly(target, schedule, is_owner).await;
+        });
+    }
+
+    fn spawn_reannouncement(&self, targets: Vec<AnnounceTarget>) {
+        let (announcer, vips_rx) = (self.announcer.clone(), self.announced_vips.subscribe());
+        tokio::spawn(async move {
+            for target in targets {
+                // The address may have moved while the link's queue was full.
+                if is_announced(&vips_rx, &target)
+                    && let Err(error) = announcer.announce(&target).await
+                {
+                    tracing::debug!(vip = %target.ip, link = target.link, %error, "repeated announcement not sent");
+                }
+                // Gossip shares the threads with thousands of these.
+                tokio::task::consume_budget().await;
+            }
+        });
+    }
+
     /// Detects hosts that claim addresses which this node announces.
     fn spawn_claim_listener(&self) {
         let (announced, inputs) = (self.announced_vips.subscribe(), self.inputs.clone());
@@ -484,6 +444,11 @@ impl LinuxHost<'_> {
     }
 }
 
+/// Whether this node still has the VIP on that link, the link is up, and its MAC is the same.
+fn is_announced(announced: &watch::Receiver<AnnouncedVips>, target: &AnnounceTarget) -> bool {
+    announced.borrow().get(&target.ip) == Some(target)
+}
+
 async fn run_job(job: Job, client: &Client, settings: &AgentSettings, announcer: &NeighborAnnouncer) -> JobResult {
     match job {
         Job::WriteLbNode(owner, status) => {
@@ -506,16 +471,11 @@ async fn run_job(job: Job, client: &Client, settings: &AgentSettings, announcer:
 }
 
 async fn check_forwarding(announcer: &NeighborAnnouncer, probes: &[HopProbe]) -> ForwardingCheck {
-    let probes = forwarding::probe::run_probes(announcer, probes)
-        .await
-        .unwrap_or_else(|error| {
-            tracing::debug!(%error, "forwarding was not probed");
-            Vec::new()
-        });
-    let tables = forwarding::nft::read_all_counters();
+    let result = forwarding::probe::run_probes(announcer, probes).await;
+    let result = result.inspect_err(|error| tracing::debug!(%error, "forwarding was not probed"));
     ForwardingCheck {
-        counters: tables,
-        probes,
+        probes: result.unwrap_or_default(),
+        counters: forwarding::nft::read_all_counters(),
     }
 }
 

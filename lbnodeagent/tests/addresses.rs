@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use common::{FrameCapture, add_vip, create_veth_pair, in_namespace, ip, ip_addresses};
+use common::{
+    FrameCapture, add_vip, addr, create_veth_pair, find_link, in_namespace, ip, ip_addresses, kernel_with_eth0,
+};
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan::subnets_by_interface;
 use lbnodeagent::vips::kernel::{
@@ -19,14 +21,6 @@ use serde_json::json;
 
 const NODE_V4: &str = "10.31.0.1";
 const NODE_V6: &str = "2001:db8::1";
-
-fn addr(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
-
-async fn link_index(kernel: &KernelClient, name: &str) -> u32 {
-    kernel.snapshot().await.unwrap().link_by_name(name).unwrap().index
-}
 
 /// Applies the difference to the desired addresses, and checks that none remains.
 async fn reconcile(
@@ -74,7 +68,7 @@ fn metric_marks_addresses_on_old_kernels() {
         create_veth_pair();
         let routes = ip("-6 route show dev eth0");
         let kernel = KernelClient::connect_with_mark(AddressMark::Metric).unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let eth0 = find_link("eth0").await.index;
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap().index;
         let mut desired = local_vips(eth0);
         desired.insert(VipAddress::routed(dummy, addr("10.190.0.5"), 24));
@@ -105,9 +99,7 @@ fn metric_marks_addresses_on_old_kernels() {
 #[test]
 fn leftovers_are_adopted_or_removed() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
 
         // As PureLB has them: permanent, without flags, with the interface's mask.
         for text in ["10.31.0.64/16", "10.31.0.99/16", "2001:db8::64/64", "2001:db8::99/64"] {
@@ -141,9 +133,7 @@ fn leftovers_are_adopted_or_removed() {
 #[test]
 fn readded_node_address_becomes_primary() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
         let desired = local_vips(eth0);
         reconcile(&kernel, &desired, adopt_none).await;
 
@@ -196,9 +186,7 @@ fn bridge_gets_vips_instead_of_its_port() {
 #[test]
 fn extra_node_address_causes_no_change() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
         reconcile(&kernel, &local_vips(eth0), adopt_none).await;
         ip("address add 10.31.0.2/16 dev eth0");
         ip("address add 10.31.0.3/24 dev eth0");
@@ -213,7 +201,7 @@ fn removing_primary_vip_keeps_node_address() {
         // The kernel's default, and the dangerous one.
         std::fs::write("/proc/sys/net/ipv4/conf/eth0/promote_secondaries", "0").unwrap();
         let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let eth0 = find_link("eth0").await.index;
 
         ip("address del 10.31.0.1/16 dev eth0");
         let vip = VipAddress::local(eth0, addr("10.31.0.64"), 16);
@@ -228,9 +216,7 @@ fn removing_primary_vip_keeps_node_address() {
 #[test]
 fn lifetime_is_refreshed_in_place_at_half() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
         let with_lifetime = |seconds: u32| -> BTreeSet<VipAddress> {
             local_vips(eth0)
                 .into_iter()
@@ -293,9 +279,7 @@ fn lifetime_is_refreshed_in_place_at_half() {
 #[test]
 fn vip_is_never_a_source_address() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
         let dummy = kernel.ensure_dummy("kube-lb0").await.unwrap().index;
 
         let mut desired = local_vips(eth0);
@@ -325,7 +309,7 @@ async fn source_addresses(kernel: &KernelClient) -> [IpAddr; 2] {
     let far0 = snapshot.link_by_name("far0").unwrap();
     let mac = far0.mac.unwrap().map(|byte| format!("{byte:02x}")).join(":");
 
-    let tap = FrameCapture::open();
+    let capture = FrameCapture::open();
     for neighbor in ["10.31.0.2", "2001:db8::2"] {
         ip(&format!("neigh replace {neighbor} lladdr {mac} dev eth0 nud permanent"));
         let any = if neighbor.contains(':') { "[::]:0" } else { "0.0.0.0:0" };
@@ -335,7 +319,7 @@ async fn source_addresses(kernel: &KernelClient) -> [IpAddr; 2] {
             .unwrap();
     }
 
-    let frames = tap.frames(far0.index, |frame| {
+    let frames = capture.frames(far0.index, |frame| {
         (frame[12..14] == [8, 0] && frame[23] == 17) || (frame[12..14] == [0x86, 0xdd] && frame[20] == 17)
     });
     let v4 = frames.iter().find(|frame| frame[12] == 8).unwrap();

@@ -42,9 +42,9 @@ fn only_foreign_claims_to_vips_are_reported() {
         let targets = VIPS.map(|vip| AnnounceTarget::new(eth0, vip.parse().unwrap()).unwrap());
 
         let (sender, mut reports) = mpsc::unbounded_channel();
-        let (_sender, announced) = watch::channel(targets.map(|target| (target.ip, target)).into());
-        tokio::spawn(watch_claims(announced, move |address, mac| {
-            sender.send((address, mac)).unwrap()
+        let (_sender, vips_rx) = watch::channel(targets.map(|target| (target.ip, target)).into());
+        tokio::spawn(watch_claims(vips_rx, move |address, mac| {
+            sender.send((address, mac)).unwrap();
         }));
         // Wait until it listens.
         sleep(200 * MS).await;

@@ -8,22 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-use common::{FrameCapture, NeighborHost, create_veth_pair, in_namespace};
+use common::{FrameCapture, NeighborHost, addr, create_veth_pair, find_link, in_namespace};
 use lbnodeagent::vips::conflict_probe::{ConflictProbe, find_foreign_hosts};
-use lbnodeagent::vips::kernel::{KernelClient, Link};
+use lbnodeagent::vips::kernel::Link;
 use lbnodeagent::vips::neighbor::frame::{Mac, arp_probe, dad_solicitation, format_mac};
 use lbnodeagent::vips::neighbor::{AnnounceTarget, NeighborAnnouncer};
 
 const VIPS: [&str; 2] = ["10.31.188.64", "2001:db8::64"];
-
-fn addr(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
-
-async fn eth0_link() -> Link {
-    let snapshot = KernelClient::connect().unwrap().snapshot().await.unwrap();
-    snapshot.link_by_name("eth0").unwrap().clone()
-}
 
 fn conflict_probe(link: &Link, vips: &[IpAddr], nodes: &[&str]) -> ConflictProbe {
     ConflictProbe {
@@ -48,7 +39,7 @@ fn foreign_host_is_found_with_its_mac() {
     in_namespace(async || {
         create_veth_pair();
         let foreign = NeighborHost::new();
-        let link = eth0_link().await;
+        let link = find_link("eth0").await;
         let announcer = NeighborAnnouncer::open().unwrap();
         let free = find_foreign_hosts(&announcer, &conflict_probe(&link, &vips(), &[]))
             .await
@@ -82,7 +73,7 @@ fn node_with_the_vip_is_not_foreign() {
         let node = NeighborHost::new();
         node.ip("address add 10.31.188.64/16 dev far0");
         node.ip("address add 2001:db8::64/64 dev far0 nodad");
-        let link = eth0_link().await;
+        let link = find_link("eth0").await;
         let announcer = NeighborAnnouncer::open().unwrap();
 
         let nodes = ["10.31.0.2", "2001:db8::2", "10.31.0.3"];
@@ -106,7 +97,7 @@ fn claiming_host_is_foreign_unless_a_node() {
     in_namespace(async || {
         create_veth_pair();
         let host = NeighborHost::new();
-        let link = eth0_link().await;
+        let link = find_link("eth0").await;
         let announcer = NeighborAnnouncer::open().unwrap();
         let mac: Vec<u8> = neighbor_mac(&host)
             .split(':')
@@ -136,12 +127,11 @@ fn claiming_host_is_foreign_unless_a_node() {
 fn each_address_gets_three_rfc_probes() {
     in_namespace(async || {
         create_veth_pair();
-        let link = eth0_link().await;
+        let link = find_link("eth0").await;
         let mac = link.mac.unwrap();
-        let far0 = KernelClient::connect().unwrap().snapshot().await.unwrap();
-        let far0 = far0.link_by_name("far0").unwrap().index;
+        let far0 = find_link("far0").await.index;
         let announcer = NeighborAnnouncer::open().unwrap();
-        let tap = FrameCapture::open();
+        let capture = FrameCapture::open();
 
         find_foreign_hosts(&announcer, &conflict_probe(&link, &vips(), &["10.31.0.2"]))
             .await
@@ -150,7 +140,7 @@ fn each_address_gets_three_rfc_probes() {
         let v4 = arp_probe(mac, Ipv4Addr::new(10, 31, 188, 64), None).to_vec();
         let v6: Ipv6Addr = VIPS[1].parse().unwrap();
         let v6 = dad_solicitation(mac, v6, None).to_vec();
-        let frames = tap.frames(far0, |frame| *frame == v4 || *frame == v6);
+        let frames = capture.frames(far0, |frame| *frame == v4 || *frame == v6);
         assert_eq!(frames.iter().filter(|frame| **frame == v4).count(), 3);
         assert_eq!(frames.iter().filter(|frame| **frame == v6).count(), 3);
     });
@@ -164,7 +154,7 @@ fn thousand_addresses_are_probed_together() {
         for host in [1, 500, 999] {
             foreign.ip(&format!("address add 10.32.{}.{}/32 dev far0", host / 256, host % 256));
         }
-        let link = eth0_link().await;
+        let link = find_link("eth0").await;
         let announcer = NeighborAnnouncer::open().unwrap();
         let vips_to_probe: Vec<IpAddr> = (0..1_000_u16)
             .map(|host| {
@@ -192,7 +182,7 @@ fn node_address_as_vip_is_a_conflict() {
     in_namespace(async || {
         create_veth_pair();
         let node = NeighborHost::new();
-        let link = eth0_link().await;
+        let link = find_link("eth0").await;
         let announcer = NeighborAnnouncer::open().unwrap();
         let node_ips = [addr("10.31.0.2"), addr("2001:db8::2")];
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use common::in_namespace;
+use common::{GOSSIP_KEY, in_namespace};
 use lbnodeagent::liveness::allowlist::PeerAllowlist;
 use lbnodeagent::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
 use lbnodeagent::liveness::detector::{
@@ -19,7 +19,6 @@ use lbnodeagent::liveness::probe_assignment::add_owner_targets;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-const KEY: &[u8] = b"8sb7ikA5qHwQQqxc";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Many times what an answer over loopback takes.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -32,7 +31,7 @@ fn start_detector(n: u8, allowlist: &PeerAllowlist) -> DetectorHandle {
     let config = DetectorConfig {
         allowlist: allowlist.clone(),
         bind: vec![node_address(n)],
-        ..DetectorConfig::new(format!("node{n}"), GossipKeys::new(KEY, []).unwrap())
+        ..DetectorConfig::new(format!("node{n}"), GossipKeys::new(GOSSIP_KEY, []).unwrap())
     };
     DetectorHandle::start(&config).unwrap()
 }
@@ -122,7 +121,7 @@ fn heartbeats_are_aligned_across_nodes() {
         let _second = start_detector(3, &PeerAllowlist::default());
 
         let prober = UdpSocket::bind("127.0.0.4:0").await.unwrap();
-        let keys = PacketKeys::new(&GossipKeys::new(KEY, []).unwrap());
+        let keys = PacketKeys::new(&GossipKeys::new(GOSSIP_KEY, []).unwrap());
         for n in [2, 3] {
             let probe = DetectorPacket {
                 kind: PacketKind::Probe(HEARTBEAT_INTERVAL),

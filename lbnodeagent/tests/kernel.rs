@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::{add_vip, create_veth_pair, in_namespace, ip, ip_addresses};
+use common::{add_vip, addr, create_veth_pair, in_namespace, ip, ip_addresses, kernel_with_eth0};
 use crds::Family;
 use lbnodeagent::vips::kernel::{
     ADDRESS_PROTOCOL, AddOutcome, AddressChange, AddressLifetime, DummyKind, KernelClient, KernelSnapshot, VipAddress,
@@ -35,14 +35,6 @@ async fn remove_address(kernel: &KernelClient, link: u32, ip: IpAddr) {
     }
 }
 
-fn addr(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
-
-async fn link_index(kernel: &KernelClient, name: &str) -> u32 {
-    kernel.snapshot().await.unwrap().link_by_name(name).unwrap().index
-}
-
 fn address_infos(link: &str, local: &str) -> Vec<Value> {
     ip_addresses(link)
         .into_iter()
@@ -61,9 +53,7 @@ fn find_address(snapshot: &KernelSnapshot, text: &str) -> lbnodeagent::vips::ker
 #[test]
 fn local_ipv4_vip_is_secondary_in_its_subnet() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
         let added = add_vip(&kernel, &VipAddress::local(eth0, addr("10.31.188.64"), 16))
             .await
             .unwrap();
@@ -108,9 +98,7 @@ fn routed_host_vip_has_no_broadcast() {
 #[test]
 fn local_ipv6_vip_is_deprecated_and_skips_dad() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
         add_vip(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 64))
             .await
             .unwrap();
@@ -132,9 +120,7 @@ fn local_ipv6_vip_is_deprecated_and_skips_dad() {
 #[test]
 fn existing_address_is_present_or_foreign() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
 
         for (ip_text, prefix) in [("10.31.0.64", 16), ("2001:db8::64", 64)] {
             let vip = VipAddress::local(eth0, addr(ip_text), prefix);
@@ -169,9 +155,7 @@ fn existing_address_is_present_or_foreign() {
 #[test]
 fn wrong_prefix_or_flags_are_replaced() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
 
         let rows = [
             (
@@ -231,9 +215,7 @@ fn wrong_prefix_or_flags_are_replaced() {
 #[test]
 fn adding_replaces_managed_ipv6_prefix() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
 
         add_vip(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 128))
             .await
@@ -252,9 +234,7 @@ fn adding_replaces_managed_ipv6_prefix() {
 #[test]
 fn adding_again_refreshes_lifetime() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
 
         for (text, prefix) in [("10.31.0.64", 16), ("2001:db8::64", 64)] {
             let with_lifetime = |seconds| VipAddress {
@@ -285,9 +265,7 @@ fn adding_again_refreshes_lifetime() {
 #[test]
 fn removal_is_idempotent_for_any_mask() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
         ip("address add 10.31.0.64/16 dev eth0");
         ip("address add 10.31.0.64/32 dev eth0");
         ip("address add 2001:db8::64/64 dev eth0");
@@ -322,9 +300,7 @@ fn removal_is_idempotent_for_any_mask() {
 #[test]
 fn failed_change_does_not_block_others() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
         let changes = [
             AddressChange::Add(VipAddress::local(4711, addr("10.31.0.64"), 16)),
             AddressChange::Add(VipAddress::local(eth0, addr("10.31.0.65"), 16)),
@@ -424,9 +400,7 @@ fn existing_link_of_any_kind_is_reused() {
 #[test]
 fn removed_vip_moves_to_ipvs_interface() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
         let vips = [("10.31.0.64", 16, 32), ("2001:db8::64", 64, 128)];
         let add_all = || async {
             for (vip, prefix, _) in vips {
@@ -591,9 +565,7 @@ fn only_relevant_kernel_changes_wake_agent() {
 #[test]
 fn only_foreign_address_changes_wake_agent() {
     in_namespace(async || {
-        create_veth_pair();
-        let kernel = KernelClient::connect().unwrap();
-        let eth0 = link_index(&kernel, "eth0").await;
+        let (kernel, eth0) = kernel_with_eth0().await;
         wait_until_quiet(&kernel).await;
 
         let v4 = VipAddress::local(eth0, addr("10.31.0.64"), 16);

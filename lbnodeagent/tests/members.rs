@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-use common::{in_namespace, ip};
+use common::{GOSSIP_KEY, in_namespace, ip};
 use lbnodeagent::liveness::allowlist::PeerAllowlist;
 use lbnodeagent::liveness::members::admission::{FRAME_HEADER_LEN, MAX_FRAME_LEN, MAX_STREAMS_PER_ADDRESS};
 use lbnodeagent::liveness::members::{
@@ -23,7 +23,6 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-const KEY: &[u8] = b"8sb7ikA5qHwQQqxc";
 const OTHER_KEY: &[u8] = b"another key of thirty-two bytes!";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -50,7 +49,7 @@ fn node_config(n: u8, keys: GossipKeys) -> GossipConfig {
 }
 
 async fn start_member(n: u8) -> (Membership, MembersReceiver) {
-    Membership::start(node_config(n, GossipKeys::new(KEY, []).unwrap()))
+    Membership::start(node_config(n, GossipKeys::new(GOSSIP_KEY, []).unwrap()))
         .await
         .unwrap()
 }
@@ -59,7 +58,7 @@ async fn start_member(n: u8) -> (Membership, MembersReceiver) {
 async fn start_three_members() -> [(Membership, MembersReceiver); 3] {
     let mut nodes = [start_member(2).await, start_member(3).await, start_member(4).await];
     for (members, _) in &nodes[1..] {
-        members.join(&[node_address(2)]).await.remove(0).unwrap();
+        members.join(node_address(2)).await.unwrap();
     }
     for (_, receiver) in &mut nodes {
         wait_for_members(receiver, &[2, 3, 4]).await;
@@ -163,14 +162,11 @@ fn member_leaves_at_once_and_can_rejoin() {
                 .await,
             Err(GossipError::Left)
         ));
-        assert!(matches!(
-            first.join(&[node_address(3)]).await.remove(0),
-            Err(GossipError::Left)
-        ));
+        assert!(matches!(first.join(node_address(3)).await, Err(GossipError::Left)));
         drop(first);
 
         let (restarted, mut receiver) = start_member(2).await;
-        restarted.join(&[node_address(3)]).await.remove(0).unwrap();
+        restarted.join(node_address(3)).await.unwrap();
         for receiver in [&mut receiver, &mut second, &mut third] {
             wait_for_members(receiver, &[2, 3, 4]).await;
         }
@@ -195,7 +191,7 @@ impl FreezableMember {
                 .unwrap();
             runtime.block_on(async {
                 let (members, _receiver) = restart_member(n).await;
-                members.join(&[node_address(2)]).await.remove(0).unwrap();
+                members.join(node_address(2)).await.unwrap();
                 loop {
                     match frozen.try_recv() {
                         // The runtime is blocked meanwhile, unless the test ends.
@@ -232,7 +228,7 @@ fn frozen_member_is_removed_in_seconds() {
     in_namespace(async || {
         let (_first, mut first) = start_member(2).await;
         let (second, mut second_rx) = start_member(3).await;
-        second.join(&[node_address(2)]).await.remove(0).unwrap();
+        second.join(node_address(2)).await.unwrap();
         let freezable = FreezableMember::start(4);
         wait_for_members(&mut first, &[2, 3, 4]).await;
         wait_for_members(&mut second_rx, &[2, 3, 4]).await;
@@ -254,7 +250,7 @@ fn member_survives_250ms_pause() {
     in_namespace(async || {
         let (_first, mut first) = start_member(2).await;
         let (second, _) = start_member(3).await;
-        second.join(&[node_address(2)]).await.remove(0).unwrap();
+        second.join(node_address(2)).await.unwrap();
         let freezable = FreezableMember::start(4);
         wait_for_members(&mut first, &[2, 3, 4]).await;
 
@@ -329,7 +325,7 @@ fn member_with_wrong_key_cannot_join() {
             .await
             .unwrap();
 
-        let error = outsider.join(&[node_address(2)]).await.remove(0).unwrap_err();
+        let error = outsider.join(node_address(2)).await.unwrap_err();
         println!("{error}");
         assert!(matches!(
             error,
@@ -341,7 +337,8 @@ fn member_with_wrong_key_cannot_join() {
         assert_eq!(outsider_rx.borrow().len(), 1);
         assert_eq!(first.borrow_and_update().len(), 1);
 
-        // This peer is distinguished from an absent one, and from peers that listen but do not answer: overloaded, or about to stop.
+        // This peer is distinguished from an absent one, and from peers that listen but do not answer: overloaded, or
+        // about to stop.
         let _starved = TcpListener::bind(node_address(6)).await.unwrap();
         let stopping = TcpListener::bind(node_address(7)).await.unwrap();
         tokio::spawn(async move {
@@ -375,7 +372,7 @@ fn member_with_wrong_key_cannot_join() {
         }
 
         let (peer, _) = start_member(4).await;
-        peer.join(&[node_address(2)]).await.remove(0).unwrap();
+        peer.join(node_address(2)).await.unwrap();
         wait_for_members(&mut first, &[2, 4]).await;
     });
 }
@@ -384,9 +381,13 @@ fn member_with_wrong_key_cannot_join() {
 fn secondary_key_allows_key_rotation() {
     in_namespace(async || {
         let keys = |primary, secondary: &'static [u8]| GossipKeys::new(primary, [secondary]).unwrap();
-        let (_first, mut first) = Membership::start(node_config(2, keys(KEY, OTHER_KEY))).await.unwrap();
-        let (second, mut second_rx) = Membership::start(node_config(3, keys(OTHER_KEY, KEY))).await.unwrap();
-        second.join(&[node_address(2)]).await.remove(0).unwrap();
+        let (_first, mut first) = Membership::start(node_config(2, keys(GOSSIP_KEY, OTHER_KEY)))
+            .await
+            .unwrap();
+        let (second, mut second_rx) = Membership::start(node_config(3, keys(OTHER_KEY, GOSSIP_KEY)))
+            .await
+            .unwrap();
+        second.join(node_address(2)).await.unwrap();
         wait_for_members(&mut first, &[2, 3]).await;
         wait_for_members(&mut second_rx, &[2, 3]).await;
     });
@@ -426,7 +427,7 @@ fn gossip_survives_malformed_traffic() {
         }
 
         let (peer, _) = start_member(3).await;
-        peer.join(&[node_address(2)]).await.remove(0).unwrap();
+        peer.join(node_address(2)).await.unwrap();
         wait_for_members(&mut first, &[2, 3]).await;
 
         // Joining uses TCP. Metadata and probes use UDP.
@@ -499,7 +500,7 @@ fn restarted_member_publishes_new_metadata() {
 
         drop(third); // No goodbye.
         let (restarted, _) = restart_member(4).await;
-        restarted.join(&[node_address(2)]).await.remove(0).unwrap();
+        restarted.join(node_address(2)).await.unwrap();
 
         wait_until(&mut first, "told", |members| {
             members.get("node4").is_some_and(|member| member.meta.generation == 4)
@@ -516,7 +517,7 @@ fn restarted_member_publishes_new_metadata() {
 async fn restart_member(n: u8) -> (Membership, MembersReceiver) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        match Membership::start(node_config(n, GossipKeys::new(KEY, []).unwrap())).await {
+        match Membership::start(node_config(n, GossipKeys::new(GOSSIP_KEY, []).unwrap())).await {
             Ok(started) => return started,
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
@@ -529,7 +530,7 @@ fn unspecified_address_is_rejected() {
     in_namespace(async || {
         let config = GossipConfig {
             address: SocketAddr::new(IpAddr::from([0, 0, 0, 0]), GOSSIP_PORT),
-            ..node_config(2, GossipKeys::new(KEY, []).unwrap())
+            ..node_config(2, GossipKeys::new(GOSSIP_KEY, []).unwrap())
         };
         let error = Membership::start(config).await.map(|_| ()).unwrap_err();
         assert_eq!(
@@ -543,7 +544,7 @@ fn unspecified_address_is_rejected() {
 fn port_in_use_is_reported() {
     in_namespace(async || {
         let _first = start_member(2).await;
-        let error = Membership::start(node_config(2, GossipKeys::new(KEY, []).unwrap()))
+        let error = Membership::start(node_config(2, GossipKeys::new(GOSSIP_KEY, []).unwrap()))
             .await
             .map(|_| ())
             .unwrap_err();
@@ -594,19 +595,19 @@ fn frame_length_of_4_gib_allocates_nothing() {
 
         let zeros = vec![0; 1 << 20];
         let flooding = async { while oversized.write_all(&zeros).await.is_ok() {} };
-        let bad_peer = [node_address(3)];
-        let joining = victim.join(&bad_peer);
+
+        let joining = victim.join(node_address(3));
         let (joined, ()) = tokio::join!(joining, async {
             timeout(WAIT_TIMEOUT, flooding).await.expect("is not hung up on");
         });
-        assert!(joined[0].is_err());
+        assert!(joined.is_err());
 
         let after = memory_usage();
         println!("{before:?} KiB before, {after:?} after");
         assert!(after.1 < before.1 + (1 << 20), "a buffer was made");
 
         let (peer, _) = start_member(4).await;
-        peer.join(&[node_address(2)]).await.remove(0).unwrap();
+        peer.join(node_address(2)).await.unwrap();
         wait_for_members(&mut members_rx, &[2, 4]).await;
     });
 }
@@ -619,7 +620,7 @@ fn stream_limits_do_not_block_members() {
         let config = GossipConfig {
             allowlist: allowlist.clone(),
             refused_streams: refused.clone(),
-            ..node_config(2, GossipKeys::new(KEY, []).unwrap())
+            ..node_config(2, GossipKeys::new(GOSSIP_KEY, []).unwrap())
         };
         let (_victim, mut members_rx) = Membership::start(config).await.unwrap();
         allowlist.set([node_address(1).ip(), node_address(2).ip(), node_address(3).ip()].into());
@@ -636,11 +637,11 @@ fn stream_limits_do_not_block_members() {
         }
 
         let (peer, _) = start_member(3).await;
-        peer.join(&[node_address(2)]).await.remove(0).unwrap();
+        peer.join(node_address(2)).await.unwrap();
         wait_for_members(&mut members_rx, &[2, 3]).await;
 
         let (outsider, _) = start_member(4).await;
-        let error = outsider.join(&[node_address(2)]).await.remove(0).unwrap_err();
+        let error = outsider.join(node_address(2)).await.unwrap_err();
         assert!(
             matches!(
                 error,
@@ -654,7 +655,7 @@ fn stream_limits_do_not_block_members() {
         assert_eq!(refused.get(), 3 * MAX_STREAMS_PER_ADDRESS as u64 + 1);
 
         allowlist.set([node_address(2).ip(), node_address(3).ip(), node_address(4).ip()].into());
-        outsider.join(&[node_address(2)]).await.remove(0).unwrap();
+        outsider.join(node_address(2)).await.unwrap();
         wait_for_members(&mut members_rx, &[2, 3, 4]).await;
     });
 }
@@ -676,7 +677,7 @@ fn member_joins_despite_exhausted_stream_limit() {
         assert!(matches!(read, Ok(Ok(0) | Err(_))), "all places are taken: {read:?}");
 
         let (peer, _) = start_member(3).await;
-        peer.join(&[node_address(2)]).await.remove(0).unwrap();
+        peer.join(node_address(2)).await.unwrap();
         wait_for_members(&mut members_rx, &[2, 3]).await;
     });
 }
@@ -705,7 +706,7 @@ fn member_survives_address_change() {
                     SocketAddr::new(IpAddr::from([192, 0, 2, n + 10]), GOSSIP_PORT),
                     SocketAddr::new(ip_addr, GOSSIP_PORT),
                 ],
-                ..GossipConfig::new(node_name(n), ip_addr, GossipKeys::new(KEY, []).unwrap())
+                ..GossipConfig::new(node_name(n), ip_addr, GossipKeys::new(GOSSIP_KEY, []).unwrap())
             };
             Membership::start(config).await.unwrap()
         };
@@ -716,9 +717,8 @@ fn member_survives_address_change() {
         let (first, mut first_rx) = start(2).await;
         let (second, mut second_rx) = start(3).await;
         second
-            .join(&[SocketAddr::new(IpAddr::from([192, 0, 2, 2]), GOSSIP_PORT)])
+            .join(SocketAddr::new(IpAddr::from([192, 0, 2, 2]), GOSSIP_PORT))
             .await
-            .remove(0)
             .unwrap();
         wait_for_members(&mut first_rx, &[2, 3]).await;
 
@@ -768,7 +768,7 @@ fn ipv4_and_ipv6_members_join_each_other() {
                 ..GossipConfig::new(
                     node_name(n),
                     bind_addresses(n)[index].ip(),
-                    GossipKeys::new(KEY, []).unwrap(),
+                    GossipKeys::new(GOSSIP_KEY, []).unwrap(),
                 )
             };
             Membership::start(config).await.unwrap()

@@ -8,8 +8,7 @@ use std::cell::Cell;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use common::{FrameCapture, NeighborHost, create_veth_pair, in_namespace, ip};
-use lbnodeagent::vips::kernel::{KernelClient, Link};
+use common::{FrameCapture, NeighborHost, create_veth_pair, find_link, in_namespace, ip};
 use lbnodeagent::vips::neighbor::frame::{arp_probe, dad_solicitation};
 use lbnodeagent::vips::neighbor::listen::ClaimListener;
 use lbnodeagent::vips::neighbor::{
@@ -23,17 +22,6 @@ const THREE_ROUNDS: AnnounceSchedule = AnnounceSchedule {
     interval: Duration::from_millis(20),
 };
 
-async fn find_link(name: &str) -> Link {
-    KernelClient::connect()
-        .unwrap()
-        .snapshot()
-        .await
-        .unwrap()
-        .link_by_name(name)
-        .unwrap()
-        .clone()
-}
-
 #[test]
 fn frames_arrive_unchanged() {
     in_namespace(async || {
@@ -41,7 +29,7 @@ fn frames_arrive_unchanged() {
         let (eth0, far0) = (find_link("eth0").await, find_link("far0").await);
         let mac = eth0.mac.unwrap();
         let announcer = NeighborAnnouncer::open().unwrap();
-        let tap = FrameCapture::open();
+        let capture = FrameCapture::open();
 
         announcer
             .announce(&AnnounceTarget::new(&eth0, "10.31.188.64".parse().unwrap()).unwrap())
@@ -52,7 +40,7 @@ fn frames_arrive_unchanged() {
             gratuitous_arp_request(mac, vip).to_vec(),
             gratuitous_arp_reply(mac, vip).to_vec(),
         ];
-        assert_eq!(tap.frames(far0.index, |frame| frame[12..14] == [8, 6]), expected);
+        assert_eq!(capture.frames(far0.index, |frame| frame[12..14] == [8, 6]), expected);
 
         announcer
             .announce(&AnnounceTarget::new(&eth0, "2001:db8::64".parse().unwrap()).unwrap())
@@ -60,7 +48,7 @@ fn frames_arrive_unchanged() {
             .unwrap();
         let expected = [unsolicited_na(mac, "2001:db8::64".parse().unwrap(), false).to_vec()];
         let is_advertisement = |frame: &[u8]| frame[..6] == [0x33, 0x33, 0, 0, 0, 1] && frame[54] == 136;
-        assert_eq!(tap.frames(far0.index, is_advertisement), expected);
+        assert_eq!(capture.frames(far0.index, is_advertisement), expected);
     });
 }
 
@@ -93,17 +81,17 @@ fn rounds_stop_when_vip_has_moved() {
         create_veth_pair();
         let (eth0, far0) = (find_link("eth0").await, find_link("far0").await);
         let announcer = NeighborAnnouncer::open().unwrap();
-        let tap = FrameCapture::open();
+        let capture = FrameCapture::open();
         let target = AnnounceTarget::new(&eth0, "10.31.188.64".parse().unwrap()).unwrap();
         let is_arp = |frame: &[u8]| frame[12..14] == [8, 6];
 
         assert_eq!(announcer.announce_repeatedly(target, THREE_ROUNDS, || true).await, 3);
-        assert_eq!(tap.frames(far0.index, is_arp).len(), 6);
+        assert_eq!(capture.frames(far0.index, is_arp).len(), 6);
 
         let checks = Cell::new(0);
         let once = || checks.replace(checks.get() + 1) == 0;
         assert_eq!(announcer.announce_repeatedly(target, THREE_ROUNDS, once).await, 1);
-        assert_eq!(tap.frames(far0.index, is_arp).len(), 2);
+        assert_eq!(capture.frames(far0.index, is_arp).len(), 2);
     });
 }
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 use decisions::placement::plan::{Placement, VipPlan};
 use decisions::placement::scope::{LinkAddress, ReconcileScope};
 
+use super::effect::{AnnouncedVipsDelta, Effect};
 use super::effect_queue::EffectQueue;
-use super::{AnnouncedVipsDelta, Effect, LastFullSync};
+use super::last_sync::LastFullSync;
 use crate::vips::neighbor::AnnounceTarget;
 use crate::vips::reannounce::{AnnouncedVips, ReannounceSchedule};
 
@@ -38,16 +39,13 @@ impl VipAnnouncements {
         added: &BTreeSet<LinkAddress>,
         effects: &mut EffectQueue,
     ) {
-        let Some(repetition) = last_sync.config.announcements else {
+        let Some(schedule) = last_sync.config.announcements else {
             self.update_local(scope, AnnouncedVips::new(), effects);
             return;
         };
 
         let to_target = |(ip, placement): (&IpAddr, &Placement)| match placement {
-            Placement::Local(placed) => {
-                let target = AnnounceTarget::new(last_sync.kernel.link(placed.address.link)?, *ip)?;
-                Some((*ip, target))
-            }
+            Placement::Local(placed) => Some((*ip, last_sync.announce_target((placed.address.link, *ip))?)),
             _ => None,
         };
         let local: AnnouncedVips = plan.placements.iter().filter_map(to_target).collect();
@@ -57,7 +55,7 @@ impl VipAnnouncements {
         for target in local.values().filter(is_new) {
             effects.push(Effect::Announce {
                 target: *target,
-                repetition,
+                schedule,
                 verify_ownership: last_sync.config.verify_before_send,
             });
         }

@@ -3,17 +3,16 @@
 use crds::LBNodeAgent;
 use crds::event::Notice;
 use crds::lbnodeagent::LocalConfig;
-use decisions::placement::config::{self, ConfigError, NodeConfig};
+use decisions::placement::config::{self, ConfigError, NodeConfig, namespaced_name};
 use decisions::placement::plan::DefaultRouteHistory;
 
-use super::Effect;
 use super::context::Context;
+use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use crate::report::metrics::SelectorState;
 use crate::report::notices;
 use crate::vips::kernel::{DummyKind, DummyLink, KernelSnapshot, Link};
 
-/// Selects the settings of this node.
 #[derive(Debug, Default)]
 pub(super) struct ConfigSelector {
     /// The last valid settings, and the name of their LBNodeAgent.
@@ -38,15 +37,13 @@ impl ConfigSelector {
         let parsed = chosen.and_then(|agent| Some((agent, NodeConfig::from_spec(agent.spec.local.as_ref()?))));
         let has_agents = cluster.agents().any(|agent| agent.spec.local.is_some());
 
+        let is_deselected = invalid
+            .iter()
+            .all(|(_, error)| matches!(error, ConfigError::Ignored(_)));
         ctx.metrics.set_selector_state(match &parsed {
             Some((_, Ok(_))) => SelectorState::Configured,
             None if !has_agents => SelectorState::Default,
-            None if invalid
-                .iter()
-                .all(|(_, error)| matches!(error, ConfigError::Ignored(_))) =>
-            {
-                SelectorState::Deselected
-            }
+            None if is_deselected => SelectorState::Deselected,
             _ => SelectorState::Invalid,
         });
 
@@ -54,7 +51,7 @@ impl ConfigSelector {
             |agent: &LBNodeAgent, error: &ConfigError| (agent.clone(), notices::config_rejected(node, error));
         let mut warnings: Vec<_> = invalid.iter().map(|(agent, error)| to_warning(agent, error)).collect();
         let previous = || self.last_valid.as_ref().map(|(_, config)| config.clone());
-        let exists = |title: &String| cluster.agents().any(|agent| config::namespaced_name(agent) == *title);
+        let exists = |name: &String| cluster.agents().any(|agent| namespaced_name(agent) == *name);
         let config = match parsed {
             Some((agent, Ok(config))) => match (config.check_interfaces_exist(kernel), previous()) {
                 (Some(error), Some(previous)) if previous.check_interfaces_exist(kernel).is_none() => {
@@ -62,7 +59,7 @@ impl ConfigSelector {
                     Some(previous)
                 }
                 _ => {
-                    self.last_valid = Some((config::namespaced_name(agent), config.clone()));
+                    self.last_valid = Some((namespaced_name(agent), config.clone()));
                     Some(config)
                 }
             },
@@ -73,20 +70,15 @@ impl ConfigSelector {
             // No LBNodeAgent: the same as the default one.
             None if !has_agents => NodeConfig::from_spec(&LocalConfig::default()).ok(),
             // The LBNodeAgent in use was deleted, which does not mean that none should apply.
-            None if self.last_valid.as_ref().is_some_and(|(title, _)| !exists(title)) => previous(),
+            None if self.last_valid.as_ref().is_some_and(|(name, _)| !exists(name)) => previous(),
             None => None,
         };
 
-        let chosen = chosen.map(config::namespaced_name);
-        let own_warning = warnings
-            .iter()
-            .find(|(agent, _)| Some(config::namespaced_name(agent)) == chosen);
+        let chosen = chosen.map(namespaced_name);
+        let is_chosen = |agent| Some(namespaced_name(agent)) == chosen;
+        let own_warning = warnings.iter().find(|(agent, _)| is_chosen(agent));
         self.problem = match own_warning {
-            Some((agent, notice)) => Some(format!(
-                "LBNodeAgent {}: {}",
-                config::namespaced_name(agent),
-                notice.message
-            )),
+            Some((agent, notice)) => Some(format!("LBNodeAgent {}: {}", namespaced_name(agent), notice.message)),
             None if chosen.is_none() => Some(self.unconfigured_message(ctx, has_agents, config.is_some())),
             None => None,
         };
@@ -102,15 +94,15 @@ impl ConfigSelector {
         let namespace = &ctx.settings.namespace;
         if !has_agents {
             return format!(
-                "namespace {namespace} has no LBNodeAgent, so this node uses the default settings (localInterface default, \
-                 dummyInterface kube-lb0). Apply yours again, or one with spec.local: {{}}"
+                "namespace {namespace} has no LBNodeAgent, so this node uses the default settings (localInterface \
+                 default, dummyInterface kube-lb0). Apply yours again, or one with spec.local: {{}}"
             );
         }
         let advice = "Create one without a nodeSelector, or with one that matches the node's labels";
         match &self.last_valid {
-            Some((title, _)) if keeps_config => format!(
-                "LBNodeAgent {title} applied to this node and was deleted, and no other one applies: the node keeps its settings until \
-                 its agent restarts, and announces nothing from then on. {advice}"
+            Some((name, _)) if keeps_config => format!(
+                "LBNodeAgent {name} applied to this node and was deleted, and no other one applies: the node keeps its \
+                 settings until its agent restarts, and announces nothing from then on. {advice}"
             ),
             _ => format!("no LBNodeAgent applies to this node, so it announces nothing. {advice}"),
         }

@@ -11,11 +11,12 @@ use decisions::placement::plan::VipPlan;
 use decisions::placement::scope::{LinkAddress, ReconcileScope};
 
 use super::context::Context;
+use super::effect::Effect;
 use super::effect_queue::EffectQueue;
-use super::{Effect, LastFullSync};
-use crate::vips::conflict_probe::ConflictProbe;
+use super::last_sync::LastFullSync;
+
+use crate::vips::neighbor::AnnounceSchedule;
 use crate::vips::neighbor::frame::Mac;
-use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
 use crate::vips::reannounce::AnnouncedVips;
 
 const DEFENSE_ANNOUNCEMENT: AnnounceSchedule = AnnounceSchedule {
@@ -29,25 +30,25 @@ const UPCOMING_PROBE_DELAY: Duration = Duration::from_millis(100);
 /// Results of conflict probes, and the time of the next one.
 #[derive(Debug, Default)]
 pub(super) struct ConflictProber {
-    results: ConflictDetector,
+    detector: ConflictDetector,
     upcoming_probe_at: Option<Duration>,
 }
 
 impl ConflictProber {
-    pub(super) const fn probe_results(&self) -> &ConflictDetector {
-        &self.results
+    pub(super) const fn detector(&self) -> &ConflictDetector {
+        &self.detector
     }
 
     /// The foreign host that has an address on a link.
     pub(super) fn foreign_host(&self, (link, ip): LinkAddress) -> Option<Mac> {
-        match self.results.result_for(link, ip)? {
+        match self.detector.result_for(link, ip)? {
             ProbeResult::Taken(mac) => Some(mac),
             ProbeResult::Free => None,
         }
     }
 
     pub(super) fn expire_results(&mut self, now: Duration) {
-        self.results.expire(now);
+        self.detector.expire(now);
     }
 
     /// Probes addresses that were never announced, and periodically those that are.
@@ -64,7 +65,7 @@ impl ConflictProber {
         }
 
         let (announced, unchecked) = plan.conflict_probe_addresses();
-        let (due, rechecks) = self.results.due_probes(ctx.now.uptime, scope, &announced, &unchecked);
+        let (due, rechecks) = self.detector.due_probes(ctx.now.uptime, scope, &announced, &unchecked);
         for (vip, wait) in rechecks {
             effects.requeue_vip(vip, ctx.now.uptime + wait);
         }
@@ -91,7 +92,7 @@ impl ConflictProber {
     ) {
         self.upcoming_probe_at = None;
         if last_sync.config.detects_conflicts {
-            let (due, recheck_in) = self.results.due_upcoming_probes(ctx.now.uptime, upcoming);
+            let (due, recheck_in) = self.detector.due_upcoming_probes(ctx.now.uptime, upcoming);
             self.upcoming_probe_at = recheck_in.map(|wait| ctx.now.uptime + wait);
             start_probe(ctx, due, BTreeMap::new(), last_sync, effects);
         }
@@ -115,7 +116,7 @@ impl ConflictProber {
         let mut macs = last_sync.nodes.candidates.values().flat_map(|node| node.macs.values());
         let is_foreign = is_local_vip && macs.all(|node_mac| *node_mac != mac);
 
-        if last_sync.config.detects_conflicts && is_foreign && self.results.record_claim(ctx.now.uptime, address) {
+        if last_sync.config.detects_conflicts && is_foreign && self.detector.record_claim(ctx.now.uptime, address) {
             start_probe(ctx, vec![address], BTreeMap::from([(ip, mac)]), last_sync, effects);
         }
     }
@@ -132,17 +133,16 @@ impl ConflictProber {
             tracing::error!(%error, "cannot check addresses for conflicts: announcing them unchecked");
             BTreeMap::new()
         });
-        self.results.record_results(ctx.now.uptime, probed, &taken);
+        self.detector.record_results(ctx.now.uptime, probed, &taken);
         effects.mark_dirty(probed.iter().map(|(_, ip)| *ip));
 
-        for ip in self.results.taken_addresses(probed) {
+        for ip in self.detector.taken_addresses(probed) {
             // Only one announcement: with more, both hosts would go on forever (RFC 5227 section 2.4).
             if let Some(target) = announced.get(&ip).copied() {
-                let (repetition, verify_ownership) = (DEFENSE_ANNOUNCEMENT, true);
                 effects.push(Effect::Announce {
                     target,
-                    repetition,
-                    verify_ownership,
+                    schedule: DEFENSE_ANNOUNCEMENT,
+                    verify_ownership: true,
                 });
             }
         }
@@ -160,25 +160,16 @@ fn start_probe(
         return;
     }
 
-    let kernel = &last_sync.kernel;
-    let targets = due
-        .iter()
-        .filter_map(|(link, ip)| AnnounceTarget::new(kernel.link(*link)?, *ip));
-    let peer_ips = last_sync.nodes.candidates.iter();
-    let peer_ips = peer_ips.filter(|(name, _)| *name != ctx.node_name());
-    let peer_ips = peer_ips.flat_map(|(_, peer)| peer.addresses.iter().map(ipnet::IpNet::addr));
-    // A Node may list an address of a Service. That does not make its former owner a foreign host.
-    let node_ips = ctx
-        .peers
-        .values()
-        .flatten()
-        .filter(|ip| !ctx.cluster.managed_services().has_vip(**ip));
+    let mut probe = last_sync.conflict_probe(&due);
+    probe.claims = claims;
 
-    let probe = ConflictProbe {
-        targets: targets.collect(),
-        claims,
-        local_macs: kernel.links.iter().filter_map(|link| link.mac).collect(),
-        node_addresses: peer_ips.chain(node_ips.copied()).collect(),
-    };
+    let candidates = last_sync.nodes.candidates.iter();
+    let peers = candidates.filter(|(name, _)| *name != ctx.node_name());
+    let peer_ips = peers.flat_map(|(_, peer)| peer.addresses.iter().map(ipnet::IpNet::addr));
+    // A Node may list an address of a Service. That does not make its former owner a foreign host.
+    let services = ctx.cluster.managed_services();
+    let node_ips = ctx.peers.values().flatten().filter(|ip| !services.has_vip(**ip));
+    probe.node_addresses = peer_ips.chain(node_ips.copied()).collect();
+
     effects.push(Effect::ProbeConflicts(due, probe));
 }

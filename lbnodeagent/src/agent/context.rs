@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::lbnode::RoutingDaemon;
+use daemon::Now;
 use decisions::placement::api_cache::{ApiCache, WatchEvent};
 
+use super::effect::Effect;
 use super::effect_queue::EffectQueue;
-use super::{Effect, Now};
 use crate::bgp::status::{DaemonSocket, UnadvertisedCause};
 use crate::dataplane::bypass::SuspectProbeResults;
 use crate::dataplane::kube_proxy::{KubeProxyFault, ProxyProbeResult};
@@ -20,7 +21,7 @@ use crate::report::metrics::AgentMetrics;
 #[derive(Clone, Debug)]
 pub struct AgentSettings {
     pub node: String,
-    /// Its address, for gossip.
+    /// This node's address, for gossip.
     pub host: IpAddr,
     /// The API server's address, if it is known by its address.
     pub api_server: Option<IpAddr>,
@@ -51,7 +52,8 @@ pub struct PeerView {
     pub peer_states: PeerStates,
     /// The last answers of the targets that are silent now.
     pub last_seen: BTreeMap<ProbeTarget, Duration>,
-    /// In IPVS mode: the interfaces on which the kernel answers ARP for the addresses of all others (ip-sysctl, `arp_ignore`).
+    /// In IPVS mode: the interfaces on which the kernel answers ARP for the addresses of all others (ip-sysctl,
+    /// `arp_ignore`).
     pub arp_flux_interfaces: BTreeSet<String>,
 }
 
@@ -74,7 +76,7 @@ pub(super) struct JobResults {
     pub(super) has_proxy_rules: Option<bool>,
 }
 
-/// The parts of an agent read this, and change nothing here.
+/// What an agent knows and does not decide. All its parts get this as `ctx`.
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) settings: AgentSettings,
@@ -137,13 +139,10 @@ impl Context {
             effects.request_reannounce();
         }
 
-        let is_silent =
-            |view: &PeerView, target: &ProbeTarget| view.peer_states.get(target) == Some(&PeerState::Silent);
-        let newly_silent = view
-            .peer_states
-            .keys()
-            .filter(|target| is_silent(&view, target) && !is_silent(&self.peer_view, target));
-        let mut newly_silent: BTreeSet<String> = newly_silent.map(|target| target.node.clone()).collect();
+        let was_silent = |target| self.peer_view.peer_states.get(target) == Some(&PeerState::Silent);
+        let states = view.peer_states.iter();
+        let newly_silent = states.filter(|(target, state)| **state == PeerState::Silent && !was_silent(*target));
+        let mut newly_silent: BTreeSet<String> = newly_silent.map(|(target, _)| target.node.clone()).collect();
         if !newly_silent.is_empty() && view.live_members != self.peer_view.live_members {
             newly_silent.clear();
         }
@@ -157,12 +156,8 @@ impl Context {
     }
 
     pub(super) fn other_members(&self) -> impl Iterator<Item = &Member> + Clone {
-        let other_members = self
-            .peer_view
-            .live_members
-            .iter()
-            .filter(|(name, _)| *name != self.node_name());
-        other_members.map(|(_, member)| member)
+        let members = self.peer_view.live_members.iter();
+        members.filter_map(|(name, member)| (name != self.node_name()).then_some(member))
     }
 
     /// Whether this node reaches another one or the API server. If not, it is isolated itself, and its connections

@@ -7,8 +7,10 @@ use crds::event::Notice;
 use daemon::Timers;
 use decisions::placement::scope::ReconcileScope;
 
-use super::Effect;
+use super::effect::Effect;
 
+/// Wait before something that has failed is tried again.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// After changing addresses, an agent batches changes of Services for this long. To add an address, the kernel walks
 /// all addresses of the interface. With 10,000 that takes a millisecond, and a third of that for additions that follow
 /// at once.
@@ -71,10 +73,8 @@ impl EffectQueue {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        self.full_sync_at
-            .into_iter()
-            .chain(self.vip_timers.next_deadline())
-            .min()
+        let next_vip = self.vip_timers.next_deadline();
+        self.full_sync_at.into_iter().chain(next_vip).min()
     }
 
     /// Removes and returns the VIPs to reconcile now. `changed` are the VIPs of changed Services.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crds::Family;
 use decisions::placement::plan::{Candidate, Placement, VipPlan};
 
-use super::Effect;
+use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use crate::vips::conflict_probe::ConflictProbe;
 use crate::vips::neighbor::AnnounceTarget;
@@ -35,7 +35,7 @@ pub(super) struct IsolatedVips {
     counts_nodes_only: bool,
     /// The VIPs of the probe in progress.
     pending_targets: Option<Vec<AnnounceTarget>>,
-    next_probe: Duration,
+    next_probe_at: Duration,
 }
 
 impl IsolatedVips {
@@ -69,43 +69,33 @@ impl IsolatedVips {
             );
         }
 
-        let local = plan
-            .placements
-            .iter()
-            .filter(|(_, placement)| matches!(placement, Placement::Local(_)));
-        self.uncontested.extend(
-            local
-                .map(|(ip, _)| *ip)
-                .filter(|ip| newly_isolated.contains(&Family::of(*ip))),
-        );
+        for (ip, placement) in &plan.placements {
+            if matches!(placement, Placement::Local(_)) && newly_isolated.contains(&Family::of(*ip)) {
+                self.uncontested.insert(*ip);
+            }
+        }
         self.uncontested.retain(|ip| families.contains(&Family::of(*ip)));
         self.contested.retain(|ip, _| families.contains(&Family::of(*ip)));
         self.families.clone_from(families);
     }
 
-    /// Starts a probe if one is due.
     pub(super) fn probe_if_due(
         &mut self,
         now: Duration,
-        targets: Vec<AnnounceTarget>,
-        local_macs: BTreeSet<Mac>,
+        probe: ConflictProbe,
         detects_conflicts: bool,
         effects: &mut EffectQueue,
     ) {
-        if targets.is_empty() || self.pending_targets.is_some() {
+        if probe.targets.is_empty() || self.pending_targets.is_some() {
             return;
         }
-        if now < self.next_probe {
-            return effects.requeue_all(self.next_probe);
+        if now < self.next_probe_at {
+            return effects.requeue_all(self.next_probe_at);
         }
 
         self.counts_nodes_only = !detects_conflicts;
-        self.pending_targets = Some(targets.clone());
-        effects.push(Effect::ProbeIsolatedVips(ConflictProbe {
-            targets,
-            local_macs,
-            ..ConflictProbe::default()
-        }));
+        self.pending_targets = Some(probe.targets.clone());
+        effects.push(Effect::ProbeIsolatedVips(probe));
     }
 
     /// `hosts` has the host that answers for each VIP.
@@ -117,7 +107,7 @@ impl IsolatedVips {
     ) {
         let mut targets = self.pending_targets.take().unwrap_or_default();
         let count = u32::try_from(targets.len()).unwrap_or(u32::MAX);
-        self.next_probe = now + PROBE_INTERVAL + INTERVAL_PER_VIP.saturating_mul(count);
+        self.next_probe_at = now + PROBE_INTERVAL + INTERVAL_PER_VIP.saturating_mul(count);
         targets.retain(|target| self.families.contains(&Family::of(target.ip)));
 
         let contested_before = std::mem::take(&mut self.contested);
@@ -185,8 +175,12 @@ mod tests {
 
         let mut history = vec![isolated.uncontested().contains(&VIP)];
         for answer in answers {
-            let (now, mut effects) = (isolated.next_probe, EffectQueue::default());
-            isolated.probe_if_due(now, vec![target], [LOCAL_MAC].into(), detects_conflicts, &mut effects);
+            let (now, mut effects) = (isolated.next_probe_at, EffectQueue::default());
+            let probe = ConflictProbe {
+                targets: vec![target],
+                ..ConflictProbe::default()
+            };
+            isolated.probe_if_due(now, probe, detects_conflicts, &mut effects);
             assert!(matches!(effects.take_effects()[..], [Effect::ProbeIsolatedVips(_)]));
             isolated.handle_probe_result(now, &answer.iter().map(|mac| (VIP, *mac)).collect(), &mut effects);
             history.push(isolated.uncontested().contains(&VIP));

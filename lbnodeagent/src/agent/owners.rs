@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use decisions::placement::plan::{Candidate, MemberState, Placement, VipPlan};
-use decisions::placement::scope::ReconcileScope;
+use decisions::placement::scope::{LinkAddress, ReconcileScope};
 use k8s_openapi::jiff::SignedDuration;
 
 use super::context::Context;
 use super::effect_queue::EffectQueue;
-use crate::liveness::detector::{PeerState as Direct, ProbeTarget};
+use crate::liveness::detector::{PeerState, ProbeTarget};
 use crate::liveness::members::NodeMeta;
 use crate::report::lbnode::AnnouncementHistory;
 use crate::report::metrics::TakeoverCause;
@@ -23,8 +24,36 @@ const BRIEF_OWNERSHIP: SignedDuration = SignedDuration::from_secs(5);
 pub(super) struct Takeover {
     pub(super) previous_owner: String,
     /// The address at which that node was probed.
-    pub(super) target: Option<ProbeTarget>,
+    target: Option<ProbeTarget>,
     pub(super) cause: TakeoverCause,
+}
+
+impl Takeover {
+    /// `candidate` is the previous owner, if it still is one.
+    fn new(ctx: &Context, previous_owner: &str, candidate: Option<&Candidate>, (link, ip): LinkAddress) -> Self {
+        let address = candidate.and_then(|candidate| candidate.address_in_subnet_of(ip));
+        let node = previous_owner.to_owned();
+        let target = address.map(|address| ProbeTarget { node, link, address });
+        let state = target.as_ref().and_then(|target| ctx.peer_view.peer_states.get(target));
+
+        let cause = match candidate {
+            Some(candidate) if candidate.is_withdrawn => TakeoverCause::HandedOver,
+            _ if state == Some(&PeerState::Silent) => TakeoverCause::Silent,
+            Some(candidate) if candidate.state == MemberState::Member => TakeoverCause::Elected,
+            _ => TakeoverCause::Departed,
+        };
+        Self {
+            previous_owner: previous_owner.to_owned(),
+            target,
+            cause,
+        }
+    }
+
+    /// How long the previous owner has been silent, if that is the cause.
+    pub(super) fn silence(&self, ctx: &Context) -> Option<Duration> {
+        let target = self.target.as_ref().filter(|_| self.cause == TakeoverCause::Silent)?;
+        Some(ctx.now.uptime.saturating_sub(*ctx.peer_view.last_seen.get(target)?))
+    }
 }
 
 /// The owners of VIPs, as far as this node knows.
@@ -108,22 +137,10 @@ impl OwnerTracker {
             }
 
             let Some(link) = link else { continue };
-            let candidate = candidates.get(previous);
-            let address = candidate.and_then(|candidate| candidate.address_in_subnet_of(*ip));
-            let target = address.map(|address| ProbeTarget {
-                node: previous.to_owned(),
-                link,
-                address,
-            });
-            let cause = takeover_cause(ctx, target.as_ref(), candidate);
-            if matches!(cause, TakeoverCause::Silent | TakeoverCause::Departed) {
+            let takeover = Takeover::new(ctx, previous, candidates.get(previous), (link, *ip));
+            if matches!(takeover.cause, TakeoverCause::Silent | TakeoverCause::Departed) {
                 self.presumed_dead.insert(*ip, previous.to_owned());
             }
-            let takeover = Takeover {
-                previous_owner: previous.to_owned(),
-                target,
-                cause,
-            };
             takeovers.insert(*ip, takeover);
         }
 
@@ -148,15 +165,5 @@ impl OwnerTracker {
                 self.by_vip.insert(ip, owner);
             }
         }
-    }
-}
-
-fn takeover_cause(ctx: &Context, target: Option<&ProbeTarget>, candidate: Option<&Candidate>) -> TakeoverCause {
-    let state = target.and_then(|target| ctx.peer_view.peer_states.get(target));
-    match candidate {
-        Some(candidate) if candidate.is_withdrawn => TakeoverCause::HandedOver,
-        _ if state == Some(&Direct::Silent) => TakeoverCause::Silent,
-        Some(candidate) if candidate.state == MemberState::Member => TakeoverCause::Elected,
-        _ => TakeoverCause::Departed,
     }
 }

@@ -1,6 +1,7 @@
 //! Whether this node takes part in elections, and the metadata that it sends to the members.
 //!
-//! An agent joins the others, sends its metadata, and then takes part. It does not while it could not pass connections on to Pods.
+//! An agent joins the gossip, sends its metadata, and then takes part. It stays out of the elections while its node
+//! cannot pass connections on to Pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,8 +12,8 @@ use decisions::placement::problem::NodeProblem;
 use ipnet::IpNet;
 
 use super::context::Context;
-use super::effect_queue::EffectQueue;
-use super::{Effect, RETRY_DELAY};
+use super::effect::Effect;
+use super::effect_queue::{EffectQueue, RETRY_DELAY};
 use crate::dataplane::kube_proxy::{self, FAULT_REPORT_DELAY, ProxyProbeResult};
 use crate::liveness::members::{ForwardingFlags, JoinRefusal, NodeMeta};
 use crate::vips::kernel::KernelSnapshot;
@@ -52,17 +53,19 @@ impl NotReadyReason {
     fn message(self, node: &str) -> String {
         match self {
             Self::Rules => format!(
-                "kube-proxy of this node has no rules in the kernel, unlike that of other nodes: the node announces nothing until they are \
-                 there. Check its Pod and its log: kubectl get pods -n kube-system -o wide --field-selector spec.nodeName={node}"
-            ),
-            Self::Proxy => format!(
-                "kube-proxy of this node, or its replacement, has not reported on its health port that it works, unlike that of other \
-                 nodes: the node announces nothing until it does. Check its Pod and its log: kubectl get pods -n kube-system -o wide \
+                "kube-proxy of this node has no rules in the kernel, unlike that of other nodes: the node announces \
+                 nothing until they are there. Check its Pod and its log: kubectl get pods -n kube-system -o wide \
                  --field-selector spec.nodeName={node}"
             ),
+            Self::Proxy => format!(
+                "kube-proxy of this node, or its replacement, has not reported on its health port that it works, \
+                 unlike that of other nodes: the node announces nothing until it does. Check its Pod and its log: \
+                 kubectl get pods -n kube-system -o wide --field-selector spec.nodeName={node}"
+            ),
             Self::Network => format!(
-                "Pods of this node have no network (condition NetworkUnavailable, or Cilium's taint): the node announces nothing until \
-                 they have one. Check the Pod of the CNI plugin: kubectl get pods -A -o wide --field-selector spec.nodeName={node}"
+                "Pods of this node have no network (condition NetworkUnavailable, or Cilium's taint): the node \
+                 announces nothing until they have one. Check the Pod of the CNI plugin: kubectl get pods -A -o wide \
+                 --field-selector spec.nodeName={node}"
             ),
         }
     }
@@ -79,7 +82,8 @@ pub(super) struct ElectionParticipation {
     not_ready: Option<(NotReadyReason, Duration)>,
     /// Whether this node could pass connections on at any time since this process started, or before.
     has_served: bool,
-    /// The last healthy answer of this node's proxy. A replacement of kube-proxy needs no rules, also while it restarts.
+    /// The last healthy answer of this node's proxy. A replacement of kube-proxy needs no rules, also while it
+    /// restarts.
     healthy_answer: Option<ProxyProbeResult>,
     participating_since: Option<Duration>,
     /// The metadata last sent to the members.
@@ -109,11 +113,13 @@ impl ElectionParticipation {
     /// Updates readiness, and returns whether this node may take part in elections. Without knowing the members it
     /// would claim all VIPs.
     ///
-    /// - Addresses that an earlier release or `PureLB` gave are announced once the allocator has adopted them. Until then the node is
-    ///   not ready, so that a rollout stops here, and does not take part, so that other nodes keep the addresses. If no other node takes
-    ///   part either, it starts after a minute, to announce at least all other addresses.
-    /// - If another agent runs and does not let this one join, as with another key, the node waits for as long as that lasts. An agent
-    ///   that accepts connections and does not answer may be short of CPU time, and still hold its VIPs.
+    /// - Addresses that an earlier release or `PureLB` gave are announced once the allocator has adopted them. Until
+    ///   then the node is not ready, so that a rollout stops here, and does not take part, so that other nodes keep the
+    ///   addresses. If no other node takes part either, it starts after a minute, to announce at least all other
+    ///   addresses.
+    /// - If another agent runs and does not let this one join, as with another key, the node waits for as long as that
+    ///   lasts. An agent that accepts connections and does not answer may be short of CPU time, and still hold its
+    ///   VIPs.
     pub(super) fn try_join(&mut self, ctx: &Context, effects: &mut EffectQueue) -> bool {
         if self.is_ready {
             return true;
@@ -150,7 +156,8 @@ impl ElectionParticipation {
                 "another agent accepts connections on TCP port 7934 but does not answer: waiting for it"
             }
             None if unadopted > 0 => {
-                "waiting for the allocator to adopt addresses of an earlier release: is an allocator of this release running?"
+                "waiting for the allocator to adopt addresses of an earlier release: is an allocator of this release \
+                 running?"
             }
             None => "waiting for the other agents",
         };
@@ -226,14 +233,9 @@ impl ElectionParticipation {
             if ctx.peer_view.live_members.len() < 2 {
                 return Some(true);
             }
-            let is_starting = true;
-            self.publish_meta(
-                NodeMeta {
-                    is_starting,
-                    ..meta.clone()
-                },
-                effects,
-            );
+            let mut meta = meta.clone();
+            meta.is_starting = true;
+            self.publish_meta(meta, effects);
             effects.requeue_all(now + JOIN_DELAY);
             return None;
         };
@@ -276,9 +278,9 @@ impl ElectionParticipation {
 
     /// Finds the first thing that this node lacks and another node has.
     fn find_not_ready_reason(&self, ctx: &Context, has_served: bool) -> Option<NotReadyReason> {
-        let observed = &ctx.job_results;
+        let results = &ctx.job_results;
         let lacks_rules =
-            observed.has_proxy_rules == Some(false) && self.healthy_answer != Some(ProxyProbeResult::Replacement);
+            results.has_proxy_rules == Some(false) && self.healthy_answer != Some(ProxyProbeResult::Replacement);
         if lacks_rules && ctx.other_members().any(|peer| peer.meta.has_proxy_rules) {
             return Some(NotReadyReason::Rules);
         }
@@ -292,8 +294,8 @@ impl ElectionParticipation {
             return Some(NotReadyReason::Network);
         }
 
-        let is_healthy = observed.proxy_answer.is_some_and(ProxyProbeResult::is_healthy);
-        let lacks_proxy = ctx.settings.proxy_port.is_some() && observed.has_proxy_rules != Some(true) && !is_healthy;
+        let is_healthy = results.proxy_answer.is_some_and(ProxyProbeResult::is_healthy);
+        let lacks_proxy = ctx.settings.proxy_port.is_some() && results.has_proxy_rules != Some(true) && !is_healthy;
         (lacks_proxy && ctx.other_members().any(|peer| peer.meta.is_proxy_healthy)).then_some(NotReadyReason::Proxy)
     }
 
@@ -347,7 +349,10 @@ impl ElectionParticipation {
             return;
         }
 
-        tracing::info!(subnets = ?meta.subnets, starting = meta.is_starting, leaving = meta.is_leaving, drained = meta.is_drained, "telling the members");
+        tracing::info!(
+            subnets = ?meta.subnets, starting = meta.is_starting, leaving = meta.is_leaving, drained = meta.is_drained,
+            "telling the members"
+        );
         self.meta.clone_from(&meta);
         effects.push(Effect::UpdateMeta(meta));
     }
@@ -357,11 +362,12 @@ impl ElectionParticipation {
 mod tests {
     use std::collections::BTreeMap;
 
+    use daemon::Now;
     use decisions::placement::api_cache::WatchEvent;
     use kube::runtime::watcher;
     use serde_json::json;
 
-    use super::super::{AgentSettings, Now};
+    use super::super::context::AgentSettings;
     use super::*;
     use crate::liveness::members::{LiveMembers, Member};
     use crate::report::metrics::AgentMetrics;
@@ -369,15 +375,11 @@ mod tests {
 
     fn live_members(names: &[&str]) -> LiveMembers {
         let member = |name: &&str| {
-            let member = Member {
-                name: (*name).to_owned(),
-                addr: ([192, 0, 2, 1], 7934).into(),
-                meta: NodeMeta {
-                    generation: u64::from(*name != "starting"),
-                    ..NodeMeta::default()
-                },
+            let meta = NodeMeta {
+                generation: u64::from(*name != "starting"),
+                ..NodeMeta::default()
             };
-            ((*name).to_owned(), member)
+            Member::for_test(name, "192.0.2.1", meta).into_entry()
         };
         names.iter().map(member).collect()
     }
@@ -401,7 +403,8 @@ mod tests {
     #[test]
     fn waits_for_proxy_only_if_peers_have_one() {
         use ProxyProbeResult::{Healthy, NoResponse, Replacement, Unhealthy};
-        // Each node: whether it has kube-proxy's rules, the answer of its health port, and whether it has Cilium's interface.
+        // Each node: whether it has kube-proxy's rules, the answer of its health port, and whether it has Cilium's
+        // interface.
         let evaluate = |(has_rules, answer, has_cilium), peer: NodeMeta| {
             let mut ctx = test_context();
             ctx.settings.proxy_port = Some(kube_proxy::DEFAULT_HEALTH_PORT);
@@ -487,7 +490,9 @@ mod tests {
         let mut ctx = test_context();
         let service = |conditions: serde_json::Value| {
             let object = json!({
-                "metadata": {"namespace": "default", "name": "web", "annotations": {"purelb.io/allocated-by": "PureLB"}},
+                "metadata": {
+                    "namespace": "default", "name": "web", "annotations": {"purelb.io/allocated-by": "PureLB"},
+                },
                 "spec": {"type": "LoadBalancer"},
                 "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.9"}]}, "conditions": conditions},
             });
@@ -495,7 +500,10 @@ mod tests {
         };
         let condition = |type_: &str| {
             let time = "2026-01-01T00:00:00Z";
-            json!({"type": type_, "status": "True", "reason": "Local", "message": "192.0.2.9 from a", "lastTransitionTime": time})
+            json!({
+                "type": type_, "status": "True", "reason": "Local", "message": "192.0.2.9 from a",
+                "lastTransitionTime": time,
+            })
         };
         let allocated = condition(crds::record::ALLOCATED);
 

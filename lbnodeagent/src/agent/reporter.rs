@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::conflict::Conflict;
-use crds::event::{Notice, Reason as Why};
+use crds::event::{Notice, Reason};
 use crds::lbnode::LBNodeStatus;
 use crds::{LBNodeAgent, ServiceKey};
+use decisions::placement::config::namespaced_name;
+use decisions::placement::election;
 use decisions::placement::plan::{Placement, UnannouncedReason};
-use decisions::placement::{config, election};
 
 use super::context::Context;
 use super::effect_queue::EffectQueue;
@@ -78,9 +79,8 @@ impl NodeReporter {
 
     /// Whether to rebuild the status now. Changes are batched, since a rebuild visits all VIPs.
     pub(super) fn is_status_due(&mut self, now: Duration, vip_count: usize) -> bool {
-        let earliest = self.status_built_at.map_or(Duration::ZERO, |status_built_at| {
-            status_built_at + status_interval(vip_count)
-        });
+        let interval = status_interval(vip_count);
+        let earliest = self.status_built_at.map_or(Duration::ZERO, |at| at + interval);
         self.status_deadline = self.status_deadline.map(|deadline| deadline.max(earliest));
         self.status_deadline.is_some_and(|deadline| deadline <= now)
     }
@@ -110,27 +110,23 @@ impl NodeReporter {
         warnings: Vec<(LBNodeAgent, Notice)>,
         effects: &mut EffectQueue,
     ) {
-        let is_still_invalid = |title: &str, reason: Why| {
+        let is_still_invalid = |name: &str, reason: Reason| {
             let mut warnings = warnings.iter();
-            warnings.any(|(agent, notice)| notice.reason == reason && config::namespaced_name(agent) == title)
+            warnings.any(|(agent, notice)| notice.reason == reason && namespaced_name(agent) == name)
         };
 
         // A problem that was solved leads to another event if it comes back.
-        let fixed = self.events.retain(|title, reason| {
-            !notices::CONFIG_ERROR_REASONS.contains(&reason) || is_still_invalid(title, reason)
-        });
-        for title in fixed {
-            if let Some(agent) = ctx
-                .cluster
-                .agents()
-                .find(|agent| config::namespaced_name(agent) == title)
-            {
+        let fixed = self
+            .events
+            .retain(|name, reason| !notices::CONFIG_ERROR_REASONS.contains(&reason) || is_still_invalid(name, reason));
+        for name in fixed {
+            if let Some(agent) = ctx.cluster.agents().find(|agent| namespaced_name(agent) == name) {
                 effects.emit_event(agent, notices::config_accepted(ctx.node_name()));
             }
         }
 
         for (agent, notice) in warnings {
-            self.emit_warning_once(&config::namespaced_name(&agent), &agent, notice, effects);
+            self.emit_warning_once(&namespaced_name(&agent), &agent, notice, effects);
         }
     }
 
@@ -146,60 +142,36 @@ impl NodeReporter {
     ) {
         self.forget_resolved_warnings(ctx, vips, decision);
 
-        let node = ctx.node_name();
         for (ip, placement) in &decision.plan.placements {
-            let notice = match placement {
-                Placement::Local(placed) | Placement::Routed(placed) => {
-                    if let Some(error) = vips.kernel_error(*ip) {
-                        Some(notices::announcement_failed(node, *ip, &placed.interface, error))
-                    } else {
-                        let host = vips.conflicts().foreign_host((placed.address.link, *ip));
-                        let host = host.filter(|_| matches!(placement, Placement::Local(_)));
-                        host.map(|mac| notices::address_conflict(node, *ip, &placed.interface, &frame::format_mac(mac)))
-                    }
-                }
-                Placement::Conflict(placed, mac) => {
-                    let conflict = Conflict {
-                        mac: crds::conflict::Mac(*mac),
-                        node: node.to_owned(),
-                    };
-                    let message = format!("{} (interface {})", conflict.sentence(*ip), placed.interface);
-                    Some(Notice::warning(Why::AddressConflict, message))
-                }
-                Placement::Unannounced(UnannouncedReason::InUse(user)) => {
-                    // All nodes detect it, and one of them reports it.
-                    let members = ctx.peer_view.live_members.keys().map(String::as_str);
-                    let is_reporter = election::elect_owner(members, *ip).is_none_or(|first| first == node);
-                    is_reporter.then(|| notices::address_in_use(*ip, *user))
-                }
-                Placement::PendingProbe(_) | Placement::OtherNode(_) | Placement::Unannounced(_) => None,
-            };
-
-            if let Some(notice) = notice {
+            if let Some(warning) = placement_warning(ctx, vips, *ip, placement) {
                 for (key, _) in ctx.cluster.managed_services().services_with_vip(*ip) {
-                    if let Some(service) = ctx.cluster.service_reference(key) {
-                        self.emit_warning_once(&event_key(key, *ip), &service, notice.clone(), effects);
-                    }
+                    self.warn_service_once(ctx, key, *ip, warning.clone(), effects);
                 }
             }
-
             for key in newly_announced.get(ip).into_iter().flatten() {
                 emit_announcing_events(ctx, key, *ip, placement, decision.takeovers.get(ip), effects);
             }
         }
 
         for ((ip, key), cause) in &decision.unreachable_pods {
-            if let Some(service) = ctx.cluster.service_reference(key) {
-                self.emit_warning_once(
-                    &event_key(key, *ip),
-                    &service,
-                    notices::pods_out_of_reach(node, *ip, *cause),
-                    effects,
-                );
-            }
+            let warning = notices::pods_out_of_reach(ctx.node_name(), *ip, *cause);
+            self.warn_service_once(ctx, key, *ip, warning, effects);
         }
 
         self.emit_route_events(ctx, vips, decision, effects);
+    }
+
+    fn warn_service_once(
+        &mut self,
+        ctx: &Context,
+        key: &ServiceKey,
+        ip: IpAddr,
+        warning: Notice,
+        effects: &mut EffectQueue,
+    ) {
+        if let Some(service) = ctx.cluster.service_reference(key) {
+            self.emit_warning_once(&event_key(key, ip), &service, warning, effects);
+        }
     }
 
     /// Emits a warning about an object, unless it has this one already.
@@ -210,11 +182,12 @@ impl NodeReporter {
         notice: Notice,
         effects: &mut EffectQueue,
     ) {
-        if self
-            .events
-            .check_and_record(about, object.meta().uid.as_deref(), &notice)
-        {
-            tracing::warn!(about, reason = %notice.reason, message = %notice.message, "an event warns of a configuration or an address");
+        let uid = object.meta().uid.as_deref();
+        if self.events.check_and_record(about, uid, &notice) {
+            tracing::warn!(
+                about, reason = %notice.reason, message = %notice.message,
+                "an event warns of a configuration or an address"
+            );
             effects.emit_event(object, notice);
         }
     }
@@ -234,21 +207,19 @@ impl NodeReporter {
             let Some(ip) = address.filter(is_decided) else {
                 return true;
             };
-            let Some((key, _)) = services
-                .services_with_vip(ip)
-                .find(|(key, _)| self::event_key(key, ip) == about)
-            else {
+            let mut keys = services.services_with_vip(ip).map(|(key, _)| key);
+            let Some(key) = keys.find(|key| event_key(key, ip) == about) else {
                 return false;
             };
 
             match decision.plan.placements.get(&ip) {
                 Some(Placement::Local(placed) | Placement::Routed(placed)) => match reason {
-                    Why::AnnouncementFailed => vips.kernel_error(ip).is_some(),
-                    Why::AddressConflict => vips.conflicts().foreign_host((placed.address.link, ip)).is_some(),
-                    Why::PodsOutOfReach => decision.unreachable_pods.contains_key(&(ip, key.clone())),
+                    Reason::AnnouncementFailed => vips.kernel_error(ip).is_some(),
+                    Reason::AddressConflict => vips.conflicts().foreign_host((placed.address.link, ip)).is_some(),
+                    Reason::PodsOutOfReach => decision.unreachable_pods.contains_key(&(ip, key.clone())),
                     _ => false,
                 },
-                Some(_) => reason != Why::PodsOutOfReach,
+                Some(_) => reason != Reason::PodsOutOfReach,
                 None => false,
             }
         });
@@ -294,9 +265,12 @@ impl NodeReporter {
                     let interface = &placed.interface;
                     let message =
                         format!("Node {node} advertises no route to {ip} on interface {interface}: {explanation}");
-                    Notice::warning(Why::NotAdvertised, message)
+                    Notice::warning(Reason::NotAdvertised, message)
                 } else {
-                    Notice::normal(Why::Advertised, format!("Node {node} advertises a route to {ip} again"))
+                    Notice::normal(
+                        Reason::Advertised,
+                        format!("Node {node} advertises a route to {ip} again"),
+                    )
                 };
 
                 tracing::info!(service = %key, vip = %ip, cause = name, "{}", notice.reason);
@@ -318,7 +292,7 @@ impl NodeReporter {
         started_at: Duration,
     ) {
         for (ip, takeover) in takeovers {
-            let silence = silence_duration(ctx, takeover);
+            let silence = takeover.silence(ctx);
             let time = silence.unwrap_or(ctx.now.uptime.saturating_sub(started_at));
             let (from, cause) = (&takeover.previous_owner, takeover.cause.name());
             let milliseconds = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -328,6 +302,36 @@ impl NodeReporter {
             let silence = (takeover.cause == TakeoverCause::Silent).then_some(time);
             self.history.record_move(ctx.now.wall_clock, *ip, from, cause, silence);
         }
+    }
+}
+
+/// The warning that this node emits for the Services of a VIP, if any.
+fn placement_warning(ctx: &Context, vips: &VipPlanner, ip: IpAddr, placement: &Placement) -> Option<Notice> {
+    let node = ctx.node_name();
+    match (placement, vips.kernel_error(ip)) {
+        (Placement::Local(placed) | Placement::Routed(placed), Some(error)) => {
+            Some(notices::announcement_failed(node, ip, &placed.interface, error))
+        }
+        (Placement::Local(placed), None) => {
+            let mac = frame::format_mac(vips.conflicts().foreign_host((placed.address.link, ip))?);
+            Some(notices::address_conflict(node, ip, &placed.interface, &mac))
+        }
+        (Placement::Conflict(placed, mac), _) => {
+            let (mac, node) = (crds::conflict::Mac(*mac), node.to_owned());
+            let sentence = Conflict { mac, node }.sentence(ip);
+            let message = format!("{sentence} (interface {})", placed.interface);
+            Some(Notice::warning(Reason::AddressConflict, message))
+        }
+        (Placement::Unannounced(UnannouncedReason::InUse(user)), _) => {
+            // All nodes detect it, and one of them reports it.
+            let members = ctx.peer_view.live_members.keys().map(String::as_str);
+            let is_reporter = election::elect_owner(members, ip).is_none_or(|first| first == node);
+            is_reporter.then(|| notices::address_in_use(ip, *user))
+        }
+        (
+            Placement::Routed(_) | Placement::PendingProbe(_) | Placement::OtherNode(_) | Placement::Unannounced(_),
+            _,
+        ) => None,
     }
 }
 
@@ -352,43 +356,25 @@ fn emit_announcing_events(
         return;
     };
 
-    let notices = if is_local {
-        let cached = ctx.cluster.managed_services().get(key);
-        let previous_owner = cached
-            .and_then(|cached| cached.recorded_owner(ip))
-            .filter(|other| *other != node);
-        if let Some(other) = previous_owner {
-            let is_node = ctx.cluster.node(other).is_some();
-            ctx.metrics
-                .record_steal(if is_node { other } else { UNKNOWN_NODE_LABEL }, node);
-        }
-        let takeover_details = takeover.map(|takeover| TakeoverReason {
-            cause: takeover.cause,
-            silence: silence_duration(ctx, takeover),
-        });
-        notices::announcing_local(
-            node,
-            ip,
-            interface,
-            previous_owner.map(|previous_owner| (previous_owner, takeover_details)),
-        )
-    } else {
-        vec![notices::announcing_routed(node, ip, interface)]
-    };
+    if !is_local {
+        return effects.emit_event(&service, notices::announcing_routed(node, ip, interface));
+    }
 
-    for notice in notices {
+    let cached = ctx.cluster.managed_services().get(key);
+    let recorded_owner = cached.and_then(|cached| cached.recorded_owner(ip));
+    let previous_owner = recorded_owner.filter(|owner| *owner != node);
+    if let Some(owner) = previous_owner {
+        let label = ctx.cluster.node(owner).map_or(UNKNOWN_NODE_LABEL, |_| owner);
+        ctx.metrics.record_steal(label, node);
+    }
+
+    let reason = takeover.map(|takeover| TakeoverReason {
+        cause: takeover.cause,
+        silence: takeover.silence(ctx),
+    });
+    for notice in notices::announcing_local(node, ip, interface, previous_owner.map(|owner| (owner, reason))) {
         effects.emit_event(&service, notice);
     }
-}
-
-/// How long the owner of a VIP was silent until now, if that is why the VIP was taken over.
-fn silence_duration(ctx: &Context, takeover: &Takeover) -> Option<Duration> {
-    let target = takeover
-        .target
-        .as_ref()
-        .filter(|_| takeover.cause == TakeoverCause::Silent)?;
-    let last_seen = ctx.peer_view.last_seen.get(target)?;
-    Some(ctx.now.uptime.saturating_sub(*last_seen))
 }
 
 /// Key of the events about an address of a Service.

@@ -1,5 +1,4 @@
-//! Withdrawal of all addresses, at shutdown or when no LBNodeAgent applies. At shutdown, addresses that no other node
-//! takes over stay for the next agent.
+//! Shutdown of an agent: it hands its VIPs over. Addresses that no other node takes over stay for the next agent.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,31 +6,19 @@ use std::time::Duration;
 use crds::lbnodeagent::LocalConfig;
 use decisions::placement::config::NodeConfig;
 
-use super::{Agent, Effect, Host, Job};
-use crate::vips::kernel::{AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, VipAddress, diff_addresses};
+use super::Agent;
+use super::effect::Effect;
+use super::host::Host;
+use super::job_scheduler::lbnode_write_job;
+use crate::vips::kernel::{AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, VipAddress};
 
 /// Time that a stopping node keeps its addresses after it has notified the members.
 const HANDOVER_DELAY: Duration = Duration::from_millis(500);
-/// Lifetime of the addresses that stay for the next agent. None may come, as when the DaemonSet stops selecting the node.
+/// Lifetime of the addresses that stay for the next agent. None may come, as when the DaemonSet stops selecting the
+/// node.
 const RETAINED_ADDRESS_LIFETIME: AddressLifetime = AddressLifetime::Seconds(15 * 60);
 
 impl Agent {
-    /// Withdraws everything, as no LBNodeAgent applies to this node.
-    pub(super) async fn withdraw_all(&mut self, host: &mut impl Host, kernel: &KernelSnapshot) {
-        self.participation.withdraw(&mut self.effects);
-        self.vips.withdraw_all(&self.ctx, &mut self.effects);
-        self.remove_addresses(host, diff_addresses(&BTreeSet::new(), kernel), "no LBNodeAgent applies")
-            .await;
-
-        self.forwarding.clear();
-        self.port_filter.clear();
-        self.reporter.forget_unadvertised();
-        self.config_selector.remove_dummy(&mut self.effects);
-        self.ctx.metrics.local_subnets.set(0);
-
-        self.update_status(kernel, None);
-    }
-
     /// Notifies the other nodes, gives them time to take over, and withdraws this node's addresses. No step may follow.
     pub async fn shut_down(&mut self, host: &mut impl Host, has_peers: bool) {
         self.participation.announce_leaving(&mut self.effects);
@@ -46,21 +33,19 @@ impl Agent {
 
         self.release_port_filter(host).await;
         if let Some(status) = self.reporter.take_final_status() {
-            self.effects
-                .push(Effect::StartJob(Job::write_lbnode(&self.ctx, status)));
+            self.effects.push(Effect::StartJob(lbnode_write_job(&self.ctx, status)));
         }
         self.flush_effects(host).await;
     }
 
     /// Withdraws the addresses that the kernel holds.
     ///
-    /// Routed addresses go first: the other nodes have them already. This node still forwards packets for them, and the last pause gives
-    /// routers the time to send these elsewhere: the node itself may be about to stop.
+    /// Routed addresses go first: the other nodes have them already. This node still forwards packets for them, and the
+    /// last pause gives routers the time to send these elsewhere: the node itself may be about to stop.
     async fn hand_over_addresses(&mut self, host: &mut impl Host, kernel: &KernelSnapshot, has_peers: bool) {
         let dummy = self.config_selector.dummy_link(kernel).map(|link| link.index);
-        let (routed, local): (Vec<KernelAddress>, Vec<KernelAddress>) = kernel
-            .managed_addresses()
-            .partition(|address| dummy == Some(address.link));
+        let managed = kernel.managed_addresses();
+        let (routed, local): (Vec<_>, Vec<_>) = managed.partition(|address| dummy == Some(address.link));
         let mut router_delay = self.ctx.settings.route_withdrawal_delay;
 
         let retained_routed = self.release_addresses(host, kernel, &routed, has_peers).await;
@@ -135,36 +120,24 @@ impl Agent {
             return Vec::new();
         };
 
-        let peers = self.liveness.peer_candidates(&self.ctx, false);
+        let peers = self.peers.peer_candidates(&self.ctx, false);
         self.vips
             .addresses_without_successor(&self.ctx, (kernel, &config), &peers, managed)
     }
 
-    /// Removes the port filter, because the next agent may be of a version that does not maintain it. If addresses stay on this node, it
-    /// is renewed instead, and lasts as long as they do.
+    /// Removes the port filter, because the next agent may be of a version that does not maintain it. If addresses stay
+    /// on this node, it is renewed instead, and lasts as long as they do.
     async fn release_port_filter(&mut self, host: &mut impl Host) {
         if self.port_filter.fingerprint().is_none() {
             return;
         }
-        if host
-            .snapshot()
-            .await
-            .is_ok_and(|kernel| kernel.managed_addresses().next().is_none())
-        {
+
+        let kernel = host.snapshot().await;
+        if kernel.is_ok_and(|kernel| kernel.managed_addresses().next().is_none()) {
             self.port_filter.clear();
         } else {
             self.port_filter.renew();
         }
         self.sync_port_filter(host).await;
-    }
-
-    /// Removes addresses, after executing the pending effects.
-    async fn remove_addresses(&mut self, host: &mut impl Host, changes: Vec<AddressChange>, cause: &str) {
-        self.flush_effects(host).await;
-        if !changes.is_empty() {
-            let applied = host.change_addresses(changes).await;
-            let failed = applied.iter().filter(|outcome| outcome.result.is_err()).count();
-            tracing::info!(addresses = applied.len(), failed, cause, "addresses were withdrawn");
-        }
     }
 }

@@ -11,8 +11,8 @@ use decisions::placement::config::NodeConfig;
 use decisions::placement::plan;
 use ipnet::{IpNet, Ipv6Net};
 
-use super::Effect;
 use super::context::Context;
+use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use crate::vips::kernel::{KernelAddress, KernelSnapshot};
 use crate::vips::routers::LinkPrefix;
@@ -63,15 +63,13 @@ impl StalePrefixDetector {
             address.is_deprecated |= preferred_prefix(address).is_some_and(|prefix| self.stale.contains(&prefix));
         }
 
-        let has_competitor = |prefix: &LinkPrefix| {
+        let has_competitor = |prefix| {
             preferred
                 .iter()
                 .any(|other| other != prefix && can_replace(prefix, other))
         };
-        let suspect = preferred
-            .iter()
-            .filter(|prefix| has_competitor(prefix) || self.stale.contains(prefix));
-        let suspect: BTreeSet<LinkPrefix> = suspect.copied().collect();
+        let mut suspect = self.stale.clone();
+        suspect.extend(preferred.iter().filter(|prefix| has_competitor(*prefix)));
         if suspect.is_empty() || self.is_soliciting {
             return;
         }
@@ -96,7 +94,10 @@ impl StalePrefixDetector {
             if advertised.contains(prefix) {
                 self.stale.remove(prefix);
             } else if is_replaced() && self.stale.insert(*prefix) {
-                tracing::info!(prefix = %prefix.1, link = prefix.0, "no router advertises a prefix: it counts as deprecated");
+                tracing::info!(
+                    prefix = %prefix.1, link = prefix.0,
+                    "no router advertises a prefix: it counts as deprecated"
+                );
             }
         }
 
@@ -127,7 +128,7 @@ mod tests {
 
     const OLD_PREFIX: &str = "2001:db8:a::/64";
     const NEW_PREFIX: &str = "2001:db8:b::/64";
-    const UNIQUE_LOCAL_PREFIX: &str = "fd00::/64";
+    const ULA_PREFIX: &str = "fd00::/64";
 
     /// Runs a step of a node with addresses in these prefixes. Returns whether it solicits, and the deprecated
     /// prefixes.
@@ -161,23 +162,20 @@ mod tests {
     #[test]
     fn prefix_is_stale_only_if_replaced() {
         for (advertised, expected) in [
-            (&[NEW_PREFIX, UNIQUE_LOCAL_PREFIX][..], &[OLD_PREFIX][..]),
+            (&[NEW_PREFIX, ULA_PREFIX][..], &[OLD_PREFIX][..]),
             (&[OLD_PREFIX, NEW_PREFIX], &[]),
-            (&[UNIQUE_LOCAL_PREFIX], &[]),
+            (&[ULA_PREFIX], &[]),
             (&[], &[]),
         ] {
             let (mut prefixes, now) = (StalePrefixDetector::default(), Duration::ZERO);
+            assert_eq!(run_step(&mut prefixes, now, &[OLD_PREFIX, ULA_PREFIX]), (false, vec![]));
             assert_eq!(
-                run_step(&mut prefixes, now, &[OLD_PREFIX, UNIQUE_LOCAL_PREFIX]),
-                (false, vec![])
-            );
-            assert_eq!(
-                run_step(&mut prefixes, now, &[OLD_PREFIX, NEW_PREFIX, UNIQUE_LOCAL_PREFIX]),
+                run_step(&mut prefixes, now, &[OLD_PREFIX, NEW_PREFIX, ULA_PREFIX]),
                 (true, vec![])
             );
             advertise(&mut prefixes, now, advertised);
             assert_eq!(
-                run_step(&mut prefixes, now, &[OLD_PREFIX, NEW_PREFIX, UNIQUE_LOCAL_PREFIX]),
+                run_step(&mut prefixes, now, &[OLD_PREFIX, NEW_PREFIX, ULA_PREFIX]),
                 (false, expected.to_vec())
             );
         }

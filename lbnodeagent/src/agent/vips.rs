@@ -17,17 +17,17 @@ use smol_str::SmolStr;
 use super::announcements::VipAnnouncements;
 use super::conflicts::ConflictProber;
 use super::context::Context;
-use super::effect_queue::EffectQueue;
+use super::effect_queue::{EffectQueue, RETRY_DELAY};
 use super::isolated_vips::IsolatedVips;
-use super::liveness::CandidateSet;
+use super::last_sync::LastFullSync;
 use super::owners::{OwnerTracker, Takeover};
-use super::{LastFullSync, RETRY_DELAY};
+use super::peers::CandidateSet;
 use crate::report::lbnode::AnnouncementHistory;
 use crate::vips::kernel::{
     AddOutcome, AddressChange, AppliedChange, KernelAddress, KernelSnapshot, VipAddress, diff_addresses,
     next_refresh_in,
 };
-use crate::vips::neighbor::AnnounceTarget;
+
 use crate::vips::neighbor::frame::Mac;
 
 /// Time that an address stays after another node has won it. The winner adds and announces it first, so that a planned
@@ -41,8 +41,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 pub(super) struct VipPlanner {
     /// Before the first plan, marked addresses are those of the previous process.
     has_planned: bool,
-    /// The order of the candidates for each VIP.
-    rankings: ElectionCache,
+    /// Caches the order of the candidates for each VIP.
+    election: ElectionCache,
     /// The placement of every VIP.
     plan: VipPlan,
     owners: OwnerTracker,
@@ -74,7 +74,7 @@ struct RefusedChange {
 #[derive(Debug)]
 pub(super) struct VipDecision {
     pub(super) scope: ReconcileScope,
-    /// The decisions about the VIPs in `scope`.
+    /// Has only the VIPs in `scope`.
     pub(super) plan: VipPlan,
     /// VIPs that this node takes over.
     pub(super) takeovers: BTreeMap<IpAddr, Takeover>,
@@ -132,11 +132,15 @@ impl VipPlanner {
     }
 
     pub(super) fn vips_owned_by(&self, nodes: &BTreeSet<String>) -> BTreeSet<IpAddr> {
-        let is_owned_by_nodes =
-            |placement: &Placement| matches!(placement, Placement::OtherNode(owner) if nodes.contains(owner));
-        let placements = self.plan.placements.iter();
-        let vips = placements.filter(|(_, placement)| is_owned_by_nodes(placement));
-        vips.map(|(ip, _)| *ip).collect()
+        let owned = self
+            .plan
+            .placements
+            .iter()
+            .filter_map(|(ip, placement)| match placement {
+                Placement::OtherNode(owner) if nodes.contains(owner) => Some(*ip),
+                _ => None,
+            });
+        owned.collect()
     }
 
     // ---- before an election ---------------------------------------------------------------------
@@ -189,7 +193,22 @@ impl VipPlanner {
         config: &NodeConfig,
         peers: &BTreeMap<String, Candidate>,
     ) {
-        let plan = plan::plan_all(&PlanInput {
+        let reserved = ctx.cluster.reserved_addresses();
+        let plan = self.plan_among_peers(ctx, (kernel, config), peers, &reserved, plan::plan_all);
+        let local_vips = kernel.managed_addresses().map(|address| address.ip).collect();
+        self.owners.record_current_owners(plan, &local_vips);
+    }
+
+    /// Runs `planner` for an election among `peers`, in which this node does not take part.
+    fn plan_among_peers<T>(
+        &self,
+        ctx: &Context,
+        (kernel, config): (&KernelSnapshot, &NodeConfig),
+        peers: &BTreeMap<String, Candidate>,
+        reserved: &BTreeMap<IpAddr, AddressUser>,
+        planner: impl FnOnce(&PlanInput<'_>) -> T,
+    ) -> T {
+        planner(&PlanInput {
             node: ctx.node_name(),
             services: ctx.cluster.managed_services(),
             groups: ctx.cluster.groups(),
@@ -200,25 +219,23 @@ impl VipPlanner {
             uncontested: &BTreeSet::new(),
             kernel,
             config,
-            conflicts: self.conflicts.probe_results(),
-            reserved: &ctx.cluster.reserved_addresses(),
-        });
-
-        let local_vips = kernel.managed_addresses().map(|address| address.ip).collect();
-        self.owners.record_current_owners(plan, &local_vips);
+            conflicts: self.conflicts.detector(),
+            reserved,
+        })
     }
 
-    /// Prepares elections among these nodes. Returns the addresses that no Service may have, since nodes and API servers have them.
+    /// Prepares the election among these nodes. Returns the addresses that no Service may have, since nodes and API
+    /// servers have them.
     ///
-    /// A kubelet without `--node-ip` may list an address of a Service, and nodes may reach the API server through a Service. Such
-    /// addresses stay announced: see [`ApiCache::reserved`](decisions::placement::api_cache::ApiCache::reserved).
+    /// A kubelet without `--node-ip` may list an address of a Service, and nodes may reach the API server through a
+    /// Service. Such addresses stay announced: see `ApiCache::reserved_addresses`.
     pub(super) fn prepare_election(
         &mut self,
         ctx: &Context,
         kernel: &KernelSnapshot,
         nodes: &CandidateSet,
     ) -> BTreeMap<IpAddr, AddressUser> {
-        self.rankings.set_nodes(nodes.candidates.keys());
+        self.election.set_nodes(nodes.candidates.keys());
         self.isolated
             .set_families(&nodes.isolated_families, &self.plan, &nodes.candidates);
 
@@ -243,13 +260,13 @@ impl VipPlanner {
             services: ctx.cluster.managed_services(),
             groups: ctx.cluster.groups(),
             candidates: &last_sync.nodes.candidates,
-            election: &self.rankings,
+            election: &self.election,
             peer_states: &ctx.peer_view.peer_states,
             isolated_families: &last_sync.nodes.isolated_families,
             uncontested: self.isolated.uncontested(),
             kernel: &last_sync.kernel,
             config: &last_sync.config,
-            conflicts: self.conflicts.probe_results(),
+            conflicts: self.conflicts.detector(),
             reserved: &last_sync.reserved,
         }
     }
@@ -273,8 +290,9 @@ impl VipPlanner {
         let unreachable_pods = plan::unreachable_services(&input, &plan);
 
         if scope == ReconcileScope::All && !last_sync.nodes.isolated_families.is_empty() {
-            let addresses = plan::isolated_vips(&input, &plan);
-            self.probe_isolated_vips(now, &addresses, last_sync, effects);
+            let probe = last_sync.conflict_probe(&plan::isolated_vips(&input, &plan));
+            let detects_conflicts = last_sync.config.detects_conflicts;
+            self.isolated.probe_if_due(now, probe, detects_conflicts, effects);
         }
         self.conflicts.probe_planned(ctx, &plan, last_sync, &scope, effects);
 
@@ -310,23 +328,6 @@ impl VipPlanner {
         (decision, changes)
     }
 
-    /// Probes whether other hosts answer for the VIPs that this isolated node would announce.
-    fn probe_isolated_vips(
-        &mut self,
-        now: Duration,
-        addresses: &[LinkAddress],
-        last_sync: &LastFullSync,
-        effects: &mut EffectQueue,
-    ) {
-        let LastFullSync { kernel, config, .. } = last_sync;
-        let targets = addresses
-            .iter()
-            .filter_map(|(link, ip)| AnnounceTarget::new(kernel.link(*link)?, *ip));
-        let local_macs = kernel.links.iter().filter_map(|link| link.mac).collect();
-        self.isolated
-            .probe_if_due(now, targets.collect(), local_macs, config.detects_conflicts, effects);
-    }
-
     /// Keeps addresses that another node has won for [`LINGER_TIME`], until that node has announced them.
     fn keep_lingering(
         &mut self,
@@ -337,17 +338,20 @@ impl VipPlanner {
         scope: &ReconcileScope,
         effects: &mut EffectQueue,
     ) {
-        let lost = plan.owned_by_peers();
+        let owned_by_peers = plan.owned_by_peers();
         let wanted: BTreeSet<LinkAddress> = desired.iter().map(|vip| (vip.link, vip.ip)).collect();
         let mut lingering = BTreeMap::new();
 
-        for address in kernel.managed_addresses().filter(|address| lost.contains(&address.ip)) {
-            let address_key = (address.link, address.ip);
-            if wanted.contains(&address_key) {
+        for address in kernel
+            .managed_addresses()
+            .filter(|address| owned_by_peers.contains(&address.ip))
+        {
+            let link_address = (address.link, address.ip);
+            if wanted.contains(&link_address) {
                 continue;
             }
-            let until = *self.lingering.get(&address_key).unwrap_or(&(now + LINGER_TIME));
-            lingering.insert(address_key, until);
+            let until = *self.lingering.get(&link_address).unwrap_or(&(now + LINGER_TIME));
+            lingering.insert(link_address, until);
             if until > now {
                 desired.insert(VipAddress::from_kernel(address));
                 effects.requeue_vip(address.ip, until);
@@ -387,9 +391,9 @@ impl VipPlanner {
 
         let mut newly_announced = BTreeMap::new();
         for (ip, vip) in &after {
-            let address_key = plan.placements.get(ip).and_then(local_address);
-            let is_added = address_key.is_some_and(|address_key| added.contains(&address_key));
-            let is_adopted = address_key.is_some_and(|address_key| decision.adopted.contains(&address_key));
+            let link_address = plan.placements.get(ip).and_then(placed_address);
+            let is_added = link_address.is_some_and(|link_address| added.contains(&link_address));
+            let is_adopted = link_address.is_some_and(|link_address| decision.adopted.contains(&link_address));
             let before = before.get(ip).filter(|before| before.interface == vip.interface);
             let services = vip.services.iter().filter(|service| {
                 let was_announced = before.is_some_and(|before| before.services.contains(service));
@@ -440,7 +444,7 @@ impl VipPlanner {
                     self.refused.insert(ip, refused);
                 }
                 (AddressChange::Add(_), Ok(Some(AddOutcome::New | AddOutcome::Replaced))) => {
-                    _ = added.insert((link, ip))
+                    added.insert((link, ip));
                 }
                 (AddressChange::Remove { .. }, Ok(_)) => {
                     self.lingering.remove(&(link, ip));
@@ -460,7 +464,7 @@ impl VipPlanner {
     /// The VIPs of `plan` that this node announces.
     fn announced_vips(&self, ctx: &Context, plan: &VipPlan) -> BTreeMap<IpAddr, AnnouncedVip> {
         let placements = plan.placements.iter().filter(|(ip, _)| !self.refused.contains_key(ip));
-        let vip = placements.filter_map(|(ip, placement)| match placement {
+        let announced = placements.filter_map(|(ip, placement)| match placement {
             Placement::Local(placed) | Placement::Routed(placed) => {
                 let services = ctx.cluster.managed_services().services_with_vip(*ip);
                 let services = services.map(|(key, _)| (key.clone(), ctx.cluster.service_uid(key)));
@@ -472,11 +476,11 @@ impl VipPlanner {
             }
             _ => None,
         });
-        vip.collect()
+        announced.collect()
     }
 
-    /// Counts changes of addresses and elections. The kernel was corrected if it had lost an address that this process announced, or held one
-    /// that this process never did.
+    /// Counts changes of addresses and elections. The kernel was corrected if it had lost an address that
+    /// this process announced, or held one that this process never did.
     fn update_metrics(
         &self,
         ctx: &Context,
@@ -585,27 +589,10 @@ impl VipPlanner {
         peers: &BTreeMap<String, Candidate>,
         addresses: &[KernelAddress],
     ) -> Vec<KernelAddress> {
-        let input = PlanInput {
-            node: ctx.node_name(),
-            services: ctx.cluster.managed_services(),
-            groups: ctx.cluster.groups(),
-            candidates: peers,
-            election: &ElectionCache::for_nodes(peers.keys()),
-            peer_states: &ctx.peer_view.peer_states,
-            isolated_families: &BTreeSet::new(),
-            uncontested: &BTreeSet::new(),
-            kernel,
-            config,
-            conflicts: self.conflicts.probe_results(),
-            reserved: &BTreeMap::new(),
-        };
-
-        let orphans = plan::vips_without_successor(&input, addresses);
-        addresses
-            .iter()
-            .filter(|address| orphans.contains(&address.ip))
-            .copied()
-            .collect()
+        let find_orphans = |input: &PlanInput<'_>| plan::vips_without_successor(input, addresses);
+        let orphans = self.plan_among_peers(ctx, (kernel, config), peers, &BTreeMap::new(), find_orphans);
+        let orphaned = addresses.iter().filter(|address| orphans.contains(&address.ip));
+        orphaned.copied().collect()
     }
 
     /// Forgets all VIPs, as no LBNodeAgent applies to this node.
@@ -623,8 +610,8 @@ impl VipPlanner {
     }
 }
 
-/// The place of an address that this node announces.
-fn local_address(placement: &Placement) -> Option<LinkAddress> {
+/// The link and the address of a VIP that this node announces.
+fn placed_address(placement: &Placement) -> Option<LinkAddress> {
     match placement {
         Placement::Local(placed) | Placement::Routed(placed) => Some((placed.address.link, placed.address.ip)),
         _ => None,

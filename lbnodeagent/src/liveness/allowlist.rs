@@ -1,7 +1,8 @@
 //! Allowlist for an agent's ports: the addresses of this cluster's Nodes.
 //!
-//! Keys authenticate senders, not addresses. But packets from other addresses need not be read at all. Until the Nodes are known, as when
-//! an agent starts, every address is allowed: joining must not wait for the API server, and all limits apply then too.
+//! Keys authenticate senders, not addresses. But packets from other addresses need not be read at all. Until the Nodes
+//! are known, as when an agent starts, every address is allowed: joining must not wait for the API server, and all
+//! limits apply then too.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

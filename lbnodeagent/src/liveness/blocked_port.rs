@@ -32,7 +32,7 @@ struct SilentTarget {
 struct BlockedTarget {
     since: Duration,
     is_reported: bool,
-    kernel_answers: bool,
+    has_kernel_answer: bool,
     /// Since when its agent answers.
     recovered_at: Option<Duration>,
 }
@@ -50,31 +50,31 @@ impl BlockedPortDetector {
     pub fn review_states(
         &mut self,
         now: Duration,
-        live_members: &LiveMembers,
-        peer_states: &mut PeerStates,
+        members: &LiveMembers,
+        states: &mut PeerStates,
         is_continuous: impl Fn(&ProbeTarget) -> bool,
     ) -> StateReview {
         let mut review = StateReview::default();
-        self.update_blocked(now, live_members, peer_states, is_continuous, &mut review);
-        self.overrule(now, live_members, peer_states, &mut review);
+        self.update_blocked(now, members, states, is_continuous, &mut review);
+        self.overrule_silences(now, members, states, &mut review);
         review
     }
 
-    fn overrule(
+    fn overrule_silences(
         &mut self,
         now: Duration,
-        live_members: &LiveMembers,
-        peer_states: &mut PeerStates,
+        members: &LiveMembers,
+        states: &mut PeerStates,
         review: &mut StateReview,
     ) {
-        let is_silent = |target: &ProbeTarget| peer_states.get(target) == Some(&PeerState::Silent);
+        let is_silent = |target: &ProbeTarget| states.get(target) == Some(&PeerState::Silent);
         self.silent.retain(|target, _| is_silent(target));
-        for (target, state) in peer_states.iter_mut().filter(|(_, state)| **state == PeerState::Silent) {
+        for (target, state) in states.iter_mut().filter(|(_, state)| **state == PeerState::Silent) {
             let silence = self.silent.entry(target.clone()).or_insert(SilentTarget {
                 since: now,
                 is_overruled: false,
             });
-            if !has_gossip_address(target, live_members) {
+            if !has_gossip_address(target, members) {
                 continue;
             }
 
@@ -95,25 +95,25 @@ impl BlockedPortDetector {
     fn update_blocked(
         &mut self,
         now: Duration,
-        live_members: &LiveMembers,
-        peer_states: &PeerStates,
+        members: &LiveMembers,
+        states: &PeerStates,
         is_continuous: impl Fn(&ProbeTarget) -> bool,
         review: &mut StateReview,
     ) {
         let is_running = |node: &str| {
-            let member = live_members.get(node);
+            let member = members.get(node);
             member.is_some_and(|member| member.meta.generation > 0 && !member.meta.is_leaving)
         };
         self.blocked
-            .retain(|target, _| is_running(&target.node) && peer_states.contains_key(target) && is_continuous(target));
+            .retain(|target, _| is_running(&target.node) && states.contains_key(target) && is_continuous(target));
 
         let is_tracked = |target: &ProbeTarget| is_running(&target.node) && is_continuous(target);
-        for (target, state) in peer_states.iter().filter(|(target, _)| is_tracked(target)) {
+        for (target, state) in states.iter().filter(|(target, _)| is_tracked(target)) {
             match state {
                 PeerState::Unknown => {}
                 PeerState::Agent => self.record_answer(now, target, review),
                 PeerState::Node => self.record_no_answer(now, target, true, review),
-                PeerState::Silent | PeerState::Unheard if has_gossip_address(target, live_members) => {
+                PeerState::Silent | PeerState::Unheard if has_gossip_address(target, members) => {
                     self.record_no_answer(now, target, false, review);
                 }
                 // Nothing arrives from that address, on any port.
@@ -138,17 +138,17 @@ impl BlockedPortDetector {
         &mut self,
         now: Duration,
         target: &ProbeTarget,
-        kernel_answers: bool,
+        has_kernel_answer: bool,
         review: &mut StateReview,
     ) {
         let entry = self.blocked.entry(target.clone()).or_insert(BlockedTarget {
             since: now,
             is_reported: false,
-            kernel_answers,
+            has_kernel_answer,
             recovered_at: None,
         });
 
-        (entry.kernel_answers, entry.recovered_at) = (kernel_answers, None);
+        (entry.has_kernel_answer, entry.recovered_at) = (has_kernel_answer, None);
         let age = now.saturating_sub(entry.since);
         entry.is_reported |= age >= REPORT_DELAY;
         if !entry.is_reported {
@@ -180,18 +180,18 @@ impl BlockedPortDetector {
         };
         let node_list = join_or_none(&names);
         let moves = "after up to a second instead of a tenth";
-        let cost = if reported().all(|(_, entry)| entry.kernel_answers) {
+        let cost = if reported().all(|(_, entry)| entry.has_kernel_answer) {
             format!(
-                "Kernels still answer ARP or neighbour discovery, so failover from {them} is as fast as before. If other nodes fail, \
-                 {subject} may take over {moves}"
+                "Kernels still answer ARP or neighbour discovery, so failover from {them} is as fast as before. If \
+                 other nodes fail, {subject} may take over {moves}"
             )
         } else {
             format!("Only gossip detects whether {subject} {live}, so {their} addresses move {moves}")
         };
 
         Some(format!(
-            "the {does} not {CLOSED_PORT_MARKER}, though gossip reaches {them}: {node_list}. {cost}. Open UDP port {DETECTOR_PORT} between the nodes: a \
-             firewall or a network policy for hosts drops it"
+            "the {does} not {CLOSED_PORT_MARKER}, though gossip reaches {them}: {node_list}. {cost}. Open UDP port \
+             {DETECTOR_PORT} between the nodes: a firewall or a network policy for hosts drops it"
         ))
     }
 }
@@ -202,8 +202,8 @@ impl StateReview {
     }
 }
 
-fn has_gossip_address(target: &ProbeTarget, live_members: &LiveMembers) -> bool {
-    let member = live_members.get(&target.node);
+fn has_gossip_address(target: &ProbeTarget, members: &LiveMembers) -> bool {
+    let member = members.get(&target.node);
     member.is_some_and(|member| member.addr.ip() == target.address)
 }
 
@@ -226,15 +226,15 @@ mod tests {
     }
 
     fn member(node: &str, address: &str, is_leaving: bool) -> Member {
-        Member {
-            name: node.to_owned(),
-            addr: format!("{address}:7934").parse().unwrap(),
-            meta: NodeMeta {
+        Member::for_test(
+            node,
+            address,
+            NodeMeta {
                 generation: 1,
                 is_leaving,
                 ..NodeMeta::default()
             },
-        }
+        )
     }
 
     fn live_members() -> LiveMembers {
@@ -244,7 +244,7 @@ mod tests {
 
     /// The seconds at which the report about node a begins or ends, given these changes of its state. `None` means that
     /// it is not probed.
-    fn report_changes(changes: &[(u64, Option<PeerState>)], live_members: &LiveMembers) -> Vec<(u64, bool)> {
+    fn report_changes(changes: &[(u64, Option<PeerState>)], members: &LiveMembers) -> Vec<(u64, bool)> {
         let mut detector = BlockedPortDetector::default();
         let (mut state, mut deadline, mut before) = (Some(PeerState::Agent), None, false);
         let mut transitions = Vec::new();
@@ -255,9 +255,9 @@ mod tests {
                 continue;
             }
 
-            let mut peer_states: PeerStates = state.map(|state| (target("a"), state)).into_iter().collect();
+            let mut states: PeerStates = state.map(|state| (target("a"), state)).into_iter().collect();
             deadline = detector
-                .review_states(secs(now), live_members, &mut peer_states, |_| true)
+                .review_states(secs(now), members, &mut states, |_| true)
                 .recheck_in
                 .map(|wait| secs(now) + wait);
 
@@ -273,7 +273,9 @@ mod tests {
     #[test]
     fn blocked_peer_is_reported_until_it_answers() {
         use PeerState::{Agent, Node, Silent, Unheard, Unknown};
-        for (name, changes, expected) in [
+
+        // When the peer's state changes, and when it is reported or the report ends, in seconds.
+        let cases = [
             (
                 "its kernel answers, then its agent again",
                 vec![(10, Some(Node)), (40, Some(Agent))],
@@ -316,7 +318,9 @@ mod tests {
                 vec![(10, Some(Node)), (15, None)],
                 vec![],
             ),
-        ] {
+        ];
+
+        for (name, changes, expected) in cases {
             assert_eq!(report_changes(&changes, &live_members()), expected, "{name}");
         }
     }
@@ -331,10 +335,10 @@ mod tests {
             ("heard over another network", Some(member("a", "10.9.0.1", false)), 1, 0),
             ("heard there", Some(member("a", "10.0.0.1", false)), 1, 1),
         ] {
-            let live_members = member.map(|member| ("a".to_owned(), member)).into_iter().collect();
+            let members = member.map(|member| ("a".to_owned(), member)).into_iter().collect();
             let counts = (
-                report_changes(&kernel_only, &live_members).len(),
-                report_changes(&silent, &live_members).len(),
+                report_changes(&kernel_only, &members).len(),
+                report_changes(&silent, &members).len(),
             );
             assert_eq!(counts, (expected_kernel_only, expected_silent), "{name}");
         }
@@ -344,9 +348,9 @@ mod tests {
     fn gossip_overrules_each_silence_once() {
         let mut detector = BlockedPortDetector::default();
         let mut review_at = |now, state| {
-            let mut peer_states = PeerStates::from([(target("a"), state)]);
-            let review = detector.review_states(secs(now), &live_members(), &mut peer_states, |_| true);
-            (review.overruled.len(), peer_states[&target("a")])
+            let mut states = PeerStates::from([(target("a"), state)]);
+            let review = detector.review_states(secs(now), &live_members(), &mut states, |_| true);
+            (review.overruled.len(), states[&target("a")])
         };
         let silent = PeerState::Silent;
 
@@ -361,11 +365,11 @@ mod tests {
         assert_eq!(review_at(8, silent), (0, silent));
         assert_eq!(review_at(13, silent), (1, PeerState::Unknown));
 
-        let live_members = LiveMembers::new();
-        let mut peer_states = PeerStates::from([(target("a"), silent)]);
-        let review = BlockedPortDetector::default().review_states(secs(99), &live_members, &mut peer_states, |_| true);
+        let members = LiveMembers::new();
+        let mut states = PeerStates::from([(target("a"), silent)]);
+        let review = BlockedPortDetector::default().review_states(secs(99), &members, &mut states, |_| true);
         assert_eq!(
-            (review, peer_states[&target("a")]),
+            (review, states[&target("a")]),
             (StateReview::default(), silent),
             "gossip has given it up"
         );
@@ -385,9 +389,10 @@ mod tests {
 
         assert_eq!(
             detector.problem().unwrap(),
-            "the agent does not answer this node on UDP port 7935, though gossip reaches it: a (10.0.0.1). Kernels still answer ARP \
-             or neighbour discovery, so failover from it is as fast as before. If other nodes fail, it may take over after up to a \
-             second instead of a tenth. Open UDP port 7935 between the nodes: a firewall or a network policy for hosts drops it"
+            "the agent does not answer this node on UDP port 7935, though gossip reaches it: a (10.0.0.1). Kernels \
+             still answer ARP or neighbour discovery, so failover from it is as fast as before. If other nodes fail, \
+             it may take over after up to a second instead of a tenth. Open UDP port 7935 between the nodes: a \
+             firewall or a network policy for hosts drops it"
         );
 
         let both = [(target("a"), PeerState::Node), (target("b"), PeerState::Unheard)];
@@ -399,8 +404,8 @@ mod tests {
         let problem = detector.problem().unwrap();
         assert!(
             problem.starts_with(
-                "the agents do not answer this node on UDP port 7935, though gossip reaches them: a (10.0.0.1), b (10.0.0.2). Only \
-                 gossip detects whether they live, so their addresses move after up to a second"
+                "the agents do not answer this node on UDP port 7935, though gossip reaches them: a (10.0.0.1), b \
+                 (10.0.0.2). Only gossip detects whether they live, so their addresses move after up to a second"
             ) && problem.contains(&format!("on UDP port {DETECTOR_PORT}")),
             "{problem}"
         );

@@ -16,7 +16,8 @@ use crate::liveness::members::{LiveMembers, NodeMeta};
 /// How long a node that has left the gossip is retained, unless its agent answers the failure detector. Gossip uses one
 /// address of each node, so a node may be reachable by the other family only.
 const DEPARTED_RETENTION: Duration = Duration::from_mins(10);
-/// How long a node whose agent is gone keeps its VIPs while its kernel answers: an agent that was killed is back in seconds.
+/// How long a node whose agent is gone keeps its VIPs while its kernel answers: an agent that was killed is back in
+/// seconds.
 const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
 /// How long a departed node remains a candidate without an answer: longer than the failure detector needs for a result.
 const FIRST_PROBE_GRACE: Duration = Duration::from_secs(1);
@@ -56,12 +57,9 @@ impl DepartedMembers {
             if !is_candidate && self.members.contains_key(name) {
                 continue;
             }
+            let meta = Some(&member.meta).filter(|_| is_candidate).cloned().unwrap_or_default();
             let record = MemberRecord {
-                meta: if is_candidate {
-                    member.meta.clone()
-                } else {
-                    NodeMeta::default()
-                },
+                meta,
                 departed_at: None,
             };
             self.members.insert(name.clone(), record);
@@ -78,14 +76,9 @@ impl DepartedMembers {
             _ => true,
         });
 
-        // A starting agent tests whether its kernel forwards packets, and notifies all members at once if not.
-        let forwards =
-            |meta: &NodeMeta| meta.reaches_pods || meta.generation == 0 || (meta.is_starting && meta.reads_selectors);
-        let local_forwards = live_members.get(local_node).is_none_or(|local| forwards(&local.meta));
-        let local_forwarding_failed = live_members
-            .get(local_node)
-            .is_some_and(|local| local.meta.has_forwarding_failed);
-
+        let local = live_members.get(local_node).map(|member| &member.meta);
+        let local_forwards = local.is_none_or(can_forward);
+        let local_forwarding_failed = local.is_some_and(|meta| meta.has_forwarding_failed);
         let candidates = self.members.iter().map(|(name, record)| {
             let candidate = Candidate {
                 addresses: record.meta.subnets.clone(),
@@ -93,7 +86,7 @@ impl DepartedMembers {
                 is_withdrawn: record.meta.is_leaving || record.meta.is_drained,
                 ignores_selectors: !record.meta.reads_selectors,
                 ignores_recorded_selectors: !record.meta.reads_recorded_selectors,
-                lacks_forwarding: !(local_forwards && forwards(&record.meta)),
+                lacks_forwarding: !(local_forwards && can_forward(&record.meta)),
                 ignores_evidence: !record.meta.answers_probes,
                 lacks_evidence: local_forwarding_failed || record.meta.has_forwarding_failed,
                 state: record.departed_at.map_or(MemberState::Member, |at| {
@@ -118,6 +111,11 @@ impl DepartedMembers {
     }
 }
 
+/// A starting agent counts as forwarding: it tests its kernel, and notifies all members at once if that fails.
+const fn can_forward(meta: &NodeMeta) -> bool {
+    meta.reaches_pods || meta.generation == 0 || (meta.is_starting && meta.reads_selectors)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -126,6 +124,7 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(10);
 
+    /// Members by name, generation, and whether they are leaving.
     fn live_members(metas: &[(&str, u64, bool)]) -> LiveMembers {
         metas
             .iter()
@@ -139,35 +138,33 @@ mod tests {
                         .collect(),
                     ..NodeMeta::default()
                 };
-                let member = Member {
-                    name: (*name).to_owned(),
-                    addr: "10.0.0.1:7934".parse().unwrap(),
-                    meta,
-                };
-                ((*name).to_owned(), member)
+                Member::for_test(name, "10.0.0.1", meta).into_entry()
             })
             .collect()
+    }
+
+    /// Updates the candidates of node "me", without results of the failure detector.
+    fn update(
+        departed: &mut DepartedMembers,
+        now: Duration,
+        is_newcomer: bool,
+        metas: &[(&str, u64, bool)],
+    ) -> BTreeMap<String, Candidate> {
+        departed.update_candidates(now, "me", is_newcomer, &live_members(metas), &PeerStates::new())
     }
 
     #[test]
     fn dead_member_is_retained_but_leaver_is_not() {
         let mut departed = DepartedMembers::default();
-        departed.update_candidates(
+        update(
+            &mut departed,
             NOW,
-            "me",
             false,
-            &live_members(&[("me", 1, false), ("dead", 1, false), ("left", 1, true)]),
-            &PeerStates::new(),
+            &[("me", 1, false), ("dead", 1, false), ("left", 1, true)],
         );
 
         let later = NOW + Duration::from_millis(10);
-        let candidates = departed.update_candidates(
-            later,
-            "me",
-            false,
-            &live_members(&[("me", 1, false)]),
-            &PeerStates::new(),
-        );
+        let candidates = update(&mut departed, later, false, &[("me", 1, false)]);
         let names: Vec<_> = candidates.keys().map(String::as_str).collect();
         assert_eq!(names, ["dead"]);
         assert_eq!(candidates["dead"].state, MemberState::Departed(DepartureAge::JustNow));
@@ -176,21 +173,9 @@ mod tests {
             Some(Duration::from_millis(10))
         );
 
-        let candidates = departed.update_candidates(
-            later + FIRST_PROBE_GRACE,
-            "me",
-            false,
-            &live_members(&[]),
-            &PeerStates::new(),
-        );
+        let candidates = update(&mut departed, later + FIRST_PROBE_GRACE, false, &[]);
         assert_eq!(candidates["dead"].state, MemberState::Departed(DepartureAge::Recently));
-        let candidates = departed.update_candidates(
-            later + AGENT_RESTART_GRACE,
-            "me",
-            false,
-            &live_members(&[]),
-            &PeerStates::new(),
-        );
+        let candidates = update(&mut departed, later + AGENT_RESTART_GRACE, false, &[]);
         assert_eq!(candidates["dead"].state, MemberState::Departed(DepartureAge::LongAgo));
 
         let target = ProbeTarget {
@@ -204,13 +189,7 @@ mod tests {
             (PeerState::Silent, false),
         ] {
             let mut departed = DepartedMembers::default();
-            departed.update_candidates(
-                NOW,
-                "me",
-                false,
-                &live_members(&[("dead", 1, false)]),
-                &PeerStates::new(),
-            );
+            update(&mut departed, NOW, false, &[("dead", 1, false)]);
             let peer_states = PeerStates::from([(target.clone(), state)]);
             departed.update_candidates(later, "me", false, &live_members(&[]), &peer_states);
             let candidates = departed.update_candidates(
@@ -223,58 +202,27 @@ mod tests {
             assert_eq!(candidates.contains_key("dead"), is_retained, "{state:?}");
         }
 
-        assert!(
-            departed
-                .update_candidates(
-                    later + DEPARTED_RETENTION,
-                    "me",
-                    false,
-                    &live_members(&[]),
-                    &PeerStates::new()
-                )
-                .is_empty()
-        );
+        assert!(update(&mut departed, later + DEPARTED_RETENTION, false, &[]).is_empty());
     }
 
     #[test]
     fn restarted_agent_keeps_old_meta_until_update() {
         let mut departed = DepartedMembers::default();
-        departed.update_candidates(
-            NOW,
-            "me",
-            false,
-            &live_members(&[("w11", 1, false), ("new", 0, false)]),
-            &PeerStates::new(),
-        );
+        update(&mut departed, NOW, false, &[("w11", 1, false), ("new", 0, false)]);
 
         let later = NOW + Duration::from_secs(1);
-        let candidates = departed.update_candidates(
-            later,
-            "me",
-            false,
-            &live_members(&[("w11", 0, false), ("new", 0, false)]),
-            &PeerStates::new(),
-        );
+        let candidates = update(&mut departed, later, false, &[("w11", 0, false), ("new", 0, false)]);
         assert_eq!(candidates["w11"].state, MemberState::Departed(DepartureAge::JustNow));
         assert_eq!(candidates["w11"].addresses.len(), 1);
         assert_eq!(candidates["new"].addresses.len(), 0);
 
-        let candidates = departed.update_candidates(
-            later,
-            "me",
-            false,
-            &live_members(&[("w11", 2, false)]),
-            &PeerStates::new(),
-        );
+        let candidates = update(&mut departed, later, false, &[("w11", 2, false)]);
         assert_eq!(candidates["w11"].state, MemberState::Member);
     }
 
     #[test]
-    fn nodes_are_apart_unless_both_forward_packets() {
-        let member = |name: &str, meta: NodeMeta| {
-            let (name, addr) = (name.to_owned(), "10.0.0.1:7934".parse().unwrap());
-            (name.clone(), Member { name, addr, meta })
-        };
+    fn forwarding_needs_support_on_both_nodes() {
+        let member = |name, meta| Member::for_test(name, "10.0.0.1", meta).into_entry();
         let meta = |generation, is_starting, reads_selectors, reaches_pods| NodeMeta {
             is_starting,
             reads_selectors,
@@ -316,25 +264,18 @@ mod tests {
             (true, MemberState::Member, 1),
         ] {
             let mut departed = DepartedMembers::default();
-            departed.update_candidates(
-                NOW,
-                "me",
-                is_newcomer,
-                &live_members(&[("back", 1, false)]),
-                &PeerStates::new(),
-            );
+            update(&mut departed, NOW, is_newcomer, &[("back", 1, false)]);
             let candidates = departed.update_candidates(later, "me", is_newcomer, &starting(), &PeerStates::new());
             assert_eq!(candidates["back"].state, expected_state, "{is_newcomer}");
             assert_eq!(candidates["back"].addresses.len(), 1, "{is_newcomer}");
             assert_eq!(candidates["new"].addresses.len(), expected_subnets, "{is_newcomer}");
 
             // They have started.
-            let candidates = departed.update_candidates(
+            let candidates = update(
+                &mut departed,
                 later,
-                "me",
                 is_newcomer,
-                &live_members(&[("back", 2, false), ("new", 1, false)]),
-                &PeerStates::new(),
+                &[("back", 2, false), ("new", 1, false)],
             );
             assert_eq!(candidates["back"].state, MemberState::Member, "{is_newcomer}");
             assert_eq!(candidates["new"].addresses.len(), 1, "{is_newcomer}");

@@ -85,8 +85,8 @@ pub(crate) async fn probe_api_server(client: &Client) -> bool {
     matches!(response, Ok(Ok(_) | Err(kube::Error::Api(_))))
 }
 
-/// Detects that no gossip arrives at all. If the kernel rejects the packets that this node sends, as an output filter does, memberlist
-/// considers that a local fault and no member dead: it keeps members from which nothing arrives.
+/// Detects that no gossip arrives at all. If the kernel rejects the packets that this node sends, as an output filter
+/// does, memberlist considers that a local fault and no member dead: it keeps members from which nothing arrives.
 #[derive(Debug, Default)]
 pub struct GossipRxMonitor {
     bytes: Option<u64>,

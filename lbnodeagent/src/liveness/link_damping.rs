@@ -1,9 +1,9 @@
 //! Damping: links, and subnets of a link, carry no VIPs for a moment after they have come back.
 //!
-//! When a cable is plugged in again, the node's neighbour entries are still those of the failure (the kernel repeats an unanswered ARP
-//! request only after a second), the switch may not forward yet, and gossip has not reported the owners of VIPs yet. Another node holds
-//! them meanwhile, so waiting costs nothing: a VIP that moved back at once was answered up to a second late. Damping also helps with
-//! links that flap. Pure: time is a parameter.
+//! When a cable is plugged in again, the node's neighbour entries are still those of the failure (the kernel repeats an
+//! unanswered ARP request only after a second), the switch may not forward yet, and gossip has not reported the owners
+//! of VIPs yet. Another node holds them meanwhile, so waiting costs nothing: a VIP that moved back at once was answered
+//! up to a second late. Damping also helps with links that flap. Pure: time is a parameter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,8 +16,8 @@ use crate::vips::kernel::KernelSnapshot;
 const MIN_HOLD_DOWN: Duration = Duration::from_millis(1500);
 /// Longest wait for other members.
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(4);
-/// Wait after the first member for further ones. A node that comes back learns of all members from one, in several messages. Without
-/// this wait it would take VIPs of members that it does not know yet.
+/// Wait after the first member for further ones. A node that comes back learns of all members from one, in several
+/// messages. Without this wait it would take VIPs of members that it does not know yet.
 const MEMBER_DISCOVERY_DELAY: Duration = Duration::from_millis(300);
 /// A subnet that is back within this time counts as unchanged: one address has replaced another.
 const ADDRESS_SWAP_WINDOW: Duration = Duration::from_millis(500);
@@ -111,14 +111,15 @@ impl LinkDamper {
         peers: PeerPresence,
     ) -> Option<Duration> {
         let links = snapshot.links.iter().filter(|link| !link.is_loopback);
-        let offered: BTreeSet<(u32, IpNet)> = links
-            .flat_map(|link| {
+        let mut offered = BTreeSet::new();
+        for link in links {
+            offered.extend(
                 snapshot
                     .usable_subnets(link.index)
                     .into_iter()
-                    .map(|net| (link.index, net))
-            })
-            .collect();
+                    .map(|net| (link.index, net)),
+            );
+        }
 
         let is_old = |at: Duration| peers == PeerPresence::Connected && now.saturating_sub(at) >= LOSS_PROPAGATION_TIME;
         self.subnets.retain(|(link, _), state| {
@@ -154,10 +155,8 @@ impl LinkDamper {
         }
 
         if peers == PeerPresence::Disconnected {
-            let gone = self
-                .subnets
-                .iter()
-                .filter(|(_, state)| matches!(state, SubnetState::GoneSince(_)));
+            let subnets = self.subnets.iter();
+            let gone = subnets.filter(|(_, state)| matches!(state, SubnetState::GoneSince(_)));
             snapshot.damped_subnets.extend(gone.map(|(key, _)| *key));
         }
         recheck_in
@@ -177,6 +176,7 @@ pub enum PeerPresence {
 
 #[cfg(test)]
 mod tests {
+    use super::PeerPresence::{Connected, Disconnected, NoPeers};
     use super::*;
     use crate::vips::kernel::{KernelAddress, Link};
 
@@ -206,59 +206,46 @@ mod tests {
     fn recovered_link_is_held_down() {
         let mut damper = LinkDamper::default();
         assert_eq!(
-            damp_link(&mut damper, SECOND, true, PeerPresence::Connected),
+            damp_link(&mut damper, SECOND, true, Connected),
             (true, None),
             "at start"
         );
+        assert_eq!(damp_link(&mut damper, 2 * SECOND, false, Connected), (false, None));
         assert_eq!(
-            damp_link(&mut damper, 2 * SECOND, false, PeerPresence::Connected),
-            (false, None)
-        );
-        assert_eq!(
-            damp_link(&mut damper, 10 * SECOND, true, PeerPresence::Disconnected),
+            damp_link(&mut damper, 10 * SECOND, true, Disconnected),
             (false, Some(MAX_HOLD_DOWN))
         );
         assert_eq!(
-            damp_link(&mut damper, 11 * SECOND, true, PeerPresence::Connected),
+            damp_link(&mut damper, 11 * SECOND, true, Connected),
             (false, Some(MIN_HOLD_DOWN.saturating_sub(SECOND)))
         );
         assert_eq!(
-            damp_link(&mut damper, 10 * SECOND + MIN_HOLD_DOWN, true, PeerPresence::Connected),
+            damp_link(&mut damper, 10 * SECOND + MIN_HOLD_DOWN, true, Connected),
             (true, None)
         );
         assert_eq!(
-            damp_link(&mut damper, 12 * SECOND, true, PeerPresence::Disconnected),
+            damp_link(&mut damper, 12 * SECOND, true, Disconnected),
             (true, None),
             "and stays so"
         );
 
-        damp_link(&mut damper, 20 * SECOND, false, PeerPresence::Disconnected);
-        damp_link(&mut damper, 21 * SECOND, true, PeerPresence::Disconnected);
+        damp_link(&mut damper, 20 * SECOND, false, Disconnected);
+        damp_link(&mut damper, 21 * SECOND, true, Disconnected);
         assert_eq!(
-            damp_link(
-                &mut damper,
-                21 * SECOND + MAX_HOLD_DOWN,
-                true,
-                PeerPresence::Disconnected
-            ),
+            damp_link(&mut damper, 21 * SECOND + MAX_HOLD_DOWN, true, Disconnected),
             (true, None)
         );
 
         // The first member appears late, and the second a moment later.
-        damp_link(&mut damper, 30 * SECOND, false, PeerPresence::Disconnected);
-        damp_link(&mut damper, 31 * SECOND, true, PeerPresence::Disconnected);
+        damp_link(&mut damper, 30 * SECOND, false, Disconnected);
+        damp_link(&mut damper, 31 * SECOND, true, Disconnected);
         let first = 34 * SECOND;
         assert_eq!(
-            damp_link(&mut damper, first, true, PeerPresence::Connected),
+            damp_link(&mut damper, first, true, Connected),
             (false, Some(MEMBER_DISCOVERY_DELAY))
         );
         assert_eq!(
-            damp_link(
-                &mut damper,
-                first + MEMBER_DISCOVERY_DELAY,
-                true,
-                PeerPresence::Connected
-            ),
+            damp_link(&mut damper, first + MEMBER_DISCOVERY_DELAY, true, Connected),
             (true, None)
         );
     }
@@ -310,56 +297,41 @@ mod tests {
         };
 
         assert_eq!(
-            damp_at(10, &both, PeerPresence::Connected),
+            damp_at(10, &both, Connected),
             (both_nets.clone(), nothing.clone()),
             "at start"
         );
+        assert_eq!(damp_at(20, &v6, Connected), (v6_net.clone(), nothing.clone()));
         assert_eq!(
-            damp_at(20, &v6, PeerPresence::Connected),
-            (v6_net.clone(), nothing.clone())
-        );
-        assert_eq!(
-            damp_at(21, &both, PeerPresence::Connected),
+            damp_at(21, &both, Connected),
             (both_nets.clone(), nothing.clone()),
             "replaced"
         );
 
+        assert_eq!(damp_at(30, &v6, Connected), (v6_net.clone(), nothing.clone()));
         assert_eq!(
-            damp_at(30, &v6, PeerPresence::Connected),
-            (v6_net.clone(), nothing.clone())
-        );
-        assert_eq!(
-            damp_at(40, &v6, PeerPresence::Disconnected),
+            damp_at(40, &v6, Disconnected),
             (v6_net.clone(), v4_net.clone()),
             "no routed one"
         );
+        assert_eq!(damp_at(60, &both, Disconnected), (v6_net.clone(), v4_net.clone()));
+        assert_eq!(damp_at(74, &both, Connected), (v6_net.clone(), v4_net.clone()));
         assert_eq!(
-            damp_at(60, &both, PeerPresence::Disconnected),
-            (v6_net.clone(), v4_net.clone())
-        );
-        assert_eq!(
-            damp_at(74, &both, PeerPresence::Connected),
-            (v6_net.clone(), v4_net.clone())
-        );
-        assert_eq!(
-            damp_at(75, &both, PeerPresence::Connected),
+            damp_at(75, &both, Connected),
             (v6_net.clone(), v4_net.clone()),
             "not of all"
         );
-        assert_eq!(
-            damp_at(77, &both, PeerPresence::Connected),
-            (both_nets.clone(), nothing.clone())
-        );
+        assert_eq!(damp_at(77, &both, Connected), (both_nets.clone(), nothing.clone()));
 
-        damp_at(80, &v6, PeerPresence::Connected);
-        damp_at(80 + 100, &v6, PeerPresence::Connected);
+        damp_at(80, &v6, Connected);
+        damp_at(80 + 100, &v6, Connected);
         assert_eq!(
-            damp_at(200, &v6, PeerPresence::Disconnected),
+            damp_at(200, &v6, Disconnected),
             (v6_net, nothing.clone()),
             "long ago, and all know it"
         );
         assert_eq!(
-            damp_at(300, &both, PeerPresence::NoPeers),
+            damp_at(300, &both, NoPeers),
             (both_nets, nothing),
             "there is nobody else"
         );
@@ -368,10 +340,7 @@ mod tests {
     #[test]
     fn single_node_has_no_hold_down() {
         let mut damper = LinkDamper::default();
-        damp_link(&mut damper, SECOND, false, PeerPresence::NoPeers);
-        assert_eq!(
-            damp_link(&mut damper, 2 * SECOND, true, PeerPresence::NoPeers),
-            (true, None)
-        );
+        damp_link(&mut damper, SECOND, false, NoPeers);
+        assert_eq!(damp_link(&mut damper, 2 * SECOND, true, NoPeers), (true, None));
     }
 }

@@ -5,24 +5,27 @@
 
 mod addresses;
 pub mod admission;
+mod counters;
 mod joining;
 mod keys;
+mod member;
 mod meta;
-mod traffic;
 mod transport;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 pub use addresses::NodeAddresses;
 use admission::StreamLimiter;
+pub use counters::GossipMetrics;
+pub use decisions::placement::api_cache::PeerAddresses;
 use futures::future::BoxFuture;
-pub use joining::PeerAddresses;
 pub use keys::{GossipKeys, KeyLengthError};
+pub use member::{LiveMembers, Member};
 use memberlist::delegate::{CompositeDelegate, EventDelegate, NodeDelegate, VoidDelegate};
 use memberlist::error::Error;
 use memberlist::proto::{EncryptionAlgorithm, MaybeResolvedAddress, Meta as RawMeta, NodeState};
@@ -35,13 +38,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-pub use traffic::GossipMetrics;
+pub use transport::GOSSIP_PORT;
 use transport::{AddressBook, GossipTransport, SocketError};
 
 use crate::liveness::allowlist::PeerAllowlist;
-
-/// Port for gossip, TCP and UDP, as `PureLB` uses it.
-pub const GOSSIP_PORT: u16 = 7934;
+use crate::liveness::sockets::wildcard_addresses;
 
 /// Turns memberlist's own log off. It logs an error for every unreadable packet, so anybody who can reach the port
 /// could fill the log. This module logs what matters.
@@ -55,35 +56,17 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 const UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 
 type GossipList = Memberlist<GossipTransport, GossipDelegate>;
-type NoDelegate = VoidDelegate<SmolStr, SocketAddr>;
-type GossipDelegate = CompositeDelegate<
-    SmolStr,
-    SocketAddr,
-    NoDelegate,
-    NoDelegate,
-    ChangeNotifier,
-    NoDelegate,
-    LocalDelegate,
-    NoDelegate,
->;
-
-/// By node name, this node included.
-pub type LiveMembers = BTreeMap<String, Member>;
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
-    pub name: String,
-    /// Address at which it receives gossip now.
-    pub addr: SocketAddr,
-    /// Its metadata; empty if it speaks another version.
-    pub meta: NodeMeta,
-}
+/// For the delegates of memberlist that the agent does not implement.
+type NoHook = VoidDelegate<SmolStr, SocketAddr>;
+type GossipDelegate =
+    CompositeDelegate<SmolStr, SocketAddr, NoHook, NoHook, ChangeNotifier, NoHook, LocalDelegate, NoHook>;
 
 #[derive(Clone, Debug)]
 pub struct GossipConfig {
     /// Name of this node, unique in the cluster.
     pub node_name: String,
-    /// This node's address and the port, TCP and UDP, by which others know it first. It may change later: see [`Membership::set_meta`].
+    /// This node's address and the port, TCP and UDP, by which others know it first. It may change later: see
+    /// [`Membership::set_meta`].
     pub address: SocketAddr,
     /// Addresses to listen on. IPv6 ones are left out if the kernel has no IPv6.
     pub bind: Vec<SocketAddr>,
@@ -101,10 +84,7 @@ impl GossipConfig {
         Self {
             node_name: node_name.into(),
             address: SocketAddr::new(host, GOSSIP_PORT),
-            bind: vec![
-                (Ipv4Addr::UNSPECIFIED, GOSSIP_PORT).into(),
-                (Ipv6Addr::UNSPECIFIED, GOSSIP_PORT).into(),
-            ],
+            bind: wildcard_addresses(GOSSIP_PORT),
             keys,
             // No subnets yet: a node takes part in elections only once it knows the Services.
             meta: NodeMeta::default(),
@@ -160,7 +140,7 @@ pub enum JoinRefusal {
 pub struct Membership {
     list: GossipList,
     local: LocalDelegate,
-    routes: AddressBook,
+    address_book: AddressBook,
     live_members: watch::Receiver<LiveMembers>,
     publisher: JoinHandle<()>,
     has_left: watch::Sender<bool>,
@@ -190,7 +170,8 @@ impl Drop for Membership {
 }
 
 impl Membership {
-    /// Opens the sockets and starts to gossip, alone at first: see [`Membership::join`] and [`Membership::keep_joined`].
+    /// Opens the sockets and starts to gossip, alone at first: see [`Membership::join`] and
+    /// [`Membership::keep_joined`].
     ///
     /// The receiver holds the live members, this node included, and wakes on every change.
     pub fn start(
@@ -201,66 +182,52 @@ impl Membership {
     }
 
     async fn open(config: GossipConfig) -> Result<(Self, watch::Receiver<LiveMembers>), GossipError> {
-        let GossipConfig {
-            node_name,
-            address,
-            bind,
-            keys,
-            meta,
-            allowlist,
-            refused_streams,
-        } = config;
+        let (address, keys) = (config.address, config.keys);
         if address.ip().is_unspecified() {
             return Err(GossipError::Unspecified(address));
         }
 
         let notifier = ChangeNotifier::default();
         let local = LocalDelegate {
-            admission: StreamLimiter::new(allowlist),
+            limiter: StreamLimiter::new(config.allowlist),
             meta: Arc::default(),
         };
-        local.change(|state| state.meta = meta);
+        local.update_meta(|state| state.meta = config.meta);
         let delegate = CompositeDelegate::new()
             .with_event_delegate(notifier.clone())
             .with_node_delegate(local.clone());
 
-        let routes = AddressBook::default();
-        routes.set_local(vec![address.ip()]);
-        let sockets = transport::TransportOptions {
-            name: SmolStr::new(&node_name),
+        let address_book = AddressBook::default();
+        address_book.set_local(vec![address.ip()]);
+        let transport = transport::TransportOptions {
+            name: SmolStr::new(&config.node_name),
             address,
-            bind,
-            address_book: routes.clone(),
-            limiter: local.admission.clone(),
-            refused_streams,
+            bind: config.bind,
+            address_book: address_book.clone(),
+            limiter: local.limiter.clone(),
+            refused_streams: config.refused_streams,
             key: keys.primary,
         };
 
-        let list = GossipList::with_delegate(delegate, sockets, memberlist_options(&keys))
+        let list = GossipList::with_delegate(delegate, transport, memberlist_options(&keys))
             .await
             .map_err(|error| GossipError::Start {
                 address,
                 cause: error.to_string(),
             })?;
 
-        let (sender, live_members) = watch::channel(read_live_members(&list, &routes).await);
-        let publisher = tokio::spawn(publish_members(
-            list.clone(),
-            local.clone(),
-            routes.clone(),
-            notifier,
-            sender,
-        ));
+        let (sender, live_members) = watch::channel(read_live_members(&list, &address_book).await);
+        let publish = publish_members(list.clone(), local.clone(), address_book.clone(), notifier, sender);
         let members = Self {
             list,
             local,
-            routes,
+            address_book,
             live_members: live_members.clone(),
-            publisher,
+            publisher: tokio::spawn(publish),
             has_left: watch::Sender::new(false),
             join_refusal: watch::Sender::new(None),
             address,
-            name: node_name,
+            name: config.node_name,
         };
         Ok((members, live_members))
     }
@@ -275,59 +242,44 @@ impl Membership {
         *self.join_refusal.borrow()
     }
 
-    pub fn name(&self) -> &str {
-        &self.name
-    }
+    /// Exchanges the full state with a peer, so that all members of both learn of each other.
+    pub async fn join(&self, peer: SocketAddr) -> Result<(), GossipError> {
+        let Err(error) = self.list.join(MaybeResolvedAddress::resolved(peer)).await else {
+            return Ok(());
+        };
 
-    /// Exchanges the full state with each peer in turn, so that all their members learn of each other. Returns one
-    /// result per peer.
-    pub async fn join(&self, peers: &[SocketAddr]) -> Vec<Result<(), GossipError>> {
-        let mut results = Vec::with_capacity(peers.len());
-        for peer in peers {
-            results.push(self.join_peer(*peer).await);
-        }
-        results
-    }
-
-    async fn join_peer(&self, peer: SocketAddr) -> Result<(), GossipError> {
-        let joined = self.list.join(MaybeResolvedAddress::resolved(peer)).await;
-        joined.map(|_| ()).map_err(|error| {
-            let failure = match &error {
-                Error::NotRunning => return GossipError::Left,
-                Error::Transport(SocketError(error)) if error.kind() == ErrorKind::ConnectionRefused => {
-                    JoinFailure::PortClosed
-                }
-                Error::Transport(SocketError(error)) if error.kind() == ErrorKind::NetworkUnreachable => {
-                    JoinFailure::Unreachable
-                }
-                // An agent that cannot read a stream answers so, encrypted with its own key.
-                Error::Transport(SocketError(error)) if error.kind() == ErrorKind::InvalidData => {
-                    JoinFailure::KeyMismatch
-                }
-                Error::Remote(_) => JoinFailure::KeyMismatch,
+        let failure = match &error {
+            Error::NotRunning => return Err(GossipError::Left),
+            Error::Transport(SocketError(error)) => match error.kind() {
+                ErrorKind::ConnectionRefused => JoinFailure::PortClosed,
+                ErrorKind::NetworkUnreachable => JoinFailure::Unreachable,
+                // An agent that cannot read a stream answers with an error, encrypted with its own key.
+                ErrorKind::InvalidData => JoinFailure::KeyMismatch,
                 _ => JoinFailure::NoResponse,
-            };
-            let cause = error.to_string();
-            GossipError::Join { peer, failure, cause }
-        })
+            },
+            Error::Remote(_) => JoinFailure::KeyMismatch,
+            _ => JoinFailure::NoResponse,
+        };
+        let cause = error.to_string();
+        Err(GossipError::Join { peer, failure, cause })
     }
 
-    /// Sends new metadata of this node to the others. Returns how many subnets there was no room for. Waits until it has been sent, or
-    /// half a second; either way gossip spreads it.
+    /// Sends new metadata of this node to the others. Returns how many subnets there was no room for. Waits until it
+    /// has been sent, or half a second; either way gossip spreads it.
     ///
     /// If this node has lost the address by which the members know it, it advertises another one of its subnets.
     pub async fn set_meta(&self, meta: &NodeMeta) -> Result<usize, GossipError> {
         let moved_to = self.replacement_address(meta);
-        let (left_out, is_changed) = self.local.change(|state| {
+        let (omitted_subnets, is_changed) = self.local.update_meta(|state| {
             state.meta.clone_from(meta);
             state.meta.moved_to = moved_to;
         });
 
         if is_changed {
-            self.routes.set_local(vec![moved_to.unwrap_or(self.address.ip())]);
+            self.address_book.set_local(vec![moved_to.unwrap_or(self.address.ip())]);
             broadcast_meta(&self.list).await?;
         }
-        Ok(left_out)
+        Ok(omitted_subnets)
     }
 
     /// Notifies the members if this node has lost the address by which they know it, or has it again. `node_addresses`
@@ -338,7 +290,7 @@ impl Membership {
             let _ = self.set_meta(&meta).await;
         }
         let current = self.local.meta().moved_to.unwrap_or(self.address.ip());
-        self.routes.set_local([&[current], node_addresses].concat());
+        self.address_book.set_local([&[current], node_addresses].concat());
     }
 
     /// The address that members use if the initial one is gone: one of the same subnet if possible, otherwise of the
@@ -366,22 +318,22 @@ impl Membership {
 
 /// Memberlist's settings.
 ///
-/// Measured on two cores, three nodes, encryption on, hard cut of one node until the others see it leave:
+/// Time until the members remove a node that was cut off, measured on two cores with three nodes and encryption:
 ///
-/// | settings | seen after |
+/// | settings | removed after |
 /// |---|---|
-/// | `TransportOptions::lan()` | 9.3 – 12.6 s: the probe waits for its TCP fall-back, bounded only by `timeout` (10 s) |
+/// | `Options::lan()` | 9.3 – 12.6 s: the probe waits for its TCP fallback, bounded only by `timeout` (10 s) |
 /// | the same without reliable pings | 2.6 – 3.0 s |
 /// | probe 100/50 ms, suspicion 1, no reliable pings | 0.31 – 0.43 s, none wrongly dead in 45 s with four busy loops |
 /// | probe 100/50 ms, suspicion 4, no reliable pings | 0.50 – 0.94 s |
-/// | probe 200/100 ms, suspicion 4, no reliable pings: these | 1.03 – 1.72 s |
+/// | probe 200/100 ms, suspicion 4, no reliable pings (in use) | 1.03 – 1.72 s |
 ///
-/// The last two lines are how long one member took to miss another that was frozen, 120 and 40 times with three or five of
-/// them on loopback, half of the times with four busy loops: the ignored test in `tests/members.rs` prints it. The other
-/// lines were measured apart. A node must be silent for a probe (200 ms) and the suspicion (4 × 200 ms) before it is dead,
-/// and can refute all that time. With half of these times, and twice as much gossip, sixty agents on two processors called
-/// each other dead for ever: `make bench-watch`. Faster fail-over is not gossip's task; a standby that watches the owner
-/// does that.
+/// The last two rows come from the ignored test in `tests/members.rs`. It froze one of three or five members on
+/// loopback, 120 and 40 times, half of them with four busy loops. The other rows were measured separately.
+///
+/// A node counts as dead after a probe (200 ms) and the suspicion (4 × 200 ms), and can refute that until then. With
+/// half of these times and twice as much gossip, sixty agents on two CPUs kept declaring each other dead
+/// (`make bench-watch`). Faster failover is the task of the failure detector.
 fn memberlist_options(keys: &GossipKeys) -> Options {
     Options::lan()
         .with_probe_interval(Duration::from_millis(200))
@@ -399,7 +351,8 @@ fn memberlist_options(keys: &GossipKeys) -> Options {
         // A node that comes back with another address is let in.
         .with_dead_node_reclaim_time(Duration::from_secs(1))
         // memberlist 0.8.5 forgets a dead member after this time, and can keep a wrong index of another one then. The
-        // last member panics at its next update. An hour outlasts a reboot, and still limits the state that joins exchange.
+        // last member panics at its next update. An hour outlasts a reboot, and still limits the state that joins
+        // exchange.
         .with_gossip_to_the_dead_time(Duration::from_hours(1))
         .with_encryption_algo(EncryptionAlgorithm::NoPadding)
         .with_gossip_verify_incoming(true)
@@ -421,7 +374,7 @@ async fn broadcast_meta(list: &GossipList) -> Result<(), GossipError> {
 }
 
 /// Also updates the addresses at which the members are reached.
-async fn read_live_members(list: &GossipList, routes: &AddressBook) -> LiveMembers {
+async fn read_live_members(list: &GossipList, address_book: &AddressBook) -> LiveMembers {
     let members = list.online_members().await;
     let live_members = members.iter().map(|node| {
         let name = node.id().to_string();
@@ -437,10 +390,8 @@ async fn read_live_members(list: &GossipList, routes: &AddressBook) -> LiveMembe
     });
 
     let live_members = live_members.collect();
-    routes.set_members(
-        &live_members,
-        members.iter().map(|node| (node.id().as_str(), *node.address())),
-    );
+    let initial_addresses = members.iter().map(|node| (node.id().as_str(), *node.address()));
+    address_book.set_members(&live_members, initial_addresses);
     live_members
 }
 
@@ -448,13 +399,13 @@ async fn read_live_members(list: &GossipList, routes: &AddressBook) -> LiveMembe
 async fn publish_members(
     list: GossipList,
     local: LocalDelegate,
-    routes: AddressBook,
+    address_book: AddressBook,
     notifier: ChangeNotifier,
     sender: watch::Sender<LiveMembers>,
 ) {
     loop {
         notifier.0.notified().await;
-        let current = read_live_members(&list, &routes).await;
+        let current = read_live_members(&list, &address_book).await;
         sender.send_if_modified(|before| {
             let is_changed = *before != current;
             if is_changed {
@@ -466,7 +417,7 @@ async fn publish_members(
 
         let members = list.online_members().await;
         let with_legacy_macs = members.iter().any(|node| meta::needs_legacy_macs(node.meta()));
-        if local.change(|state| state.with_legacy_macs = with_legacy_macs).1 {
+        if local.update_meta(|state| state.with_legacy_macs = with_legacy_macs).1 {
             let list = list.clone();
             tokio::spawn(async move { broadcast_meta(&list).await });
         }
@@ -513,7 +464,7 @@ impl EventDelegate for ChangeNotifier {
 #[derive(Clone)]
 struct LocalDelegate {
     meta: Arc<RwLock<LocalMeta>>,
-    admission: StreamLimiter,
+    limiter: StreamLimiter,
 }
 
 #[derive(Default)]
@@ -530,7 +481,7 @@ impl LocalDelegate {
     }
 
     /// Changes the metadata. Returns the number of subnets left out, and whether there is anything new to send.
-    fn change(&self, change: impl FnOnce(&mut LocalMeta)) -> (usize, bool) {
+    fn update_meta(&self, change: impl FnOnce(&mut LocalMeta)) -> (usize, bool) {
         let mut state = self.meta.write().unwrap_or_else(PoisonError::into_inner);
         change(&mut state);
         let EncodedMeta { bytes, omitted_subnets } = state.meta.encode(state.with_legacy_macs);
@@ -551,7 +502,7 @@ impl NodeDelegate for LocalDelegate {
     async fn notify_message(&self, message: Cow<'_, [u8]>) {
         let stream = str::from_utf8(&message).ok().and_then(|text| text.parse().ok());
         if let Some(stream) = stream {
-            self.admission.reserve(stream);
+            self.limiter.reserve(stream);
         }
     }
 }

@@ -22,8 +22,8 @@ use crate::vips::kernel::KernelSnapshot;
 /// Number of nodes that probe a node over each of its subnets. If they die with it, their predecessors in the ring
 /// detect its death a tenth of a second later.
 pub const PROBERS_PER_TARGET: usize = 2;
-/// Delay between neighbours in the ring when they check a node after an alert, unless they take over VIPs of it. A thousand simultaneous
-/// probes to a dead node would go to every port of a switch, and delay the takeover.
+/// Delay between neighbours in the ring when they check a node after an alert, unless they take over VIPs of it. A
+/// thousand simultaneous probes to a dead node would go to every port of a switch, and delay the takeover.
 const ALERT_STAGGER: Duration = Duration::from_millis(5);
 /// Link number of nodes in no subnet of this node.
 pub(crate) const ROUTED_LINK: u32 = 0;
@@ -50,9 +50,8 @@ pub fn assign_ring_targets(input: &AssignmentInput<'_>) -> ProbeAssignment {
     for (link, subnet) in input.subnets {
         let local_ip = subnet.addr();
         let on_link = input.build_ring(*link, |_, candidate| {
-            candidate
-                .address_in_subnet_of(local_ip)
-                .filter(|address| subnet.contains(address))
+            let address = candidate.address_in_subnet_of(local_ip)?;
+            subnet.contains(&address).then_some(address)
         });
         let is_continuous = input.families.contains(&Family::of(local_ip));
         assignment.extend(input.configure_ring(on_link, |_| is_continuous));
@@ -153,12 +152,8 @@ impl<'a> AssignmentInput<'a> {
             let state = ring.get(name).and_then(|target| self.peer_states.get(target));
             !is_gone && state != Some(&PeerState::Silent)
         };
-        ring_order
-            .iter()
-            .copied()
-            .filter(is_alive)
-            .take(PROBERS_PER_TARGET)
-            .collect()
+        let alive = ring_order.iter().copied().filter(is_alive);
+        alive.take(PROBERS_PER_TARGET).collect()
     }
 
     /// Nodes that have too few neighbours to probe them, in all of their subnets.
@@ -206,11 +201,7 @@ mod tests {
             };
             for (index, addresses) in addresses.into_iter().enumerate() {
                 let host = addresses.first().map_or(IpAddr::from([192, 0, 2, 1]), IpNet::addr);
-                let member = Member {
-                    name: node_name(index),
-                    addr: (host, 7934).into(),
-                    meta: NodeMeta::default(),
-                };
+                let member = Member::for_test(&node_name(index), &host.to_string(), NodeMeta::default());
                 cluster.live_members.insert(node_name(index), member);
                 let candidate = Candidate {
                     addresses: addresses.into_iter().collect(),

@@ -10,7 +10,8 @@ use tokio::time::timeout;
 const DAEMON_SET_NAME: &str = "lbnodeagent";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether the agents' DaemonSet stays. Without an answer it counts as staying: nobody can uninstall without the API server.
+/// Whether the agents' DaemonSet stays. Without an answer it counts as staying: nobody can uninstall without the API
+/// server.
 pub(crate) async fn is_restart_expected(client: &Client, namespace: &str) -> bool {
     let sets: Api<crds::Parsed<PartialObjectMeta<DaemonSet>>> = Api::namespaced(client.clone(), namespace);
     match timeout(REQUEST_TIMEOUT, sets.get(DAEMON_SET_NAME)).await {

@@ -1,12 +1,20 @@
 //! Sockets that listen on one address family each, so that a node without IPv6 works too.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use nix::errno::Errno;
 use socket2::{Domain, Socket, Type};
 
 const LISTEN_BACKLOG: i32 = 1024;
+
+/// A port at every address of the node.
+pub(crate) fn wildcard_addresses(port: u16) -> Vec<SocketAddr> {
+    vec![
+        (Ipv4Addr::UNSPECIFIED, port).into(),
+        (Ipv6Addr::UNSPECIFIED, port).into(),
+    ]
+}
 
 /// Binds a socket, which never blocks. A stream socket listens.
 pub(crate) fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {

@@ -11,13 +11,13 @@ mod address_cache;
 mod apply;
 mod connection;
 mod dummy;
+mod notifications;
 mod parse;
 mod requests;
-mod watch;
 
 pub use apply::{AddOutcome, AppliedChange};
 pub use connection::{AddressMark, KernelClient, KernelError};
-use connection::{await_ack, collect_responses, tolerate_existing};
+
 pub use decisions::placement::kernel::*;
 pub use dummy::{DummyKind, DummyLink, veth_peer_name};
 pub(crate) use requests::connect_netlink;

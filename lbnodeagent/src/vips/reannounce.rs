@@ -1,4 +1,5 @@
-//! Repeated announcements: every two minutes while a VIP is held, and at once when another node has announced it meanwhile.
+//! Repeated announcements: every two minutes while a VIP is held, and at once when another node has announced it
+//! meanwhile.
 //!
 //! A switch forgets a MAC after some minutes of silence. A gateway keeps its ARP entry for longer, and its packets are
 //! then flooded or lost. So an owner that only receives has to send periodically. An owner that was considered dead
@@ -14,7 +15,8 @@ use crate::vips::neighbor::AnnounceTarget;
 /// The local VIPs this node holds and announces.
 pub type AnnouncedVips = BTreeMap<IpAddr, AnnounceTarget>;
 
-/// Time from the end of a refresh to the next one: switches usually forget after five minutes (IEEE 802.1Q section 8.8.3).
+/// Time from the end of a refresh to the next one: switches usually forget after five minutes (IEEE 802.1Q section
+/// 8.8.3).
 const REFRESH_INTERVAL: Duration = Duration::from_mins(2);
 /// A refresh is split into batches, so that it causes no burst.
 const MAX_REFRESH_BATCHES: usize = 200;

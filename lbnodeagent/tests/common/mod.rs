@@ -3,14 +3,17 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 #![allow(dead_code)] // Each test binary compiles this module for itself and uses its own part.
 
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Child, Command};
 
-use lbnodeagent::vips::kernel::{AddOutcome, AddressChange, KernelClient, KernelError, VipAddress};
+use lbnodeagent::vips::kernel::{AddOutcome, AddressChange, KernelClient, KernelError, Link, VipAddress};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, recvfrom, socket};
 use serde_json::Value;
+
+pub(crate) const GOSSIP_KEY: &[u8] = b"8sb7ikA5qHwQQqxc";
 
 /// Runs a test on a thread in a network namespace of its own, with loopback up and a tokio runtime. Sockets and child
 /// processes made there stay there. Without the right to make namespaces the test fails.
@@ -31,13 +34,32 @@ pub(crate) fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {
 
 /// Runs `ip` in the namespace of the calling thread.
 pub(crate) fn ip(arguments: &str) -> String {
-    let output = Command::new("ip").args(arguments.split_whitespace()).output().unwrap();
-    assert!(
-        output.status.success(),
-        "ip {arguments}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    run_ip(&mut Command::new("ip"), arguments)
+}
+
+/// Appends the arguments to a command that runs `ip`, and returns its output.
+fn run_ip(command: &mut Command, arguments: &str) -> String {
+    let output = command.args(arguments.split_whitespace()).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "ip {arguments}: {stderr}");
     String::from_utf8(output.stdout).unwrap()
+}
+
+pub(crate) fn addr(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+pub(crate) async fn find_link(name: &str) -> Link {
+    let snapshot = KernelClient::connect().unwrap().snapshot().await.unwrap();
+    snapshot.link_by_name(name).unwrap().clone()
+}
+
+/// Creates the veth pair, and returns a connection to the kernel and the index of `eth0`.
+pub(crate) async fn kernel_with_eth0() -> (KernelClient, u32) {
+    create_veth_pair();
+    let kernel = KernelClient::connect().unwrap();
+    let index = kernel.snapshot().await.unwrap().link_by_name("eth0").unwrap().index;
+    (kernel, index)
 }
 
 /// The addresses of a link as `ip -j` shows them.
@@ -106,17 +128,10 @@ impl NeighborHost {
 
     pub(crate) fn ip(&self, arguments: &str) -> String {
         let target = self.0.id().to_string();
-        let output = Command::new("nsenter")
-            .args(["--net", "--target", &target, "ip"])
-            .args(arguments.split_whitespace())
-            .output()
-            .unwrap();
-        assert!(
-            output.status.success(),
-            "ip {arguments}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        String::from_utf8(output.stdout).unwrap()
+        run_ip(
+            Command::new("nsenter").args(["--net", "--target", &target, "ip"]),
+            arguments,
+        )
     }
 }
 

@@ -19,8 +19,8 @@ struct PacketKindLabel {
 }
 
 impl DetectorCounters {
-    /// Probes to agents, answers to theirs, probes to kernels, alerts about missing nodes, and dropped packets (bad signature, unknown
-    /// node or replay).
+    /// Probes to agents, answers to theirs, probes to kernels, alerts about missing nodes, and dropped packets (bad
+    /// signature, unknown node or replay).
     const PACKET_KINDS: [&str; 5] = ["probe", "answer", "kernel", "call", "refused"];
 
     pub fn register(&self, registry: &mut Registry) {

@@ -5,8 +5,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{HEARTBEAT_INTERVAL, packet};
+use super::packet;
 
+/// Applies while a node has few targets, and enough CPU time.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// How long one probe is answered for.
 const HEARTBEAT_LEASE: Duration = Duration::from_secs(1);
 /// A probe that would get fewer answers than this asks for one only.
@@ -14,7 +16,8 @@ const MIN_HEARTBEATS_PER_PROBE: u32 = 4;
 /// Several times the number of nodes that probe this one. Further probes are answered once.
 const MAX_SUBSCRIPTIONS: usize = 64;
 
-/// Number of answers to a probe with this interval, and of the sequence numbers that it reserves; one if it is answered once.
+/// Number of answers to a probe with this interval, and of the sequence numbers that it reserves; one if it is answered
+/// once.
 pub(super) fn answer_count(answer_interval: Duration) -> u32 {
     let answers = HEARTBEAT_LEASE.as_millis().checked_div(answer_interval.as_millis());
     answers.map_or(1, |answers| u32::try_from(answers).unwrap_or(1).max(1))
@@ -43,17 +46,17 @@ pub struct IncomingProbe {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct HeartbeatSender(Vec<Subscription>);
+pub(super) struct HeartbeatSender(Vec<HeartbeatSubscription>);
 
 #[derive(Clone, Copy, Debug)]
-struct Subscription {
+struct HeartbeatSubscription {
     probe: IncomingProbe,
     remaining: u32,
     next_at: Duration,
 }
 
 impl HeartbeatSender {
-    pub(super) fn probe(&mut self, now: Duration, mut probe: IncomingProbe) {
+    pub(super) fn subscribe(&mut self, now: Duration, mut probe: IncomingProbe) {
         // No agent requests a shorter interval.
         if !probe.answer_interval.is_zero() {
             probe.answer_interval = probe.answer_interval.max(HEARTBEAT_INTERVAL);
@@ -69,7 +72,7 @@ impl HeartbeatSender {
         } else {
             now
         };
-        self.0.push(Subscription {
+        self.0.push(HeartbeatSubscription {
             probe,
             remaining,
             next_at,
@@ -84,7 +87,7 @@ impl HeartbeatSender {
     pub(super) fn poll(&mut self, now: Duration) -> Vec<IncomingProbe> {
         let mut answered = Vec::new();
         self.0.retain_mut(
-            |Subscription {
+            |HeartbeatSubscription {
                  probe,
                  remaining,
                  next_at,
@@ -141,12 +144,12 @@ mod tests {
     #[test]
     fn heartbeats_are_aligned_and_last_a_second() {
         let mut heartbeats = HeartbeatSender::default();
-        heartbeats.probe(3 * MS, probe(7, Duration::ZERO));
+        heartbeats.subscribe(3 * MS, probe(7, Duration::ZERO));
         assert_eq!(drain(heartbeats), [(3 * MS, 7)]);
 
         let mut heartbeats = HeartbeatSender::default();
-        heartbeats.probe(3 * MS, probe(100, 50 * MS));
-        heartbeats.probe(49 * MS, probe(200, 50 * MS));
+        heartbeats.subscribe(3 * MS, probe(100, 50 * MS));
+        heartbeats.subscribe(49 * MS, probe(200, 50 * MS));
         let expected = (1..=20).flat_map(|tick| [100, 200].map(|first| (50 * MS * tick, first + u64::from(tick) - 1)));
         assert_eq!(drain(heartbeats), expected.collect::<Vec<_>>());
     }
@@ -155,7 +158,7 @@ mod tests {
     fn probe_flood_is_not_amplified() {
         let mut heartbeats = HeartbeatSender::default();
         for sequence in 0..10_000 {
-            heartbeats.probe(Duration::ZERO, probe(u64::MAX - sequence, 10 * MS));
+            heartbeats.subscribe(Duration::ZERO, probe(u64::MAX - sequence, 10 * MS));
         }
 
         assert_eq!(heartbeats.poll(Duration::ZERO).len(), 10_000 - MAX_SUBSCRIPTIONS);

@@ -1,7 +1,8 @@
 //! Packets of the failure detector: 52 bytes over UDP, authenticated with the gossip keys.
 //!
-//! This module owns the encoding and its keys, without sockets and time. Without a key nobody can create a packet, and a captured one is
-//! worthless: an answer counts only for a pending probe of this very process, and a probe or an alert is accepted once.
+//! This module owns the encoding and its keys, without sockets and time. Without a key nobody can create a packet, and
+//! a captured one is worthless: an answer counts only for a pending probe of this very process, and a probe or an alert
+//! is accepted once.
 
 use std::time::Duration;
 
@@ -9,6 +10,9 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
 
 use crate::liveness::members::GossipKeys;
+
+/// The UDP port on which agents receive these packets.
+pub const DETECTOR_PORT: u16 = 7935;
 
 /// Length of a packet in bytes.
 ///

@@ -1,7 +1,8 @@
 //! Replay protection: each probe is answered once.
 //!
-//! A process numbers its probes upwards. For each process this module keeps the highest number and which of the [`WINDOW_SIZE`] numbers below
-//! it have arrived, so that packets may overtake each other, as over two links (like RFC 4303 section 3.4.3).
+//! A process numbers its probes upwards. For each process this module keeps the highest number and which of the
+//! [`WINDOW_SIZE`] numbers below it have arrived, so that packets may overtake each other, as over two links (like RFC
+//! 4303 section 3.4.3).
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -3,26 +3,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{self, TryRecvError};
 use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
-use crds::Family as IpFamily;
+use crds::Family;
+use decisions::placement::peer_state::{NeighborProbe, PeerState, PeerStates, ProbeTarget};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, ppoll};
 use socket2::Type;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
-use super::packet::{DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
+use super::counters::DetectorCounters;
+use super::heartbeat::IncomingProbe;
+use super::monitor::{OutgoingMessage, ProbeAssignment, SUSPECT_PROBE_INTERVAL};
+use super::packet::{DETECTOR_PORT, DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
 use super::replay_window::ReplayWindow;
-use super::{
-    DETECTOR_PORT, DetectorCounters, FailureDetector, IncomingProbe, NeighborProbe, OutgoingMessage, PeerState,
-    PeerStates, ProbeAssignment, ProbeTarget, SUSPECT_PROBE_INTERVAL,
-};
+use super::state_machine::FailureDetector;
 use crate::liveness::allowlist::PeerAllowlist;
 use crate::liveness::members::GossipKeys;
 use crate::liveness::sockets;
@@ -58,10 +59,7 @@ impl DetectorConfig {
             keys,
             counters: DetectorCounters::default(),
             allowlist: PeerAllowlist::default(),
-            bind: vec![
-                (Ipv4Addr::UNSPECIFIED, DETECTOR_PORT).into(),
-                (Ipv6Addr::UNSPECIFIED, DETECTOR_PORT).into(),
-            ],
+            bind: sockets::wildcard_addresses(DETECTOR_PORT),
         }
     }
 }
@@ -84,7 +82,7 @@ pub enum DetectorError {
 /// Controls the detector's thread. Dropping it ends the thread.
 #[derive(Debug)]
 pub struct DetectorHandle {
-    commands: mpsc::Sender<Command>,
+    commands: mpsc::Sender<DetectorCommand>,
     /// Wakes the thread for a command. It must be dropped after `commands`: that wakes the thread, which finds the
     /// channel closed and ends.
     waker: UnixStream,
@@ -96,16 +94,16 @@ pub struct DetectorHandle {
 
 /// When this node was last probed, for each family.
 #[derive(Debug, Default)]
-struct LastProbed(Mutex<BTreeMap<IpFamily, Instant>>);
+struct LastProbed(Mutex<BTreeMap<Family, Instant>>);
 
 impl LastProbed {
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<IpFamily, Instant>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<Family, Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[derive(Debug)]
-enum Command {
+enum DetectorCommand {
     SetTargets(ProbeAssignment),
     /// Members to alert if a node does not answer.
     SetAlertRecipients(Vec<IpAddr>),
@@ -128,10 +126,7 @@ impl DetectorHandle {
         let mut udp_sockets = Vec::new();
         for bind in &config.bind {
             match sockets::bind(*bind, Type::DGRAM) {
-                Ok(socket) => udp_sockets.push(FamilySocket {
-                    family: IpFamily::of(bind.ip()),
-                    socket: socket.into(),
-                }),
+                Ok(socket) => udp_sockets.push((Family::of(bind.ip()), socket.into())),
                 Err(error) if sockets::is_ipv6_unavailable(*bind, &error) => {}
                 Err(source) => return Err(DetectorError::Bind { bind: *bind, source }),
             }
@@ -159,10 +154,16 @@ impl DetectorHandle {
             last_seen: last_seen_tx,
             taken_over: Arc::clone(&taken_over),
             last_probed: Arc::clone(&last_probed),
+            peer_states: states_tx,
+            sockets: udp_sockets,
+            detector: FailureDetector::default(),
+            replay_window: ReplayWindow::default(),
+            kernel_prober: KernelProber::default(),
+            alert_recipients: Vec::new(),
         };
         std::thread::Builder::new()
             .name("standby".into())
-            .spawn(move || worker.run(&udp_sockets, &command_rx, &wake_rx, &states_tx))
+            .spawn(move || worker.run(&command_rx, &wake_rx))
             .map_err(DetectorError::Start)?;
 
         Ok(Self {
@@ -175,28 +176,28 @@ impl DetectorHandle {
         })
     }
 
-    fn order(&self, order: Command) {
-        let _ = self.commands.send(order);
+    fn send_command(&self, command: DetectorCommand) {
+        let _ = self.commands.send(command);
         // If the socket is full, the thread has a wakeup pending.
         let _ = (&self.waker).write(&[0]);
     }
 
     pub fn set_targets(&self, assignment: ProbeAssignment) {
-        self.order(Command::SetTargets(assignment));
+        self.send_command(DetectorCommand::SetTargets(assignment));
     }
 
     /// Sets the addresses that get an alert if a node does not answer: those of all other members.
     pub fn set_alert_recipients(&self, members: Vec<IpAddr>) {
-        self.order(Command::SetAlertRecipients(members));
+        self.send_command(DetectorCommand::SetAlertRecipients(members));
     }
 
     pub fn reset_target(&self, target: ProbeTarget) {
-        self.order(Command::ResetTarget(target));
+        self.send_command(DetectorCommand::ResetTarget(target));
     }
 
     pub(crate) fn timings(&self) -> oneshot::Receiver<Vec<TargetTiming>> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        self.order(Command::ReportTimings(reply_tx));
+        self.send_command(DetectorCommand::ReportTimings(reply_tx));
         reply_rx
     }
 
@@ -211,7 +212,7 @@ impl DetectorHandle {
     }
 
     /// The families in which other nodes have probed this one in the last seconds.
-    pub(crate) fn probed_families(&self) -> BTreeSet<IpFamily> {
+    pub(crate) fn probed_families(&self) -> BTreeSet<Family> {
         let last_probed = self.last_probed.lock();
         let recent = last_probed.iter().filter(|(_, at)| at.elapsed() < RECENT_PROBE_WINDOW);
         recent.map(|(family, _)| *family).collect()
@@ -241,36 +242,24 @@ struct DetectorThread {
     last_seen: watch::Sender<BTreeMap<ProbeTarget, Instant>>,
     taken_over: Arc<Notify>,
     last_probed: Arc<LastProbed>,
+    peer_states: watch::Sender<PeerStates>,
+    sockets: Vec<(Family, UdpSocket)>,
+    detector: FailureDetector,
+    replay_window: ReplayWindow,
+    kernel_prober: KernelProber,
+    alert_recipients: Vec<IpAddr>,
 }
 
 impl DetectorThread {
     /// Uses plain system calls, since tokio needs twice as many. This loop is most of an idle agent's work.
-    fn run(
-        &self,
-        sockets: &[FamilySocket],
-        command_rx: &mpsc::Receiver<Command>,
-        mut wake_rx: &UnixStream,
-        states_tx: &watch::Sender<PeerStates>,
-    ) {
-        let mut detector = FailureDetector::default();
-        let mut replay_window = ReplayWindow::default();
-        let mut kernel_prober = KernelProber::default();
-        let mut members = Vec::new();
-        let mut revision = 0;
-
+    fn run(mut self, command_rx: &mpsc::Receiver<DetectorCommand>, mut wake_rx: &UnixStream) {
+        let mut published_revision = 0;
         loop {
-            let timeout = detector
-                .next_deadline()
-                .map(|at| at.saturating_sub(self.started.elapsed()));
-            let udp_fds = sockets.iter().map(|socket| socket.socket.as_fd());
-            let mut is_readable = wait_readable(
-                [wake_rx.as_fd()]
-                    .into_iter()
-                    .chain(udp_fds)
-                    .chain(kernel_prober.sockets()),
-                timeout,
-            )
-            .into_iter();
+            let deadline = self.detector.next_deadline();
+            let timeout = deadline.map(|at| at.saturating_sub(self.started.elapsed()));
+            let udp_fds = self.sockets.iter().map(|(_, socket)| socket.as_fd());
+            let fds = std::iter::once(wake_rx.as_fd()).chain(udp_fds);
+            let mut is_readable = wait_readable(fds.chain(self.kernel_prober.sockets()), timeout).into_iter();
             if is_readable.next() == Some(true) {
                 let _ = wake_rx.read(&mut [0; 64]);
             }
@@ -278,54 +267,59 @@ impl DetectorThread {
             // Handle all input before any target can time out.
             loop {
                 match command_rx.try_recv() {
-                    Ok(command) => self.handle_command(&mut detector, &mut members, command),
+                    Ok(command) => self.handle_command(command),
                     Err(TryRecvError::Empty) => break,
                     Err(TryRecvError::Disconnected) => return,
                 }
             }
-
-            for (socket, _) in sockets.iter().zip(is_readable).filter(|(_, is_readable)| *is_readable) {
-                self.read_packets(socket, &mut detector, &mut replay_window);
+            for index in 0..self.sockets.len() {
+                if is_readable.next() == Some(true) {
+                    self.read_packets(index);
+                }
             }
-            kernel_prober.read_claims(|(link, ip, mac)| {
-                detector.handle_kernel_answer(self.started.elapsed(), link, ip, mac);
+            self.kernel_prober.read_claims(|(link, ip, mac)| {
+                self.detector
+                    .handle_kernel_answer(self.started.elapsed(), link, ip, mac);
             });
 
             let now = self.started.elapsed();
-            for message in detector.poll(now) {
-                self.send_message(&message, sockets, &members, &mut kernel_prober, now);
+            for message in self.detector.poll(now) {
+                self.send_message(message, now);
             }
-            kernel_prober.close_when_idle(now);
+            self.kernel_prober.close_when_idle(now);
 
-            if revision == detector.revision() {
-                continue;
+            if published_revision != self.detector.revision() {
+                published_revision = self.detector.revision();
+                self.publish_states();
             }
-            revision = detector.revision();
-            self.counters.false_alarms.inc_by(detector.take_false_alarms());
-
-            let last_seen = detector.last_seen();
-            self.last_seen
-                .send_replace(last_seen.map(|(target, at)| (target, self.started + at)).collect());
-            states_tx.send_if_modified(|published| {
-                let peer_states = detector.peer_states();
-                let is_changed = *published != peer_states;
-                if is_changed {
-                    log_state_changes(published, &peer_states);
-                    *published = peer_states;
-                }
-                is_changed
-            });
         }
     }
 
-    fn handle_command(&self, detector: &mut FailureDetector, members: &mut Vec<IpAddr>, command: Command) {
+    fn publish_states(&mut self) {
+        self.counters.false_alarms.inc_by(self.detector.take_false_alarms());
+        let last_seen = self.detector.last_seen();
+        let last_seen = last_seen.map(|(target, at)| (target, self.started + at));
+        self.last_seen.send_replace(last_seen.collect());
+
+        self.peer_states.send_if_modified(|published| {
+            let peer_states = self.detector.peer_states();
+            let is_changed = *published != peer_states;
+            if is_changed {
+                log_state_changes(published, &peer_states);
+                *published = peer_states;
+            }
+            is_changed
+        });
+    }
+
+    fn handle_command(&mut self, command: DetectorCommand) {
         let now = self.started.elapsed();
         match command {
-            Command::SetAlertRecipients(recipients) => *members = recipients,
-            Command::SetTargets(assignment) => detector.set_targets(now, &assignment),
-            Command::ResetTarget(target) => detector.reset_target(now, &target),
-            Command::ReportTimings(reply_tx) => {
-                let timings = detector.timings().map(|(target, since, timeout)| TargetTiming {
+            DetectorCommand::SetAlertRecipients(recipients) => self.alert_recipients = recipients,
+            DetectorCommand::SetTargets(assignment) => self.detector.set_targets(now, &assignment),
+            DetectorCommand::ResetTarget(target) => self.detector.reset_target(now, &target),
+            DetectorCommand::ReportTimings(reply_tx) => {
+                let timings = self.detector.timings().map(|(target, since, timeout)| TargetTiming {
                     target,
                     since: self.started + since,
                     timeout,
@@ -335,13 +329,23 @@ impl DetectorThread {
         }
     }
 
-    fn read_packets(&self, socket: &FamilySocket, detector: &mut FailureDetector, replay_window: &mut ReplayWindow) {
+    fn read_packets(&mut self, socket_index: usize) {
         let mut buffer = [0; PACKET_LEN + 1];
         for _ in 0..MAX_READS_PER_POLL {
-            match socket.socket.recv_from(&mut buffer) {
+            let Some((_, socket)) = self.sockets.get(socket_index) else {
+                return;
+            };
+            match socket.recv_from(&mut buffer) {
                 Ok((length, from)) => {
-                    let bytes = buffer.get(..length).unwrap_or_default();
-                    self.handle_packet(bytes, from, detector, replay_window);
+                    let packet = DetectorPacket::decode(buffer.get(..length).unwrap_or_default(), &self.keys);
+                    let is_accepted = packet.is_some_and(|packet| self.accept_packet(&packet, from));
+                    if !is_accepted && self.counters.count_packet("refused") == 0 {
+                        tracing::warn!(
+                            %from,
+                            "dropped a standby packet: bad signature, unknown node or replay; further ones are not \
+                             logged"
+                        );
+                    }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 // A delayed error of an earlier send.
@@ -350,81 +354,48 @@ impl DetectorThread {
         }
     }
 
-    fn handle_packet(
-        &self,
-        bytes: &[u8],
-        from: SocketAddr,
-        detector: &mut FailureDetector,
-        replay_window: &mut ReplayWindow,
-    ) {
-        let is_admitted = |replay_window: &mut ReplayWindow, packet: &DetectorPacket| {
-            self.allowlist.allows_subnet(from.ip()) && replay_window.check_and_record(packet.session, packet.sequence)
-        };
+    /// Passes an authenticated packet to the detector. Returns false if the packet is refused.
+    fn accept_packet(&mut self, packet: &DetectorPacket, from: SocketAddr) -> bool {
+        let (now, session, sequence) = (self.started.elapsed(), packet.session, packet.sequence);
+        // Anybody can replay a captured packet.
+        let mut admit =
+            || self.allowlist.allows_subnet(from.ip()) && self.replay_window.check_and_record(session, sequence);
 
-        match DetectorPacket::decode(bytes, &self.keys) {
-            Some(packet) if packet.kind == PacketKind::Answer && packet.session == self.session => {
-                detector.handle_agent_answer(self.started.elapsed(), packet.sequence);
-            }
-            // Anybody can replay a captured packet.
-            Some(
-                packet @ DetectorPacket {
-                    kind: PacketKind::Probe(answer_interval),
-                    ..
-                },
-            ) if packet.node == self.node && is_admitted(replay_window, &packet) => {
+        match packet.kind {
+            PacketKind::Answer if session == self.session => self.detector.handle_agent_answer(now, sequence),
+            PacketKind::Probe(answer_interval) if packet.node == self.node && admit() => {
                 let probe = IncomingProbe {
                     source: from,
-                    session: packet.session,
-                    sequence: packet.sequence,
+                    session,
+                    sequence,
                     answer_interval,
                 };
-                detector.asked(self.started.elapsed(), probe);
-                self.last_probed.lock().insert(IpFamily::of(from.ip()), Instant::now());
+                self.detector.handle_probe(now, probe);
+                self.last_probed.lock().insert(Family::of(from.ip()), Instant::now());
                 if packet.has_taken_over {
                     self.taken_over.notify_one();
                 }
             }
-            Some(
-                packet @ DetectorPacket {
-                    kind: PacketKind::Alert(silence),
-                    ..
-                },
-            ) if is_admitted(replay_window, &packet) => {
-                detector.handle_alert(self.started.elapsed(), &packet.node, silence)
-            }
-            _ => {
-                if self.counters.count_packet("refused") == 0 {
-                    tracing::warn!(%from, "dropped a standby packet: bad signature, unknown node or replay; further ones are not logged");
-                }
-            }
+            PacketKind::Alert(silence) if admit() => self.detector.handle_alert(now, &packet.node, silence),
+            _ => return false,
         }
+        true
     }
 
-    fn send_message(
-        &self,
-        message: &OutgoingMessage,
-        sockets: &[FamilySocket],
-        members: &[IpAddr],
-        kernel_prober: &mut KernelProber,
-        now: Duration,
-    ) {
-        let send_to = |to: SocketAddr, bytes: &[u8]| {
-            if let Some(socket) = sockets.iter().find(|socket| socket.family == IpFamily::of(to.ip())) {
-                socket.send(bytes, to);
-            }
+    fn send_message(&mut self, message: OutgoingMessage, now: Duration) {
+        let new_packet = |kind, sequence, node| DetectorPacket {
+            kind,
+            has_taken_over: false,
+            session: self.session,
+            sequence,
+            node,
         };
 
         match message {
             OutgoingMessage::Answer { to, session, sequence } => {
-                let packet = DetectorPacket {
-                    kind: PacketKind::Answer,
-                    has_taken_over: false,
-                    session: *session,
-                    sequence: *sequence,
-                    node: self.node,
-                };
-                send_to(*to, &packet.encode(&self.keys));
-                self.counters.count_packet("answer");
+                let mut packet = new_packet(PacketKind::Answer, sequence, self.node);
+                packet.session = session;
+                self.send_packet(&packet.encode(&self.keys), to, "answer");
             }
             OutgoingMessage::Probe {
                 node,
@@ -433,46 +404,41 @@ impl DetectorThread {
                 answer_interval,
                 has_taken_over,
             } => {
-                let packet = DetectorPacket {
-                    kind: PacketKind::Probe(*answer_interval),
-                    has_taken_over: *has_taken_over,
-                    session: self.session,
-                    sequence: *sequence,
-                    node: node_id(node),
-                };
-                send_to((*address, DETECTOR_PORT).into(), &packet.encode(&self.keys));
-                self.counters.count_packet("probe");
+                let mut packet = new_packet(PacketKind::Probe(answer_interval), sequence, node_id(&node));
+                packet.has_taken_over = has_taken_over;
+                self.send_packet(&packet.encode(&self.keys), (address, DETECTOR_PORT).into(), "probe");
             }
             OutgoingMessage::Alert {
                 node,
                 sequence,
                 silence,
             } => {
+                let members = self.alert_recipients.len();
                 tracing::info!(
                     node,
                     ?silence,
-                    members = members.len(),
+                    members,
                     "node does not answer: alerting the other members"
                 );
-                let packet = DetectorPacket {
-                    kind: PacketKind::Alert(*silence),
-                    has_taken_over: false,
-                    session: self.session,
-                    sequence: *sequence,
-                    node: node_id(node),
-                };
                 // Signed once for all members, since each of them waits for it.
-                let bytes = packet.encode(&self.keys);
-                for member in members {
-                    send_to((*member, DETECTOR_PORT).into(), &bytes);
-                    self.counters.count_packet("call");
+                let bytes = new_packet(PacketKind::Alert(silence), sequence, node_id(&node)).encode(&self.keys);
+                for member in &self.alert_recipients {
+                    self.send_packet(&bytes, (*member, DETECTOR_PORT).into(), "call");
                 }
             }
             OutgoingMessage::KernelProbe { link, neighbor_probe } => {
-                kernel_prober.send_probe(*link, neighbor_probe, now);
+                self.kernel_prober.send_probe(link, &neighbor_probe, now);
                 self.counters.count_packet("kernel");
             }
         }
+    }
+
+    /// Sends at once or not at all: a packet that cannot be sent counts as lost, and the next one follows soon.
+    fn send_packet(&self, bytes: &[u8], to: SocketAddr, kind_label: &'static str) {
+        if let Some((_, socket)) = self.sockets.iter().find(|(family, _)| *family == Family::of(to.ip())) {
+            let _ = socket.send_to(bytes, to);
+        }
+        self.counters.count_packet(kind_label);
     }
 }
 
@@ -486,23 +452,14 @@ fn wait_readable<'a>(sockets: impl Iterator<Item = BorrowedFd<'a>>, timeout: Opt
         Err(errno) => {
             static LOGGED: Once = Once::new();
             LOGGED.call_once(|| {
-                tracing::warn!(%errno, "the kernel refuses to wait for packets: the standby watch looks for them every 10 ms");
+                tracing::warn!(
+                    %errno,
+                    "the kernel refuses to wait for packets: the standby watch looks for them every 10 ms"
+                );
             });
             std::thread::sleep(SUSPECT_PROBE_INTERVAL);
             vec![true; sockets.len()]
         }
-    }
-}
-
-struct FamilySocket {
-    family: IpFamily,
-    socket: UdpSocket,
-}
-
-impl FamilySocket {
-    /// Sends at once or not at all: a packet that cannot be sent counts as lost, and the next one follows soon.
-    fn send(&self, bytes: &[u8], to: SocketAddr) {
-        let _ = self.socket.send_to(bytes, to);
     }
 }
 
@@ -517,7 +474,10 @@ fn log_state_changes(before: &PeerStates, current: &PeerStates) {
         match (previous, verdict) {
             (_, PeerState::Silent) => tracing::warn!(node, link, %address, "neither agent nor kernel answers"),
             (_, PeerState::Node) => {
-                tracing::warn!(node, link, %address, "the agent does not answer, its node does: was it stopped, or is UDP port 7935 closed?");
+                tracing::warn!(
+                    node, link, %address,
+                    "the agent does not answer, its node does: was it stopped, or is UDP port 7935 closed?"
+                );
             }
             (Some(PeerState::Silent | PeerState::Node), PeerState::Agent) => {
                 tracing::info!(node, link, %address, "the agent answers again");
@@ -537,27 +497,19 @@ struct KernelProber {
 }
 
 impl KernelProber {
-    fn send_probe(&mut self, link: u32, neighbor_probe: &NeighborProbe, now: Duration) {
+    fn send_probe(&mut self, link: u32, probe: &NeighborProbe, now: Duration) {
         self.last_used = now;
-        let slot = if neighbor_probe.ip.is_ipv4() {
-            &mut self.v4
-        } else {
-            &mut self.v6
-        };
-        if slot.is_none() {
-            *slot = ClaimListener::open(neighbor_probe.ip.is_ipv4()).ok();
+        let is_v4 = probe.ip.is_ipv4();
+        let listener = if is_v4 { &mut self.v4 } else { &mut self.v6 };
+        if listener.is_none() {
+            *listener = ClaimListener::open(is_v4).ok();
         }
         if self.announcer.is_none() {
             self.announcer = NeighborAnnouncer::open().ok();
         }
 
-        let NeighborProbe {
-            ip,
-            mac,
-            own_mac,
-            own_ip,
-        } = *neighbor_probe;
-        let frame = match (ip, own_ip) {
+        let (mac, own_mac) = (probe.mac, probe.own_mac);
+        let frame = match (probe.ip, probe.own_ip) {
             (IpAddr::V4(ip), _) => arp_probe(own_mac, ip, Some(mac)).to_vec(),
             (IpAddr::V6(ip), IpAddr::V6(own)) => unicast_solicitation(own_mac, own, ip, mac).to_vec(),
             (IpAddr::V6(ip), IpAddr::V4(_)) => dad_solicitation(own_mac, ip, Some(mac)).to_vec(),

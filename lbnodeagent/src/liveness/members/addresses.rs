@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{LiveMembers, PeerAddresses};
+use decisions::placement::api_cache::PeerAddresses;
 
-/// Addresses of the Nodes: those in the API server, and those of interfaces that an agent has reported. The latter count for as long as
-/// the Node exists, since a node that gossip considers dead may still run.
+use super::member::LiveMembers;
+
+/// Addresses of the Nodes: those in the API server, and those of interfaces that an agent has reported. The latter
+/// count for as long as the Node exists, since a node that gossip considers dead may still run.
 #[derive(Debug, Default)]
 pub struct NodeAddresses(BTreeMap<String, BTreeSet<IpAddr>>);
 
@@ -45,12 +47,7 @@ mod tests {
             subnets: subnets.iter().map(|text| text.parse().unwrap()).collect(),
             ..NodeMeta::default()
         };
-        let member = Member {
-            name: name.into(),
-            addr: (ip(addr), 7934).into(),
-            meta,
-        };
-        (name.into(), member)
+        Member::for_test(name, addr, meta).into_entry()
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-pub use decisions::placement::api_cache::PeerAddresses;
+use decisions::placement::api_cache::PeerAddresses;
 use futures::future::join_all;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -24,11 +24,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_PEERS_PER_ROUND: usize = 5;
 
 impl Membership {
-    /// Joins the peers that are not members: every second at first and after the peers have changed, then every five. A peer that is a
-    /// member already costs nothing. Ends when this node has left; continues with the last peers when the sender is gone.
+    /// Joins the peers that are not members: every second at first and after the peers have changed, then every five. A
+    /// peer that is a member already costs nothing. Ends when this node has left; continues with the last peers when
+    /// the sender is gone.
     ///
-    /// The reason why a peer cannot be joined is logged once. For peers that run and do not let this node join, as with another key, see
-    /// [`Membership::refusal`].
+    /// The reason why a peer cannot be joined is logged once. For peers that run and do not let this node join, as with
+    /// another key, see [`Membership::join_refusal`].
     pub async fn keep_joined(&self, mut peers: watch::Receiver<PeerAddresses>) {
         let mut fast_until = Instant::now() + FAST_RETRY_PERIOD;
         let mut logged = BTreeSet::new();
@@ -41,11 +42,8 @@ impl Membership {
 
             let missing = self.missing_peers(&peers.borrow());
             logged.retain(|(name, _)| missing.iter().any(|(peer, _)| peer == name));
-            let round = missing
-                .iter()
-                .cycle()
-                .skip(offset)
-                .take(missing.len().min(MAX_PEERS_PER_ROUND));
+            let count = missing.len().min(MAX_PEERS_PER_ROUND);
+            let round = missing.iter().cycle().skip(offset).take(count);
             offset = offset.wrapping_add(MAX_PEERS_PER_ROUND) % missing.len().max(1);
             let attempts = round.map(async |(name, addresses)| (name, self.join_any_address(addresses).await));
 
@@ -57,10 +55,16 @@ impl Membership {
                     Err(GossipError::Left) => return,
                     Err(error) if logged.insert((name.clone(), refusal)) => match refusal {
                         Some(JoinRefusal::WrongKey) => {
-                            tracing::warn!(node = name, %error, "peer does not let this node in: does it have another gossip key?");
+                            tracing::warn!(
+                                node = name, %error,
+                                "peer does not let this node in: does it have another gossip key?"
+                            );
                         }
                         Some(JoinRefusal::NoResponse) => {
-                            tracing::warn!(node = name, %error, "peer accepts connections but does not answer, will try again");
+                            tracing::warn!(
+                                node = name, %error,
+                                "peer accepts connections but does not answer, will try again"
+                            );
                         }
                         None => tracing::warn!(node = name, %error, "cannot join peer, will try again"),
                     },
@@ -88,20 +92,17 @@ impl Membership {
         let missing = missing.map(|(name, ips)| {
             let mut ips = ips.clone();
             ips.sort_by_key(|ip| ip.is_ipv4() != self.address.is_ipv4());
-            let port = self.address.port();
-            (
-                name.clone(),
-                ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect(),
-            )
+            let addresses = ips.into_iter().map(|ip| SocketAddr::new(ip, self.address.port()));
+            (name.clone(), addresses.collect())
         });
         missing.collect()
     }
 
-    /// Joins a peer through the first of its addresses that answers. Also returns why an agent that runs there does not let this node
-    /// join.
+    /// Joins a peer through the first of its addresses that answers. Also returns why an agent that runs there does not
+    /// let this node join.
     ///
-    /// If the peer is silent in one family, the other family is not tried. Gossip would go on in the first one, find the peer dead again,
-    /// and addresses would move each time.
+    /// If the peer is silent in one family, the other family is not tried. Gossip would go on in the first one, find
+    /// the peer dead again, and addresses would move each time.
     async fn join_any_address(&self, addresses: &[SocketAddr]) -> (Result<(), GossipError>, Option<JoinRefusal>) {
         let mut worst = (Ok(()), None);
         let mut silent_family = None;
@@ -109,25 +110,19 @@ impl Membership {
             if silent_family.is_some_and(|is_ipv4| is_ipv4 != address.is_ipv4()) {
                 continue;
             }
-            let error = match self.join_peer(*address).await {
-                Err(error @ GossipError::Join { .. }) => error,
+            let (error, failure) = match self.join(*address).await {
+                Err(error @ GossipError::Join { failure, .. }) => (error, failure),
                 other => return (other, None),
             };
 
-            let refusal = match error {
-                GossipError::Join {
-                    failure: JoinFailure::KeyMismatch,
-                    ..
-                } => Some(JoinRefusal::WrongKey),
-                GossipError::Join {
-                    failure: JoinFailure::NoResponse,
-                    ..
-                } => {
+            let refusal = match failure {
+                JoinFailure::KeyMismatch => Some(JoinRefusal::WrongKey),
+                JoinFailure::NoResponse => {
                     silent_family = Some(address.is_ipv4());
                     accepts_connections(*address).await.then_some(JoinRefusal::NoResponse)
                 }
                 // An agent that is starting may listen a moment later.
-                _ => None,
+                JoinFailure::PortClosed | JoinFailure::Unreachable => None,
             };
 
             if worst.0.is_ok() || refusal > worst.1 {

@@ -1,7 +1,7 @@
 //! Metadata of a node in gossip: at most 512 bytes.
 //!
-//! This module owns the encoding. Agents of different releases run side by side during an upgrade, so each must be able to read the
-//! others: see [`NodeMeta`] before you add anything.
+//! This module owns the encoding. Agents of different releases run side by side during an upgrade, so each must be able
+//! to read the others: see [`NodeMeta`] before you add anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,8 +13,8 @@ use crate::vips::neighbor::frame::Mac;
 /// Most bytes a node's metadata may have (`META_MAX_SIZE` of memberlist, as of `HashiCorp`'s).
 pub const MAX_META_LEN: usize = 512;
 
-/// Version of the layout below. Agents reject every other version and then treat the node as one without subnets, so raising it puts
-/// addresses on two nodes during an upgrade. Add an extension instead.
+/// Version of the layout below. Agents reject every other version and then treat the node as one without subnets, so
+/// raising it puts addresses on two nodes during an upgrade. Add an extension instead.
 const VERSION: u8 = 1;
 const HEADER_LEN: usize = 10;
 const FLAG_LEAVING: u8 = 0x01;
@@ -31,7 +31,8 @@ const ENTRY_EXTENSION: u8 = 128 + V6_PREFIX_OFFSET;
 const EXTENSION_MARKER: u8 = 0xfe;
 /// Kinds of extensions are below this: `fe80::/10` is link-local.
 const EXTENSION_KIND_LIMIT: u8 = 0x80;
-/// Extension: an Ethernet address (6), then which subnets it belongs to (8, a bit for each, the lowest for the first subnet).
+/// Extension: an Ethernet address (6), then which subnets it belongs to (8, a bit for each, the lowest for the first
+/// subnet).
 const EXT_MAC: u8 = 1;
 /// Extension: the number of the subnet, counted from 0, in which this node receives gossip now (1).
 const EXT_GOSSIP_ADDRESS: u8 = 2;
@@ -49,18 +50,22 @@ const ENTRY_LEGACY_MAC: u8 = 255;
 
 /// State of a node that all members know.
 ///
-/// **Encoding**: version (1), flags (bit 0 leaving, bit 1 drained, bit 2 starting, bit 3 answering; the upper four count how often
-/// the node has given back), instance generation (8, big endian), then entries. The first byte of an entry is a prefix length: 0 to 32
-/// for an IPv4 subnet, 64 to 192 for an IPv6 subnet. This node's own address in that subnet follows (4 or 16 bytes).
+/// **Encoding**: version (1), flags (bit 0 leaving, bit 1 drained, bit 2 starting, bit 3 has a forwarding table;
+/// the upper four count handbacks), instance generation (8, big endian), then entries. The first byte of an entry is a
+/// prefix length: 0 to 32 for an IPv4 subnet, 64 to 192 for an IPv6 subnet. This node's own address in that subnet
+/// follows (4 or 16 bytes).
 ///
-/// **To extend it**, add a kind of extension: an entry for the single IPv6 address `fe` (1), kind (1, below 128), data (14). All
-/// releases accept it: those that do not know extensions take it for a subnet in which no address is. Extensions follow the subnets.
-/// Decoders ignore kinds that they do not know, and everything from the first byte on that starts no entry they know.
+/// **To extend it**, add a kind of extension: an entry for the single IPv6 address `fe` (1), kind (1, below 128), data
+/// (14). All releases accept it: those that do not know extensions take it for a subnet in which no address is.
+/// Extensions follow the subnets. Decoders ignore kinds that they do not know, and everything from the first byte on
+/// that starts no entry they know.
 ///
-/// Agents that know no extensions write Ethernet addresses as 255 (1), the address (6), the number of subnets (1) and their indexes
-/// (1 each), and reject whatever else is no subnet. [`NodeMeta::encode`] adds entries of that form while there are such agents.
+/// Agents that know no extensions write Ethernet addresses as 255 (1), the address (6), the number of subnets (1) and
+/// their indexes (1 each), and reject whatever else is no subnet. [`NodeMeta::encode`] adds entries of that form while
+/// there are such agents.
 ///
-/// A dual-stack interface takes 39 bytes: 12 of them fit. If there is no room, Ethernet addresses are left out before subnets.
+/// A dual-stack interface takes 39 bytes: 12 of them fit. If there is no room, Ethernet addresses are left out before
+/// subnets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // Independent flags.
 pub struct NodeMeta {
@@ -77,18 +82,20 @@ pub struct NodeMeta {
     pub has_proxy_rules: bool,
     /// kube-proxy or its replacement reports on its health port that it works.
     pub is_proxy_healthy: bool,
-    /// The agent reads `nodeSelector` and `preferredNodes` of ServiceGroups, and labels in `purelb.io/node-affinity`. While one does not,
-    /// no agent elects by them, or two nodes would announce an address, or none.
+    /// The agent reads `nodeSelector` and `preferredNodes` of ServiceGroups, and labels in `purelb.io/node-affinity`.
+    /// While one does not, no agent elects by them, or two nodes would announce an address, or none.
     pub reads_selectors: bool,
     /// The same for the condition `purelb.io/NodeSelector` of Services.
     pub reads_recorded_selectors: bool,
-    /// Packets to all ports of addresses reach a node with a Pod, whichever node receives them: this node forwards them, and serves those that
-    /// others forward. While one does not, Services with policy Local need a Pod on the node that has their address.
+    /// Packets to all ports of addresses reach a node with a Pod, whichever node receives them: this node forwards
+    /// them, and serves those that others forward. While one does not, Services with policy Local need a Pod on the
+    /// node that has their address.
     pub reaches_pods: bool,
     /// The node's table answers probes, and its agent elects by `has_forwarding_failed`. While one does not, no agent
     /// does.
     pub answers_probes: bool,
-    /// Forwarding fails on this node, or has failed not long ago. Without a setting, addresses with the policy Local follow their Pods.
+    /// Forwarding fails on this node, or has failed not long ago. Without a setting, addresses with the policy Local
+    /// follow their Pods.
     pub has_forwarding_failed: bool,
     /// Counts how often the node has released VIPs that another node may have held all the time, modulo
     /// [`NodeMeta::HANDBACK_MODULUS`]. It had wrongly considered that node dead, or received two changes of objects out
@@ -100,7 +107,8 @@ pub struct NodeMeta {
     pub subnets: BTreeSet<IpNet>,
     /// Ethernet addresses by the node's own addresses.
     pub macs: BTreeMap<IpAddr, Mac>,
-    /// The address at which the node receives gossip, if its address has changed since its agent started. One of `subnets`.
+    /// The address at which the node receives gossip, if its address has changed since its agent started. One of
+    /// `subnets`.
     pub moved_to: Option<IpAddr>,
 }
 
@@ -137,7 +145,8 @@ enum MetaEntry<'a> {
     LegacyMac(Mac, &'a [u8]),
 }
 
-/// The first entry, and the bytes behind it. `None` at the end, and at a first byte that a later release may have introduced.
+/// The first entry, and the bytes behind it. `None` at the end, and at a first byte that a later release may have
+/// introduced.
 fn next_entry(bytes: &[u8]) -> Result<Option<(MetaEntry<'_>, &[u8])>, MetaError> {
     let Some((first, rest)) = bytes.split_first() else {
         return Ok(None);
@@ -461,11 +470,8 @@ mod tests {
 
         for (name, meta, with_legacy_macs, expected) in rows {
             let encoded = meta.encode(with_legacy_macs);
-            assert_eq!(
-                (encoded.bytes.as_slice(), encoded.omitted_subnets),
-                (expected, 0),
-                "{name}"
-            );
+            assert_eq!(encoded.bytes, expected, "{name}");
+            assert_eq!(encoded.omitted_subnets, 0, "{name}");
             assert_eq!(NodeMeta::decode(expected), Ok(meta), "{name}");
         }
 
@@ -482,6 +488,7 @@ mod tests {
     fn decode_as_old_agent(bytes: &[u8], reads_macs: bool) -> Option<(BTreeSet<IpNet>, BTreeMap<IpAddr, Mac>)> {
         let (mut subnets, mut macs) = (Vec::new(), BTreeMap::new());
         let mut rest = bytes.get(10..).filter(|_| bytes[0] == 1)?;
+
         while let [first, after @ ..] = rest {
             rest = match first {
                 0..=32 => {
@@ -677,7 +684,11 @@ mod tests {
             let mac = |(subnet, index): (&IpNet, u8)| (subnet.addr(), [2, 0, 0, 0, 0, index % links]);
             let macs = subnets.iter().zip(0..).map(mac).collect();
             let moved_to = subnets.first().map(IpNet::addr);
-            let meta = NodeMeta { is_leaving, is_drained, is_starting, has_forwarding_table, has_proxy_rules, is_proxy_healthy, reads_selectors, reads_recorded_selectors, reaches_pods, answers_probes, has_forwarding_failed, handback_count, generation, subnets, macs, moved_to };
+            let meta = NodeMeta {
+                is_leaving, is_drained, is_starting, has_forwarding_table, has_proxy_rules, is_proxy_healthy,
+                reads_selectors, reads_recorded_selectors, reaches_pods, answers_probes, has_forwarding_failed,
+                handback_count, generation, subnets, macs, moved_to,
+            };
 
             let encoded = meta.encode(with_legacy_macs);
             prop_assert!(encoded.bytes.len() <= MAX_META_LEN);

@@ -26,8 +26,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout_at};
 
 use super::admission::{AdmissionError, GossipStream, StreamLimiter};
-use super::{LiveMembers, Member};
+use super::member::{LiveMembers, Member};
 use crate::liveness::sockets::{bind, is_ipv6_unavailable};
+
+/// Port for gossip, TCP and UDP, as `PureLB` uses it.
+pub const GOSSIP_PORT: u16 = 7934;
 
 /// Each packet may have 64 KiB, whoever sent it, so the queue takes up to 8 MiB. The kernel buffers further ones.
 const MAX_QUEUED_PACKETS: usize = 128;
@@ -73,8 +76,8 @@ pub(super) struct AddressBook(Arc<RwLock<AddressTable>>);
 struct AddressTable {
     /// This node's addresses. Streams come from the first one of their family, by which peers know this node.
     local: Vec<IpAddr>,
-    /// By the address that memberlist knows: for each member that started with it, the addresses to try, in this order. There are
-    /// two such members if one has changed its address and another node has it now.
+    /// By the address that memberlist knows: for each member that started with it, the addresses to try, in this order.
+    /// There are two such members if one has changed its address and another node has it now.
     members: HashMap<SocketAddr, Vec<Vec<SocketAddr>>>,
 }
 
@@ -122,20 +125,20 @@ fn member_addresses(member: &Member) -> Vec<SocketAddr> {
     std::iter::once(member.addr).chain(other_family).collect()
 }
 
-/// Whether this node has an address, as far as the kernel's routes say.
+/// Whether this node has an address, according to the kernel's routes.
 pub(super) fn is_local_address(address: IpAddr) -> bool {
     let source = || {
-        let any = SocketAddr::new(unspecified(address.is_ipv4()), 0);
+        let any = SocketAddr::new(wildcard_ip(address.is_ipv4()), 0);
         let socket = StdUdpSocket::bind(any)?;
         // Sends nothing.
-        socket.connect((address, super::GOSSIP_PORT))?;
+        socket.connect((address, GOSSIP_PORT))?;
         socket.local_addr()
     };
     // The kernel uses one source for all loopback addresses.
     address.is_loopback() || source().is_ok_and(|source| source.ip() == address)
 }
 
-fn unspecified(is_ipv4: bool) -> IpAddr {
+fn wildcard_ip(is_ipv4: bool) -> IpAddr {
     if is_ipv4 {
         IpAddr::from([0; 4])
     } else {
@@ -401,7 +404,10 @@ async fn accept_streams(
 fn log_refused_stream(from: IpAddr, reason: AdmissionError) {
     match reason {
         AdmissionError::UnknownAddress => {
-            tracing::warn!(%from, "refused a gossip stream: its address belongs to no Node; further ones are not logged");
+            tracing::warn!(
+                %from,
+                "refused a gossip stream: its address belongs to no Node; further ones are not logged"
+            );
         }
         AdmissionError::TooManyStreams => {
             tracing::warn!(%from, "refused a gossip stream: too many are open; further ones are not logged");
@@ -417,15 +423,17 @@ mod tests {
     use crate::liveness::allowlist::PeerAllowlist;
     use crate::liveness::members::NodeMeta;
 
-    fn member(address: &str, subnets: &[&str]) -> Member {
-        Member {
-            name: address.into(),
-            addr: address.parse().unwrap(),
-            meta: NodeMeta {
-                subnets: subnets.iter().map(|text| text.parse().unwrap()).collect(),
+    fn member(name: &str, ip: &str, subnets: &[&str]) -> (String, Member) {
+        let subnets = subnets.iter().map(|text| text.parse().unwrap()).collect();
+        Member::for_test(
+            name,
+            ip,
+            NodeMeta {
+                subnets,
                 ..NodeMeta::default()
             },
-        }
+        )
+        .into_entry()
     }
 
     #[test]
@@ -437,11 +445,8 @@ mod tests {
 
         let live_members: LiveMembers = [
             // The node had the address 192.0.2.1, which the second one has now.
-            (
-                "a".into(),
-                member("192.0.2.7:7934", &["192.0.2.7/24", "2001:db8::7/64"]),
-            ),
-            ("b".into(), member("192.0.2.1:7934", &["192.0.2.1/24"])),
+            member("a", "192.0.2.7", &["192.0.2.7/24", "2001:db8::7/64"]),
+            member("b", "192.0.2.1", &["192.0.2.1/24"]),
         ]
         .into();
         let initial_addresses = [("a", first), ("b", first), ("gone", gossip_addr("192.0.2.9"))];

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::KernelAddress;
-use super::VipAddress;
+use decisions::placement::kernel::{KernelAddress, VipAddress};
 
 #[derive(Debug, Default)]
 pub(super) struct AddressCache(Mutex<CacheState>);

@@ -1,10 +1,13 @@
 //! Applies changes of addresses, idempotently and in batches.
 
 use std::collections::BTreeSet;
-use std::io;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crds::Family;
+use decisions::placement::kernel::{
+    ADDRESS_METRIC, ADDRESS_PROTOCOL, AddressChange, AddressLifetime, IPVS_INTERFACE, KernelAddress, VipAddress,
+};
 use nix::errno::Errno;
 use rtnetlink::AddressMessageBuilder;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
@@ -13,10 +16,8 @@ use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, CacheInfo,
 };
 
+use super::connection::{AddressMark, KernelClient, KernelError, tolerate_existing};
 use super::parse::INFINITY_LIFE_TIME;
-use super::{ADDRESS_METRIC, ADDRESS_PROTOCOL, IPVS_INTERFACE, KernelAddress};
-use super::{AddressChange, AddressLifetime, VipAddress};
-use super::{AddressMark, KernelClient, KernelError, tolerate_existing};
 
 /// Flags of a request for an address that is not there yet.
 const CREATE_FLAGS: u16 = NLM_F_CREATE | NLM_F_EXCL;
@@ -47,34 +48,30 @@ impl KernelClient {
     /// Applies changes in batches: all additions, then replacements, then removals. A failed change does not hold up
     /// the others. Within each kind, results are in the given order.
     pub async fn apply(&self, changes: &[AddressChange]) -> Vec<AppliedChange> {
-        let mut applied = Vec::with_capacity(changes.len());
-        applied.extend(self.apply_additions(changes).await);
-
-        if let Err(error) = self.protect_secondaries(changes).await {
-            tracing::warn!(%error, "cannot list the addresses that the kernel would remove together with a VIP");
-        }
-        if let Err(error) = self.move_to_ipvs_interface(changes).await {
-            tracing::warn!(%error, "open connections may pause until kube-proxy looks at all addresses");
-        }
-
-        for change in changes {
-            let result = match change {
-                AddressChange::Refresh(vip) => self.request_add(vip, true),
-                AddressChange::Replace { old_prefix_len, new } => self.replace_address(*old_prefix_len, new),
-                AddressChange::Add(_) | AddressChange::Remove { .. } => continue,
-            };
-            let result = result.map(|()| None);
-            applied.push(AppliedChange {
-                change: *change,
-                result,
-            });
-        }
+        let mut applied = self.apply_additions(changes).await;
 
         let removals = changes.iter().filter_map(|change| match *change {
             AddressChange::Remove { link, ip, prefix_len } => Some((link, ip, prefix_len)),
             _ => None,
         });
         let removals: Vec<_> = removals.collect();
+        if let Err(error) = self.protect_secondaries(changes).await {
+            tracing::warn!(%error, "cannot list the addresses that the kernel would remove together with a VIP");
+        }
+        if let Err(error) = self.move_to_ipvs_interface(&removals).await {
+            tracing::warn!(%error, "open connections may pause until kube-proxy looks at all addresses");
+        }
+
+        for &change in changes {
+            let result = match change {
+                AddressChange::Refresh(vip) => self.request_add(&vip, true),
+                AddressChange::Replace { old_prefix_len, new } => self.replace_address(old_prefix_len, &new),
+                AddressChange::Add(_) | AddressChange::Remove { .. } => continue,
+            };
+            let result = result.map(|()| None);
+            applied.push(AppliedChange { change, result });
+        }
+
         let results = self.request_removals(&removals);
         let removed = removals.into_iter().zip(results);
         applied.extend(removed.map(|((link, ip, prefix_len), result)| AppliedChange {
@@ -100,14 +97,11 @@ impl KernelClient {
         let mut results: Vec<(VipAddress, Result<AddOutcome, KernelError>)> = vips.into_iter().zip(results).collect();
 
         // One dump covers all addresses that exist already.
-        let exists = |result: &Result<AddOutcome, KernelError>| matches!(result, Err(error) if error.has_errno(&[Errno::EEXIST]));
-        if results.iter().any(|(_, result)| exists(result)) {
+        if results.iter().any(|(_, result)| is_existing_error(result)) {
             match self.list_addresses().await {
                 Ok(actual) => {
-                    for (vip, result) in &mut results {
-                        if exists(result) {
-                            *result = self.reconcile_existing(vip, &actual);
-                        }
+                    for (vip, result) in results.iter_mut().filter(|(_, result)| is_existing_error(result)) {
+                        *result = self.reconcile_existing(vip, &actual);
                     }
                 }
                 Err(error) => tracing::warn!(%error, "cannot check whether this agent added the existing addresses"),
@@ -165,19 +159,13 @@ impl KernelClient {
     /// Prevents that other addresses are removed with a managed one. When the primary IPv4 address of a subnet is
     /// removed, the kernel removes all others too, including the node's own, unless the link has `promote_secondaries`.
     async fn protect_secondaries(&self, changes: &[AddressChange]) -> Result<(), KernelError> {
-        let is_v4 = |change: &&AddressChange| matches!(change.key().1, IpAddr::V4(_));
         // A /32 has no secondaries.
-        let removes_subnet_address = |change: &&AddressChange| match change {
+        let removed = changes.iter().filter(|change| match change {
             AddressChange::Add(_) | AddressChange::Refresh(_) => false,
             AddressChange::Replace { old_prefix_len, .. } => *old_prefix_len < 32,
             AddressChange::Remove { prefix_len, .. } => *prefix_len < 32,
-        };
-        let removed: BTreeSet<(u32, IpAddr)> = changes
-            .iter()
-            .filter(is_v4)
-            .filter(removes_subnet_address)
-            .map(AddressChange::key)
-            .collect();
+        });
+        let removed: BTreeSet<_> = removed.map(AddressChange::key).filter(|(_, ip)| ip.is_ipv4()).collect();
         if removed.is_empty() {
             return Ok(());
         }
@@ -186,11 +174,8 @@ impl KernelClient {
         let primaries = actual
             .iter()
             .filter(|address| !address.is_secondary && removed.contains(&(address.link, address.ip)));
-        let has_secondaries = |primary: &&KernelAddress| {
-            actual
-                .iter()
-                .any(|other| other.is_secondary && other.is_in_same_subnet(primary))
-        };
+        let secondaries = || actual.iter().filter(|address| address.is_secondary);
+        let has_secondaries = |primary: &&KernelAddress| secondaries().any(|other| other.is_in_same_subnet(primary));
         let links: BTreeSet<u32> = primaries.filter(has_secondaries).map(|address| address.link).collect();
 
         for link in links {
@@ -202,31 +187,24 @@ impl KernelClient {
     /// If kube-proxy is in IPVS mode, adds removed addresses to its interface. kube-proxy does so itself at its next
     /// full sync, within half a minute. Until then the kernel would forward the packets of connections that are open
     /// here. kube-proxy removes addresses that no Service has.
-    async fn move_to_ipvs_interface(&self, changes: &[AddressChange]) -> Result<(), KernelError> {
-        let removed: Vec<IpAddr> = changes
-            .iter()
-            .filter(|change| is_removal(change))
-            .map(|change| change.key().1)
-            .collect();
-        if removed.is_empty() {
+    async fn move_to_ipvs_interface(&self, removals: &[(u32, IpAddr, u8)]) -> Result<(), KernelError> {
+        if removals.is_empty() {
             return Ok(());
         }
-
         let Some(link) = self.find_link(IPVS_INTERFACE).await? else {
             return Ok(());
         };
 
-        let requests = removed.iter().map(|ip| {
-            let message = base_message(link.index, *ip, Family::of(*ip).bits());
-            RouteNetlinkMessage::NewAddress(message)
-        });
-        let results = self.requests.send_batched(CREATE_FLAGS, requests).into_iter();
-        let to_result = |(ip, result): (&IpAddr, io::Result<()>)| {
-            let result =
-                result.map_err(|reason| KernelError::refused(format_args!("add {ip} to {IPVS_INTERFACE}"), reason));
-            tolerate_existing(result)
-        };
-        removed.iter().zip(results).try_for_each(to_result)
+        let ips = removals.iter().map(|(_, ip, _)| *ip);
+        let messages = ips
+            .clone()
+            .map(|ip| base_message(link.index, ip, Family::of(ip).bits()));
+        let requests = messages.map(RouteNetlinkMessage::NewAddress);
+        for (ip, result) in ips.zip(self.requests.send_batched(CREATE_FLAGS, requests)) {
+            let operation = format_args!("add {ip} to {IPVS_INTERFACE}");
+            tolerate_existing(result.map_err(|reason| KernelError::refused(operation, reason)))?;
+        }
+        Ok(())
     }
 
     fn request_add(&self, vip: &VipAddress, in_place: bool) -> Result<(), KernelError> {
@@ -295,8 +273,8 @@ impl KernelClient {
     }
 }
 
-const fn is_removal(change: &AddressChange) -> bool {
-    matches!(change, AddressChange::Remove { .. })
+fn is_existing_error(result: &Result<AddOutcome, KernelError>) -> bool {
+    matches!(result, Err(error) if error.has_errno(&[Errno::EEXIST]))
 }
 
 /// Index, address, prefix and, for IPv4 wider than /31, the broadcast address.

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, TryStreamExt, pin_mut};
+use decisions::placement::kernel::{KernelAddress, KernelSnapshot};
+use futures::{StreamExt, TryStreamExt};
 use nix::errno::Errno;
 use rtnetlink::Handle;
 use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
@@ -19,15 +20,13 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::address_cache::AddressCache;
+use super::notifications::{NotificationSocket, RECEIVE_BUFFER_SIZE};
+use super::parse;
 use super::requests::BatchSocket;
-use super::{KernelAddress, KernelSnapshot};
-use super::{address_cache, parse, watch};
 
 /// Longest time to wait for the kernel's answer. It answers within the system call; only a lost answer takes longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Requested size in bytes, for long dumps and bursts of notifications. `net.core.rmem_max` caps it.
-pub(super) const RECEIVE_BUFFER_SIZE: usize = 4 * 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
@@ -97,8 +96,9 @@ impl AddressMark {
         release.map_or(Self::Protocol, Self::for_release)
     }
 
-    /// `IFA_PROTO` came with Linux 5.18, and from 6.4 on the kernel changes it for an IPv4 address that is there already. Earlier ones ignore the
-    /// attribute silently, so that an address which another load balancer left would never be marked.
+    /// `IFA_PROTO` came with Linux 5.18, and from 6.4 on the kernel changes it for an IPv4 address that is there
+    /// already. Earlier ones ignore the attribute silently, so that an address which another load balancer left would
+    /// never be marked.
     fn for_release(release: &str) -> Self {
         let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
         match (numbers.next(), numbers.next()) {
@@ -114,7 +114,7 @@ pub struct KernelClient {
     pub(super) handle: Handle,
     pub(super) requests: BatchSocket,
     changed: Arc<Notify>,
-    pub(super) cache: Arc<address_cache::AddressCache>,
+    pub(super) cache: Arc<AddressCache>,
     pub(super) mark: AddressMark,
     tasks: [JoinHandle<()>; 2],
 }
@@ -137,8 +137,8 @@ impl KernelClient {
     /// Lets tests use the mark for old kernels on new ones.
     pub fn connect_with_mark(mark: AddressMark) -> Result<Self, KernelError> {
         let changed = Arc::new(Notify::new());
-        let cache = Arc::new(address_cache::AddressCache::default());
-        let notifications = watch::NotificationSocket::open().map_err(KernelError::Socket)?;
+        let cache = Arc::new(AddressCache::default());
+        let notifications = NotificationSocket::open().map_err(KernelError::Socket)?;
         let requests = BatchSocket::open().map_err(KernelError::Socket)?;
 
         let (mut connection, handle, _) = rtnetlink::new_connection().map_err(KernelError::Socket)?;
@@ -146,7 +146,7 @@ impl KernelClient {
         // Both are for speed: the kernel then dumps only the table and link asked for, and drops no answer. Neither is
         // needed.
         let _ = socket.set_netlink_get_strict_chk(true);
-        let _ = socket.set_rx_buf_sz(i32::try_from(RECEIVE_BUFFER_SIZE).unwrap_or(i32::MAX));
+        let _ = socket.set_rx_buf_sz(RECEIVE_BUFFER_SIZE);
 
         let tasks = [
             tokio::spawn(connection),
@@ -176,12 +176,10 @@ impl KernelClient {
     pub async fn snapshot(&self) -> Result<KernelSnapshot, KernelError> {
         let ignored_before = self.cache.ignored_notifications();
         let mut request = LinkMessage::default();
-        request
-            .attributes
-            .push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
-        let links = self
-            .dump_all("list links", &RouteNetlinkMessage::GetLink(request))
-            .await?;
+        let skip_stats = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
+        request.attributes.push(skip_stats);
+        let request = RouteNetlinkMessage::GetLink(request);
+        let links = self.dump_all("list links", &request).await?;
         let links = links.into_iter().filter_map(|message| match message {
             RouteNetlinkMessage::NewLink(link) => Some(parse::link(&link)),
             _ => None,
@@ -205,8 +203,7 @@ impl KernelClient {
             links: links.collect(),
             addresses,
             default_routes,
-            damped_subnets: std::collections::BTreeSet::new(),
-            fallback_links: Vec::new(),
+            ..KernelSnapshot::default()
         })
     }
 
@@ -231,10 +228,8 @@ impl KernelClient {
         message.header.table = RouteHeader::RT_TABLE_MAIN;
         message.header.kind = RouteType::Unicast;
 
-        let routes = match self
-            .dump_all("list routes", &RouteNetlinkMessage::GetRoute(message))
-            .await
-        {
+        let request = RouteNetlinkMessage::GetRoute(message);
+        let routes = match self.dump_all("list routes", &request).await {
             // A kernel without the family, or without a route of it yet.
             Err(error) if error.has_errno(&[Errno::EAFNOSUPPORT, Errno::EOPNOTSUPP, Errno::ENOENT]) => Vec::new(),
             other => other?,
@@ -268,7 +263,7 @@ impl KernelClient {
                     }
                 }
             });
-            collect_responses(operation, responses).await
+            await_response(operation, responses.try_collect()).await
         })
         .await
     }
@@ -291,24 +286,10 @@ async fn retry_interrupted_dump<T>(
     }
 }
 
-pub(super) async fn collect_responses<T>(
-    operation: &str,
-    messages: impl Stream<Item = Result<T, rtnetlink::Error>>,
-) -> Result<Vec<T>, KernelError> {
-    let collect = async {
-        pin_mut!(messages);
-        messages.try_collect().await
-    };
-    timeout(RESPONSE_TIMEOUT, collect)
-        .await
-        .map_err(|_| KernelError::Timeout(operation.to_owned()))?
-        .map_err(|error| KernelError::from_rtnetlink(operation, error))
-}
-
-pub(super) async fn await_ack(
+pub(super) async fn await_response<T>(
     operation: impl fmt::Display,
-    request: impl Future<Output = Result<(), rtnetlink::Error>>,
-) -> Result<(), KernelError> {
+    request: impl Future<Output = Result<T, rtnetlink::Error>>,
+) -> Result<T, KernelError> {
     timeout(RESPONSE_TIMEOUT, request)
         .await
         .map_err(|_| KernelError::Timeout(operation.to_string()))?

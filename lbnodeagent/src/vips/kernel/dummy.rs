@@ -1,13 +1,15 @@
 //! The interface for routed VIPs, `kube-lb0`: a dummy link, or a veth pair if the kernel has no dummy links.
 
+use decisions::placement::kernel::Link;
+use futures::TryStreamExt;
 use nix::errno::Errno;
 use rtnetlink::packet_core::DefaultNla;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{AfSpecUnspec, LinkAttribute};
 use rtnetlink::{LinkDummy, LinkUnspec, LinkVeth};
 
-use super::Link;
-use super::{KernelClient, KernelError, await_ack, collect_responses, parse, tolerate_existing};
+use super::connection::{KernelClient, KernelError, await_response, tolerate_existing};
+use super::parse;
 
 /// Longest interface name in bytes (`IFNAMSIZ` less the final NUL, `linux/if.h`).
 const MAX_INTERFACE_NAME_LEN: usize = 15;
@@ -79,7 +81,7 @@ impl KernelClient {
         }
         if !link.is_up || is_new {
             let request = self.handle.link().change(change.build()).execute();
-            await_ack(format_args!("set {name} up"), request).await?;
+            await_response(format_args!("set {name} up"), request).await?;
         }
 
         if let Err(error) = self.promote_secondaries(link.index).await {
@@ -99,7 +101,7 @@ impl KernelClient {
             return Ok(());
         };
         let request = self.handle.link().del(link.index).execute();
-        match await_ack(format_args!("remove {name}"), request).await {
+        match await_response(format_args!("remove {name}"), request).await {
             Err(error) if error.has_errno(&[Errno::ENODEV]) => Ok(()),
             other => other,
         }
@@ -107,7 +109,7 @@ impl KernelClient {
 
     pub(super) async fn find_link(&self, name: &str) -> Result<Option<Link>, KernelError> {
         let request = self.handle.link().get().match_name(name).execute();
-        match collect_responses("find a link", request).await {
+        match await_response("find a link", request.try_collect::<Vec<_>>()).await {
             Ok(messages) => Ok(messages.first().map(parse::link)),
             Err(error) if error.has_errno(&[Errno::ENODEV]) => Ok(None),
             Err(error) => Err(error),
@@ -116,7 +118,7 @@ impl KernelClient {
 
     async fn create_dummy(&self, name: &str) -> Result<Link, KernelError> {
         let dummy = self.handle.link().add(LinkDummy::new(name).build());
-        match await_ack(format_args!("create dummy link {name}"), dummy.execute()).await {
+        match await_response(format_args!("create dummy link {name}"), dummy.execute()).await {
             Err(error) if error.has_errno(&[Errno::EOPNOTSUPP]) => {
                 // The peer of a pair that was renamed would be in the way.
                 let orphan = self.find_link(&veth_peer_name(name)).await?;
@@ -125,7 +127,7 @@ impl KernelClient {
                 }
                 let pair = LinkVeth::new(name, &veth_peer_name(name)).build();
                 let request = self.handle.link().add(pair).execute();
-                tolerate_existing(await_ack(format_args!("create veth pair {name}"), request).await)?;
+                tolerate_existing(await_response(format_args!("create veth pair {name}"), request).await)?;
             }
             other => tolerate_existing(other)?,
         }
@@ -138,7 +140,7 @@ impl KernelClient {
     async fn set_peer_up_without_arp(&self, name: &str) -> Result<(), KernelError> {
         let change = LinkUnspec::new_with_name(name).arp(false).up().build();
         let request = self.handle.link().change(change).execute();
-        await_ack(format_args!("set {name} up"), request).await
+        await_response(format_args!("set {name} up"), request).await
     }
 
     pub(super) async fn promote_secondaries(&self, index: u32) -> Result<(), KernelError> {
@@ -153,7 +155,7 @@ impl KernelClient {
             .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Other(inet)]))
             .build();
         let request = self.handle.link().change(change).execute();
-        await_ack("promote secondary addresses", request).await
+        await_response("promote secondary addresses", request).await
     }
 }
 

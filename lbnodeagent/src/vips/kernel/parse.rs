@@ -3,12 +3,11 @@
 use std::net::IpAddr;
 
 use crds::Family;
+use decisions::placement::kernel::{ADDRESS_METRIC, ADDRESS_PROTOCOL, DefaultRoute, KernelAddress, Link};
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
-
-use super::{ADDRESS_METRIC, ADDRESS_PROTOCOL, DefaultRoute, KernelAddress, Link};
 
 /// The lifetime, in seconds, of a permanent address (`net/addrconf.h`).
 pub(super) const INFINITY_LIFE_TIME: u32 = u32::MAX;
@@ -61,7 +60,7 @@ pub(super) fn address(message: &AddressMessage) -> Option<KernelAddress> {
             AddressAttribute::Protocol(origin) => protocol = Some(u8::from(*origin)).filter(|p| *p != 0),
             AddressAttribute::RoutePriority(priority) => metric = Some(*priority),
             AddressAttribute::CacheInfo(cache) => {
-                expires_in = Some(cache.ifa_valid).filter(|seconds| *seconds != INFINITY_LIFE_TIME)
+                expires_in = Some(cache.ifa_valid).filter(|seconds| *seconds != INFINITY_LIFE_TIME);
             }
             _ => {}
         }

@@ -44,7 +44,7 @@ impl BatchSocket {
                 *next_sequence = next_sequence.wrapping_add(1);
             }
 
-            let sent = exchange(socket, &bytes, |response| {
+            let sent = send_and_receive(socket, &bytes, |response| {
                 let response =
                     NetlinkMessage::<RouteNetlinkMessage>::deserialize(response).map_err(io::Error::other)?;
                 // A response to an earlier call has a sequence number out of range.
@@ -78,7 +78,7 @@ pub(crate) fn connect_netlink(protocol: isize) -> io::Result<Socket> {
 
 /// Sends requests through a non-blocking socket and reads the responses. The kernel has queued all of them when `send`
 /// returns.
-pub(crate) fn exchange(
+pub(crate) fn send_and_receive(
     socket: &Socket,
     requests: &[u8],
     mut on_response: impl FnMut(&[u8]) -> io::Result<()>,

@@ -2,15 +2,17 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use decisions::placement::neighbor::{AnnounceSchedule, AnnounceTarget};
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, sendto, socket};
-
-use super::{AnnounceSchedule, AnnounceTarget, AnnouncementCounters};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
 
 /// Retries for a full buffer or transmit queue: 50 ms in all.
 const MAX_SEND_ATTEMPTS: u32 = 25;
@@ -32,6 +34,46 @@ pub enum AnnounceError {
         #[source]
         source: io::Error,
     },
+}
+
+/// Frames sent, and those that could not be. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct AnnouncementCounters {
+    garps: Counter,
+    garp_errors: Counter,
+    advertisements: Counter,
+    advertisement_errors: Counter,
+}
+
+impl AnnouncementCounters {
+    pub fn register(&self, registry: &mut Registry) {
+        registry.register("garp_sent", "Gratuitous ARP frames sent", self.garps.clone());
+        registry.register(
+            "garp_errors",
+            "Gratuitous ARP packets that could not be sent",
+            self.garp_errors.clone(),
+        );
+        registry.register(
+            "na_sent",
+            "Unsolicited neighbour advertisements sent",
+            self.advertisements.clone(),
+        );
+        registry.register(
+            "na_errors",
+            "Neighbour advertisements that could not be sent",
+            self.advertisement_errors.clone(),
+        );
+    }
+
+    fn record(&self, ip: IpAddr, is_sent: bool) {
+        let counter = match (ip.is_ipv4(), is_sent) {
+            (true, true) => &self.garps,
+            (true, false) => &self.garp_errors,
+            (false, true) => &self.advertisements,
+            (false, false) => &self.advertisement_errors,
+        };
+        counter.inc();
+    }
 }
 
 /// Sends announcements, from any number of tasks at a time, through one packet socket.
@@ -83,16 +125,19 @@ impl NeighborAnnouncer {
     pub async fn announce_repeatedly(
         &self,
         target: AnnounceTarget,
-        repetition: AnnounceSchedule,
+        schedule: AnnounceSchedule,
         is_owner: impl Fn() -> bool,
     ) -> u32 {
         let mut sent = 0;
-        for wait in repetition.delays() {
+        for wait in schedule.delays() {
             if !wait.is_zero() {
                 tokio::time::sleep(wait).await;
             }
             if !is_owner() {
-                tracing::debug!(vip = %target.ip, link = target.link, sent, "VIP has left this node: announcements end");
+                tracing::debug!(
+                    vip = %target.ip, link = target.link, sent,
+                    "VIP has left this node: announcements end"
+                );
                 break;
             }
 

@@ -1,7 +1,8 @@
 //! Counters of gossip: bytes, and packets that do not decrypt.
 //!
-//! memberlist counts bytes through the crate `metrics`, and logs an event for each packet that it cannot read. Anybody who reaches the
-//! port could fill the disk with those, so the events are counted instead, and only the first is logged.
+//! memberlist counts bytes through the crate `metrics`, and logs an event for each packet that it cannot read. Anybody
+//! who reaches the port could fill the disk with those, so the events are counted instead, and only the first is
+//! logged.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -28,29 +29,17 @@ struct TrafficLabels {
     over: &'static str,
 }
 
+impl TrafficLabels {
+    const fn new(direction: &'static str, over: &'static str) -> Self {
+        Self { direction, over }
+    }
+}
+
 /// The names of memberlist's counters, and their labels here.
 const MEMBERLIST_COUNTERS: [(&str, TrafficLabels); 3] = [
-    (
-        "memberlist.packet.sent",
-        TrafficLabels {
-            direction: "sent",
-            over: "udp",
-        },
-    ),
-    (
-        "memberlist.packet.received",
-        TrafficLabels {
-            direction: "received",
-            over: "udp",
-        },
-    ),
-    (
-        "memberlist.stream.sent",
-        TrafficLabels {
-            direction: "sent",
-            over: "tcp",
-        },
-    ),
+    ("memberlist.packet.sent", TrafficLabels::new("sent", "udp")),
+    ("memberlist.packet.received", TrafficLabels::new("received", "udp")),
+    ("memberlist.stream.sent", TrafficLabels::new("sent", "tcp")),
 ];
 
 /// Counts of one process. Cheap to clone.

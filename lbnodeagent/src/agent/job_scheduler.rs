@@ -1,84 +1,26 @@
-//! Background jobs: work that takes too long for a step. The agent decides when a job is due, the host runs it, and its
-//! result is an input.
+//! Decides when each background job is due, and records the results in the context.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crds::lbnode::LBNodeStatus;
-use daemon::ApiError;
 
 use super::context::Context;
-use crate::bgp::status::DaemonSocket;
-use crate::dataplane::bypass::jobs::{BypassChange, BypassWriter, SuspectProber};
-use crate::dataplane::bypass::{BypassedPorts, SuspectNode, SuspectNodes};
-use crate::dataplane::forwarding::health::HopProbe;
-use crate::dataplane::forwarding::{CHECK_INTERVAL, ForwardingCheck};
-use crate::dataplane::kube_proxy::{ProxyHealth, ProxyProbeResult, ProxyRulesTracker};
+use super::job::{Job, JobResult};
+use crate::dataplane::bypass::jobs::{BypassWriter, SuspectProber};
+use crate::dataplane::bypass::{BypassedPorts, SuspectNodes};
+use crate::dataplane::forwarding::CHECK_INTERVAL;
+use crate::dataplane::kube_proxy::{ProxyHealth, ProxyRulesTracker};
 use crate::dataplane::port_filter::TableFingerprint;
-use crate::report::bgp_monitor::{DaemonMonitor, DaemonSnapshot};
+use crate::report::bgp_monitor::DaemonMonitor;
 use crate::report::lbnode::{OwnerNode, StatusWriter};
 use crate::timer::JobTimer;
 
 /// Time between probes of the API server while no other node is reachable.
 const API_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PORT_FILTER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-
-#[derive(Debug)]
-pub enum Job {
-    /// Write the LBNode, after the previous write has ended.
-    WriteLbNode(Option<OwnerNode>, Arc<LBNodeStatus>),
-    /// Probe a node that may be dead.
-    ProbeSuspect(String, SuspectNode),
-    /// Have new connections bypass Pods of dead nodes.
-    UpdateBypass(BypassChange),
-    /// Run these probes, and read the table that forwards packets.
-    CheckForwarding(Vec<HopProbe>),
-    /// Check whether the table of the port filter still has this fingerprint.
-    CheckPortFilter(TableFingerprint),
-    ProbeApiServer,
-    /// Probe this health port of kube-proxy.
-    ProbeProxy(u16),
-    /// Look for kube-proxy's rules in the kernel.
-    ReadProxyRules,
-    /// Read the routes of these VIPs from the routing daemon.
-    ReadRoutes(DaemonSocket, BTreeSet<IpAddr>),
-}
-
-impl Job {
-    /// A write of the LBNode, which belongs to this node's Node.
-    pub(super) fn write_lbnode(ctx: &Context, status: Arc<LBNodeStatus>) -> Self {
-        let owner = ctx.cluster.node_uid(ctx.node_name()).map(|uid| OwnerNode {
-            node: ctx.node_name().to_owned(),
-            uid: uid.to_owned(),
-        });
-        Self::WriteLbNode(owner, status)
-    }
-}
-
-#[derive(Debug)]
-pub enum JobResult {
-    /// Whether the LBNode was written.
-    LbNode(Result<(), ApiError>),
-    /// Whether a suspect has answered.
-    Suspect(String, SuspectNode, bool),
-    /// Whether the kernel bypasses the dead Pods.
-    Bypass(io::Result<()>),
-    /// The state of the table that forwards packets.
-    Forwarding(ForwardingCheck),
-    /// The expected fingerprint of the port filter, if the kernel has another one.
-    PortFilter(Option<TableFingerprint>),
-    /// Whether the API server has answered.
-    ApiServer(bool),
-    /// The answer of kube-proxy.
-    Proxy(ProxyProbeResult),
-    /// Whether kube-proxy's rules are in the kernel, if that is known. An agent needs this before its first step.
-    ProxyRules(Option<bool>),
-    /// The state of the routing daemon.
-    Routes(DaemonSnapshot),
-}
 
 /// The state of the agent's parts that determines which jobs are needed.
 pub(super) struct JobInputs<'a> {
@@ -110,17 +52,13 @@ impl JobScheduler {
     pub(super) fn start_due_jobs(&mut self, ctx: &mut Context, inputs: &JobInputs<'_>) -> Vec<Job> {
         let now = ctx.now.uptime;
         let mut jobs = Vec::from_iter(self.bypass.next_change(now, inputs.bypassed).map(Job::UpdateBypass));
-        let suspects = self
-            .suspects
-            .start_due_probes(now, inputs.suspects, &mut ctx.job_results.suspect_answers);
-        jobs.extend(
-            suspects
-                .into_iter()
-                .map(|(name, suspect)| Job::ProbeSuspect(name, suspect)),
-        );
+        let answers = &mut ctx.job_results.suspect_answers;
+        for (name, suspect) in self.suspects.start_due_probes(now, inputs.suspects, answers) {
+            jobs.push(Job::ProbeSuspect(name, suspect));
+        }
 
         if let Some(status) = inputs.status.filter(|status| self.lbnode.start_if_due(now, status)) {
-            jobs.push(Job::write_lbnode(ctx, status.clone()));
+            jobs.push(lbnode_write_job(ctx, status.clone()));
         }
         if let Some(daemon) = &ctx.settings.routing_daemon
             && self.routes.start_if_due(now, !inputs.routed.is_empty())
@@ -148,26 +86,24 @@ impl JobScheduler {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        let timers = [
-            &self.api_server,
-            &self.forwarding,
-            &self.proxy_probe,
-            &self.proxy_rules_check,
-        ]
-        .map(JobTimer::next_deadline);
-        let others = [
+        let deadlines = [
             self.lbnode.next_deadline(),
             self.suspects.next_deadline(),
             self.bypass.next_deadline(),
             self.routes.next_deadline(),
             self.port_filter.next_deadline(),
+            self.api_server.next_deadline(),
+            self.forwarding.next_deadline(),
+            self.proxy_probe.next_deadline(),
+            self.proxy_rules_check.next_deadline(),
         ];
-        timers.into_iter().chain(others).flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 
     /// Returns whether a full sync is necessary.
     pub(super) fn handle_result(&mut self, ctx: &mut Context, result: JobResult) -> bool {
-        let (now, metrics, observed) = (ctx.now.uptime, &ctx.metrics, &mut ctx.job_results);
+        let (now, metrics, results) = (ctx.now.uptime, &ctx.metrics, &mut ctx.job_results);
+
         match result {
             JobResult::LbNode(result) => {
                 metrics.client.update_errors.inc_by(result.is_err().into());
@@ -176,7 +112,7 @@ impl JobScheduler {
             }
             JobResult::Suspect(name, suspect, has_answered) => {
                 self.suspects
-                    .record_result(name, suspect, has_answered, &mut observed.suspect_answers)
+                    .record_result(name, suspect, has_answered, &mut results.suspect_answers)
             }
             JobResult::Bypass(result) => {
                 self.bypass.record_result(now, result);
@@ -188,36 +124,43 @@ impl JobScheduler {
             }
             JobResult::PortFilter(expected) => {
                 self.port_filter.finish(now + PORT_FILTER_CHECK_INTERVAL);
-                observed.lost_port_filter = expected;
+                results.lost_port_filter = expected;
                 false
             }
             JobResult::ApiServer(has_answered) => {
                 self.api_server.finish(now + API_PROBE_INTERVAL);
-                replace_if_changed(&mut observed.is_api_reachable, has_answered)
+                replace_if_changed(&mut results.is_api_reachable, has_answered)
             }
             JobResult::Proxy(answer) => {
                 let health = self.proxy_health.get_or_insert_default();
-                let is_fault_changed = replace_if_changed(&mut observed.proxy_fault, health.record_probe(now, answer));
+                let is_fault_changed = replace_if_changed(&mut results.proxy_fault, health.record_probe(now, answer));
                 self.proxy_probe.finish(now + health.probe_interval(now));
-                replace_if_changed(&mut observed.proxy_answer, Some(answer)) || is_fault_changed
+                replace_if_changed(&mut results.proxy_answer, Some(answer)) || is_fault_changed
             }
             JobResult::ProxyRules(has_rules_now) => {
                 self.proxy_health
                     .get_or_insert(ProxyHealth::new(has_rules_now == Some(true)));
                 let has_rules = self.proxy_rules.record_reading(now, has_rules_now);
                 self.proxy_rules_check.finish(now + self.proxy_rules.poll_interval());
-                replace_if_changed(&mut observed.has_proxy_rules, has_rules)
+                replace_if_changed(&mut results.has_proxy_rules, has_rules)
             }
-            JobResult::Routes(state) => {
-                let (sessions, causes) = self
-                    .routes
-                    .record_snapshot(now, state, observed.sessions.as_ref(), metrics);
-                let are_causes_changed =
-                    causes.is_some_and(|causes| replace_if_changed(&mut observed.unadvertised, causes));
-                replace_if_changed(&mut observed.sessions, sessions) || are_causes_changed
+            JobResult::Routes(snapshot) => {
+                let previous = results.sessions.as_ref();
+                let (sessions, causes) = self.routes.record_snapshot(now, snapshot, previous, metrics);
+                let is_changed = causes.is_some_and(|causes| replace_if_changed(&mut results.unadvertised, causes));
+                replace_if_changed(&mut results.sessions, sessions) || is_changed
             }
         }
     }
+}
+
+/// A write of the LBNode, with this node's Node as its owner.
+pub(super) fn lbnode_write_job(ctx: &Context, status: Arc<LBNodeStatus>) -> Job {
+    let owner = ctx.cluster.node_uid(ctx.node_name()).map(|uid| OwnerNode {
+        node: ctx.node_name().to_owned(),
+        uid: uid.to_owned(),
+    });
+    Job::WriteLbNode(owner, status)
 }
 
 /// Stores a value, and returns whether it has changed.

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use decisions::placement::kernel::KernelAddress;
 use nix::errno::Errno;
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
@@ -12,7 +13,6 @@ use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use tokio::sync::Notify;
 
-use super::KernelAddress;
 use super::address_cache::AddressCache;
 use super::parse;
 
@@ -23,6 +23,8 @@ const RTM_NEWROUTE: u16 = 24;
 const RTM_DELROUTE: u16 = 25;
 const RTM_NEWADDR: u16 = 20;
 const RTM_DELADDR: u16 = 21;
+/// Requested size in bytes, for long dumps and bursts of notifications. `net.core.rmem_max` caps it.
+pub(super) const RECEIVE_BUFFER_SIZE: i32 = 4 * 1024 * 1024;
 /// Wait before a broken socket is opened again.
 const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
@@ -43,7 +45,7 @@ impl NotificationSocket {
         let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
         let mask = groups.iter().fold(0, |mask, group| mask | 1 << (*group as u32 - 1));
         let inner = socket.socket_mut();
-        let _ = inner.set_rx_buf_sz(i32::try_from(super::connection::RECEIVE_BUFFER_SIZE).unwrap_or(i32::MAX));
+        let _ = inner.set_rx_buf_sz(RECEIVE_BUFFER_SIZE);
         inner.bind(&SocketAddr::new(0, mask))?;
         Ok(Self(socket))
     }

@@ -9,8 +9,8 @@ use decisions::placement::plan::{self, Candidate, VipPlan};
 use decisions::placement::scope::ReconcileScope;
 use ipnet::IpNet;
 
-use super::Effect;
-use super::context::{Context, PeerView};
+use super::context::Context;
+use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use super::participation::LocalMember;
 use crate::liveness::blocked_port::BlockedPortDetector;
@@ -33,7 +33,7 @@ pub(super) struct PeerTracker {
     isolation: IsolationTracker,
     gossip_rx: GossipRxMonitor,
     /// The families in which other nodes probe this one.
-    probed_families: BTreeSet<Family>,
+    inbound_families: BTreeSet<Family>,
     /// Set if no packets of other nodes arrive, although there are other Nodes.
     is_isolated: bool,
     /// The nodes from which this one would take over VIPs.
@@ -68,8 +68,8 @@ impl PeerTracker {
     /// Records the families in which other nodes probe this one, and the gossip bytes received since the start. Returns
     /// whether a full sync is necessary.
     pub(super) fn record_inbound_traffic(&mut self, probed_families: BTreeSet<Family>, gossip_bytes: u64) -> bool {
-        let is_changed = self.probed_families != probed_families;
-        self.probed_families = probed_families;
+        let is_changed = self.inbound_families != probed_families;
+        self.inbound_families = probed_families;
         self.gossip_rx.record_bytes(gossip_bytes) || is_changed
     }
 
@@ -101,13 +101,9 @@ impl PeerTracker {
 
     /// The other nodes that may announce VIPs. `is_newcomer` says whether this node has just joined the elections.
     pub(super) fn peer_candidates(&mut self, ctx: &Context, is_newcomer: bool) -> BTreeMap<String, Candidate> {
-        let PeerView {
-            live_members,
-            peer_states,
-            ..
-        } = &ctx.peer_view;
+        let (members, states) = (&ctx.peer_view.live_members, &ctx.peer_view.peer_states);
         self.departed
-            .update_candidates(ctx.now.uptime, ctx.node_name(), is_newcomer, live_members, peer_states)
+            .update_candidates(ctx.now.uptime, ctx.node_name(), is_newcomer, members, states)
     }
 
     /// Determines the candidates and whom to probe. `families` are those of VIPs and of gossip.
@@ -166,21 +162,20 @@ impl PeerTracker {
             let config = self.assignment.get(target);
             config.is_some_and(|config| config.mode == ProbeMode::Continuous)
         };
-        let PeerView {
-            live_members,
-            peer_states,
-            ..
-        } = &mut ctx.peer_view;
+        let (members, states) = (&ctx.peer_view.live_members, &mut ctx.peer_view.peer_states);
         let review = self
             .blocked_peers
-            .review_states(ctx.now.uptime, live_members, peer_states, is_continuous);
+            .review_states(ctx.now.uptime, members, states, is_continuous);
 
         if let Some(wait) = review.recheck_in {
             effects.requeue_all(ctx.now.uptime + wait);
         }
         for target in review.overruled {
             let ProbeTarget { node, link, address } = &target;
-            tracing::warn!(node, link, %address, "member answers gossip but not the standby watch: is UDP port 7935 closed?");
+            tracing::warn!(
+                node, link, %address,
+                "member answers gossip but not the standby watch: is UDP port 7935 closed?"
+            );
             effects.push(Effect::ResetPeerState(target));
         }
     }
@@ -209,49 +204,34 @@ impl PeerTracker {
 
     /// Evidence of contact to other nodes by a family. Without VIPs of it (`is_used`) no node probes another one.
     fn contact_evidence(&self, ctx: &Context, family: Family, is_used: bool) -> ContactEvidence {
-        let PeerView {
-            live_members,
-            peer_states,
-            ..
-        } = &ctx.peer_view;
         let is_gossip_family = Family::of(ctx.settings.host) == family;
-        let has_address = |ips: &Vec<IpAddr>| ips.iter().any(|ip| Family::of(*ip) == family);
-        let is_in_family = |target: &ProbeTarget| Family::of(target.address) == family;
-        let mut peer_states = peer_states.iter().filter(|(target, _)| is_in_family(target));
-        let api = ctx.settings.api_server;
+        let in_family = |ip: IpAddr| Family::of(ip) == family;
+        let has_peer_address = ctx.peers.values().flatten().any(|ip| in_family(*ip))
+            || self.assignment.keys().any(|target| in_family(target.address));
+
+        let has_gossip = is_gossip_family && ctx.peer_view.live_members.len() > 1 && !self.gossip_rx.is_silent();
+        // Only answers of agents count. Any host can answer ARP: that proves only that the cable works.
+        let mut states = ctx.peer_view.peer_states.iter();
+        let has_answers = states.any(|(target, state)| in_family(target.address) && *state == PeerState::Agent);
 
         ContactEvidence {
-            has_peers: !ctx.peers.is_empty()
-                && is_used
-                && (is_gossip_family
-                    || ctx.peers.values().any(has_address)
-                    || self.assignment.keys().any(is_in_family)),
+            has_peers: !ctx.peers.is_empty() && is_used && (is_gossip_family || has_peer_address),
             is_gossip_family,
-            has_peer_traffic: (is_gossip_family && live_members.len() > 1 && !self.gossip_rx.is_silent())
-                // Any host can answer ARP: it proves that the cable works, not which node answers.
-                || peer_states.any(|(_, state)| *state == PeerState::Agent)
-                || self.probed_families.contains(&family),
-            is_api_reachable: ctx.job_results.is_api_reachable && api.is_none_or(|api| Family::of(api) == family),
+            has_peer_traffic: has_gossip || has_answers || self.inbound_families.contains(&family),
+            is_api_reachable: ctx.job_results.is_api_reachable && ctx.settings.api_server.is_none_or(in_family),
         }
     }
 
     fn update_metrics(&self, ctx: &Context, local_subnets: &BTreeSet<IpNet>, candidates: &BTreeMap<String, Candidate>) {
-        let to_gauge = |to_gauge: usize| i64::try_from(to_gauge).unwrap_or(i64::MAX);
-        let count_distinct = |nets: &mut dyn Iterator<Item = &IpNet>| {
-            let nets: BTreeSet<IpNet> = nets.map(IpNet::trunc).collect();
-            to_gauge(nets.len())
-        };
+        let all_subnets = candidates.values().flat_map(|candidate| &candidate.addresses);
+        let configs = self.assignment.values();
+        let continuous = configs.filter(|config| config.mode == ProbeMode::Continuous);
 
         let metrics = &ctx.metrics;
         metrics.members.set(to_gauge(ctx.peer_view.live_members.len()));
         metrics.is_member.set(i64::from(!self.is_isolated));
-        metrics.local_subnets.set(count_distinct(&mut local_subnets.iter()));
-        let mut all_subnets = candidates.values().flat_map(|candidate| &candidate.addresses);
-        metrics.subnets.set(count_distinct(&mut all_subnets));
-        let continuous = self
-            .assignment
-            .values()
-            .filter(|config| config.mode == ProbeMode::Continuous);
+        metrics.local_subnets.set(count_subnets(local_subnets.iter()));
+        metrics.subnets.set(count_subnets(all_subnets));
         metrics.probe_targets.set(to_gauge(continuous.count()));
     }
 
@@ -286,4 +266,13 @@ impl PeerTracker {
             effects.push(Effect::SetProbeTargets(assignment));
         }
     }
+}
+
+/// Counts the distinct subnets of these addresses.
+fn count_subnets<'a>(addresses: impl Iterator<Item = &'a IpNet>) -> i64 {
+    to_gauge(addresses.map(IpNet::trunc).collect::<BTreeSet<_>>().len())
+}
+
+fn to_gauge(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
 }

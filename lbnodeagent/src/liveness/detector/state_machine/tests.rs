@@ -1,6 +1,11 @@
 //! The state machine with time driven by hand.
 
+use decisions::placement::peer_state::NeighborProbe;
+
 use super::*;
+use crate::liveness::detector::gap_stats::MAX_EXTRA_TIMEOUT;
+use crate::liveness::detector::monitor::{ProbeConfig, TAKEOVER_NOTICE_PERIOD};
+use crate::liveness::detector::packet::DETECTOR_PORT;
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -21,7 +26,7 @@ fn neighbor_probe() -> NeighborProbe {
     }
 }
 
-fn continuous(targets: impl IntoIterator<Item = (ProbeTarget, Option<NeighborProbe>)>) -> ProbeAssignment {
+fn continuous_targets(targets: impl IntoIterator<Item = (ProbeTarget, Option<NeighborProbe>)>) -> ProbeAssignment {
     crate::liveness::probe_assignment::add_owner_targets(&ProbeAssignment::new(), &targets.into_iter().collect())
 }
 
@@ -49,7 +54,7 @@ struct FakeAgents(FailureDetector);
 impl FakeAgents {
     fn receive(&mut self, now: Duration, message: &OutgoingMessage) {
         if let Some(probe) = to_incoming_probe(message) {
-            self.0.asked(now, probe);
+            self.0.handle_probe(now, probe);
         }
     }
 
@@ -90,7 +95,10 @@ struct ContinuousFixture {
 impl ContinuousFixture {
     fn new() -> Self {
         let mut detector = FailureDetector::default();
-        detector.set_targets(Duration::ZERO, &continuous([(owner_target(), Some(neighbor_probe()))]));
+        detector.set_targets(
+            Duration::ZERO,
+            &continuous_targets([(owner_target(), Some(neighbor_probe()))]),
+        );
         Self {
             detector,
             agent: FakeAgents::default(),
@@ -112,7 +120,8 @@ impl ContinuousFixture {
                 self.agent.receive(self.now, &message);
                 match &message {
                     OutgoingMessage::Probe { .. } if self.is_mutual => {
-                        self.detector.asked(self.now, to_incoming_probe(&message).unwrap());
+                        self.detector
+                            .handle_probe(self.now, to_incoming_probe(&message).unwrap());
                     }
                     OutgoingMessage::KernelProbe { link, neighbor_probe } if self.kernel_answers => {
                         self.detector
@@ -384,7 +393,7 @@ fn answer_rate_stays_within_budget() {
             };
             (target, None)
         });
-        detector.set_targets(Duration::ZERO, &continuous(wanted));
+        detector.set_targets(Duration::ZERO, &continuous_targets(wanted));
 
         let mut agents = FakeAgents::default();
         let mut now = Duration::ZERO;
@@ -431,7 +440,7 @@ fn families_fail_independently() {
     };
     detector.set_targets(
         Duration::ZERO,
-        &continuous([(owner_target(), Some(neighbor_probe())), (v6.clone(), Some(v6_probe))]),
+        &continuous_targets([(owner_target(), Some(neighbor_probe())), (v6.clone(), Some(v6_probe))]),
     );
 
     let (mut agents, mut now) = (FakeAgents::default(), Duration::ZERO);
@@ -475,9 +484,12 @@ fn answer_budget_is_per_family() {
     };
 
     let mut detector = FailureDetector::default();
-    detector.set_targets(Duration::ZERO, &continuous(targets_in(true).chain(targets_in(false))));
+    detector.set_targets(
+        Duration::ZERO,
+        &continuous_targets(targets_in(true).chain(targets_in(false))),
+    );
     assert_eq!(detector.timing.interval, HEARTBEAT_INTERVAL);
-    detector.set_targets(Duration::ZERO, &continuous(targets_in(true)));
+    detector.set_targets(Duration::ZERO, &continuous_targets(targets_in(true)));
     assert_eq!(detector.timing.interval, HEARTBEAT_INTERVAL);
 }
 
@@ -572,7 +584,7 @@ impl OnAlertFixture {
     }
 
     fn alert(&mut self) {
-        self.detector.handle_alert(self.now, &packet::node_id("owner"), 75 * MS);
+        self.detector.handle_alert(self.now, &node_id("owner"), 75 * MS);
     }
 
     fn set_answering(&mut self, addresses: &[IpAddr], answers: (bool, bool)) {
@@ -768,7 +780,7 @@ fn false_alerts_are_rate_limited() {
     assert!(fixture.probe_count() <= 2 * 11, "{} in a second", fixture.probe_count());
     fixture
         .detector
-        .handle_alert(fixture.now, &packet::node_id("nobody"), Duration::ZERO);
+        .handle_alert(fixture.now, &node_id("nobody"), Duration::ZERO);
 }
 
 #[test]
@@ -881,7 +893,7 @@ fn latency_causes_no_delay_or_idle_polls() {
         let mut detector = FailureDetector::default();
         detector.set_targets(
             Duration::ZERO,
-            &continuous(addresses.map(|(address, _)| (target_at(address), None))),
+            &continuous_targets(addresses.map(|(address, _)| (target_at(address), None))),
         );
 
         let disconnected_at = Duration::from_secs(2);

@@ -1,0 +1,61 @@
+//! Background jobs: work that takes too long for a step. The agent decides when a job is due, the host runs it, and its
+//! result is an input.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crds::lbnode::LBNodeStatus;
+use daemon::ApiError;
+
+use crate::bgp::status::DaemonSocket;
+use crate::dataplane::bypass::SuspectNode;
+use crate::dataplane::bypass::jobs::BypassChange;
+use crate::dataplane::forwarding::ForwardingCheck;
+use crate::dataplane::forwarding::health::HopProbe;
+use crate::dataplane::kube_proxy::ProxyProbeResult;
+use crate::dataplane::port_filter::TableFingerprint;
+use crate::report::bgp_monitor::DaemonSnapshot;
+use crate::report::lbnode::OwnerNode;
+
+#[derive(Debug)]
+pub enum Job {
+    /// Write the LBNode, after the previous write has ended.
+    WriteLbNode(Option<OwnerNode>, Arc<LBNodeStatus>),
+    /// Probe a node that may be dead.
+    ProbeSuspect(String, SuspectNode),
+    /// Have new connections bypass Pods of dead nodes.
+    UpdateBypass(BypassChange),
+    /// Run these probes, and read the table that forwards packets.
+    CheckForwarding(Vec<HopProbe>),
+    /// Check whether the table of the port filter still has this fingerprint.
+    CheckPortFilter(TableFingerprint),
+    ProbeApiServer,
+    /// Probe this health port of kube-proxy.
+    ProbeProxy(u16),
+    /// Look for kube-proxy's rules in the kernel.
+    ReadProxyRules,
+    /// Read the routes of these VIPs from the routing daemon.
+    ReadRoutes(DaemonSocket, BTreeSet<IpAddr>),
+}
+
+#[derive(Debug)]
+pub enum JobResult {
+    /// Whether the LBNode was written.
+    LbNode(Result<(), ApiError>),
+    /// Whether a suspect has answered.
+    Suspect(String, SuspectNode, bool),
+    /// Whether the kernel bypasses the dead Pods.
+    Bypass(io::Result<()>),
+    /// The state of the table that forwards packets.
+    Forwarding(ForwardingCheck),
+    /// The expected fingerprint of the port filter, if the kernel has another one.
+    PortFilter(Option<TableFingerprint>),
+    /// Whether the API server has answered.
+    ApiServer(bool),
+    Proxy(ProxyProbeResult),
+    /// Whether kube-proxy's rules are in the kernel, if that is known. An agent needs this before its first step.
+    ProxyRules(Option<bool>),
+    Routes(DaemonSnapshot),
+}

@@ -1,0 +1,374 @@
+//! The monitors of all targets, the intervals that they share, and the heartbeats for other nodes.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use decisions::placement::peer_state::{PeerState, PeerStates, ProbeTarget};
+
+use super::gap_stats::min_timeout;
+use super::heartbeat::{HEARTBEAT_INTERVAL, HeartbeatSender, IncomingProbe, answer_count};
+use super::monitor::{
+    FALSE_ALARM_WINDOW, MAX_ANSWER_AGE, OutgoingMessage, PeerMonitor, ProbeAssignment, ProbeMode, ProbeTiming,
+};
+use super::packet::node_id;
+use crate::vips::neighbor::frame::Mac;
+
+/// Limit per family for all targets together, except suspect ones. With more than twenty targets the intervals grow and
+/// detection becomes slower, but the traffic does not grow.
+const MAX_ANSWERS_PER_SECOND: u32 = 400;
+/// Least time for a node to answer after an alert: enough for three probes of either kind.
+const ALERT_CHECK_TIMEOUT: Duration = Duration::from_millis(30);
+/// Interval of probes to nodes with [`ProbeMode::Slow`].
+const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Smaller lags are the timer's granularity.
+const TIMER_SLACK: Duration = Duration::from_millis(5);
+/// If the detector lags because this node's CPUs are busy, heartbeats become rarer: their interval is this many times
+/// the lag, up to [`MAX_LAG_INTERVAL`].
+const LAG_INTERVAL_FACTOR: u32 = 8;
+const MAX_LAG_INTERVAL: Duration = Duration::from_millis(400);
+
+#[derive(Clone, Debug, Default)]
+pub struct FailureDetector {
+    /// Sorted by target. Indexes are valid until the next [`FailureDetector::set_targets`].
+    monitors: Vec<(ProbeTarget, PeerMonitor)>,
+    /// Indexes of monitors with pending work. Nearly always few.
+    active: BTreeSet<usize>,
+    /// By the node's id in packets.
+    indexes_by_node: HashMap<[u8; 16], Vec<usize>>,
+    /// By sequence number: the index of the monitor, and when the answer is due.
+    pending_answers: BTreeMap<u64, (usize, Duration)>,
+    /// Heartbeats for nodes that probe this one.
+    heartbeats: HeartbeatSender,
+    /// Sequence number of the last requested answer.
+    sequence: u64,
+    /// When [`FailureDetector::poll`] should be called next.
+    poll_deadline: Option<Duration>,
+    /// The greatest delay behind `poll_deadline` since the last poll.
+    lag: Duration,
+    mean_lag: Duration,
+    timing: ProbeTiming,
+    revision: u64,
+    false_alarms: u64,
+}
+
+impl FailureDetector {
+    /// Monitors of targets that stay keep their state.
+    pub fn set_targets(&mut self, now: Duration, assignment: &ProbeAssignment) {
+        self.revision += 1;
+        let count = |targets: usize| u32::try_from(targets).unwrap_or(u32::MAX);
+        let count_per_family = |mode: ProbeMode| {
+            let targets = assignment.iter().filter(move |(_, config)| config.mode == mode);
+            let v4 = targets.clone().filter(|(target, _)| target.address.is_ipv4()).count();
+            count(v4.max(targets.count() - v4))
+        };
+        let answer_spacing = Duration::from_secs(1) / MAX_ANSWERS_PER_SECOND;
+        self.timing.base_interval = HEARTBEAT_INTERVAL.max(answer_spacing * count_per_family(ProbeMode::Continuous));
+        self.adapt_interval_to_lag();
+        self.timing.slow_interval = SLOW_PROBE_INTERVAL.max(2 * answer_spacing * count_per_family(ProbeMode::Slow));
+
+        let previous = std::mem::take(&mut self.monitors).into_iter().enumerate();
+        let mut previous: BTreeMap<ProbeTarget, (usize, PeerMonitor)> = previous
+            .map(|(index, (target, monitor))| (target, (index, monitor)))
+            .collect();
+        let added = assignment.keys().filter(|target| !previous.contains_key(target));
+        // First probes are spread over the interval, or over a longer time if there are very many.
+        let spacing = answer_spacing.max(self.timing.interval / count(added.count()).max(1));
+        let mut start_times = (0..).map(|position| now + spacing * position);
+
+        let mut new_indexes = HashMap::new();
+        for ((target, config), index) in assignment.iter().zip(0..) {
+            let mut monitor = match previous.remove(target) {
+                Some((old_index, monitor)) => {
+                    new_indexes.insert(old_index, index);
+                    monitor
+                }
+                None => PeerMonitor::new(start_times.next().unwrap_or(now), *config),
+            };
+            monitor.configure(now, *config);
+            self.monitors.push((target.clone(), monitor));
+        }
+
+        let pending = std::mem::take(&mut self.pending_answers).into_iter();
+        let pending = pending.filter_map(|(sequence, (index, at))| Some((sequence, (*new_indexes.get(&index)?, at))));
+        self.pending_answers = pending.collect();
+
+        self.indexes_by_node.clear();
+        for (index, (target, _)) in self.monitors.iter().enumerate() {
+            let indexes = self.indexes_by_node.entry(node_id(&target.node));
+            indexes.or_default().push(index);
+        }
+
+        let entries = self.monitors.iter().enumerate();
+        let active = entries.filter(|(_, (_, monitor))| monitor.is_active(now));
+        self.active = active.map(|(index, _)| index).collect();
+        self.update_alert_timeout();
+    }
+
+    /// Extends the timeout after alerts if the continuous targets answer irregularly.
+    fn update_alert_timeout(&mut self) {
+        let interval = self.timing.interval;
+        let active = self.active.iter().filter_map(|index| self.monitors.get(*index));
+        let answering = active
+            .filter(|(_, monitor)| monitor.config.mode == ProbeMode::Continuous && monitor.state == PeerState::Agent);
+        let timeouts = answering.map(|(_, monitor)| monitor.gaps.silence_timeout(interval));
+        let minimum = min_timeout(interval);
+        self.timing.alert_timeout = ALERT_CHECK_TIMEOUT + timeouts.max().unwrap_or(minimum).saturating_sub(minimum);
+    }
+
+    fn index_of(&self, target: &ProbeTarget) -> Option<usize> {
+        self.monitors.binary_search_by(|(other, _)| other.cmp(target)).ok()
+    }
+
+    /// Drops the state of a target. For silences that a fault of this node has caused.
+    pub fn reset_target(&mut self, now: Duration, target: &ProbeTarget) {
+        if let Some(index) = self.index_of(target)
+            && let Some((_, monitor)) = self.monitors.get_mut(index)
+        {
+            monitor.reset(now);
+            self.active.insert(index);
+        }
+    }
+
+    /// Handles an authenticated alert: a node has not answered the sender for this long.
+    pub fn handle_alert(&mut self, now: Duration, node: &[u8; 16], silence: Duration) {
+        self.discount_lag(now);
+        self.update_alert_timeout();
+        for index in self.indexes_by_node.get(node).into_iter().flatten() {
+            if let Some((_, monitor)) = self.monitors.get_mut(*index)
+                && monitor.start_alert_check(now, silence, monitor.config.alert_delay)
+            {
+                self.active.insert(*index);
+            }
+        }
+    }
+
+    /// Handles an authenticated probe of another agent. The next poll answers it, and later ones send the requested
+    /// heartbeats.
+    pub fn handle_probe(&mut self, now: Duration, probe: IncomingProbe) {
+        self.heartbeats.subscribe(now, probe);
+    }
+
+    /// Handles an authenticated answer to a probe of this process.
+    pub fn handle_agent_answer(&mut self, now: Duration, sequence: u64) {
+        self.discount_lag(now);
+        // Each answer counts once: a second one is a replay.
+        let Some((index, at)) = self.pending_answers.remove(&sequence) else {
+            return;
+        };
+
+        if now.saturating_sub(at) < MAX_ANSWER_AGE
+            && let Some((_, monitor)) = self.monitors.get_mut(index)
+        {
+            monitor.handle_agent_answer(now, self.timing.interval);
+            if sequence == monitor.last_heartbeat {
+                // The next probe is sent before another answer would be due, so that there is no gap.
+                monitor.next_probe_at = monitor.next_probe_at.min(now + self.timing.interval / 2);
+            }
+        }
+        self.postpone_deadline();
+    }
+
+    /// Handles an ARP reply or a neighbour advertisement.
+    pub fn handle_kernel_answer(&mut self, now: Duration, link: u32, ip: IpAddr, mac: Mac) {
+        self.discount_lag(now);
+        for index in &self.active {
+            if let Some((target, monitor)) = self.monitors.get_mut(*index)
+                && target.link == link
+            {
+                monitor.handle_kernel_answer(now, ip, mac);
+            }
+        }
+        self.postpone_deadline();
+    }
+
+    /// An answer moves the next deadline back. It never moves forward: lag would then be discounted again for each
+    /// packet, and a flood of packets would keep a dead node alive.
+    fn postpone_deadline(&mut self) {
+        self.poll_deadline = self.poll_deadline.max(self.next_deadline());
+    }
+
+    /// Probes less often while this node is short of CPU time.
+    fn adapt_interval_to_lag(&mut self) {
+        let lag_interval = (LAG_INTERVAL_FACTOR * self.mean_lag).min(MAX_LAG_INTERVAL);
+        self.timing.interval = self.timing.base_interval.max(lag_interval);
+    }
+
+    /// Subtracts the time in which this node did not run from every silence.
+    fn discount_lag(&mut self, now: Duration) {
+        let Some(due) = self.poll_deadline else { return };
+        let lag = now.saturating_sub(due);
+        self.lag = self.lag.max(lag);
+        if lag > TIMER_SLACK {
+            self.poll_deadline = Some(now);
+            for index in &self.active {
+                if let Some((_, monitor)) = self.monitors.get_mut(*index) {
+                    monitor.discount_lag(now, lag);
+                }
+            }
+        }
+    }
+
+    /// Returns the messages to send now. Pass all received packets in first, or unread answers count as silence.
+    pub fn poll(&mut self, now: Duration) -> Vec<OutgoingMessage> {
+        let is_due = self.poll_deadline.is_some_and(|at| at <= now);
+        self.discount_lag(now);
+        if is_due {
+            // Capped, so that one long pause does not dominate the mean.
+            let lag = std::mem::take(&mut self.lag).min(MAX_LAG_INTERVAL / LAG_INTERVAL_FACTOR);
+            self.mean_lag = (31 * self.mean_lag + lag) / 32;
+            self.adapt_interval_to_lag();
+        }
+
+        let due = self.heartbeats.poll(now).into_iter();
+        let answer = |probe: IncomingProbe| OutgoingMessage::Answer {
+            to: probe.source,
+            session: probe.session,
+            sequence: probe.sequence,
+        };
+        let mut messages: Vec<OutgoingMessage> = due.map(answer).collect();
+
+        for (node, silence) in self.poll_monitors(now, is_due, &mut messages) {
+            self.handle_alert(now, &node_id(&node), silence);
+            self.sequence += 1;
+            let sequence = self.sequence;
+            messages.push(OutgoingMessage::Alert {
+                node,
+                sequence,
+                silence,
+            });
+        }
+
+        while let Some(oldest) = self.pending_answers.first_entry()
+            && now.saturating_sub(oldest.get().1) >= MAX_ANSWER_AGE
+        {
+            oldest.remove();
+        }
+        self.poll_deadline = self.next_deadline();
+        messages
+    }
+
+    /// Updates the states of the active monitors, and adds their due probes to `messages`. Returns the nodes about
+    /// which an alert is due, each with its silence.
+    fn poll_monitors(
+        &mut self,
+        now: Duration,
+        is_due: bool,
+        messages: &mut Vec<OutgoingMessage>,
+    ) -> BTreeMap<String, Duration> {
+        let timing = self.timing;
+        let (mut idle, mut alerts, mut changed_nodes) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        for index in &self.active {
+            let Some((target, monitor)) = self.monitors.get_mut(*index) else {
+                continue;
+            };
+            monitor.update_state(now, timing);
+            let state = monitor.current_state();
+            if monitor.reported_state != state {
+                let is_brief = now.saturating_sub(monitor.silent_since) < FALSE_ALARM_WINDOW;
+                self.false_alarms += u64::from(monitor.reported_state == PeerState::Silent && is_brief);
+                if [monitor.reported_state, state].contains(&PeerState::Silent) {
+                    changed_nodes.insert(node_id(&target.node));
+                }
+                monitor.reported_state = state;
+                self.revision += 1;
+            }
+
+            if let Some(silence) = monitor.take_due_alert(now, timing) {
+                alerts.insert(target.node.clone(), silence);
+            }
+            if !monitor.is_active(now) {
+                idle.push(*index);
+                continue;
+            }
+            if !monitor.check_probe_due(now, timing, is_due) {
+                continue;
+            }
+
+            let answer_interval = monitor.send_probe(now, timing, self.sequence + 1, target, messages);
+            for answer in 0..answer_count(answer_interval) {
+                self.sequence += 1;
+                self.pending_answers
+                    .insert(self.sequence, (*index, now + answer_interval * answer));
+            }
+            if !answer_interval.is_zero() {
+                monitor.last_heartbeat = self.sequence;
+            }
+        }
+
+        for index in idle {
+            self.active.remove(&index);
+        }
+        for node in changed_nodes {
+            self.update_partial_silence(now, &node);
+        }
+        alerts
+    }
+
+    /// While a node is silent at one of its addresses, it is probed at the others too.
+    fn update_partial_silence(&mut self, now: Duration, node: &[u8; 16]) {
+        let Some(indexes) = self.indexes_by_node.get(node) else {
+            return;
+        };
+        let monitors = indexes.iter().filter_map(|index| self.monitors.get(*index));
+        let mut states = monitors.map(|(_, monitor)| monitor.state);
+        let is_partly_silent = states.any(|state| state == PeerState::Silent);
+
+        for index in indexes {
+            let Some((_, monitor)) = self.monitors.get_mut(*index) else {
+                continue;
+            };
+            monitor.is_partly_silent = is_partly_silent;
+            if monitor.is_active(now) && self.active.insert(*index) {
+                monitor.next_probe_at = now;
+            }
+        }
+    }
+
+    /// When to call [`FailureDetector::poll`] next if no packet arrives. `None` while there is nothing to probe or
+    /// answer.
+    pub fn next_deadline(&self) -> Option<Duration> {
+        let active = self.active.iter().filter_map(|index| self.monitors.get(*index));
+        let active = active.map(|(_, monitor)| monitor.next_deadline(self.timing));
+        active.chain(self.heartbeats.next_deadline()).min()
+    }
+
+    /// Grows with every change of a state, so that callers need not compare the states.
+    pub const fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Without an alert, the states of targets with [`ProbeMode::OnAlert`] may be old.
+    pub fn peer_states(&self) -> PeerStates {
+        let monitors = self.monitors.iter();
+        let states = monitors.map(|(target, monitor)| (target.clone(), monitor.current_state()));
+        states.collect()
+    }
+
+    /// Last answers of silent nodes.
+    pub fn last_seen(&self) -> impl Iterator<Item = (ProbeTarget, Duration)> {
+        let monitors = self.monitors.iter();
+        let silent = monitors.filter(|(_, monitor)| monitor.state == PeerState::Silent);
+        silent.map(|(target, monitor)| (target.clone(), monitor.silent_since))
+    }
+
+    /// The start of each monitor, and its timeout.
+    pub(crate) fn timings(&self) -> impl Iterator<Item = (ProbeTarget, Duration, Duration)> {
+        let monitors = self.monitors.iter();
+        monitors.map(|(target, monitor)| {
+            let timeout = match monitor.config.mode {
+                ProbeMode::Continuous => monitor.gaps.silence_timeout(self.timing.interval),
+                ProbeMode::Slow | ProbeMode::OnAlert => self.timing.alert_timeout,
+            };
+            (target.clone(), monitor.started_at, timeout)
+        })
+    }
+
+    /// The number of false alarms since the last call.
+    pub(crate) const fn take_false_alarms(&mut self) -> u64 {
+        std::mem::replace(&mut self.false_alarms, 0)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,276 @@
+//! The simulation: its state, its event loop, and the runner for many seeds.
+
+mod api;
+mod checks;
+mod event;
+mod faults;
+mod gossip;
+mod host;
+mod network;
+pub(crate) mod node;
+pub(crate) mod rng;
+pub(crate) mod scenario;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::Family;
+use lbnodeagent::liveness::detector::packet::node_id;
+
+use self::event::SimEvent;
+use self::node::SimNode;
+use self::rng::Rng;
+use self::scenario::{Scenario, SimOptions};
+
+pub(crate) const MS: Duration = Duration::from_millis(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+
+pub(crate) struct Simulation {
+    pub(crate) seed: u64,
+    rng: Rng,
+    options: SimOptions,
+    now: Duration,
+    queue: BinaryHeap<Reverse<(Duration, u64, SimEvent)>>,
+    event_count: u64,
+    pub(crate) nodes: Vec<SimNode>,
+    /// Addresses that each node reports as announced, and since when.
+    reports: BTreeMap<usize, BTreeMap<IpAddr, Duration>>,
+    /// The node whose agent waits for the allocator to adopt the Service's addresses.
+    awaiting_adoption: Option<usize>,
+    service_generation: u64,
+    /// Events about announcements: the Service's uid, the node, the message.
+    pub(crate) announce_events: Vec<(String, usize, String)>,
+    /// Announcing node of each address, according to the Service.
+    announcers: BTreeMap<IpAddr, String>,
+    /// The tier that the Service prefers.
+    affinity: Option<&'static str>,
+    /// The nodes with the Service's Pods.
+    pods: BTreeSet<usize>,
+    is_verbose: bool,
+    /// To which node each VIP's neighbours send.
+    neighbor_cache: BTreeMap<IpAddr, usize>,
+    /// Takeovers from owners that were alive and reachable.
+    pub(crate) wrong_takeovers: u32,
+    /// Since when no client could reach an owner of a VIP.
+    unowned_since: BTreeMap<IpAddr, Duration>,
+    pub(crate) longest_outage: Duration,
+    /// Since when two nodes have announced a VIP.
+    overlap_since: BTreeMap<IpAddr, Duration>,
+    pub(crate) longest_overlap: Duration,
+    /// Effects of agents that came too early or too late.
+    misordered_effects: u32,
+    /// Whether the first change of addresses in `FAULT_WINDOW` came after a snapshot of the kernel.
+    pub(crate) snapshot_came_first: Option<bool>,
+    /// When addresses were changed, and how many.
+    pub(crate) address_changes: Vec<(Duration, usize)>,
+}
+
+impl Simulation {
+    fn new(seed: u64, options: SimOptions) -> Self {
+        let nodes = (0..options.nodes).map(SimNode::new).collect();
+        let count = options.nodes;
+        let mut sim = Self {
+            seed,
+            rng: Rng(seed),
+            options,
+            now: Duration::ZERO,
+            queue: BinaryHeap::new(),
+            event_count: 0,
+            nodes,
+            reports: BTreeMap::new(),
+            awaiting_adoption: None,
+            service_generation: 0,
+            announce_events: Vec::new(),
+            announcers: BTreeMap::new(),
+            affinity: None,
+            pods: BTreeSet::from([1.min(count - 1)]),
+            neighbor_cache: BTreeMap::new(),
+            is_verbose: std::env::var_os("SIMULATION_SEED").is_some(),
+            wrong_takeovers: 0,
+            unowned_since: BTreeMap::new(),
+            longest_outage: Duration::ZERO,
+            overlap_since: BTreeMap::new(),
+            longest_overlap: Duration::ZERO,
+            misordered_effects: 0,
+            snapshot_came_first: None,
+            address_changes: Vec::new(),
+        };
+
+        for index in 0..count {
+            sim.nodes[index].has_proxy_rules = sim.options.scenario != Scenario::NoProxy;
+            sim.nodes[index].is_old_release = sim.options.scenario == Scenario::SelectorUpgrade;
+            sim.nodes[index].cannot_forward =
+                sim.options.scenario == Scenario::MovingPods && seed % 2 == 1 && index == 0;
+            sim.start_agent(index);
+        }
+
+        sim
+    }
+
+    pub(crate) fn vips(&self) -> Vec<IpAddr> {
+        vips(self.options.vips)
+    }
+
+    fn schedule(&mut self, wait: Duration, event: SimEvent) {
+        self.event_count += 1;
+        self.queue.push(Reverse((self.now + wait, self.event_count, event)));
+    }
+
+    fn trace(&self, message: impl FnOnce() -> String) {
+        if self.is_verbose {
+            println!("{:9.3} {}", self.now.as_secs_f64(), message());
+        }
+    }
+
+    fn is_paused(&self, node: usize) -> bool {
+        self.nodes[node].paused_until > self.now
+    }
+
+    fn run(&mut self) {
+        self.schedule_faults();
+
+        while let Some(Reverse((at, _, event))) = self.queue.pop() {
+            if at > self.options.duration {
+                break;
+            }
+            self.now = at;
+            self.handle_event(event);
+        }
+
+        self.now = self.options.duration;
+    }
+
+    fn handle_event(&mut self, event: SimEvent) {
+        let is_detector_event = matches!(
+            event,
+            SimEvent::PollDetector(_)
+                | SimEvent::ProbeArrives { .. }
+                | SimEvent::AnswerArrives { .. }
+                | SimEvent::AlertArrives { .. }
+                | SimEvent::SendAnnouncement { .. }
+        );
+        if !is_detector_event && !matches!(event, SimEvent::Step(..) | SimEvent::DeadlineReached(_)) {
+            self.trace(|| format!("{event:?}"));
+        }
+
+        match event {
+            SimEvent::PollDetector(node) => {
+                if self.nodes[node].poll_at == Some(self.now) {
+                    self.nodes[node].poll_at = None;
+                    self.poll_detector(node);
+                }
+            }
+            SimEvent::ProbeArrives { by, at, family, kind } => self.receive_probe(by, at, family, kind),
+            SimEvent::AnswerArrives { to, by, family, kind } => {
+                if self.can_receive(to, family, event) {
+                    self.receive_answer(to, by, kind);
+                }
+            }
+            SimEvent::AlertArrives { to, node, silence } => {
+                // By IPv4, like gossip.
+                if !self.can_receive(to, Family::V4, event) {
+                    return;
+                }
+                let name = node_id(&self.nodes[node].name);
+                self.nodes[to].detector.handle_alert(self.now, &name, silence);
+                self.poll_detector(to);
+            }
+            SimEvent::MembershipUpdate { at, about } => self.update_membership(at, about),
+            SimEvent::MetaUpdate { at, about } => {
+                let meta = self.nodes[about].meta.clone();
+                if self.can_gossip(at, about)
+                    && let Some(current) = self.nodes[at].live_members.get_mut(&about)
+                    && *current != meta
+                {
+                    *current = meta;
+                    self.schedule(Duration::ZERO, SimEvent::Step(at, true));
+                }
+            }
+            SimEvent::Step(node, is_full_sync) => self.run_step(node, is_full_sync, event),
+            SimEvent::DeadlineReached(node) => {
+                let process = self.nodes[node].process.as_ref();
+                if process.is_some_and(|process| process.deadline == Some(self.now)) {
+                    self.run_step(node, false, event);
+                }
+            }
+            SimEvent::SendAnnouncement {
+                by,
+                vip,
+                verify_ownership,
+            } => self.send_announcement(by, vip, verify_ownership),
+            SimEvent::AnnouncementArrives { by, vip } => _ = self.neighbor_cache.insert(vip, by),
+            SimEvent::ContinueShutdown(node) => self.continue_shutdown(node),
+            SimEvent::ReportArrives(node) => self.apply_report(node),
+            SimEvent::SyncService(node) => self.sync_service(node),
+            SimEvent::RecreateService => {
+                self.service_generation += 1;
+                for node in 0..self.nodes.len() {
+                    let wait = self.rng.between(MS, SECOND);
+                    self.schedule(wait, SimEvent::SyncService(node));
+                }
+            }
+            SimEvent::AddVips => {
+                self.options.vips += 1;
+                for node in 0..self.nodes.len() {
+                    self.sync_service(node);
+                }
+            }
+            SimEvent::Relabel(_)
+            | SimEvent::SyncNode { .. }
+            | SimEvent::ChangeAffinity
+            | SimEvent::MovePods
+            | SimEvent::SyncPods(_) => {
+                self.change_objects(event);
+            }
+            fault => self.apply_fault(fault),
+        }
+
+        if !is_detector_event {
+            self.track_outages();
+        }
+    }
+}
+
+/// `count` VIPs of each family.
+fn vips(count: u8) -> Vec<IpAddr> {
+    let v4 = (0..count).map(|last| IpAddr::from([10, 31, 255, last]));
+    let v6 = (0..count).map(|last| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 9, last.into()]));
+    v4.chain(v6).collect()
+}
+
+/// `count` times `SIMULATION_TIMES` seeds, or only `SIMULATION_SEED`.
+pub(crate) fn seeds(count: u64) -> Vec<u64> {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    match number("SIMULATION_SEED") {
+        Some(seed) => vec![seed],
+        None => (0..count * number("SIMULATION_TIMES").unwrap_or(1)).collect(),
+    }
+}
+
+/// Runs seeds on all CPUs, and returns the result of `check` for each.
+pub(crate) fn simulate<T: Send>(
+    count: u64,
+    options: impl Fn(u64) -> SimOptions + Sync,
+    check: impl Fn(&Simulation) -> T + Sync,
+) -> Vec<T> {
+    let seeds = seeds(count);
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let run = |seed: &u64| {
+        let mut sim = Simulation::new(*seed, options(*seed));
+        sim.run();
+        check(&sim)
+    };
+
+    std::thread::scope(|scope| {
+        let chunks: Vec<_> = seeds
+            .chunks(seeds.len().div_ceil(threads))
+            .map(|chunk| scope.spawn(move || chunk.iter().map(run).collect::<Vec<_>>()))
+            .collect();
+        let results = chunks.into_iter().map(std::thread::ScopedJoinHandle::join);
+        results
+            .flat_map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
+}

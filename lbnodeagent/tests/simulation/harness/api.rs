@@ -1,0 +1,237 @@
+//! The model of the API server and the allocator.
+
+use std::time::Duration;
+
+use crds::record::{Announced, Granted, Voice};
+use crds::{Announce, Family};
+use decisions::placement::api_cache::WatchEvent;
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::jiff::Timestamp;
+use kube::runtime::watcher;
+use lbnodeagent::agent::AgentInput;
+use serde_json::json;
+
+use super::event::SimEvent;
+use super::node::SimNode;
+use super::scenario::TIERS;
+use super::{MS, Simulation};
+
+impl Simulation {
+    /// Changes a Node, the Service or its Pods, and delivers the watch events.
+    pub(crate) fn change_objects(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Relabel(node) => self.relabel(node),
+            SimEvent::SyncNode { at, about } => self.sync_node(at, about),
+            SimEvent::MovePods => {
+                let count = self.nodes.len();
+                let nodes = (0..2).map(|_| self.rng.index_below(count));
+                self.pods = nodes.collect();
+                for node in 0..self.nodes.len() {
+                    let wait = self.rng.between(MS, 500 * MS);
+                    self.schedule(wait, SimEvent::SyncPods(node));
+                }
+            }
+            SimEvent::SyncPods(node) => {
+                let slice = WatchEvent::Slice(watcher::Event::Apply(from_json(&self.endpoint_slice())));
+                self.deliver_watch_event(node, slice);
+            }
+            SimEvent::ChangeAffinity => {
+                self.affinity = Some(self.random_tier());
+                for node in 0..self.nodes.len() {
+                    let wait = self.rng.between(MS, 500 * MS);
+                    self.schedule(wait, SimEvent::SyncService(node));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn random_tier(&mut self) -> &'static str {
+        TIERS[self.rng.index_below(TIERS.len())]
+    }
+
+    /// Each agent receives the new label within half a second. The first node is always selected.
+    fn relabel(&mut self, node: usize) {
+        let tier = self.random_tier();
+        if node == 0 && tier == "excluded" {
+            return;
+        }
+        self.nodes[node].tier = tier;
+        for at in 0..self.nodes.len() {
+            let wait = self.rng.between(MS, 500 * MS);
+            self.schedule(wait, SimEvent::SyncNode { at, about: node });
+        }
+    }
+
+    fn sync_node(&mut self, at: usize, about: usize) {
+        let node = WatchEvent::Node(watcher::Event::Apply(from_json(&self.nodes[about].to_json())));
+        self.deliver_watch_event(at, node);
+    }
+
+    fn deliver_watch_event(&mut self, node: usize, event: WatchEvent) {
+        self.deliver_input(node, AgentInput::Watch(event));
+    }
+
+    /// The allocator reads an agent's report, and records the owners in the Service. Of several, the latest one wins.
+    pub(crate) fn apply_report(&mut self, node: usize) {
+        let now = self.now;
+        let sim_node = &self.nodes[node];
+        let is_reached = sim_node.is_reachable_by(Family::V4);
+        let Some(process) = sim_node.process.as_ref().filter(|_| is_reached) else {
+            return;
+        };
+
+        let report = self.reports.entry(node).or_default();
+        report.retain(|vip, _| process.reported.contains(vip));
+        for vip in &process.reported {
+            report.entry(*vip).or_insert(now);
+        }
+
+        let before = self.announcers.clone();
+        for vip in self.vips() {
+            let reporters = self
+                .reports
+                .iter()
+                .filter_map(|(node, report)| Some((report.get(&vip)?, *node)));
+            if let Some((_, last)) = reporters.max() {
+                self.announcers.insert(vip, self.nodes[last].name.clone());
+            }
+        }
+
+        if self.announcers != before {
+            for other in 0..self.nodes.len() {
+                self.schedule(30 * MS, SimEvent::SyncService(other));
+            }
+        }
+    }
+
+    /// Delivers the current Service to an agent.
+    pub(crate) fn sync_service(&mut self, node: usize) {
+        let service = self.service_for(node);
+        let (now, sim_node) = (self.now, &mut self.nodes[node]);
+        let is_reached = sim_node.is_reachable_by(Family::V4);
+        if let Some(process) = sim_node.process.as_mut().filter(|_| is_reached) {
+            let event = AgentInput::Watch(WatchEvent::Service(watcher::Event::Apply(from_json(&service))));
+            process.handle_input(now, event);
+            self.schedule(Duration::ZERO, SimEvent::Step(node, false));
+        }
+    }
+
+    /// The first listing of each kind, as a starting agent receives it.
+    pub(crate) fn initial_watch_events(&self, node: usize) -> Vec<WatchEvent> {
+        let nodes: Vec<_> = self.nodes.iter().map(SimNode::to_json).collect();
+        let mut events: Vec<_> = listing(&nodes).map(WatchEvent::Node).collect();
+        events.extend(listing(&[self.endpoint_slice()]).map(WatchEvent::Slice));
+        events.extend(listing(&[self.group_for(node)]).map(WatchEvent::Group));
+        events.extend(listing(&[node_agent_config()]).map(WatchEvent::Agent));
+        events.extend(listing(&[self.service_for(node)]).map(WatchEvent::Service));
+        events
+    }
+
+    pub(crate) fn service_uid(&self) -> String {
+        format!("web{}", self.service_generation)
+    }
+
+    /// An agent that waits for adoption gets the Service as an earlier release has written it.
+    fn service_for(&self, node: usize) -> serde_json::Value {
+        let mut service = self.service();
+        if self.awaiting_adoption == Some(node) {
+            service["metadata"]["annotations"] = json!({"purelb.io/allocated-by": "PureLB"});
+            service["status"]["conditions"] = json!([]);
+        }
+        service
+    }
+
+    /// The ServiceGroup as a node reads it.
+    fn group_for(&self, node: usize) -> serde_json::Value {
+        let mut group = service_group();
+        if self.options.scenario.has_selectors() && !self.nodes[node].is_old_release {
+            let excluded = json!({"key": "place", "operator": "NotIn", "values": ["excluded"]});
+            let first = json!({"matchLabels": {"place": "first"}});
+            group["spec"]["nodeSelector"] = json!({"matchExpressions": [excluded]});
+            group["spec"]["preferredNodes"] = json!([{"weight": 10, "preference": first}]);
+        }
+        group
+    }
+
+    fn endpoint_slice(&self) -> serde_json::Value {
+        let endpoints = self.pods.iter().map(|node| {
+            let address = format!("10.244.{node}.1");
+            json!({"addresses": [address], "nodeName": self.nodes[*node].name, "conditions": {"ready": true}})
+        });
+        json!({
+            "metadata": {
+                "namespace": "default", "name": "web", "resourceVersion": (self.event_count + 1).to_string(),
+                "labels": {"kubernetes.io/service-name": "web"},
+            },
+            "addressType": "IPv4",
+            "ports": [{"port": 80, "protocol": "TCP"}],
+            "endpoints": endpoints.collect::<Vec<_>>(),
+        })
+    }
+
+    fn service(&self) -> serde_json::Value {
+        let ips = self.vips();
+        let is_local = self.options.scenario.is_traffic_local();
+        let policy = if is_local { "Local" } else { "Cluster" };
+        let mut service: Service = from_json(&json!({
+            "metadata": {
+                "namespace": "default", "name": "web", "uid": self.service_uid(),
+                "resourceVersion": (self.event_count + 1).to_string(),
+            },
+            "spec": {
+                "type": "LoadBalancer", "ports": [{"port": 80, "protocol": "TCP"}], "externalTrafficPolicy": policy,
+            },
+            "status": {"loadBalancer": {"ingress": ips.iter().map(|ip| json!({"ip": ip})).collect::<Vec<_>>()}},
+        }));
+
+        let granted = Granted {
+            announce: Announce::Local,
+            addresses: ips.iter().map(|ip| (*ip, Some("default".into()))).collect(),
+        };
+        let owners = self.announcers.iter().map(|(ip, node)| {
+            let (node, interface) = (node.clone(), "eth0".into());
+            (*ip, Voice::Local { node, interface })
+        });
+        let announced = Announced(owners.collect());
+        let now = Timestamp::UNIX_EPOCH;
+        let conditions = vec![granted.condition(&service, now), announced.condition(&service, now)];
+        service.status.as_mut().unwrap().conditions = Some(conditions);
+
+        let affinity = self.affinity.map(|tier| format!("place={tier}"));
+        let affinity = affinity.map(|affinity| ("purelb.io/node-affinity".to_owned(), affinity));
+        service.metadata.annotations = Some(affinity.into_iter().collect());
+        serde_json::to_value(service).unwrap()
+    }
+}
+
+fn from_json<K: serde::de::DeserializeOwned>(value: &serde_json::Value) -> K {
+    serde_json::from_value(value.clone()).unwrap()
+}
+
+fn listing<K: serde::de::DeserializeOwned>(objects: &[serde_json::Value]) -> impl Iterator<Item = watcher::Event<K>> {
+    let objects = objects
+        .iter()
+        .map(|object| watcher::Event::InitApply(from_json(object)));
+    [watcher::Event::Init]
+        .into_iter()
+        .chain(objects)
+        .chain([watcher::Event::InitDone])
+}
+
+fn service_group() -> serde_json::Value {
+    json!({
+        "metadata": {"namespace": "purelb", "name": "default", "resourceVersion": "1"},
+        "spec": {"local": {
+            "v4pools": [{"pool": "10.31.255.0/24", "subnet": "10.31.0.0/16"}],
+            "v6pools": [{"pool": "fd00::9:0/120", "subnet": "fd00::/64"}],
+        }},
+    })
+}
+
+fn node_agent_config() -> serde_json::Value {
+    json!({
+        "metadata": {"namespace": "purelb", "name": "default", "resourceVersion": "1"},
+        "spec": {"local": {"detectConflicts": false}},
+    })
+}

@@ -1,0 +1,97 @@
+//! The events in the queue of a simulation.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::Family;
+use lbnodeagent::liveness::detector::IncomingProbe;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SimEvent {
+    PollDetector(usize),
+
+    ProbeArrives {
+        by: usize,
+        at: usize,
+        family: Family,
+        kind: ProbeKind,
+    },
+    AnswerArrives {
+        to: usize,
+        by: usize,
+        family: Family,
+        kind: AnswerKind,
+    },
+    AlertArrives {
+        to: usize,
+        node: usize,
+        silence: Duration,
+    },
+    /// Gossip on node `at` adds or removes node `about`.
+    MembershipUpdate {
+        at: usize,
+        about: usize,
+    },
+    MetaUpdate {
+        at: usize,
+        about: usize,
+    },
+    /// A step of an agent, and whether it is a full sync.
+    Step(usize, bool),
+    SendAnnouncement {
+        by: usize,
+        vip: IpAddr,
+        verify_ownership: bool,
+    },
+    AnnouncementArrives {
+        by: usize,
+        vip: IpAddr,
+    },
+    /// An agent's deadline, and the end of a pause during its shutdown.
+    DeadlineReached(usize),
+    ContinueShutdown(usize),
+    /// An agent's report reaches the Service.
+    ReportArrives(usize),
+    SyncService(usize),
+    /// The Service is deleted and recreated with the same addresses, while no watch runs.
+    RecreateService,
+    AddVips,
+    /// Faults, and their ends.
+    Disconnect(usize),
+    Reconnect(usize),
+    LoseFamily(usize, Family),
+    RegainFamily(usize, Family),
+    Kill(usize),
+    Stop(usize),
+    Restart(usize),
+    Pause(usize, Duration),
+    Resume(usize),
+    Crash(usize),
+    ProxyReady(usize),
+    AllocatorAdopts,
+    /// A firewall blocks the failure detector and ARP for a node.
+    BlockDetector(usize),
+    /// A node's label changes.
+    Relabel(usize),
+    ChangeAffinity,
+    /// The Service's Pods move to other nodes.
+    MovePods,
+    SyncPods(usize),
+    SyncNode {
+        at: usize,
+        about: usize,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ProbeKind {
+    /// The probe, and whether the sender has taken over VIPs.
+    Agent(IncomingProbe, bool),
+    Kernel(IpAddr),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AnswerKind {
+    Agent { session: u64, sequence: u64 },
+    Kernel(IpAddr),
+}

@@ -1,0 +1,214 @@
+//! Schedules and applies the faults of a scenario.
+
+use crds::Family;
+
+use super::event::SimEvent;
+use super::scenario::{ALLOCATOR_DOWNTIME, BURST_VIPS, FAULT_WINDOW, Scenario, TIERS};
+use super::{MS, SECOND, Simulation};
+
+impl Simulation {
+    pub(crate) fn schedule_faults(&mut self) {
+        let count = self.options.nodes;
+        let (begin, end) = FAULT_WINDOW;
+
+        match self.options.scenario {
+            Scenario::BusyNodes => {
+                for _ in 0..count * 10 {
+                    let node = self.rng.index_below(count);
+                    let at = self.rng.between(begin, end);
+                    let time = self.rng.between(MS, 400 * MS);
+                    self.schedule(at, SimEvent::Pause(node, time));
+                }
+            }
+            Scenario::RandomFailures => {
+                for _ in 0..=self.rng.below(4) {
+                    self.schedule_random_failure();
+                }
+            }
+            Scenario::RecreatedService => {
+                let at = self.rng.between(begin, end);
+                self.schedule(at, SimEvent::RecreateService);
+            }
+            Scenario::GrowingService => {
+                for i in 0..BURST_VIPS {
+                    self.schedule(begin + 5 * MS * i.into(), SimEvent::AddVips);
+                }
+                self.schedule(end, SimEvent::AddVips);
+            }
+            Scenario::FirewalledNode => {
+                let node = self.rng.index_below(count);
+                let at = self.rng.between(begin, end);
+                self.schedule(at, SimEvent::BlockDetector(node));
+            }
+            Scenario::LateProxy => {
+                let node = self.rng.index_below(count);
+                let at = self.rng.between(begin, end);
+                let back = at + self.rng.between(SECOND, 5 * SECOND);
+                self.schedule(at, SimEvent::Crash(node));
+                self.schedule(back, SimEvent::Restart(node));
+                let wait = self.rng.between(4 * SECOND, 10 * SECOND);
+                self.schedule(back + wait, SimEvent::ProxyReady(node));
+            }
+            Scenario::NoProxy => {}
+            Scenario::LateAllocator => {
+                self.schedule(begin, SimEvent::Stop(0));
+                self.schedule(begin + 2 * SECOND, SimEvent::Restart(0));
+                self.schedule(begin + ALLOCATOR_DOWNTIME, SimEvent::AllocatorAdopts);
+            }
+            Scenario::ChangingLabels => {
+                for _ in 0..8 {
+                    let node = self.rng.index_below(count);
+                    let event = if self.rng.with_percent_chance(60) {
+                        SimEvent::Relabel(node)
+                    } else {
+                        SimEvent::ChangeAffinity
+                    };
+                    let at = self.rng.between(begin, end);
+                    self.schedule(at, event);
+                }
+            }
+            Scenario::MovingPods => {
+                for _ in 0..6 {
+                    let at = self.rng.between(begin, end);
+                    self.schedule(at, SimEvent::MovePods);
+                }
+            }
+            Scenario::PreferredNodeCrashes => {
+                for node in (0..self.options.nodes).step_by(TIERS.len()) {
+                    let at = self.rng.between(begin, end);
+                    self.schedule(at, SimEvent::Crash(node));
+                    self.schedule(at + 4 * SECOND, SimEvent::Restart(node));
+                }
+            }
+            Scenario::RollingUpgrade | Scenario::SelectorUpgrade | Scenario::SelectorRollback => {
+                let mut at = begin;
+                for node in 0..self.options.nodes {
+                    self.schedule(at, SimEvent::Stop(node));
+                    let time = self.rng.between(1000 * MS, 3000 * MS);
+                    self.schedule(at + time, SimEvent::Restart(node));
+                    // A DaemonSet goes on when the Pod is ready.
+                    at += time + 4 * SECOND;
+                }
+            }
+        }
+    }
+
+    fn schedule_random_failure(&mut self) {
+        let node = self.rng.index_below(self.options.nodes);
+        let at = self.rng.between(FAULT_WINDOW.0, FAULT_WINDOW.1);
+        let time = self.rng.between(20 * MS, 3000 * MS);
+
+        let (fault, recovery) = match self.rng.below(7) {
+            6 => (SimEvent::Stop(node), SimEvent::Restart(node)),
+            4 => (
+                SimEvent::LoseFamily(node, Family::V4),
+                SimEvent::RegainFamily(node, Family::V4),
+            ),
+            5 => (
+                SimEvent::LoseFamily(node, Family::V6),
+                SimEvent::RegainFamily(node, Family::V6),
+            ),
+            0 => (SimEvent::Disconnect(node), SimEvent::Reconnect(node)),
+            1 => (SimEvent::Kill(node), SimEvent::Restart(node)),
+            2 => (SimEvent::Crash(node), SimEvent::Restart(node)),
+            _ => (SimEvent::Pause(node, time), SimEvent::Resume(node)),
+        };
+
+        self.schedule(at, fault);
+        self.schedule(at + time, recovery);
+    }
+
+    pub(crate) fn apply_fault(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Disconnect(node) => {
+                self.nodes[node].is_disconnected = true;
+                self.spread_membership(node);
+            }
+            SimEvent::Reconnect(node) => {
+                self.nodes[node].is_disconnected = false;
+                self.spread_membership(node);
+                self.schedule(100 * MS, SimEvent::ReportArrives(node));
+                self.schedule(100 * MS, SimEvent::SyncService(node));
+                self.spread_false_deaths(node);
+            }
+
+            // The VIPs go too, as with `ip address flush`.
+            SimEvent::LoseFamily(node, family) => {
+                let sim_node = &mut self.nodes[node];
+                sim_node.lost_families.insert(family);
+                sim_node.vips.retain(|(_, vip), _| Family::of(*vip) != family);
+                if family == Family::V4 {
+                    self.spread_membership(node);
+                }
+                self.schedule(MS, SimEvent::Step(node, true));
+            }
+            SimEvent::RegainFamily(node, family) => {
+                let now = self.now;
+                self.nodes[node].lost_families.remove(&family);
+                self.nodes[node].regained_at.insert(family, now);
+                if family == Family::V4 {
+                    self.spread_membership(node);
+                    self.schedule(100 * MS, SimEvent::ReportArrives(node));
+                    self.schedule(100 * MS, SimEvent::SyncService(node));
+                }
+                self.schedule(MS, SimEvent::Step(node, true));
+            }
+
+            SimEvent::Kill(node) => {
+                self.nodes[node].process = None;
+                self.spread_membership(node);
+            }
+            SimEvent::Stop(node) => {
+                let (now, has_peers) = (self.now, self.nodes[node].live_members.len() > 1);
+                let wait = self.nodes[node].paused_until.saturating_sub(now);
+                if !wait.is_zero() {
+                    return self.schedule(wait, event);
+                }
+                if let Some(process) = self.nodes[node].process.as_mut().filter(|process| !process.is_leaving) {
+                    process.is_leaving = true;
+                    self.with_host(node, async |agent, host| agent.shut_down(host, has_peers).await);
+                    self.continue_shutdown(node);
+                }
+            }
+
+            SimEvent::ProxyReady(node) => self.nodes[node].has_proxy_rules = true,
+            SimEvent::AllocatorAdopts => {
+                if let Some(node) = self.awaiting_adoption.take() {
+                    self.schedule(MS, SimEvent::SyncService(node));
+                }
+            }
+
+            SimEvent::Crash(node) => {
+                let is_late = self.options.scenario == Scenario::LateProxy;
+                let sim_node = &mut self.nodes[node];
+                sim_node.has_proxy_rules &= !is_late;
+                sim_node.is_up = false;
+                sim_node.process = None;
+                sim_node.vips.clear();
+                sim_node.has_dummy = false;
+                self.spread_membership(node);
+            }
+            SimEvent::Restart(node) => match &self.nodes[node].process {
+                Some(process) if process.is_leaving => self.schedule(100 * MS, event),
+                Some(_) => {}
+                None => {
+                    let scenario = self.options.scenario;
+                    self.nodes[node].is_old_release = scenario == Scenario::SelectorRollback;
+                    self.start_agent(node);
+                }
+            },
+
+            SimEvent::Pause(node, time) => {
+                let until = self.now + time;
+                let sim_node = &mut self.nodes[node];
+                sim_node.paused_until = sim_node.paused_until.max(until);
+                // Its part of the gossip is paused too.
+                self.spread_membership(node);
+                self.schedule(time, SimEvent::Resume(node));
+            }
+            SimEvent::Resume(node) => self.spread_membership(node),
+            SimEvent::BlockDetector(node) => self.nodes[node].is_firewalled = true,
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Packets of the failure detectors and announcements, with loss and delay.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::Family;
+use lbnodeagent::agent::AgentInput;
+use lbnodeagent::liveness::detector::{DETECTOR_PORT, IncomingProbe, OutgoingMessage};
+
+use super::event::{AnswerKind, ProbeKind, SimEvent};
+use super::node::{ETH_LINK, mac};
+use super::{MS, Simulation};
+
+impl Simulation {
+    pub(crate) fn are_connected(&self, first: usize, second: usize, family: Family) -> bool {
+        let is_available = |index: usize| self.nodes[index].is_reachable_by(family);
+        is_available(first) && is_available(second)
+    }
+
+    /// Sends a packet, which may be lost or delayed.
+    fn send(&mut self, from: usize, to: usize, family: Family, event: SimEvent) {
+        if !self.are_connected(from, to, family) || self.rng.with_percent_chance(self.options.loss_percent) {
+            return;
+        }
+
+        let mut delay = self.rng.between(MS / 10, 2 * MS);
+        if self.options.loss_percent > 0 && self.rng.with_percent_chance(2) {
+            delay += self.rng.between(MS, 60 * MS);
+        }
+        self.schedule(delay, event);
+    }
+
+    /// Whether a node receives a packet now. While its agent is paused, the packet waits in the socket.
+    pub(crate) fn can_receive(&mut self, node: usize, family: Family, event: SimEvent) -> bool {
+        let sim_node = &self.nodes[node];
+        if sim_node.process.is_none() || !sim_node.is_reachable_by(family) {
+            return false;
+        }
+
+        let wait = sim_node.paused_until.saturating_sub(self.now);
+        if !wait.is_zero() {
+            self.schedule(wait, event);
+        }
+        wait.is_zero()
+    }
+
+    pub(crate) fn receive_probe(&mut self, by: usize, at: usize, family: Family, kind: ProbeKind) {
+        let target = &self.nodes[at];
+        if !target.is_reachable_by(family) {
+            return;
+        }
+
+        match kind {
+            ProbeKind::Kernel(ip) => {
+                let is_firewalled = target.is_firewalled && ip.is_ipv4();
+                if !is_firewalled && (target.node_addresses().any(|net| net.addr() == ip) || target.holds(ip)) {
+                    self.send_answer(at, by, family, AnswerKind::Kernel(ip));
+                }
+            }
+            ProbeKind::Agent(probe, has_taken_over) => {
+                let event = SimEvent::ProbeArrives { by, at, family, kind };
+                if target.is_firewalled || !self.can_receive(at, family, event) {
+                    return;
+                }
+                if has_taken_over {
+                    // Another node has announced its VIPs meanwhile.
+                    self.deliver_input(at, AgentInput::TakenOver);
+                }
+                self.nodes[at].detector.handle_probe(self.now, probe);
+                self.poll_detector(at);
+            }
+        }
+    }
+
+    pub(crate) fn receive_answer(&mut self, to: usize, by: usize, kind: AnswerKind) {
+        let (now, mac) = (self.now, mac(by));
+        let sim_node = &mut self.nodes[to];
+        match kind {
+            AnswerKind::Kernel(ip) => sim_node.detector.handle_kernel_answer(now, ETH_LINK, ip, mac),
+            AnswerKind::Agent { session, sequence } if session == sim_node.generation => {
+                sim_node.detector.handle_agent_answer(now, sequence);
+            }
+            // An answer for the previous process.
+            AnswerKind::Agent { .. } => {}
+        }
+        self.poll_detector(to);
+    }
+
+    fn send_answer(&mut self, by: usize, to: usize, family: Family, kind: AnswerKind) {
+        let event = SimEvent::AnswerArrives { to, by, family, kind };
+        self.send(by, to, family, event);
+    }
+
+    pub(crate) fn poll_detector(&mut self, node: usize) {
+        let now = self.now;
+        if self.nodes[node].process.is_none() {
+            return;
+        }
+
+        let wait = self.nodes[node].paused_until.saturating_sub(now);
+        if !wait.is_zero() {
+            // After the packets that wait in the socket.
+            self.schedule_poll(node, now + wait + MS / 100);
+            return;
+        }
+
+        let before = self.nodes[node].detector.revision();
+        let messages = self.nodes[node].detector.poll(now);
+        for message in messages {
+            let (at, ip, kind) = match message {
+                OutgoingMessage::Answer { to, session, sequence } => {
+                    let mut nodes = self.nodes.iter();
+                    let prober = nodes.position(|other| other.addresses.contains(&to.ip()));
+                    self.send_answer(
+                        node,
+                        prober.unwrap(),
+                        Family::of(to.ip()),
+                        AnswerKind::Agent { session, sequence },
+                    );
+                    continue;
+                }
+                OutgoingMessage::Alert {
+                    node: missing, silence, ..
+                } => {
+                    let missing = self.nodes.iter().position(|other| other.name == missing).unwrap();
+                    for to in (0..self.nodes.len()).filter(|to| *to != node) {
+                        let alert = SimEvent::AlertArrives {
+                            to,
+                            node: missing,
+                            silence,
+                        };
+                        self.send(node, to, Family::V4, alert);
+                    }
+                    continue;
+                }
+                OutgoingMessage::Probe {
+                    address,
+                    sequence,
+                    answer_interval,
+                    has_taken_over,
+                    ..
+                } => {
+                    let mut nodes = self.nodes.iter();
+                    let at = nodes.position(|other| other.addresses.contains(&address));
+                    let sim_node = &self.nodes[node];
+                    let probe = IncomingProbe {
+                        source: (sim_node.addresses[usize::from(address.is_ipv6())], DETECTOR_PORT).into(),
+                        session: sim_node.generation,
+                        sequence,
+                        answer_interval,
+                    };
+                    (at.unwrap(), address, ProbeKind::Agent(probe, has_taken_over))
+                }
+                OutgoingMessage::KernelProbe { neighbor_probe, .. } => {
+                    let at = (0..self.nodes.len()).find(|index| mac(*index) == neighbor_probe.mac);
+                    (at.unwrap(), neighbor_probe.ip, ProbeKind::Kernel(neighbor_probe.ip))
+                }
+            };
+
+            let family = Family::of(ip);
+            let event = SimEvent::ProbeArrives {
+                by: node,
+                at,
+                family,
+                kind,
+            };
+            self.send(node, at, family, event);
+        }
+
+        if self.nodes[node].detector.revision() != before {
+            self.trace(|| format!("node{node} hears {:?}", self.nodes[node].detector.peer_states()));
+            self.schedule(Duration::ZERO, SimEvent::Step(node, true));
+        }
+
+        if let Some(at) = self.nodes[node].detector.next_deadline() {
+            let sim_node = &mut self.nodes[node];
+            sim_node.busy_loops = if at <= now { sim_node.busy_loops + 1 } else { 0 };
+            assert!(sim_node.busy_loops < 3, "seed {}: what was due is done", self.seed);
+            self.schedule_poll(node, at.max(now));
+        }
+    }
+
+    fn schedule_poll(&mut self, node: usize, at: Duration) {
+        self.nodes[node].poll_at = Some(at);
+        self.schedule(at.saturating_sub(self.now), SimEvent::PollDetector(node));
+    }
+
+    pub(crate) fn send_announcement(&mut self, by: usize, vip: IpAddr, verify_ownership: bool) {
+        let sim_node = &self.nodes[by];
+        let Some(process) = &sim_node.process else { return };
+        if !sim_node.is_reachable_by(Family::of(vip))
+            || self.is_paused(by)
+            || (verify_ownership && !process.announced.contains_key(&vip))
+        {
+            return;
+        }
+        let wait = self.rng.between(MS / 10, 2 * MS);
+        self.schedule(wait, SimEvent::AnnouncementArrives { by, vip });
+    }
+}

@@ -1,0 +1,230 @@
+//! A simulated node: its kernel, its faults, and the process of its agent.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::Family;
+use ipnet::IpNet;
+use k8s_openapi::jiff::Timestamp;
+use lbnodeagent::agent::{Agent, AgentInput, Effect, Now};
+use lbnodeagent::liveness::detector::FailureDetector;
+use lbnodeagent::liveness::members::{Member, NodeMeta};
+use lbnodeagent::vips::kernel::{
+    AddressChange, AddressLifetime, DefaultRoute, KernelAddress, KernelSnapshot, Link, VipAddress,
+};
+use lbnodeagent::vips::reannounce::AnnouncedVips;
+use serde_json::json;
+
+use super::scenario::TIERS;
+
+pub(crate) const ETH_LINK: u32 = 2;
+pub(crate) const DUMMY_LINK: u32 = 3;
+
+#[allow(clippy::struct_excessive_bools)] // Independent faults.
+pub(crate) struct SimNode {
+    pub(crate) name: String,
+    /// IPv4, by which gossip goes, and IPv6.
+    pub(crate) addresses: [IpAddr; 2],
+    pub(crate) is_disconnected: bool,
+    /// Families of which it has lost its addresses.
+    pub(crate) lost_families: BTreeSet<Family>,
+    /// When it last got each back.
+    pub(crate) regained_at: BTreeMap<Family, Duration>,
+    /// By IPv4 only its gossip is reachable, by IPv6 only its kernel.
+    pub(crate) is_firewalled: bool,
+    /// Its kernel runs.
+    pub(crate) is_up: bool,
+    /// kube-proxy's rules are in its kernel.
+    pub(crate) has_proxy_rules: bool,
+    pub(crate) process: Option<AgentProcess>,
+    /// Its agent does not run until then.
+    pub(crate) paused_until: Duration,
+    pub(crate) detector: FailureDetector,
+    pub(crate) poll_at: Option<Duration>,
+    /// Polls in a row that ended with work due.
+    pub(crate) busy_loops: u32,
+    /// Its label `place`, by which the ServiceGroup selects it.
+    pub(crate) tier: &'static str,
+    /// Its agent ignores selectors of ServiceGroups, and has addresses follow the Pods of Services with policy Local.
+    pub(crate) is_old_release: bool,
+    /// Its kernel cannot forward packets.
+    pub(crate) cannot_forward: bool,
+    /// Grows with every start of the agent.
+    pub(crate) generation: u64,
+    pub(crate) meta: NodeMeta,
+    /// Live members according to this node's gossip, with their metadata.
+    pub(crate) live_members: BTreeMap<usize, NodeMeta>,
+    /// Addresses in the kernel, apart from the node's own.
+    pub(crate) vips: BTreeMap<(u32, IpAddr), KernelAddress>,
+    pub(crate) has_dummy: bool,
+}
+
+impl SimNode {
+    pub(crate) fn new(index: usize) -> Self {
+        let [high, low] = u16::try_from(index + 1).unwrap().to_be_bytes();
+        Self {
+            name: format!("node{index}"),
+            addresses: [
+                IpAddr::from([10, 31, high, low]),
+                IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 1, u16::from_be_bytes([high, low])]),
+            ],
+            is_disconnected: false,
+            is_firewalled: false,
+            lost_families: BTreeSet::new(),
+            regained_at: BTreeMap::new(),
+            is_up: true,
+            has_proxy_rules: true,
+            process: None,
+            paused_until: Duration::ZERO,
+            detector: FailureDetector::default(),
+            poll_at: None,
+            busy_loops: 0,
+            tier: TIERS[index % TIERS.len()],
+            is_old_release: false,
+            cannot_forward: false,
+            generation: 0,
+            meta: NodeMeta::default(),
+            live_members: BTreeMap::new(),
+            vips: BTreeMap::new(),
+            has_dummy: false,
+        }
+    }
+
+    pub(crate) fn is_reachable_by(&self, family: Family) -> bool {
+        self.is_up && !self.is_disconnected && !self.lost_families.contains(&family)
+    }
+
+    pub(crate) fn holds(&self, vip: IpAddr) -> bool {
+        self.is_up && self.vips.contains_key(&(ETH_LINK, vip))
+    }
+
+    pub(crate) fn node_addresses(&self) -> impl Iterator<Item = IpNet> {
+        let addresses = self.addresses.iter();
+        let addresses = addresses.filter(|ip| !self.lost_families.contains(&Family::of(**ip)));
+        addresses.map(|ip| IpNet::new(*ip, if ip.is_ipv4() { 16 } else { 64 }).unwrap())
+    }
+
+    /// Whether it has the VIP, and its agent announces it to the neighbours.
+    pub(crate) fn announces(&self, vip: IpAddr) -> bool {
+        let process = self.process.as_ref();
+        self.holds(vip) && process.is_some_and(|process| process.announced.contains_key(&vip))
+    }
+
+    pub(crate) fn to_member(&self, meta: NodeMeta) -> Member {
+        let (name, addr) = (self.name.clone(), (self.addresses[0], 7934).into());
+        Member { name, addr, meta }
+    }
+
+    pub(crate) fn to_json(&self) -> serde_json::Value {
+        let addresses = self
+            .addresses
+            .iter()
+            .map(|ip| json!({"type": "InternalIP", "address": ip}));
+        json!({
+            "metadata": {"name": self.name, "uid": self.name, "resourceVersion": "1", "labels": {"place": self.tier}},
+            "status": {"addresses": addresses.collect::<Vec<_>>()},
+        })
+    }
+
+    pub(crate) fn snapshot(&self, index: usize) -> KernelSnapshot {
+        let mut snapshot = base_snapshot(index, &self.node_addresses().collect());
+        snapshot.addresses.extend(self.vips.values());
+        if self.has_dummy {
+            snapshot.links.push(Link {
+                index: DUMMY_LINK,
+                name: "kube-lb0".into(),
+                kind: "dummy".into(),
+                is_up: true,
+                has_carrier: true,
+                is_noarp: true,
+                ..Link::default()
+            });
+        }
+        snapshot
+    }
+}
+
+pub(crate) struct AgentProcess {
+    /// `None` during a step.
+    pub(crate) agent: Option<Agent>,
+    pub(crate) started: Duration,
+    pub(crate) deadline: Option<Duration>,
+    pub(crate) is_leaving: bool,
+    /// Steps in a row, at the same time, that ended with work due.
+    pub(crate) busy_loops: u32,
+    pub(crate) last_step_at: Duration,
+    /// The remaining steps of an agent that shuts down.
+    pub(crate) shutdown_steps: VecDeque<ShutdownStep>,
+    pub(crate) is_ready: bool,
+    /// The VIPs that it announces to the neighbours, and those in its LBNode.
+    pub(crate) announced: AnnouncedVips,
+    pub(crate) reported: BTreeSet<IpAddr>,
+}
+
+impl AgentProcess {
+    pub(crate) fn handle_input(&mut self, now: Duration, input: AgentInput) {
+        self.agent
+            .as_mut()
+            .unwrap()
+            .handle_input(agent_time(now, self.started), input);
+    }
+}
+
+/// Pauses during a shutdown take virtual time, so its steps are recorded first and executed later.
+pub(crate) enum ShutdownStep {
+    Execute(Effect),
+    Apply(AddressChange),
+}
+
+pub(crate) fn mac(node: usize) -> [u8; 6] {
+    [2, 0, 0, 0, 0, u8::try_from(node).unwrap()]
+}
+
+/// The time as an agent that was `started` then sees it.
+pub(crate) fn agent_time(now: Duration, started: Duration) -> Now {
+    Now {
+        uptime: now.saturating_sub(started),
+        wall_clock: Timestamp::UNIX_EPOCH + now,
+    }
+}
+
+pub(crate) fn base_snapshot(node: usize, addresses: &BTreeSet<IpNet>) -> KernelSnapshot {
+    KernelSnapshot {
+        links: vec![Link {
+            index: ETH_LINK,
+            name: "eth0".into(),
+            is_up: true,
+            has_carrier: true,
+            mac: Some(mac(node)),
+            ..Link::default()
+        }],
+        addresses: addresses
+            .iter()
+            .map(|net| KernelAddress::new(ETH_LINK, net.addr(), net.prefix_len()))
+            .collect(),
+        default_routes: addresses
+            .iter()
+            .map(|net| DefaultRoute {
+                family: Family::of(net.addr()),
+                link: ETH_LINK,
+                metric: 0,
+            })
+            .collect(),
+        ..KernelSnapshot::default()
+    }
+}
+
+/// The address as the kernel lists it after it was added.
+pub(crate) fn to_kernel_address(vip: &VipAddress) -> KernelAddress {
+    KernelAddress {
+        is_managed: true,
+        expires_in: match vip.valid {
+            AddressLifetime::Forever => None,
+            AddressLifetime::Seconds(seconds) => Some(seconds),
+        },
+        is_deprecated: vip.is_deprecated && vip.ip.is_ipv6(),
+        has_no_prefix_route: vip.no_prefix_route,
+        ..KernelAddress::new(vip.link, vip.ip, vip.prefix_len)
+    }
+}

@@ -1,0 +1,71 @@
+//! The scenarios that tests choose from.
+
+use std::time::Duration;
+
+/// Values of the label `place`. All but the last are selected, and the first is preferred.
+pub(crate) const TIERS: [&str; 3] = ["first", "second", "excluded"];
+pub(crate) const ALLOCATOR_DOWNTIME: Duration = Duration::from_secs(90);
+/// When faults begin. By its start, agents run and the VIPs have owners.
+pub(crate) const FAULT_WINDOW: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(6));
+pub(crate) const BURST_VIPS: u8 = 40;
+/// A VIP that moves is on two nodes until the winner is known, and lingers after that.
+pub(crate) const MAX_OVERLAP: Duration = Duration::from_millis(1_500);
+
+pub(crate) struct SimOptions {
+    pub(crate) nodes: usize,
+    pub(crate) vips: u8,
+    pub(crate) loss_percent: u64,
+    pub(crate) scenario: Scenario,
+    pub(crate) duration: Duration,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scenario {
+    /// Only a bad network and busy CPUs.
+    BusyNodes,
+    /// Disconnections, kills, crashes and recoveries, within [`FAULT_WINDOW`].
+    RandomFailures,
+    /// One agent after the other is stopped and started again.
+    RollingUpgrade,
+    /// The Service is replaced by a new one.
+    RecreatedService,
+    /// [`BURST_VIPS`] VIPs per family are added 5 ms apart, and later a single one.
+    GrowingService,
+    /// A live node stops answering probes.
+    FirewalledNode,
+    /// A node reboots, and its kube-proxy starts long after its agent.
+    LateProxy,
+    /// There is no kube-proxy anywhere.
+    NoProxy,
+    /// An agent is upgraded [`ALLOCATOR_DOWNTIME`] before the allocator.
+    LateAllocator,
+    /// The Service has policy Local, and its ServiceGroup selects and prefers nodes, as in the next scenarios. One
+    /// agent after the other is replaced by one that reads selectors.
+    SelectorUpgrade,
+    /// Each agent is replaced by one that ignores selectors.
+    SelectorRollback,
+    /// Nodes get other labels, and the Service prefers other nodes.
+    ChangingLabels,
+    /// Preferred nodes crash and come back.
+    PreferredNodeCrashes,
+    /// The Pods of a Service with policy Local move. With odd seeds one kernel cannot forward packets.
+    MovingPods,
+}
+
+impl Scenario {
+    /// Whether the ServiceGroup selects and prefers nodes.
+    pub(crate) fn has_selectors(self) -> bool {
+        [
+            Self::SelectorUpgrade,
+            Self::SelectorRollback,
+            Self::ChangingLabels,
+            Self::PreferredNodeCrashes,
+        ]
+        .contains(&self)
+    }
+
+    /// Whether the Service has `externalTrafficPolicy: Local`.
+    pub(crate) fn is_traffic_local(self) -> bool {
+        [Self::SelectorUpgrade, Self::SelectorRollback, Self::MovingPods].contains(&self)
+    }
+}
