@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures::FutureExt;
+use lbnodeagent::bgp::client::query_sessions;
 use lbnodeagent::bgp::status::{DaemonKind, daemon_status, unadvertised_causes};
-use lbnodeagent::report::bgp_monitor::query_sessions;
 use lbnodeagent::vips::neighbor::frame::{
     Mac, arp_probe, dad_solicitation, gratuitous_arp_reply, gratuitous_arp_request, parse_claim, unicast_solicitation,
     unsolicited_na,

@@ -27,6 +27,7 @@ use crate::dataplane::forwarding::{self, ForwardingCheck, TableUpdate};
 use crate::dataplane::port_filter::{self, FilterChange, TableFingerprint};
 use crate::dataplane::{bypass, kube_proxy, netfilter};
 use crate::liveness::allowlist::PeerAllowlist;
+use crate::liveness::dead_nodes::prober::probe_host;
 use crate::liveness::detector::{DetectorConfig, DetectorHandle, PeerState, PeerStates, TargetTiming};
 use crate::liveness::members::{GossipConfig, GossipKeys, LiveMembers, Membership, PeerAddresses};
 use crate::liveness::{isolation, restart};
@@ -283,7 +284,7 @@ impl Host for LinuxHost<'_> {
         if !update.families.is_empty() && !netfilter::is_conntrack_active() {
             return ForwardingOutcome::NoConntrack;
         }
-        let apply = move || forwarding::nft::apply(&update, bypass::nft::masquerade_mark, forwarding::ELEMENT_TIMEOUT);
+        let apply = move || forwarding::nft::apply(&update, kube_proxy::masquerade_mark, forwarding::ELEMENT_TIMEOUT);
         run_blocking(apply)
             .await
             .map_or_else(ForwardingOutcome::Refused, |()| ForwardingOutcome::Applied)
@@ -454,9 +455,7 @@ async fn run_job(job: Job, client: &Client, settings: &AgentSettings, announcer:
         Job::WriteLbNode(owner, status) => {
             JobResult::LbNode(lbnode::write_status(client, &settings.namespace, &settings.node, owner, &status).await)
         }
-        Job::ProbeSuspect(name, suspect) => {
-            JobResult::Suspect(name, suspect, bypass::jobs::probe_host(suspect.address).await)
-        }
+        Job::ProbeSuspect(name, suspect) => JobResult::Suspect(name, suspect, probe_host(suspect.address).await),
         Job::UpdateBypass(change) => JobResult::Bypass(run_blocking(|| change.apply()).await),
         Job::CheckForwarding(probes) => JobResult::Forwarding(check_forwarding(announcer, &probes).await),
         Job::CheckPortFilter(expected) => {

@@ -13,9 +13,9 @@ use decisions::placement::plan::{self, ForwardingMode, ManagedService, Placement
 use decisions::placement::scope::ReconcileScope;
 use ipnet::IpNet;
 
-use super::ForwardingOutcome;
 use super::context::Context;
 use super::effect_queue::EffectQueue;
+use super::host::ForwardingOutcome;
 use super::participation::LocalMember;
 use super::vips::VipDecision;
 use crate::dataplane::forwarding::health::{ForwardingFailure, HopProbe, ProbeFault};

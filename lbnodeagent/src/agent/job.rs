@@ -10,12 +10,12 @@ use crds::lbnode::LBNodeStatus;
 use daemon::ApiError;
 
 use crate::bgp::status::DaemonSocket;
-use crate::dataplane::bypass::SuspectNode;
 use crate::dataplane::bypass::jobs::BypassChange;
 use crate::dataplane::forwarding::ForwardingCheck;
 use crate::dataplane::forwarding::health::HopProbe;
 use crate::dataplane::kube_proxy::ProxyProbeResult;
 use crate::dataplane::port_filter::TableFingerprint;
+use crate::liveness::dead_nodes::SuspectNode;
 use crate::report::bgp_monitor::DaemonSnapshot;
 use crate::report::lbnode::OwnerNode;
 

@@ -9,11 +9,13 @@ use crds::lbnode::LBNodeStatus;
 
 use super::context::Context;
 use super::job::{Job, JobResult};
-use crate::dataplane::bypass::jobs::{BypassWriter, SuspectProber};
-use crate::dataplane::bypass::{BypassedPorts, SuspectNodes};
+use crate::dataplane::bypass::BypassedPorts;
+use crate::dataplane::bypass::jobs::BypassWriter;
 use crate::dataplane::forwarding::CHECK_INTERVAL;
 use crate::dataplane::kube_proxy::{ProxyHealth, ProxyRulesTracker};
 use crate::dataplane::port_filter::TableFingerprint;
+use crate::liveness::dead_nodes::SuspectNodes;
+use crate::liveness::dead_nodes::prober::SuspectProber;
 use crate::report::bgp_monitor::DaemonMonitor;
 use crate::report::lbnode::{OwnerNode, StatusWriter};
 use crate::timer::JobTimer;

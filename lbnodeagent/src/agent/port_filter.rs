@@ -11,9 +11,9 @@ use decisions::placement::plan;
 use decisions::placement::scope::ReconcileScope;
 use kube::runtime::watcher::Event;
 
-use super::Host;
 use super::context::Context;
 use super::effect_queue::EffectQueue;
+use super::host::Host;
 use crate::dataplane::port_filter::external_ips::{ExternalIpIndex, ExternalIpService};
 use crate::dataplane::port_filter::{FilterChange, PortFilter, TableFingerprint};
 use crate::vips::kernel::KernelSnapshot;

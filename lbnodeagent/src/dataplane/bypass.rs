@@ -26,7 +26,6 @@ use decisions::placement::plan::ManagedService;
 
 use crate::dataplane::endpoints::{MAX_SLICE_SEARCHES, endpoints_in_family, target_port};
 use crate::liveness::dead_nodes::DeadNodes;
-pub use crate::liveness::dead_nodes::{SuspectNode, SuspectNodes, SuspectProbeResults};
 
 /// Lifetime of the kernel's entries unless the agent renews them.
 pub const ELEMENT_TIMEOUT: Duration = Duration::from_mins(1);

@@ -10,7 +10,6 @@ use crds::Family;
 
 use super::{BypassedPorts, ELEMENT_TIMEOUT, PodSelector, PodTarget, VipPort, conntrack, nft, select_pods};
 use crate::dataplane::kube_proxy::masquerade_mark;
-pub use crate::liveness::dead_nodes::prober::{SuspectProber, probe_host};
 use crate::timer::JobTimer;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(20);

@@ -39,7 +39,6 @@ use std::time::Duration;
 use crds::Family;
 
 use super::{BypassedPorts, PodSelector, VipPort};
-pub use crate::dataplane::kube_proxy::masquerade_mark;
 use crate::dataplane::netfilter::NftBatch;
 use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::table::*;

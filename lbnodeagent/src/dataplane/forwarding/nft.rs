@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crds::Family;
 
-pub use super::counters::CounterValues;
+use super::counters::CounterValues;
 use super::counters::FlowCounter;
 use super::health::PeerHop;
 use super::rules::{self, ChainWriter};

@@ -10,7 +10,7 @@ use futures::FutureExt;
 use lbnodeagent::agent::{
     Agent, AgentInput, AgentSettings, Effect, ForwardingOutcome, Host, Job, JobResult, Now, PeerView,
 };
-use lbnodeagent::dataplane::forwarding::nft::CounterValues;
+use lbnodeagent::dataplane::forwarding::counters::CounterValues;
 use lbnodeagent::dataplane::forwarding::{ForwardingCheck, TableUpdate};
 use lbnodeagent::dataplane::port_filter::{FilterChange, TableFingerprint};
 use lbnodeagent::liveness::detector::FailureDetector;
