@@ -1,15 +1,17 @@
 //! Access to the metrics: the API server checks the bearer token, and whether its user may get `/metrics`.
 
 use std::collections::HashMap;
+use std::fmt::Debug;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;
+use hyper::{HeaderMap, StatusCode};
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
 use k8s_openapi::api::authorization::v1::{NonResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
-use kube::Client;
 use kube::api::{Api, PostParams};
+use kube::{Client, Resource};
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
@@ -19,15 +21,18 @@ const MAX_CACHED_TOKENS: usize = 32;
 /// Keeps clients that guess tokens from overloading the API server.
 const DENIAL_DELAY: Duration = Duration::from_millis(100);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AccessDecision {
-    Allowed,
-    Forbidden,
-    /// The token is missing or unknown.
-    Unauthenticated,
-    /// The API server did not answer.
-    Unavailable,
-}
+/// The status and body of the response to a request that is not served.
+pub(crate) struct AccessDenial(pub(crate) StatusCode, pub(crate) &'static str);
+
+const UNAUTHENTICATED: AccessDenial = AccessDenial(
+    StatusCode::UNAUTHORIZED,
+    "a bearer token that the API server knows is needed\n",
+);
+const FORBIDDEN: AccessDenial = AccessDenial(
+    StatusCode::FORBIDDEN,
+    "the token's user may not get the non-resource URL /metrics\n",
+);
+const UNAVAILABLE: AccessDenial = AccessDenial(StatusCode::SERVICE_UNAVAILABLE, "the API server does not answer\n");
 
 /// Has the API server review one token at a time.
 pub(crate) struct MetricsAuthorizer {
@@ -46,32 +51,24 @@ impl MetricsAuthorizer {
     }
 
     /// Checks whether the sender of these headers may get `/metrics`.
-    pub(crate) async fn authorize(&self, headers: &HeaderMap) -> AccessDecision {
-        let Some(token) = bearer_token(headers) else {
-            return AccessDecision::Unauthenticated;
-        };
+    pub(crate) async fn authorize(&self, headers: &HeaderMap) -> Result<(), AccessDenial> {
+        let token = bearer_token(headers).ok_or(UNAUTHENTICATED)?;
         if self.is_cached(token) {
-            return AccessDecision::Allowed;
+            return Ok(());
         }
 
-        let Ok(_permit) = self.review_lock.acquire().await else {
-            return AccessDecision::Unavailable;
-        };
+        let _permit = self.review_lock.acquire().await.map_err(|_| UNAVAILABLE)?;
         // The previous holder of the lock may have reviewed the same token.
         if self.is_cached(token) {
-            return AccessDecision::Allowed;
+            return Ok(());
         }
 
-        let decision = self.review_token(token).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "token review failed: the metrics request gets a 503");
-            AccessDecision::Unavailable
-        });
-        if decision == AccessDecision::Allowed {
-            self.cache_token(token);
-        } else {
-            sleep(DENIAL_DELAY).await;
+        let result = self.review_token(token).await;
+        match result {
+            Ok(()) => self.cache_token(token),
+            Err(_) => sleep(DENIAL_DELAY).await,
         }
-        decision
+        result
     }
 
     fn is_cached(&self, token: &str) -> bool {
@@ -89,7 +86,7 @@ impl MetricsAuthorizer {
         }
     }
 
-    async fn review_token(&self, token: &str) -> kube::Result<AccessDecision> {
+    async fn review_token(&self, token: &str) -> Result<(), AccessDenial> {
         let review = TokenReview {
             spec: TokenReviewSpec {
                 token: Some(token.to_owned()),
@@ -97,26 +94,25 @@ impl MetricsAuthorizer {
             },
             ..TokenReview::default()
         };
-        let review = Api::all(self.client.clone())
-            .create(&PostParams::default(), &review)
-            .await?;
-        let status = review.status.unwrap_or_default();
-        let Some(user) = status.user.filter(|_| status.authenticated == Some(true)) else {
-            return Ok(AccessDecision::Unauthenticated);
-        };
+        let status = self.submit_review(&review).await?.status.unwrap_or_default();
+        let user = status.user.filter(|_| status.authenticated == Some(true));
 
         let review = SubjectAccessReview {
-            spec: metrics_access_review(user),
+            spec: metrics_access_review(user.ok_or(UNAUTHENTICATED)?),
             ..SubjectAccessReview::default()
         };
-        let review = Api::all(self.client.clone())
-            .create(&PostParams::default(), &review)
-            .await?;
-        let is_allowed = review.status.is_some_and(|status| status.allowed);
-        Ok(if is_allowed {
-            AccessDecision::Allowed
-        } else {
-            AccessDecision::Forbidden
+        let status = self.submit_review(&review).await?.status;
+        status.filter(|status| status.allowed).map(drop).ok_or(FORBIDDEN)
+    }
+
+    async fn submit_review<K>(&self, review: &K) -> Result<K, AccessDenial>
+    where
+        K: Resource<DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned,
+    {
+        let api = Api::all(self.client.clone());
+        api.create(&PostParams::default(), review).await.map_err(|error| {
+            tracing::warn!(%error, "token review failed: the metrics request gets a 503");
+            UNAVAILABLE
         })
     }
 }

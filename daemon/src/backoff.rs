@@ -13,12 +13,12 @@ use crate::request::ApiError;
 
 /// Enough to hide the API server's latency, and few enough not to overload it. Each write needs a connection with 256
 /// KiB of buffers.
-pub const MAX_CONCURRENT_WRITES: usize = 16;
+pub(crate) const MAX_CONCURRENT_WRITES: usize = 16;
 
-pub const MIN_BACKOFF: Duration = Duration::from_millis(500);
+pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(500);
 /// `Retry-After` can exceed it.
-pub const MAX_BACKOFF: Duration = Duration::from_mins(1);
-pub const MAX_UNREACHABLE_BACKOFF: Duration = Duration::from_secs(10);
+pub(crate) const MAX_BACKOFF: Duration = Duration::from_mins(1);
+pub(crate) const MAX_UNREACHABLE_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_RETRY_AFTER: Duration = Duration::from_mins(10);
 
 /// Exponential backoff with jitter.
@@ -105,7 +105,7 @@ pub enum WriteSlot {
     Busy,
 }
 
-/// Limits writes to [`MAX_CONCURRENT_WRITES`] at once, and to one for each object. In an outage all objects share one
+/// Limits writes to `MAX_CONCURRENT_WRITES` at once, and to one for each object. In an outage all objects share one
 /// backoff, and one write at a time is tried. A rejected object has its own backoff.
 #[derive(Clone, Debug)]
 pub struct WriteLimiter<K> {

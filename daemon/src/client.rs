@@ -56,9 +56,13 @@ impl ClientTimeouts {
 /// A watch that ends sooner without any data has failed.
 const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
 /// The API server's event that makes a watcher list again. The first line break ends an unfinished event.
-const WATCH_EXPIRED_EVENT: &[u8] = br#"
-{"type":"ERROR","object":{"kind":"Status","status":"Failure","reason":"Expired","code":410,"message":"the watch was silent for too long"}}
-"#;
+const WATCH_EXPIRED_EVENT: &[u8] = concat!(
+    "\n",
+    r#"{"type":"ERROR","object":{"kind":"Status","status":"Failure","reason":"Expired","code":410,"#,
+    r#""message":"the watch was silent for too long"}}"#,
+    "\n",
+)
+.as_bytes();
 
 /// Creates a client with keepalive and timeouts.
 ///
@@ -88,13 +92,10 @@ fn connect_with_timeouts(config: Config, timeouts: ClientTimeouts) -> kube::Resu
         async move { timeouts.limit_response_time(async { Ok(response.await?) }).await }
     });
 
+    let retry = config.default_retry.then(RetryPolicy::server_retry);
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
-        .option_layer(
-            config
-                .default_retry
-                .then(|| RetryLayer::new(RetryPolicy::server_retry())),
-        )
+        .option_layer(retry.map(RetryLayer::new))
         .option_layer(config.auth_layer()?)
         .layer(config.extra_headers_layer()?)
         .map_err(BoxError::from)
@@ -124,26 +125,18 @@ pub(crate) fn wrap_for_watches(client: Client, timeouts: ClientTimeouts) -> Clie
                 return Err(timeouts.limit_response_time(read_rejection(response)).await?.into());
             }
 
-            Ok::<_, BoxError>(response.map(|body| {
-                if is_watch {
-                    with_idle_timeout(body, timeouts.watch_idle)
-                } else {
-                    box_body(body)
-                }
-            }))
+            Ok::<_, BoxError>(if is_watch {
+                response.map(|body| with_idle_timeout(body, timeouts.watch_idle))
+            } else {
+                response.map(|body| body.map_err(BoxError::from).boxed_unsync())
+            })
         }
     });
     Client::new(service, namespace)
 }
 
-type ResponseBody = UnsyncBoxBody<Bytes, BoxError>;
-
-fn box_body(body: Body) -> ResponseBody {
-    body.map_err(BoxError::from).boxed_unsync()
-}
-
 /// Forwards the frames of a watch, and ends it after `idle_timeout` without data.
-fn with_idle_timeout(body: Body, idle_timeout: Duration) -> ResponseBody {
+fn with_idle_timeout(body: Body, idle_timeout: Duration) -> UnsyncBoxBody<Bytes, BoxError> {
     #[derive(PartialEq)]
     enum WatchPhase {
         New,

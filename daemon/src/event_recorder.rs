@@ -144,7 +144,8 @@ async fn run_event_writer(client: Client, queue: Arc<EventQueue>) {
     }
 }
 
-/// Writes one event. After an internal error it tries again by itself, so that events of other namespaces do not wait behind it.
+/// Writes one event. After an internal error it tries again by itself, so that events of other namespaces do not wait
+/// behind it.
 async fn write_event(client: Client, event: Event) -> (Event, Result<(), ApiError>) {
     let path = Event::url_path(&(), event.metadata.namespace.as_deref());
     let body = serde_json::to_vec(&event).unwrap_or_default();

@@ -41,8 +41,9 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::auth::{AccessDecision, MetricsAuthorizer};
+use crate::auth::MetricsAuthorizer;
 use crate::state_request::{StateRequester, StateRequests};
+use crate::tls::self_signed_acceptor;
 
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const JSON_CONTENT_TYPE: &str = "application/json";
@@ -55,8 +56,8 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after `accept` fails, as without file descriptors, and while a port is in use.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a port may be in use. When a process is killed, the kernel frees its port only after the last thread has ended, and its
-/// successor may start sooner.
+/// How long a port may be in use. When a process is killed, the kernel frees its port only after the last thread has
+/// ended, and its successor may start sooner.
 const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often an agent without connections checks whether its node still has the address of `/metrics`.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -72,18 +73,19 @@ pub struct ListenFlags {
     /// Port of /metrics. 0 turns it off.
     #[arg(long, env = "PURELB_PORT", default_value_t = 7472)]
     pub port: u16,
-    /// Address of /metrics. Default: the node's own address (--host) for the agent, and all addresses for the allocator.
+    /// Address of /metrics. Default: the node's own address (--host) for the agent, and all addresses for the
+    /// allocator.
     #[arg(long, env = "PURELB_METRICS_ADDRESS")]
     pub metrics_address: Option<IpAddr>,
-    /// Serve /metrics over TLS, with a certificate made at start, and only to users who may get /metrics. The API server checks the
-    /// bearer token of each request (`TokenReview`, `SubjectAccessReview`).
+    /// Serve /metrics over TLS, with a certificate made at start, and only to users who may get /metrics. The API
+    /// server checks the bearer token of each request (`TokenReview`, `SubjectAccessReview`).
     #[arg(long, env = "PURELB_METRICS_AUTH")]
     pub metrics_auth: bool,
     /// Port of /healthz and /readyz. 0 turns them off.
     #[arg(long, env = "PURELB_HEALTH_PORT", default_value_t = 7936)]
     pub health_port: u16,
-    /// Address of /healthz and /readyz. Default: 127.0.0.1 for the agent, which shares the host's network with the kubelet, and all
-    /// addresses for the allocator.
+    /// Address of /healthz and /readyz. Default: 127.0.0.1 for the agent, which shares the host's network with the
+    /// kubelet, and all addresses for the allocator.
     #[arg(long, env = "PURELB_HEALTH_ADDRESS")]
     pub health_address: Option<IpAddr>,
 }
@@ -93,10 +95,6 @@ pub struct ListenFlags {
 pub struct Readiness(Arc<watch::Sender<Result<(), &'static str>>>);
 
 impl Readiness {
-    fn new() -> Self {
-        Self(Arc::new(watch::Sender::new(Err("starting"))))
-    }
-
     /// Marks the process ready, or names what it waits for.
     pub fn set(&self, state: Result<(), &'static str>) {
         self.0.send_modify(|current| *current = state);
@@ -129,21 +127,12 @@ impl ClientMetrics {
 
         let client = registry.sub_registry_with_prefix("k8s_client");
         client.register("updates", "Changed objects received", self.updates.clone());
-        client.register(
-            "update_errors",
-            "Requests that the API server refused or did not answer",
-            self.update_errors.clone(),
-        );
-        client.register(
-            "events_dropped",
-            "Events dropped because the API server refused them or was unreachable",
-            self.events_dropped.clone(),
-        );
-        client.register(
-            "config_loaded_bool",
-            "1 once the configuration was read",
-            self.config_loaded.clone(),
-        );
+        let help = "Requests that the API server refused or did not answer";
+        client.register("update_errors", help, self.update_errors.clone());
+        let help = "Events dropped because the API server refused them or was unreachable";
+        client.register("events_dropped", help, self.events_dropped.clone());
+        let help = "1 once the configuration was read";
+        client.register("config_loaded_bool", help, self.config_loaded.clone());
 
         registry
     }
@@ -161,28 +150,21 @@ pub async fn serve_http(
     registry: Registry,
     client: &Client,
 ) -> anyhow::Result<(Readiness, StateRequests)> {
-    let readiness = Readiness::new();
+    let readiness = Readiness(Arc::new(watch::Sender::new(Err("starting"))));
     let (state_requester, state_requests) = StateRequester::new();
 
     if listen.port != 0 {
         let listener = bind_listener(listen.metrics_address.or(node_ip), listen.port)
             .await
             .with_context(|| bind_error_message("metrics", listen.port, "PURELB_PORT"))?;
-        let (tls, reviewer) = if listen.metrics_auth {
-            (
-                Some(crate::tls::self_signed_acceptor()?),
-                Some(MetricsAuthorizer::new(client.clone())),
-            )
-        } else {
-            (None, None)
-        };
+        let tls = listen.metrics_auth.then(self_signed_acceptor).transpose()?;
 
-        let service = HttpService::Metrics {
+        let service = HttpService::Metrics(Box::new(MetricsService {
             registry,
-            reviewer,
+            authorizer: listen.metrics_auth.then(|| MetricsAuthorizer::new(client.clone())),
             readiness: readiness.clone(),
             state_requester,
-        };
+        }));
         let follows_node_ip = node_ip.is_some() && listen.metrics_address.is_none();
         tokio::spawn(accept_connections(listener, follows_node_ip, tls, Arc::new(service)));
     }
@@ -226,18 +208,8 @@ async fn bind_listener(address: Option<IpAddr>, port: u16) -> anyhow::Result<Tcp
     }
 }
 
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a process has two of these, and for as long as it lives"
-)]
 enum HttpService {
-    Metrics {
-        registry: Registry,
-        reviewer: Option<MetricsAuthorizer>,
-        /// Also served here, because an agent's health port is on 127.0.0.1, which other hosts cannot reach.
-        readiness: Readiness,
-        state_requester: StateRequester,
-    },
+    Metrics(Box<MetricsService>),
     Health(Readiness),
 }
 
@@ -246,54 +218,45 @@ impl HttpService {
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         match (self, request.uri().path()) {
             _ if !is_read => text_response(StatusCode::METHOD_NOT_ALLOWED, "only GET\n"),
-            (
-                Self::Metrics {
-                    registry,
-                    reviewer,
-                    readiness,
-                    state_requester,
-                },
-                path @ ("/metrics" | "/readyz" | PATH),
-            ) => {
-                let access = match reviewer {
-                    Some(reviewer) => reviewer.authorize(request.headers()).await,
-                    None => AccessDecision::Allowed,
-                };
-                match access {
-                    AccessDecision::Allowed if path == "/readyz" => readiness_response(readiness),
-                    AccessDecision::Allowed if path == PATH => state_response(state_requester).await,
-                    AccessDecision::Allowed => metrics_response(registry),
-                    AccessDecision::Unauthenticated => text_response(
-                        StatusCode::UNAUTHORIZED,
-                        "a bearer token that the API server knows is needed\n",
-                    ),
-                    AccessDecision::Forbidden => text_response(
-                        StatusCode::FORBIDDEN,
-                        "the token's user may not get the non-resource URL /metrics\n",
-                    ),
-                    AccessDecision::Unavailable => {
-                        text_response(StatusCode::SERVICE_UNAVAILABLE, "the API server does not answer\n")
-                    }
-                }
-            }
+            (Self::Metrics(service), "/metrics" | "/readyz" | PATH) => service.respond(request).await,
             (Self::Health(_), "/healthz") => text_response(StatusCode::OK, "ok\n"),
-            (Self::Health(ready), "/readyz") => readiness_response(ready),
+            (Self::Health(readiness), "/readyz") => readiness_response(readiness),
             _ => text_response(StatusCode::NOT_FOUND, "not found\n"),
         }
     }
 }
 
-fn readiness_response(ready: &Readiness) -> Response<Full<Bytes>> {
-    match ready.get() {
-        Ok(()) => text_response(StatusCode::OK, "ready\n"),
-        Err(missing) => text_response(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {missing}\n")),
+struct MetricsService {
+    registry: Registry,
+    authorizer: Option<MetricsAuthorizer>,
+    /// Also served here, because an agent's health port is on 127.0.0.1, which other hosts cannot reach.
+    readiness: Readiness,
+    state_requester: StateRequester,
+}
+
+impl MetricsService {
+    async fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+        if let Some(authorizer) = &self.authorizer
+            && let Err(denial) = authorizer.authorize(request.headers()).await
+        {
+            return text_response(denial.0, denial.1);
+        }
+
+        match request.uri().path() {
+            "/readyz" => readiness_response(&self.readiness),
+            PATH => match self.state_requester.request_state().await {
+                Some(state) => typed_response(JSON_CONTENT_TYPE, state),
+                None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the program is busy\n"),
+            },
+            _ => metrics_response(&self.registry),
+        }
     }
 }
 
-async fn state_response(state_requester: &StateRequester) -> Response<Full<Bytes>> {
-    match state_requester.request_state().await {
-        Some(state) => typed_response(JSON_CONTENT_TYPE, state),
-        None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the program is busy\n"),
+fn readiness_response(readiness: &Readiness) -> Response<Full<Bytes>> {
+    match readiness.get() {
+        Ok(()) => text_response(StatusCode::OK, "ready\n"),
+        Err(missing) => text_response(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {missing}\n")),
     }
 }
 
@@ -331,9 +294,7 @@ async fn accept_connections(
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = sleep(ADDRESS_CHECK_INTERVAL), if follows_node_ip => {
-                if let Some(rebound) = rebind_if_address_changed(&listener).await {
-                    listener = rebound;
-                }
+                listener = rebind_if_address_changed(&listener).await.unwrap_or(listener);
                 continue;
             }
         };
@@ -367,10 +328,9 @@ async fn rebind_if_address_changed(listener: &TcpListener) -> Option<TcpListener
     }
 
     for target in DEFAULT_ROUTE_PROBES {
-        let unspecified: IpAddr = if target.is_ipv4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
+        let unspecified = match target {
+            IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+            IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
         };
         // This sends nothing, and chooses the address that packets would come from.
         let Ok(socket) = UdpSocket::bind((unspecified, 0)).await else {
@@ -401,13 +361,11 @@ fn pick_connection_to_evict<T>(open: &[(IpAddr, T)]) -> usize {
 }
 
 async fn serve_connection(stream: TcpStream, tls: Option<TlsAcceptor>, service: Arc<HttpService>) {
-    match tls {
-        Some(tls) => {
-            if let Ok(stream) = tls.accept(stream).await {
-                serve_request(stream, &service).await;
-            }
-        }
-        None => serve_request(stream, &service).await,
+    let Some(tls) = tls else {
+        return serve_request(stream, &service).await;
+    };
+    if let Ok(stream) = tls.accept(stream).await {
+        serve_request(stream, &service).await;
     }
 }
 

@@ -1,4 +1,5 @@
-//! Parts of a process that the allocator and the node agent share: flags, logs, metrics, the API client, watches, events, signals.
+//! Parts of a process that the allocator and the node agent share: flags, logs, metrics, the API client, watches,
+//! events, signals.
 
 mod auth;
 mod backoff;
@@ -26,10 +27,7 @@ use tracing_subscriber::layer::{Identity, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-pub use backoff::{
-    Backoff, MAX_BACKOFF, MAX_CONCURRENT_WRITES, MAX_UNREACHABLE_BACKOFF, MIN_BACKOFF, RetryDelay, WriteLimiter,
-    WriteSlot,
-};
+pub use backoff::{Backoff, RetryDelay, WriteLimiter, WriteSlot};
 pub use client::connect;
 pub use event_recorder::EventRecorder;
 pub use http::{ClientMetrics, ListenFlags, Readiness, serve_http};
@@ -37,7 +35,7 @@ pub use now::Now;
 pub use request::{ApiError, send_request};
 pub use state_request::{StateRequest, StateRequests};
 pub use timers::Timers;
-pub use watch::{WatchSelector, spawn_watch, spawn_watch_with_events};
+pub use watch::{WatchSelector, WatchedKind, spawn_watch, spawn_watch_with_events};
 
 /// Flags of both programs.
 #[derive(Args, Clone, Debug)]

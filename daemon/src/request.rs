@@ -8,6 +8,7 @@ use kube::Client;
 use kube::client::Body;
 use kube::core::Status;
 use serde::de::DeserializeOwned;
+use tokio::time::timeout;
 use tower::BoxError;
 
 /// Longer than the 34 seconds after which the API server ends a write itself. The server drops a write if its client
@@ -40,10 +41,14 @@ impl ApiError {
         }
     }
 
+    pub const fn is_not_found(&self) -> bool {
+        matches!(self.code(), Some(404))
+    }
+
     /// Whether writes of other objects would fail too: the server is unreachable or overloaded.
     ///
-    /// 500 and 504 alone do not show that. A broken or slow webhook causes them for its own objects, and so does an object that is too
-    /// large for etcd. A webhook that denies a request can choose any status.
+    /// 500 and 504 alone do not show that. A broken or slow webhook causes them for its own objects, and so does an
+    /// object that is too large for etcd. A webhook that denies a request can choose any status.
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Unreachable(_) => true,
@@ -74,20 +79,15 @@ pub(crate) async fn read_rejection(response: Response<Body>) -> Result<ApiError,
     let status = serde_json::from_slice::<Status>(&body).ok();
     let details = status.as_ref().and_then(|status| status.details.as_ref());
     let body_seconds = details.map_or(0, |details| details.retry_after_seconds.into());
-    let header_seconds = head
-        .headers
-        .get("retry-after")
-        .and_then(|value| value.to_str().ok()?.trim().parse().ok());
+    let header = head.headers.get("retry-after");
+    let header_seconds = header.and_then(|value| value.to_str().ok()?.trim().parse().ok());
 
+    let seconds = header_seconds.or((body_seconds > 0).then_some(body_seconds));
+    let raw_message = || String::from_utf8_lossy(&body).trim().to_owned();
     Ok(ApiError::Rejected {
         code: head.status.as_u16(),
-        message: status.map_or_else(
-            || String::from_utf8_lossy(&body).trim().to_owned(),
-            |status| status.message,
-        ),
-        retry_after: header_seconds
-            .or((body_seconds > 0).then_some(body_seconds))
-            .map(Duration::from_secs),
+        message: status.map_or_else(raw_message, |status| status.message),
+        retry_after: seconds.map(Duration::from_secs),
     })
 }
 
@@ -103,7 +103,7 @@ pub async fn send_request<T: DeserializeOwned>(
     let unreachable = |error: &dyn std::fmt::Display| ApiError::Unreachable(error.to_string());
     let request = request.map_err(|error| unreachable(&error))?.map(Body::from);
 
-    let result = async {
+    let exchange = async {
         let response = client.send(request).await.map_err(|error| unreachable(&error))?;
         if !response.status().is_success() {
             return Err(read_rejection(response)
@@ -111,19 +111,11 @@ pub async fn send_request<T: DeserializeOwned>(
                 .unwrap_or_else(|error| unreachable(&error)));
         }
 
-        let body = response
-            .into_body()
-            .collect_bytes()
-            .await
-            .map_err(|error| unreachable(&error))?;
+        let body = response.into_body().collect_bytes().await;
+        let body = body.map_err(|error| unreachable(&error))?;
         serde_json::from_slice(&body).map_err(|error| unreachable(&error))
     };
 
-    let result = tokio::time::timeout(REQUEST_TIMEOUT, result).await;
-    result.unwrap_or_else(|_| {
-        Err(ApiError::Unreachable(format!(
-            "no answer within {} seconds",
-            REQUEST_TIMEOUT.as_secs()
-        )))
-    })
+    let timed_out = || ApiError::Unreachable(format!("no answer within {} seconds", REQUEST_TIMEOUT.as_secs()));
+    timeout(REQUEST_TIMEOUT, exchange).await.map_err(|_| timed_out())?
 }

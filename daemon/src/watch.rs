@@ -24,15 +24,13 @@ static LISTING_LOCK: Semaphore = Semaphore::const_new(1);
 /// Selects the objects of a kind that are watched; all by default.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WatchSelector {
-    /// A field selector.
     pub fields: Option<&'static str>,
-    /// A label selector.
     pub labels: Option<&'static str>,
 }
 
 impl WatchSelector {
-    /// Services of type `LoadBalancer`. API servers select by type from Kubernetes 1.31 on. Quotas limit these Services, and not those of
-    /// other types.
+    /// Services of type `LoadBalancer`. API servers select by type from Kubernetes 1.31 on. Quotas limit these
+    /// Services, and not those of other types.
     pub const LOAD_BALANCERS: Self = Self {
         fields: Some("spec.type=LoadBalancer"),
         labels: None,
@@ -54,48 +52,44 @@ impl WatchSelector {
     }
 }
 
+/// A kind of object that can be watched.
+pub trait WatchedKind: Resource + Clone + DeserializeOwned + Debug + Send + 'static {}
+
+impl<K: Resource + Clone + DeserializeOwned + Debug + Send + 'static> WatchedKind for K {}
+
 /// Watches a kind and sends its events, wrapped, until the receiver is dropped. It reconnects with a [`Backoff`].
 /// Managed fields are dropped. An object that leaves the selector counts as deleted. Unreadable fields are left out and
 /// logged: see [`Parsed`].
-pub fn spawn_watch<K, Input>(
+pub fn spawn_watch<K: WatchedKind, Input: Send + 'static>(
     api: Api<Parsed<K>>,
     selector: WatchSelector,
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
-) where
-    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
-    Input: Send + 'static,
-{
+) {
     spawn_watcher(api, selector, inputs, wrap, |_, _| {});
 }
 
 /// Like [`spawn_watch`], and emits an event for each object with an unreadable field.
-pub fn spawn_watch_with_events<K, Input>(
+pub fn spawn_watch_with_events<K: WatchedKind<DynamicType = ()>, Input: Send + 'static>(
     api: Api<Parsed<K>>,
     selector: WatchSelector,
     recorder: &EventRecorder,
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
-) where
-    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
-    Input: Send + 'static,
-{
+) {
     let recorder = recorder.clone();
     spawn_watcher(api, selector, inputs, wrap, move |object, fault| {
         recorder.emit_event(object, &Notice::warning(Reason::FieldUnreadable, fault.to_string()));
     });
 }
 
-fn spawn_watcher<K, Input>(
+fn spawn_watcher<K: WatchedKind, Input: Send + 'static>(
     api: Api<Parsed<K>>,
     selector: WatchSelector,
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
     report: impl Fn(&K, &ParseFault) + Send + 'static,
-) where
-    K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
-    Input: Send + 'static,
-{
+) {
     // The plural name of the kind, such as `services`.
     let resource = api.resource_url().rsplit('/').next().unwrap_or_default().to_owned();
 
@@ -176,8 +170,8 @@ fn to_api_error(error: &watcher::Error) -> ApiError {
             message: status.message.clone(),
             retry_after: None,
         },
-        InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error) => {
-            ApiError::Unreachable(error.to_string())
+        InitialListFailed(cause) | WatchStartFailed(cause) | WatchFailed(cause) => {
+            ApiError::Unreachable(cause.to_string())
         }
         watcher::Error::NoResourceVersion => ApiError::Unreachable(error.to_string()),
     }
@@ -316,7 +310,8 @@ mod tests {
     }
 
     fn list_response(version: u64) -> FakeResponse {
-        let list = serde_json::json!({"metadata": {"resourceVersion": version.to_string()}, "items": [config_map("a", version)]});
+        let metadata = serde_json::json!({"resourceVersion": version.to_string()});
+        let list = serde_json::json!({"metadata": metadata, "items": [config_map("a", version)]});
         FakeResponse::new(200, &list.to_string())
     }
 
