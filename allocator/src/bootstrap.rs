@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use crds::{LBNodeAgent, Parsed};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
-use kube::api::{Api, ListParams, ObjectMeta, PostParams};
+use kube::api::{Api, ApiResource, DynamicObject, ListParams, ObjectMeta, PostParams};
 use serde_json::json;
 
-pub(crate) const GOSSIP_SECRET_NAME: &str = "purelb-memberlist";
+const GOSSIP_SECRET_NAME: &str = "purelb-memberlist";
 /// The entry of the Secret that holds the gossip key: 32 characters, so that it can be an environment variable.
-pub const GOSSIP_SECRET_KEY: &str = "secretkey";
+const GOSSIP_SECRET_KEY: &str = "secretkey";
 
 /// Creates the Secret with the gossip key if it is missing. The allocator may not read Secrets, so it relies on
 /// `AlreadyExists`.
@@ -71,14 +71,13 @@ pub async fn ensure_default_lbnodeagent(client: &Client, namespace: &str) -> any
     }
 
     // Create it as v1, so that it has the fields that users of v1 know: localint and extlbint with their defaults.
-    let v1 = kube::core::ApiResource {
+    let v1 = ApiResource {
         version: "v1".into(),
         api_version: format!("{}/v1", crds::API_GROUP),
-        ..kube::core::ApiResource::erase::<LBNodeAgent>(&())
+        ..ApiResource::erase::<LBNodeAgent>(&())
     };
-    let api: Api<kube::core::DynamicObject> = Api::namespaced_with(client.clone(), namespace, &v1);
-    let agent =
-        kube::core::DynamicObject::new("default", &v1).data(json!({"spec": {"local": {"localint": "default"}}}));
+    let api: Api<DynamicObject> = Api::namespaced_with(client.clone(), namespace, &v1);
+    let agent = DynamicObject::new("default", &v1).data(json!({"spec": {"local": {"localint": "default"}}}));
 
     match api.create(&PostParams::default(), &agent).await {
         Ok(_) => tracing::info!(namespace, lbnodeagent = "default", "default LBNodeAgent created"),

@@ -29,7 +29,7 @@ pub struct DeadNode {
     /// Number of agents that report it dead.
     pub votes: usize,
     /// Number of all agents.
-    pub voters: usize,
+    pub agents: usize,
 }
 
 /// Reports of agents about dead nodes. Times are uptimes.
@@ -61,42 +61,31 @@ impl DeadNodeTracker {
         now: Duration,
         is_node: impl Fn(&str) -> bool,
     ) -> (Vec<DeadNode>, Option<Duration>) {
-        let voters = self.reports.len();
-        let mut votes: BTreeMap<&String, usize> = BTreeMap::new();
-        for report in self
-            .reports
-            .values()
-            .filter(|report| report.received_at + REPORT_TTL > now)
-        {
-            for node in &report.dead {
-                *votes.entry(node).or_default() += 1;
-            }
+        let mut tally: BTreeMap<&String, usize> = BTreeMap::new();
+        let is_current = |report: &&DeadPeersReport| report.received_at + REPORT_TTL > now;
+        for node in self.reports.values().filter(is_current).flat_map(|report| &report.dead) {
+            *tally.entry(node).or_default() += 1;
         }
 
-        votes.retain(|node, count| 2 * *count > voters && is_node(node));
-        self.marked.retain(|node| votes.contains_key(node));
+        let agents = self.reports.len();
+        tally.retain(|node, votes| 2 * *votes > agents && is_node(node));
+        self.marked.retain(|node| tally.contains_key(node));
+        tally.retain(|node, _| !self.marked.contains(*node));
 
-        let (mut dead_nodes, mut retry_after) = (Vec::new(), None::<Duration>);
-        for (node, count) in votes {
-            if self.marked.contains(node) {
-                continue;
-            }
+        let (mut dead_nodes, mut delays) = (Vec::new(), Vec::new());
+        for (node, votes) in tally {
             match self.limiter.slot(node, now) {
                 WriteSlot::Ready => {
                     self.limiter.begin(node.clone());
                     self.marked.insert(node.clone());
                     let node = node.clone();
-                    dead_nodes.push(DeadNode {
-                        node,
-                        votes: count,
-                        voters,
-                    });
+                    dead_nodes.push(DeadNode { node, votes, agents });
                 }
-                WriteSlot::After(wait) => retry_after = Some(retry_after.map_or(wait, |earliest| earliest.min(wait))),
+                WriteSlot::After(delay) => delays.push(delay),
                 WriteSlot::Busy => {}
             }
         }
-        (dead_nodes, retry_after)
+        (dead_nodes, delays.into_iter().min())
     }
 
     /// Records the result of marking a node's Pods. A failure is retried with backoff. Returns whether it should be
@@ -180,7 +169,7 @@ mod tests {
         let dead_node = DeadNode {
             node: "z".to_owned(),
             votes: 2,
-            voters: 3,
+            agents: 3,
         };
         assert_eq!(poll(&mut tracker, secs(1)), (vec![dead_node], None));
         assert_eq!(poll(&mut tracker, secs(1)), (Vec::new(), None), "under way");

@@ -10,5 +10,13 @@ pub use netbox::NetboxCredentials;
 pub use provider::IpamProvider;
 pub use rpc_metrics::RpcMetrics;
 
-// The protocol states the limit by which answers are checked.
+// The protocol states the limit by which responses are checked.
 const _: () = assert!(MAX_RESPONSE_ADDRESSES == ::ipam::MOST_ADDRESSES);
+
+/// The message of the innermost source of an error.
+fn root_cause(mut error: &dyn std::error::Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    sanitize(&error.to_string())
+}

@@ -3,15 +3,17 @@
 //! As in client-go, only the local clock counts: a Lease is free when this process has seen no change for its duration.
 //! The timestamps in it are for people, and for allocators of earlier releases.
 //!
-//! - The leader renews the Lease five times in its duration. Each write names the resourceVersion that it follows, so that of two
-//!   candidates one gets the Lease, and a leader that has lost it finds out with its next renewal.
-//! - A leader that cannot renew stops by itself, [`LeaseTiming::safety_margin`] before the Lease runs out. The rest is for its requests under way.
-//! - Other candidates watch the Lease, so that one takes over within milliseconds if the leader gives it back. If the watch is silent
-//!   for the duration, a candidate reads the Lease: perhaps only the watch is dead.
-//! - All requests have a time limit ([`LeaseTiming::request_timeout`]). A connection whose other end has vanished costs one of them.
+//! - The leader renews the Lease five times in its duration. Each write names the resourceVersion that it follows, so
+//!   that of two candidates one gets the Lease, and a leader that has lost it finds out with its next renewal.
+//! - A leader that cannot renew stops by itself, [`LeaseTiming::safety_margin`] before the Lease runs out. The rest is
+//!   for its requests in flight.
+//! - Other candidates watch the Lease, so that one takes over within milliseconds if the leader releases it. If the
+//!   watch is silent for the duration, a candidate reads the Lease: perhaps only the watch is dead.
+//! - All requests have a time limit ([`LeaseTiming::request_timeout`]). A connection whose other end has vanished costs
+//!   one of them.
 //!
-//! Leadership has a thread and connections of its own. Otherwise a leader that reads thousands of Services on a busy machine renews too
-//! late, starts again when it next leads, and never finishes.
+//! Leadership has a thread and connections of its own. Otherwise a leader that reads thousands of Services on a busy
+//! machine renews too late, starts again when it next leads, and never finishes.
 
 use std::time::Duration;
 
@@ -24,7 +26,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams, WatchEvent, WatchParams};
 use kube::{Api, Client};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
@@ -112,13 +114,13 @@ impl LeaderElector {
     ///
     /// # Errors
     /// When the election thread has ended, which it does not by itself.
-    pub async fn wait_until_leading(&mut self, ready: &Readiness) -> anyhow::Result<()> {
+    pub async fn wait_until_leading(&mut self, readiness: &Readiness) -> anyhow::Result<()> {
         loop {
             match *self.leadership.borrow_and_update() {
                 Leadership::LeadingUntil(until) if until > Instant::now() => return Ok(()),
-                Leadership::Following => ready.set(Ok(())),
+                Leadership::Following => readiness.set(Ok(())),
                 Leadership::LeadingUntil(_) | Leadership::Unknown => {
-                    ready.set(Err("the API server does not answer about the Lease"));
+                    readiness.set(Err("the API server does not answer about the Lease"));
                 }
             }
             self.leadership.changed().await.context("the candidacy ended")?;
@@ -173,15 +175,9 @@ impl ObservedLease {
     }
 
     fn expires_at(&self, timing: LeaseTiming) -> Instant {
-        let seconds = self
-            .spec
-            .lease_duration_seconds
-            .and_then(|seconds| u64::try_from(seconds).ok());
-        let duration = seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs);
-        self.changed_at
-            + duration.map_or(timing.duration, |duration| {
-                duration.min(MAX_LEASE_DURATION.max(timing.duration))
-            })
+        let seconds = u64::try_from(self.spec.lease_duration_seconds.unwrap_or(0)).unwrap_or(0);
+        let capped = Duration::from_secs(seconds).min(MAX_LEASE_DURATION.max(timing.duration));
+        self.changed_at + if capped.is_zero() { timing.duration } else { capped }
     }
 }
 
@@ -240,10 +236,8 @@ impl ElectionLoop {
                 },
                 spec: Some(self.claimed_spec(&LeaseSpec::default())),
             };
-            let params = PostParams::default();
-            return self
-                .write_and_hold(self.api.create(&params, &Parsed { object, fault: None }))
-                .await;
+            let (params, lease) = (PostParams::default(), Parsed { object, fault: None });
+            return self.write_and_hold(self.api.create(&params, &lease)).await;
         };
 
         let observed = observed.get_or_insert_with(|| ObservedLease {
@@ -255,16 +249,20 @@ impl ElectionLoop {
 
         let is_free = observed.holder().is_none() || observed.expires_at(self.timing) <= Instant::now();
         if is_free || observed.holder() == Some(&self.identity) {
-            let patch =
-                json!({"metadata": {"resourceVersion": observed.version}, "spec": self.claimed_spec(&observed.spec)});
-            let params = PatchParams::default();
+            let spec = json!(self.claimed_spec(&observed.spec));
             return self
-                .write_and_hold(self.api.patch(LEASE, &params, &Patch::Merge(patch)))
+                .write_and_hold(self.patch_spec(observed.version.as_deref(), &spec))
                 .await;
         }
 
         self.set_following();
         self.watch_until_free(observed).await
+    }
+
+    /// Fails with a conflict if the Lease has another resourceVersion.
+    async fn patch_spec(&self, version: Option<&str>, spec: &Value) -> kube::Result<Parsed<Lease>> {
+        let patch = Patch::Merge(json!({"metadata": {"resourceVersion": version}, "spec": spec}));
+        self.api.patch(LEASE, &PatchParams::default(), &patch).await
     }
 
     async fn with_timeout<T>(&self, request: impl Future<Output = kube::Result<T>>) -> anyhow::Result<T> {
@@ -322,9 +320,8 @@ impl ElectionLoop {
 
     /// Frees the Lease, in the way that earlier releases understand.
     async fn release_lease(&self) -> anyhow::Result<()> {
-        let none = || serde_json::Value::Null;
         let spec = json!({
-            "holderIdentity": none(), "leaseDurationSeconds": none(), "renewTime": none(), "acquireTime": none(),
+            "holderIdentity": null, "leaseDurationSeconds": null, "renewTime": null, "acquireTime": null,
         });
         loop {
             let lease = self.with_timeout(self.api.get(LEASE)).await?.object;
@@ -332,11 +329,9 @@ impl ElectionLoop {
                 return Ok(());
             }
 
-            let patch = json!({"metadata": {"resourceVersion": lease.metadata.resource_version}, "spec": spec});
-            let params = PatchParams::default();
-            let patch = Patch::Merge(patch);
-            match self.with_timeout(self.api.patch(LEASE, &params, &patch)).await {
-                // A renewal was still under way.
+            let version = lease.metadata.resource_version.as_deref();
+            match self.with_timeout(self.patch_spec(version, &spec)).await {
+                // A renewal was still in flight.
                 Err(error) if is_conflict(&error) => {}
                 result => return result.map(drop),
             }
@@ -344,11 +339,8 @@ impl ElectionLoop {
     }
 
     fn set_following(&self) {
-        self.leadership.send_if_modified(|leadership| {
-            let is_changed = *leadership != Leadership::Following;
-            *leadership = Leadership::Following;
-            is_changed
-        });
+        let follow = |leadership: &mut _| std::mem::replace(leadership, Leadership::Following) != Leadership::Following;
+        self.leadership.send_if_modified(follow);
     }
 }
 
@@ -369,7 +361,6 @@ mod tests {
     use hyper::{Request, Response};
     use k8s_openapi::jiff::ToSpan;
     use kube::client::Body;
-    use serde_json::Value;
     use tower::service_fn;
 
     use super::*;
@@ -416,7 +407,8 @@ mod tests {
             let (version, spec) = self.lease.borrow().clone();
             json!({
                 "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
-                "metadata": {"name": LEASE, "namespace": "purelb", "resourceVersion": version.to_string()}, "spec": spec,
+                "metadata": {"name": LEASE, "namespace": "purelb", "resourceVersion": version.to_string()},
+                "spec": spec,
             })
         }
 
@@ -494,7 +486,9 @@ mod tests {
     /// The Lease as another allocator writes it, whose clock is `clock_skew` seconds ahead.
     fn foreign_renewal(clock_skew: i64) -> Value {
         let time = Timestamp::now() + clock_skew.seconds();
-        json!({"holderIdentity": "other", "leaseDurationSeconds": 4, "renewTime": MicroTime(time), "leaseTransitions": 1})
+        json!({
+            "holderIdentity": "other", "leaseDurationSeconds": 4, "renewTime": MicroTime(time), "leaseTransitions": 1,
+        })
     }
 
     async fn time_until_leading(elector: &mut LeaderElector) -> Duration {

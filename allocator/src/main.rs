@@ -39,7 +39,8 @@ struct AllocatorFlags {
     /// API token for ServiceGroups with addresses from Netbox.
     #[arg(long, env = "NETBOX_USER_TOKEN", default_value = "", hide_env_values = true)]
     netbox_user_token: String,
-    /// URL of the only Netbox that gets the token. If it is empty, the token is sent to any URL that a ServiceGroup names.
+    /// URL of the only Netbox that gets the token. If it is empty, the token is sent to any URL that a ServiceGroup
+    /// names.
     #[arg(long, env = "NETBOX_URL", default_value = "")]
     netbox_url: String,
     /// Certificates, in PEM, of authorities to trust for Netbox, in addition to those of this machine.
@@ -48,24 +49,24 @@ struct AllocatorFlags {
     /// Create the LBNodeAgent `default` if the install namespace has none. The Helm chart creates its own.
     #[arg(long, env = "PURELB_CREATE_LBNODEAGENT", default_value_t = true, action = clap::ArgAction::Set)]
     create_lbnodeagent: bool,
-    /// Report in Services which node announces their addresses, as the agents' LBNodes say. Set it to `false` if another program
-    /// announces the addresses.
+    /// Report in Services which node announces their addresses, as the agents' LBNodes say. Set it to `false` if
+    /// another program announces the addresses.
     #[arg(long, env = "PURELB_AGENTS", default_value_t = true, action = clap::ArgAction::Set)]
     agents: bool,
-    /// Mark the Pods of a node not ready when more than half of the agents report that it is dead. All Services, including cluster
-    /// IPs, then stop sending traffic to them within a second or two. This needs the rights that the chart grants with
-    /// `allocator.markPodsOfDeadNodes`.
+    /// Mark the Pods of a node not ready when more than half of the agents report that it is dead. All Services,
+    /// including cluster IPs, then stop sending traffic to them within a second or two. This needs the rights that the
+    /// chart grants with `allocator.markPodsOfDeadNodes`.
     #[arg(long, env = "PURELB_MARK_PODS_OF_DEAD_NODES", default_value_t = false, action = clap::ArgAction::Set)]
     mark_pods_of_dead_nodes: bool,
     #[command(subcommand)]
-    errand: Option<AllocatorCommand>,
+    command: Option<AllocatorCommand>,
 }
 
 // One thread besides that of the Lease. Decisions take microseconds, and another thread would cost memory.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     let flags = AllocatorFlags::parse();
-    if let Some(command) = &flags.errand
+    if let Some(command) = &flags.command
         && let Some(result) = command.run_without_api_server().await
     {
         return result;
@@ -74,7 +75,7 @@ async fn main() -> anyhow::Result<()> {
     flags.common.init_logging()?;
     let kube_config = flags.common.kube_config().await?;
     let client = daemon::connect(kube_config.clone())?;
-    if let Some(command) = flags.errand {
+    if let Some(command) = flags.command {
         return command.run(client, &flags.common.namespace).await;
     }
 
@@ -83,15 +84,12 @@ async fn main() -> anyhow::Result<()> {
     let (readiness, mut state_requests) =
         daemon::serve_http(&flags.common.listen, None, metrics.registry(), &client).await?;
 
+    let is_default = flags.default_announcer == crds::annotations::BRAND;
+    let pod_name = flags.pod_name.or_else(|| std::env::var("HOSTNAME").ok());
     let config = AllocatorConfig {
         namespace: flags.common.namespace,
-        classes: flags
-            .load_balancer_classes
-            .with_default(flags.default_announcer == crds::annotations::BRAND),
-        instance: flags
-            .pod_name
-            .or_else(|| std::env::var("HOSTNAME").ok())
-            .unwrap_or_else(|| "allocator".into()),
+        classes: flags.load_balancer_classes.with_default(is_default),
+        instance: pod_name.unwrap_or_else(|| "allocator".into()),
         has_agents: flags.agents,
         marks_dead_pods: flags.mark_pods_of_dead_nodes,
         netbox: NetboxCredentials::new(&flags.netbox_user_token, &flags.netbox_ca).restrict_to_url(&flags.netbox_url),
@@ -117,12 +115,12 @@ async fn main() -> anyhow::Result<()> {
         duration: Duration::from_secs(flags.lease_duration.max(3)),
     };
     let lease_client = move || Ok(daemon::connect(kube_config)?);
-    let mut candidate = LeaderElector::new(lease_client, &config.namespace, &config.instance, timing)?;
+    let mut elector = LeaderElector::new(lease_client, &config.namespace, &config.instance, timing)?;
 
     let mut shutdown = std::pin::pin!(daemon::shutdown_signal());
     let signal = loop {
         tokio::select! {
-            elected = candidate.wait_until_leading(&readiness) => elected?,
+            elected = elector.wait_until_leading(&readiness) => elected?,
             request = state_requests.next() => {
                 request.reply(standby_state(&config.instance, Timestamp::now()));
                 continue;
@@ -134,9 +132,18 @@ async fn main() -> anyhow::Result<()> {
         readiness.set(Err("reading Services and ServiceGroups"));
         metrics.leading.set(1);
         // Each term starts with a new controller, since the state of an earlier term is stale.
+        let term = runtime::run(
+            watch_client.clone(),
+            config.clone(),
+            &metrics,
+            &readiness,
+            &mut state_requests,
+        );
         tokio::select! {
-            result = runtime::run(watch_client.clone(), config.clone(), &metrics, (&readiness, &mut state_requests)) => result?,
-            () = candidate.wait_until_deposed() => tracing::warn!(instance = config.instance, "lost the Lease: another allocator may lead"),
+            result = term => result?,
+            () = elector.wait_until_deposed() => {
+                tracing::warn!(instance = config.instance, "lost the Lease: another allocator may lead");
+            }
             signal = &mut shutdown => break signal?,
         }
 
@@ -145,6 +152,6 @@ async fn main() -> anyhow::Result<()> {
     };
 
     tracing::info!(signal, "stopping");
-    candidate.resign().await;
+    elector.resign().await;
     Ok(())
 }

@@ -1,9 +1,10 @@
 //! Metrics of the allocator, with PureLB's names if PureLB has them.
 
 use crds::Family as IpFamily;
+use crds::servicegroup::Group;
 use daemon::{ApiError, ClientMetrics};
 use decisions::allocation::decide::AddressGrant;
-use decisions::allocation::groups::{GroupKey, GroupValidity};
+use decisions::allocation::groups::GroupKey;
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::refusal::Refusal;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -82,58 +83,32 @@ impl AllocatorMetrics {
         pool.register("addresses_in_use", "Addresses in use", self.in_use.clone());
         pool.register("used", "Addresses in use, by family", self.used.clone());
         pool.register("free", "Addresses free, by family", self.free.clone());
-        pool.register(
-            "allocation_rejected",
-            "Rejected requests for an address, by reason",
-            self.rejected.clone(),
-        );
-        pool.register(
-            "multipool_allocations",
-            "Multi-pool Services that got addresses",
-            self.multi_pool.clone(),
-        );
-        pool.register(
-            "multipool_partial",
-            "Multi-pool Services for which a range had no free address",
-            self.multi_pool_partial.clone(),
-        );
-        pool.register(
-            "balance_pools_allocations",
-            "Services that got an address of the emptiest range",
-            self.balanced.clone(),
-        );
+        let help = "Rejected requests for an address, by reason";
+        pool.register("allocation_rejected", help, self.rejected.clone());
+        let help = "Multi-pool Services that got addresses";
+        pool.register("multipool_allocations", help, self.multi_pool.clone());
+        let help = "Multi-pool Services for which a range had no free address";
+        pool.register("multipool_partial", help, self.multi_pool_partial.clone());
+        let help = "Services that got an address of the emptiest range";
+        pool.register("balance_pools_allocations", help, self.balanced.clone());
 
-        registry.register(
-            "servicegroups_out_of_scope",
-            "ServiceGroups ignored because they are outside of the install namespace",
-            self.out_of_scope.clone(),
-        );
+        let help = "ServiceGroups ignored because they are outside of the install namespace";
+        registry.register("servicegroups_out_of_scope", help, self.out_of_scope.clone());
 
         let allocator = registry.sub_registry_with_prefix("allocator");
-        allocator.register(
-            "sg_status_writes",
-            "Writes of the status of ServiceGroups, by outcome",
-            self.status_writes.clone(),
-        );
+        let help = "Writes of the status of ServiceGroups, by outcome";
+        allocator.register("sg_status_writes", help, self.status_writes.clone());
         self.rpc.register(allocator);
         allocator.register("leading", "1 while this allocator is active", self.leading.clone());
-        allocator.register(
-            "services_waiting",
-            "Services that wait for an address and have none",
-            self.waiting.clone(),
-        );
-        allocator.register(
-            "pods_marked",
-            "Pods of dead nodes that were marked not ready",
-            self.pods_marked.clone(),
-        );
+        let help = "Services that wait for an address and have none";
+        allocator.register("services_waiting", help, self.waiting.clone());
+        let help = "Pods of dead nodes that were marked not ready";
+        allocator.register("pods_marked", help, self.pods_marked.clone());
 
         registry
     }
 
-    /// Does nothing for an invalid group.
-    pub fn set_group_usage(&self, name: &str, validity: &GroupValidity, ledger: &Ledger) {
-        let GroupValidity::Valid(group) = validity else { return };
+    pub fn set_group_usage(&self, name: &str, group: &Group, ledger: &Ledger) {
         let (mut size, mut in_use) = (0.0, 0.0);
         for family in [IpFamily::V4, IpFamily::V6] {
             let has_range = group.pools().iter().any(|pool| pool.range.family() == family);
@@ -153,20 +128,19 @@ impl AllocatorMetrics {
                 pool: name.to_owned(),
                 family: family.to_string(),
             };
-            set_gauge(&self.used, &labels, used);
-            set_gauge(&self.free, &labels, free);
+            self.used.get_or_create(&labels).set(used);
+            self.free.get_or_create(&labels).set(free);
         }
 
         let labels = PoolLabels { pool: name.to_owned() };
-        set_gauge(&self.in_use, &labels, in_use);
-        set_gauge(&self.size, &labels, size);
+        self.in_use.get_or_create(&labels).set(in_use);
+        self.size.get_or_create(&labels).set(size);
     }
 
-    /// Clears the gauges of all groups, and sets those of groups in other namespaces.
-    pub fn reset_groups<'a>(&self, verdicts: impl Iterator<Item = (&'a GroupKey, &'a GroupValidity, &'static str)>) {
+    /// Clears the gauges of all groups, and sets those of groups in other namespaces, each given with its type.
+    pub fn reset_groups<'a>(&self, out_of_scope: impl Iterator<Item = (&'a GroupKey, &'static str)>) {
         self.clear_group_gauges();
-        let out_of_scope = verdicts.filter(|(_, validity, _)| matches!(validity, GroupValidity::OutOfScope { .. }));
-        for ((namespace, name), _, r#type) in out_of_scope.take(MAX_OUT_OF_SCOPE_SERIES) {
+        for ((namespace, name), r#type) in out_of_scope.take(MAX_OUT_OF_SCOPE_SERIES) {
             let labels = OutOfScopeLabels {
                 namespace: namespace.to_string(),
                 name: name.to_string(),
@@ -233,13 +207,6 @@ const fn to_f64(n: u64) -> f64 {
     n as f64
 }
 
-fn set_gauge<L>(family: &Family<L, FloatGauge>, labels: &L, value: f64)
-where
-    L: Clone + std::hash::Hash + Eq,
-{
-    family.get_or_create(labels).set(value);
-}
-
 #[cfg(test)]
 mod tests {
     use crds::{ServiceGroupSpec, ServiceKey};
@@ -249,20 +216,20 @@ mod tests {
 
     #[test]
     fn scrape_shows_pool_usage_and_rejections() {
-        let spec = "local: {v4pool: {pool: 10.0.0.1-10.0.0.4, subnet: 10.0.0.0/24}, v6pool: {pool: 'fd00::/64', subnet: 'fd00::/64'}}";
+        let spec = "local: {v4pool: {pool: 10.0.0.1-10.0.0.4, subnet: 10.0.0.0/24}, \
+                    v6pool: {pool: 'fd00::/64', subnet: 'fd00::/64'}}";
         let group = serde_saphyr::from_str::<ServiceGroupSpec>(spec)
             .unwrap()
             .parse()
             .unwrap();
-        let validity = GroupValidity::Valid(group.clone());
 
         let mut ledger = Ledger::default();
-        ledger.set_groups([("lan".to_owned(), group)].into());
+        ledger.set_groups([("lan".to_owned(), group.clone())].into());
         let addresses = ["10.0.0.1", "fd00::"].map(|ip| ip.parse().unwrap());
         ledger.hold(&ServiceKey::new("default", "a"), &addresses, &AddressClaim::default());
 
         let metrics = AllocatorMetrics::default();
-        metrics.set_group_usage("lan", &validity, &ledger);
+        metrics.set_group_usage("lan", &group, &ledger);
         metrics.record_rejection(&Refusal::MultiPoolShared, Some("lan"));
 
         let scrape = |metrics: &AllocatorMetrics| {

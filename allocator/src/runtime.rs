@@ -14,6 +14,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use crds::event::ALLOCATOR;
 use crds::servicegroup::Source;
+use crds::store::ObjectKey;
 use crds::{LBNodeAgent, Parsed, ServiceGroup, ServiceKey, SlimService};
 use daemon::{ApiError, EventRecorder, Readiness, StateRequests};
 use k8s_openapi::api::core::v1::Service;
@@ -39,7 +40,8 @@ pub async fn run(
     client: Client,
     config: AllocatorConfig,
     metrics: &AllocatorMetrics,
-    (readiness, state_requests): (&Readiness, &mut StateRequests),
+    readiness: &Readiness,
+    state_requests: &mut StateRequests,
 ) -> anyhow::Result<()> {
     let (input_tx, mut input_rx) = mpsc::unbounded_channel();
     let mut runner = EffectRunner::new(client, &config, metrics, readiness, input_tx);
@@ -59,7 +61,7 @@ pub async fn run(
             }
         };
 
-        // Handle all pending inputs in one turn.
+        // Handle all pending inputs in one step.
         let pending = iter::from_fn(|| input_rx.try_recv().ok());
         let now = Now::since(started_at);
         for effect in controller.step(now, input.into_iter().chain(pending)) {
@@ -114,6 +116,7 @@ impl EffectRunner {
             Effect::EmitEvent(object, notice) => self.recorder.emit_event_for_ref(*object, &notice),
             Effect::SetReady => self.readiness.set(Ok(())),
             Effect::SetProvider(group, source) => self.set_provider(group, *source),
+
             Effect::WriteService { service, target, patch } => self.spawn(async move {
                 let result = write_service(&client, &service, target, patch).await;
                 Input::ServiceWritten(service, result)
@@ -126,10 +129,11 @@ impl EffectRunner {
                 let result = write_status::<LBNodeAgent>(&client, &key, &status).await;
                 Input::AgentStatusWritten(key, result)
             }),
-            Effect::MarkPodsNotReady(death) => self.spawn(async move {
-                let result = pods::mark_pods_not_ready(&client, &death.node).await;
-                Input::PodsMarked(death, result)
+            Effect::MarkPodsNotReady(dead_node) => self.spawn(async move {
+                let result = pods::mark_pods_not_ready(&client, &dead_node.node).await;
+                Input::PodsMarked(dead_node, result)
             }),
+
             Effect::ReadHistory => {
                 self.spawn(async move { Input::HistoryRead(history::read_history(&client, &namespace).await) });
             }
@@ -137,10 +141,11 @@ impl EffectRunner {
                 let mut results = Vec::new();
                 for write in writes {
                     let slot = write.slot;
-                    results.push((slot, history::write_history_page(&client, &namespace, write).await));
+                    results.push((slot, history::write_segment(&client, &namespace, write).await));
                 }
                 Input::HistoryWritten(results)
             }),
+
             Effect::Allocate { query, in_use } => {
                 let Some(provider) = self.provider(&query.pool) else {
                     return;
@@ -170,9 +175,7 @@ impl EffectRunner {
     /// Runs a background task until this value is dropped. Its result is an input of a later step.
     fn spawn(&self, work: impl Future<Output = Input> + Send + 'static) {
         let input_tx = self.input_tx.clone();
-        let work = async move {
-            let _ = input_tx.send(work.await);
-        };
+        let work = async move { _ = input_tx.send(work.await) };
         tokio::spawn(self.cancel.clone().run_until_cancelled_owned(work));
     }
 
@@ -192,30 +195,33 @@ impl EffectRunner {
     }
 }
 
+fn patch_params() -> PatchParams {
+    PatchParams {
+        field_manager: Some(ALLOCATOR.into()),
+        ..PatchParams::default()
+    }
+}
+
 async fn write_service(
     client: &Client,
     key: &ServiceKey,
-    part: PatchTarget,
+    target: PatchTarget,
     patch: Value,
 ) -> Result<WriteOutcome, ApiError> {
-    let params = PatchParams {
-        field_manager: Some(ALLOCATOR.into()),
-        ..PatchParams::default()
-    };
     let requests = Request::new(Service::url_path(&(), Some(&key.namespace)));
-    let request = match part {
-        PatchTarget::Status => requests.patch_subresource("status", &key.name, &params, &Patch::Merge(patch)),
-        PatchTarget::Finalizers => requests.patch_subresource("status", &key.name, &params, &Patch::Strategic(patch)),
+    let patch = match target {
+        PatchTarget::Status => Patch::Merge(patch),
+        PatchTarget::Finalizers => Patch::Strategic(patch),
     };
+    let request = requests.patch_subresource("status", &key.name, &patch_params(), &patch);
 
     match daemon::send_request::<Parsed<SlimService>>(client, request).await {
         Ok(service) => Ok(WriteOutcome::Applied(Box::new(service.object))),
         // The controller decides again with the current object.
         Err(error) if error.code() == Some(409) => {
-            let current =
-                daemon::send_request::<Parsed<SlimService>>(client, requests.get(&key.name, &GetParams::default()))
-                    .await;
-            current.map(|current| WriteOutcome::Conflict(Box::new(current.object)))
+            let request = requests.get(&key.name, &GetParams::default());
+            let current: Parsed<SlimService> = daemon::send_request(client, request).await?;
+            Ok(WriteOutcome::Conflict(Box::new(current.object)))
         }
         Err(error) => Err(error),
     }
@@ -224,7 +230,7 @@ async fn write_service(
 /// Writes an object's status with server-side apply, so that fields that became absent go away.
 async fn write_status<K: Resource<DynamicType = ()>>(
     client: &Client,
-    key: &crds::store::ObjectKey,
+    key: &ObjectKey,
     status: &(impl Serialize + Sync),
 ) -> Result<(), ApiError> {
     let requests = Request::new(K::url_path(&(), Some(&key.0)));
@@ -236,5 +242,5 @@ async fn write_status<K: Resource<DynamicType = ()>>(
 
     let params = PatchParams::apply(ALLOCATOR).force();
     let request = requests.patch_subresource("status", &key.1, &params, &Patch::Apply(patch));
-    daemon::send_request::<IgnoredAny>(client, request).await.map(|_| ())
+    daemon::send_request::<IgnoredAny>(client, request).await.map(drop)
 }

@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 const FIELD_MANAGER: &str = "purelb";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CONNECTS: usize = 100;
+const UNHANDLED_SERVICE_MESSAGE: &str =
+    "no address, and no allocator has handled the Service: does one run, and is defaultAnnouncer PureLB?";
 
 /// One-shot command to run instead of the allocator.
 #[derive(Subcommand, Clone, Debug)]
@@ -35,7 +37,8 @@ pub enum AllocatorCommand {
         #[arg(long, default_value_t = 60)]
         patience: u64,
     },
-    /// Connect to addresses and print those that do not answer. `kubectl purelb check --traffic` runs this in Pods. It needs no API server.
+    /// Connect to addresses and print those that do not answer. `kubectl purelb check --traffic` runs this in Pods. It
+    /// needs no API server.
     Connect {
         /// Each with its port.
         to: Vec<SocketAddr>,
@@ -54,9 +57,6 @@ impl AllocatorCommand {
         }
     }
 
-    ///
-    /// # Errors
-    /// When the command fails.
     pub async fn run(&self, client: Client, namespace: &str) -> anyhow::Result<()> {
         match self {
             Self::UpgradeCrds => upgrade_crds(client).await,
@@ -71,29 +71,25 @@ impl AllocatorCommand {
 
 /// Connects to all targets, and prints the failures at the end, since the kubelet keeps only the last lines.
 async fn probe_addresses(targets: &[SocketAddr]) -> anyhow::Result<()> {
-    let attempt = |target: SocketAddr| async move {
-        match timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await {
-            Ok(Ok(_)) => None,
-            Ok(Err(error)) => Some((target, error.to_string())),
-            Err(_) => Some((target, format!("no answer within {} s", CONNECT_TIMEOUT.as_secs()))),
-        }
-    };
-
     let attempts = stream::iter(targets.iter().copied())
-        .map(attempt)
+        .map(try_connect)
         .buffer_unordered(MAX_CONCURRENT_CONNECTS);
     let failures: Vec<(SocketAddr, String)> = attempts.filter_map(std::future::ready).collect().await;
 
-    for (to, reason) in &failures {
-        println!("{to} {reason}");
+    for (target, reason) in &failures {
+        println!("{target} {reason}");
     }
-    ensure!(
-        failures.is_empty(),
-        "{} of {} do not answer",
-        failures.len(),
-        targets.len()
-    );
+    let (failed, total) = (failures.len(), targets.len());
+    ensure!(failed == 0, "{failed} of {total} do not answer");
     Ok(())
+}
+
+/// Returns the target and the reason if no connection is made.
+async fn try_connect(target: SocketAddr) -> Option<(SocketAddr, String)> {
+    match timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await {
+        Ok(result) => Some((target, result.err()?.to_string())),
+        Err(_) => Some((target, format!("no answer within {} s", CONNECT_TIMEOUT.as_secs()))),
+    }
 }
 
 /// Uses server-side apply. It needs the right to patch the definitions, and to create new ones.
@@ -144,21 +140,15 @@ async fn wait_until_reachable(api: &Api<Service>, name: &str, max_wait: Duration
 
 /// Why a Service has no address, from its conditions.
 fn pending_reason(service: &Service) -> String {
-    condition::allocated_condition(service).map_or_else(
-        || {
-            "no address, and no allocator has handled the Service: does one run, and is defaultAnnouncer PureLB?"
-                .to_owned()
-        },
-        |condition| format!("no address: {}", condition.message),
-    )
+    let Some(condition) = condition::allocated_condition(service) else {
+        return UNHANDLED_SERVICE_MESSAGE.to_owned();
+    };
+    format!("no address: {}", condition.message)
 }
 
 fn first_port(service: &Service) -> u16 {
-    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    ports
-        .into_iter()
-        .find_map(|port| u16::try_from(port.port).ok())
-        .unwrap_or(80)
+    let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    ports.find_map(|port| u16::try_from(port.port).ok()).unwrap_or(80)
 }
 
 /// Sends an HTTP request (RFC 9112) and returns the first line of the response.
@@ -177,9 +167,6 @@ async fn fetch_status_line(address: IpAddr, port: u16) -> anyhow::Result<String>
         .context("no answer in time")??;
 
     let line = response.lines().next().unwrap_or_default();
-    if line.starts_with("HTTP/") {
-        Ok(line.to_owned())
-    } else {
-        bail!("it answers {line:?}, which is not HTTP")
-    }
+    ensure!(line.starts_with("HTTP/"), "it answers {line:?}, which is not HTTP");
+    Ok(line.to_owned())
 }

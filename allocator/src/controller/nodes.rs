@@ -1,130 +1,103 @@
-//! Reports in LBNodes: how the controller uses [`decisions::allocation::node_reports`].
+//! The labels of Nodes, and what their agents report in LBNodes: announcements, subnets and configuration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::ServiceKey;
-use crds::event::Reason;
-use crds::record::{self, Granted};
-use decisions::allocation::events;
-use decisions::allocation::node_reports::{AffectedAddresses, NodeReport};
-use k8s_openapi::api::core::v1::Service;
+use crds::servicegroup::Group;
+use decisions::allocation::agent_status::{AgentUsage, NodeLabels, check_selector_matches};
+use decisions::allocation::node_reports::{AffectedAddresses, NodeReport, NodeReports};
+use decisions::allocation::subnet_detection::{NodeSubnets, SubnetVotes};
+use kube::core::SelectorExt;
 
-use super::reserved::NamedEvent;
-use super::{Controller, Timer};
+use super::context::Context;
+use super::named_events::NameTracker;
+use super::timer::Timer;
 
-/// How long nobody announces an address before its author is told: a move takes less.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How often all Services are looked at for the sake of the nodes' subnets, at most.
-const SUBNETS_EVERY: Duration = Duration::from_secs(1);
+/// Limits how often changed subnets reconcile all Services. A node may report other subnets at any rate.
+const MIN_RECONCILE_ALL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Controller {
-    pub(super) fn lbnode_event(&mut self, event: NamedEvent<NodeReport>) {
-        let changes = self.lbnodes.apply(event);
-        for (name, report) in changes {
-            self.note_node(&name, report.as_ref());
-            self.note_deaths(&name, report.as_ref());
-            self.note_subnets(&name, report.as_ref());
-            let addresses = report.as_ref().map(NodeReport::addresses).unwrap_or_default();
-            self.ledger.set_interface_addresses(self.now.uptime, &name, addresses);
-            if let Some(report) = &report {
-                self.note_moves(&name, report);
-            }
-            let ledger = &self.ledger;
-            let touched = match report {
-                Some(report) => self.nodes.apply_report(&name, report, |ip| ledger.holder_count(ip) > 0),
-                None => self.nodes.remove_node(&name),
-            };
-            match touched {
-                AffectedAddresses::Only(ips) => {
-                    let services: BTreeSet<ServiceKey> = ips
-                        .iter()
-                        .flat_map(|ip| self.ledger.services_holding(*ip))
-                        .cloned()
-                        .collect();
-                    for key in services {
-                        self.reconcile(&key);
-                    }
-                }
-                AffectedAddresses::All => {
-                    let at = self.subnets_due.max(self.now.uptime);
-                    self.timers.set_if_earlier(Timer::Subnets, at);
-                }
-            }
-        }
-        self.forget_gone();
-        self.know_nodes();
-        self.look_at_deaths();
-        self.look_at_troubles();
-    }
+#[derive(Default)]
+pub(super) struct NodeTracker {
+    pub(super) lbnodes: NameTracker,
+    pub(super) reports: NodeReports,
+    /// Has an entry for each Node.
+    pub(super) labels: BTreeMap<String, NodeLabels>,
+    pub(super) agent_usage: BTreeMap<String, AgentUsage>,
+    subnet_votes: SubnetVotes,
+    reconcile_all_not_before: Duration,
+}
 
-    /// Looks at all Services after the nodes' subnets have changed. One node can report other subnets as often as it likes.
-    pub(super) fn look_at_subnets(&mut self) {
-        self.subnets_due = self.now.uptime + SUBNETS_EVERY;
-        self.usage_changed();
-        self.reconcile_all();
-    }
-
-    /// Gives out what has gone from nodes' interfaces for good, and heeds what is news about these.
-    pub(super) fn forget_gone(&mut self) {
-        if let Some(next) = self.ledger.reserved_mut().expire_removed(self.now.uptime) {
-            self.timers.set(Timer::Moving, next);
-        }
-        if self.is_started && self.ledger.apply_reservations() {
-            self.reserved_changed();
+impl NodeTracker {
+    /// `labels` is `None` for a deleted Node.
+    pub(super) fn set_labels(&mut self, ctx: &mut Context, node: &str, labels: Option<NodeLabels>) {
+        if update_entry(&mut self.labels, node, labels) {
+            ctx.schedule_status_writes();
         }
     }
 
-    /// Begins to write what nodes say when all of them were heard, and who has which address is known.
-    pub(super) fn know_nodes(&mut self) {
-        if self.is_started && self.lbnodes.is_ready() && !self.nodes.is_synced() {
-            let ledger = &self.ledger;
-            self.nodes.finish_initial_sync(|ip| ledger.holder_count(ip) > 0);
-            self.know_troubles();
-            self.reconcile_all();
+    /// Returns the Services to reconcile. `report` is `None` for a deleted LBNode.
+    pub(super) fn apply_report(
+        &mut self,
+        ctx: &mut Context,
+        node: &str,
+        report: Option<NodeReport>,
+    ) -> BTreeSet<ServiceKey> {
+        let now = ctx.now.uptime;
+        let usage = report.as_ref().map(|report| report.agent_usage().clone());
+        let subnets = report.as_ref().map(NodeReport::subnets).unwrap_or_default();
+        let has_new_subnets = self.subnet_votes.record_report(now, node, subnets);
+        if update_entry(&mut self.agent_usage, node, usage) || has_new_subnets {
+            ctx.schedule_status_writes();
         }
+
+        let addresses = report.as_ref().map(NodeReport::addresses).unwrap_or_default();
+        ctx.ledger.set_interface_addresses(now, node, addresses);
+
+        let is_allocated = |ip| ctx.ledger.holder_count(ip) > 0;
+        let affected = match report {
+            Some(report) => self.reports.apply_report(node, report, is_allocated),
+            None => self.reports.remove_node(node),
+        };
+        let AffectedAddresses::Only(ips) = affected else {
+            let deadline = self.reconcile_all_not_before.max(now);
+            ctx.timers.set_if_earlier(Timer::ReconcileAll, deadline);
+            return BTreeSet::new();
+        };
+        let services = ips.iter().flat_map(|ip| ctx.ledger.services_holding(*ip));
+        services.cloned().collect()
     }
 
-    /// Tells the author of a Service when nobody has announced an address of it for [`PATIENCE`]. What nodes tell themselves is
-    /// not told twice.
-    pub(super) fn tell_of_silence(&mut self, key: &ServiceKey, service: &Service) {
-        let said = Granted::read(service).and_then(|granted| self.nodes.for_service(service, &granted));
-        let said = said.unwrap_or_default();
-        let silences: Vec<_> = said
-            .unannounced()
-            .filter(|(_, reason, _)| events::is_reported_by_allocator(reason))
-            .collect();
-        if silences.is_empty() {
-            if self.states.get(key).silent.is_some() {
-                self.states.change(key, |state| state.silent = None);
-                self.timers.cancel(&Timer::Silence(key.clone()));
-            }
-            self.states.forget_told(key, Reason::NotAnnounced);
-            return;
-        }
-        let notice = events::not_announced(&silences);
-        let says_so = record::condition(service, record::ANNOUNCED).filter(|said| said.status == "False");
-        let age = says_so.map(|said| {
-            self.now
-                .wall_clock
-                .duration_since(said.last_transition_time.0)
-                .unsigned_abs()
-        });
-        let silent = self.states.get(key).silent;
-        // Told before this process started.
-        if silent.is_none() && age.is_some_and(|age| age > 2 * PATIENCE) {
-            self.states.note_told(key, std::slice::from_ref(&notice));
-        }
-        let now = self.now.uptime;
-        let since = silent.unwrap_or(now);
-        if silent.is_none() {
-            self.states.change(key, |state| state.silent = Some(now));
-        }
-        if now >= since + PATIENCE {
-            self.tell_once(key, service, notice);
-        } else {
-            self.timers
-                .set_if_earlier(Timer::Silence(key.clone()), since + PATIENCE);
-        }
+    pub(super) fn throttle_reconcile_all(&mut self, ctx: &Context) {
+        self.reconcile_all_not_before = ctx.now.uptime + MIN_RECONCILE_ALL_INTERVAL;
     }
+
+    /// Starts to use the reports once all LBNodes and the addresses of all Services are known. Returns `true` once.
+    pub(super) fn try_finish_initial_sync(&mut self, ctx: &Context) -> bool {
+        let is_due = ctx.is_synced && self.lbnodes.is_synced && !self.reports.is_synced();
+        if is_due {
+            self.reports.finish_initial_sync(|ip| ctx.ledger.holder_count(ip) > 0);
+        }
+        is_due
+    }
+
+    /// The subnets of the nodes that may announce a group's addresses. None before the initial sync, because a part of
+    /// the LBNodes is no majority.
+    pub(super) fn subnet_votes(&self, group: &Group) -> Vec<&NodeSubnets> {
+        let is_selected = |labels| group.nodes.selector.iter().all(|selector| selector.matches(labels));
+        self.subnet_votes
+            .selected_votes(|node| self.reports.is_synced() && self.labels.get(node).is_some_and(is_selected))
+    }
+
+    pub(super) fn no_node_selected_warning(&self, group: &Group) -> Option<String> {
+        let selector = group.nodes.selector.as_ref()?;
+        check_selector_matches(selector, &self.labels, "no node announces its addresses")
+    }
+}
+
+/// Sets or removes an entry. Returns whether that changed the map.
+fn update_entry<V: PartialEq>(map: &mut BTreeMap<String, V>, node: &str, value: Option<V>) -> bool {
+    let is_changed = map.remove(node) != value;
+    map.extend(value.map(|value| (node.to_owned(), value)));
+    is_changed
 }

@@ -13,9 +13,9 @@ use kube::ResourceExt;
 
 /// Keeps only the identity and age of an object. Nothing else is read from the metadata of ServiceGroups and
 /// LBNodeAgents.
-pub(super) fn strip_metadata(metadata: &mut ObjectMeta) -> ObjectMeta {
+pub(super) fn strip_metadata(metadata: &mut ObjectMeta) {
     crds::parsed::clear_annotations(metadata);
-    ObjectMeta {
+    *metadata = ObjectMeta {
         annotations: metadata.annotations.take(),
         name: metadata.name.clone(),
         namespace: metadata.namespace.clone(),
@@ -23,15 +23,15 @@ pub(super) fn strip_metadata(metadata: &mut ObjectMeta) -> ObjectMeta {
         resource_version: metadata.resource_version.clone(),
         creation_timestamp: metadata.creation_timestamp.clone(),
         ..ObjectMeta::default()
-    }
+    };
 }
 
 /// A Service stored as JSON, which takes a third of the memory and some microseconds to parse.
 #[derive(Clone, Debug)]
 pub(super) struct PackedService {
     json: Arc<[u8]>,
-    version: u64,
-    identity: u64,
+    resource_version: u64,
+    uid_hash: u64,
     /// Stored separately, for sorting.
     pub(super) created_at: Option<Timestamp>,
 }
@@ -53,17 +53,14 @@ impl From<SlimService> for PackedService {
         let mut json = serde_json::to_vec(&slim.0).unwrap_or_default();
         // Pad with blanks, which JSON allows. Otherwise growing Services leave ten thousand holes that are too small to
         // reuse.
-        let reserve = if ingress(&slim.0).is_empty() {
-            GROWTH_RESERVE_BYTES
-        } else {
-            0
-        };
+        let has_address = !ingress(&slim.0).is_empty();
+        let reserve = if has_address { 0 } else { GROWTH_RESERVE_BYTES };
         json.resize((json.len() + reserve).next_multiple_of(SIZE_CLASS_BYTES), b' ');
 
         Self {
             json: json.into(),
-            version: crds::store::resource_version(&slim),
-            identity: crds::store::uid_hash(&slim),
+            resource_version: crds::store::resource_version(&slim),
+            uid_hash: crds::store::uid_hash(&slim),
             created_at: slim.creation_timestamp().map(|time| time.0),
         }
     }
@@ -71,11 +68,11 @@ impl From<SlimService> for PackedService {
 
 impl StoredObject<SlimService> for PackedService {
     fn resource_version(&self) -> u64 {
-        self.version
+        self.resource_version
     }
 
     fn uid_hash(&self) -> Option<u64> {
-        Some(self.identity)
+        Some(self.uid_hash)
     }
 }
 
@@ -121,7 +118,7 @@ mod tests {
 
         let packed = PackedService::from(slim.clone());
         assert_eq!(
-            (packed.version, packed.created_at),
+            (packed.resource_version, packed.created_at),
             (7, original.creation_timestamp().map(|time| time.0))
         );
         let unpacked = packed.unpack().unwrap();

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use crds::{Family, ServiceKey};
 use hyper_util::rt::TokioIo;
-use ipam::allocate_request::Want as Wanted;
+use ipam::allocate_request::Want;
 use ipam::ipam_client::IpamClient;
 use ipam::release_request::What;
 use ipam::{AllocateRequest, Explicit, Families, ReleaseRequest, StatsRequest};
@@ -22,8 +22,10 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Response, Status};
 
-use super::RpcMetrics;
-use super::{IpamError, IpamQuery, IpamStats, REQUEST_TIMEOUT, ReleaseTarget, RequestedAddresses, sanitize};
+use super::{
+    IpamError, IpamQuery, IpamStats, REQUEST_TIMEOUT, ReleaseTarget, RequestedAddresses, RpcMetrics, root_cause,
+    sanitize,
+};
 
 /// How often a conflicting address is replaced before the pool counts as exhausted.
 const MAX_SWAP_ROUNDS: usize = 8;
@@ -77,13 +79,7 @@ impl GrpcClient {
         let mut clean_pools = self.clean_pools.lock().await;
         clean_pools.remove(&query.pool);
         let swapped = self.swap_conflicting(query, conflicting).await;
-        if self
-            .release(&query.pool, &placeholder_service(), &ReleaseTarget::All)
-            .await
-            .is_ok()
-        {
-            clean_pools.insert(query.pool.clone());
-        }
+        self.release_placeholder(&mut clean_pools, &query.pool).await;
 
         // No other address is available: reserve the old one again, since the Service may still show it.
         match swapped {
@@ -113,7 +109,7 @@ impl GrpcClient {
             }
 
             let addresses = self.send_allocate(query).await?;
-            conflicting = self::conflicting_addresses(query, &addresses);
+            conflicting = conflicting_addresses(query, &addresses);
             if conflicting.is_empty() {
                 return Ok(addresses);
             }
@@ -126,10 +122,10 @@ impl GrpcClient {
 
     async fn send_allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
         let want = match &query.requested {
-            RequestedAddresses::Explicit(addresses) => Wanted::Explicit(Explicit {
+            RequestedAddresses::Explicit(addresses) => Want::Explicit(Explicit {
                 ips: addresses.iter().map(ToString::to_string).collect(),
             }),
-            RequestedAddresses::Families(families) => Wanted::Families(Families {
+            RequestedAddresses::Families(families) => Want::Families(Families {
                 want_ipv4: families.contains(&Family::V4),
                 want_ipv6: families.contains(&Family::V6),
             }),
@@ -142,16 +138,11 @@ impl GrpcClient {
         };
 
         let mut client = self.channel.clone();
-        let result = self
-            .timed_call("/purelb.ipam.v1.IPAM/Allocate", client.allocate(request))
-            .await;
+        let result = self.timed_call("Allocate", client.allocate(request)).await;
         let response = result.map_err(|status| self.classify_status(&status))?;
         Ok(response.ips.into_iter().map(|address| address.ip).collect())
     }
 
-    ///
-    /// # Errors
-    /// When the call fails.
     pub async fn release(&self, pool: &str, service: &ServiceKey, scope: &ReleaseTarget) -> Result<(), IpamError> {
         let request = ReleaseRequest {
             pool: pool.to_owned(),
@@ -163,10 +154,7 @@ impl GrpcClient {
         };
 
         let mut client = self.channel.clone();
-        match self
-            .timed_call("/purelb.ipam.v1.IPAM/Release", client.release(request))
-            .await
-        {
+        match self.timed_call("Release", client.release(request)).await {
             Ok(_) => Ok(()),
             // The provider does not know the address, so it is not reserved.
             Err(status) if status.code() == Code::NotFound => Ok(()),
@@ -174,40 +162,27 @@ impl GrpcClient {
         }
     }
 
-    ///
-    /// # Errors
-    /// When the call fails.
     pub async fn fetch_stats(&self, pool: &str) -> Result<IpamStats, IpamError> {
-        self.release_placeholder(pool).await;
+        // A previous allocator may have left addresses with the placeholder.
+        self.release_placeholder(&mut *self.clean_pools.lock().await, pool)
+            .await;
 
         let request = StatsRequest { pool: pool.to_owned() };
         let mut client = self.channel.clone();
-        let result = self
-            .timed_call("/purelb.ipam.v1.IPAM/Stats", client.stats(request))
-            .await;
+        let result = self.timed_call("Stats", client.stats(request)).await;
         let stats = result.map_err(|status| self.classify_status(&status))?;
 
+        let ranges = stats.display_addresses.iter().take(64);
         Ok(IpamStats {
             in_use: [stats.in_use_v4, stats.in_use_v6],
             size: stats.has_known_capacity.then_some([stats.size_v4, stats.size_v6]),
-            ranges: stats
-                .display_addresses
-                .iter()
-                .take(64)
-                .map(|text| sanitize(text))
-                .collect(),
+            ranges: ranges.map(|text| sanitize(text)).collect(),
         })
     }
 
-    /// Releases what a previous allocator may have left with [`placeholder_service`].
-    async fn release_placeholder(&self, pool: &str) {
-        let mut clean_pools = self.clean_pools.lock().await;
-        if !clean_pools.contains(pool)
-            && self
-                .release(pool, &placeholder_service(), &ReleaseTarget::All)
-                .await
-                .is_ok()
-        {
+    async fn release_placeholder(&self, clean_pools: &mut BTreeSet<String>, pool: &str) {
+        let placeholder = placeholder_service();
+        if !clean_pools.contains(pool) && self.release(pool, &placeholder, &ReleaseTarget::All).await.is_ok() {
             clean_pools.insert(pool.to_owned());
         }
     }
@@ -215,17 +190,18 @@ impl GrpcClient {
     /// Runs a call with a timeout, and records its metrics.
     async fn timed_call<T>(
         &self,
-        method: &'static str,
-        work: impl Future<Output = Result<Response<T>, Status>>,
+        method: &str,
+        call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
         let started_at = Instant::now();
-        let result = tokio::time::timeout(REQUEST_TIMEOUT, work).await;
+        let result = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
         let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("")));
 
         let code = match &result {
             Ok(_) => "OK".to_owned(),
             Err(status) => format!("{:?}", status.code()),
         };
+        let method = format!("/purelb.ipam.v1.IPAM/{method}");
         self.metrics
             .record_call(&self.socket, method, code, started_at.elapsed());
         result.map(Response::into_inner)
@@ -243,12 +219,12 @@ impl GrpcClient {
             Code::DeadlineExceeded => IpamError::Timeout,
             Code::Unavailable => IpamError::Unreachable {
                 endpoint: self.socket.clone(),
-                cause: root_cause(status).unwrap_or(text),
+                cause: status.source().map_or(text, root_cause),
                 field: "spec.external.socket",
             },
             // A status with a source comes from tonic itself: the peer does not speak the protocol.
             Code::Internal | Code::Unimplemented | Code::Unknown if status.source().is_some() => {
-                IpamError::MalformedResponse(root_cause(status).unwrap_or(text))
+                IpamError::MalformedResponse(status.source().map_or(text, root_cause))
             }
             _ => IpamError::Refused(text),
         }
@@ -262,12 +238,4 @@ fn conflicting_addresses(query: &IpamQuery, addresses: &[String]) -> Vec<IpAddr>
     }
     let addresses = addresses.iter().filter_map(|text| text.parse().ok());
     addresses.filter(|ip| query.avoid.contains(ip)).collect()
-}
-
-fn root_cause(status: &Status) -> Option<String> {
-    let mut error = status.source()?;
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    Some(sanitize(&error.to_string()))
 }

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use url::Url;
 
-use super::{IpamError, IpamQuery, ReleaseTarget, RequestedAddresses, sanitize};
+use super::{IpamError, IpamQuery, ReleaseTarget, RequestedAddresses, root_cause, sanitize};
 
 /// Status of an address that is free to take.
 const STATUS_RESERVED: &str = "reserved";
@@ -90,7 +90,7 @@ impl NetboxCredentials {
 
 impl fmt::Debug for NetboxCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Access")
+        f.write_str("NetboxCredentials")
     }
 }
 
@@ -141,22 +141,24 @@ impl AddressEntry {
         ip.parse().ok()
     }
 
+    fn status(&self) -> Option<&str> {
+        self.status.as_ref().map(|choice| choice.value.as_str())
+    }
+
     fn has_status(&self, status: &str) -> bool {
-        self.status.as_ref().is_some_and(|choice| choice.value == status)
+        self.status() == Some(status)
     }
 }
 
 impl NetboxClient {
     /// A client for a tenant of the Netbox at `url`, which ends with a slash.
     pub fn new(url: &str, tenant: &str, credentials: &NetboxCredentials) -> Self {
+        let is_allowed = credentials.validate_for_url(url).is_none();
+        let token = if is_allowed { &credentials.token } else { "" };
         Self {
             url: url.to_owned(),
             tenant: tenant.to_owned(),
-            token: if credentials.validate_for_url(url).is_none() {
-                credentials.token.clone()
-            } else {
-                String::new()
-            },
+            token: token.to_owned(),
             http: tls_config(&credentials.authorities).map(|tls| {
                 let connector = HttpsConnectorBuilder::new().with_tls_config(tls);
                 hyper_util::client::legacy::Client::builder(TokioExecutor::new())
@@ -171,27 +173,20 @@ impl NetboxClient {
     /// When a request fails. Addresses that were allocated before keep their mark.
     pub async fn allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
         let mark = service_mark(&query.service);
-        let is_wanted = |entry: &AddressEntry| {
-            let is_explicit = matches!(query.requested, RequestedAddresses::Explicit(_));
-            is_explicit || entry.ip().is_none_or(|ip| !query.avoid.contains(&ip))
-        };
+        let is_explicit = matches!(query.requested, RequestedAddresses::Explicit(_));
+        let is_usable = |ip: IpAddr| is_explicit || !query.avoid.contains(&ip);
 
         let marked = self.find_marked(&mark).await?;
         let mut taken = Vec::new();
         let mut exhausted = None;
         for wanted in wanted_addresses(&query.requested) {
-            let found = marked
-                .iter()
-                .find(|entry| wanted.matches_entry(entry) && is_wanted(entry));
-            let ip = match found {
+            let is_wanted = |entry: &AddressEntry| entry.ip().is_some_and(|ip| wanted.matches(ip) && is_usable(ip));
+            let ip = match marked.iter().find(|entry| is_wanted(entry)) {
                 Some(entry) => entry.ip(),
                 None => match self.join_shared(query, &wanted, &mark).await? {
                     Some(ip) => Some(ip),
                     None if query.is_held => self.adopt_unmarked(&wanted, &mark).await?,
-                    None => {
-                        self.allocate_free(|entry| wanted.matches_entry(entry) && is_wanted(entry), &mark)
-                            .await?
-                    }
+                    None => self.allocate_free(is_wanted, &mark).await?,
                 },
             };
 
@@ -203,10 +198,8 @@ impl NetboxClient {
 
         match exhausted {
             Some(wanted) if taken.is_empty() => {
-                let tenant = &self.tenant;
-                Err(IpamError::Exhausted(format!(
-                    "no {wanted} with status reserved for tenant {tenant}"
-                )))
+                let message = format!("no {wanted} with status reserved for tenant {}", self.tenant);
+                Err(IpamError::Exhausted(message))
             }
             _ => Ok(taken),
         }
@@ -225,11 +218,8 @@ impl NetboxClient {
             };
             if is_selected {
                 let description = remove_mark(&entry.description, &mark);
-                let status = if has_service_mark(&description) {
-                    STATUS_ACTIVE
-                } else {
-                    STATUS_RESERVED
-                };
+                let is_shared = has_service_mark(&description);
+                let status = if is_shared { STATUS_ACTIVE } else { STATUS_RESERVED };
                 self.update_entry(&entry, status, &description).await?;
             }
         }
@@ -262,13 +252,9 @@ impl NetboxClient {
 
             let is_taken = |other: &AddressEntry| other.ip() == Some(ip) && has_service_mark(&other.description);
             let address = ip.to_string();
-            if self
-                .find_entries(STATUS_ACTIVE, Some(("address", &address)), is_taken, 1)
-                .await?
-                .is_empty()
-            {
-                self.update_entry(entry, STATUS_ACTIVE, &add_mark(&entry.description, mark)?)
-                    .await?;
+            let filter = Some(("address", address.as_str()));
+            if self.find_entries(STATUS_ACTIVE, filter, is_taken, 1).await?.is_empty() {
+                self.mark_entry(entry, mark).await?;
                 return Ok(Some(ip));
             }
 
@@ -282,8 +268,7 @@ impl NetboxClient {
         for status in [STATUS_ACTIVE, STATUS_RESERVED] {
             let found = self.find_entries(status, None, predicate, 1).await?;
             if let Some(entry) = found.first() {
-                self.update_entry(entry, STATUS_ACTIVE, &add_mark(&entry.description, mark)?)
-                    .await?;
+                self.mark_entry(entry, mark).await?;
                 return Ok(entry.ip());
             }
         }
@@ -301,8 +286,7 @@ impl NetboxClient {
             let predicate = |entry: &AddressEntry| entry.ip() == Some(*shared) && has_service_mark(&entry.description);
             let found = self.find_entries(STATUS_ACTIVE, None, predicate, 1).await?;
             if let Some(entry) = found.first() {
-                self.update_entry(entry, STATUS_ACTIVE, &add_mark(&entry.description, mark)?)
-                    .await?;
+                self.mark_entry(entry, mark).await?;
                 return Ok(Some(*shared));
             }
         }
@@ -340,36 +324,36 @@ impl NetboxClient {
         }
     }
 
+    async fn mark_entry(&self, entry: &AddressEntry, mark: &str) -> Result<(), IpamError> {
+        let description = add_mark(&entry.description, mark)?;
+        self.update_entry(entry, STATUS_ACTIVE, &description).await
+    }
+
     async fn update_entry(&self, entry: &AddressEntry, status: &str, description: &str) -> Result<(), IpamError> {
         let url = self.api_url(&format!("api/ipam/ip-addresses/{}/", entry.id))?;
         let (current, version): (AddressEntry, _) = self.send(Method::GET, &url, None, None).await?;
-        let status_of = |entry: &AddressEntry| entry.status.as_ref().map(|choice| choice.value.clone());
-        if (&current.address, status_of(&current), &current.description)
-            != (&entry.address, status_of(entry), &entry.description)
-        {
+        let is_same = current.address == entry.address && current.description == entry.description;
+        if !is_same || current.status() != entry.status() {
             return Err(IpamError::ConcurrentChange(sanitize(&entry.address)));
         }
 
         let body = serde_json::to_vec(&AddressPatch { status, description }).map_err(unreadable_error)?;
         let result = self.send(Method::PATCH, &url, Some(body), version).await;
-        let (current, _): (AddressEntry, _) = result.map_err(|problem| match problem {
+        let (current, _): (AddressEntry, _) = result.map_err(|error| match error {
             IpamError::ConcurrentChange(_) => IpamError::ConcurrentChange(sanitize(&entry.address)),
-            problem => problem,
+            error => error,
         })?;
 
         if current.has_status(status) && current.address == entry.address {
-            Ok(())
-        } else {
-            let (address, current) = (&current.address, current.status.map(|status| status.value));
-            Err(unreadable_error(format!(
-                "{address} is {} after it was made {status}",
-                current.unwrap_or_default()
-            )))
+            return Ok(());
         }
+        let (address, actual) = (&current.address, current.status().unwrap_or_default());
+        let message = format!("{address} is {actual} after it was made {status}");
+        Err(unreadable_error(message))
     }
 
-    /// Sends a request, and returns the response with its `ETag`, if any. It fails with [`Problem::Changed`] if the
-    /// object's `ETag` is not `version`.
+    /// Sends a request, and returns the response with its `ETag`, if any. It fails with [`IpamError::ConcurrentChange`]
+    /// if the object's `ETag` is not `version`.
     async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -382,18 +366,15 @@ impl NetboxClient {
         };
 
         // Version 2 tokens, from Netbox 4.5 on, have this prefix.
-        let scheme = if self.token.starts_with("nbt_") {
-            "Bearer"
-        } else {
-            "Token"
-        };
+        let is_version_2 = self.token.starts_with("nbt_");
+        let scheme = if is_version_2 { "Bearer" } else { "Token" };
         let mut token = HeaderValue::try_from(format!("{scheme} {}", self.token))
             .map_err(|_| IpamError::Refused("NETBOX_USER_TOKEN contains invalid characters".into()))?;
         token.set_sensitive(true);
 
         let mut request = Request::builder();
-        if let (Some(headers), Some(version)) = (request.headers_mut(), version) {
-            headers.insert(IF_MATCH, version);
+        if let Some(version) = version {
+            request = request.header(IF_MATCH, version);
         }
         let request = request
             .method(method)
@@ -416,14 +397,12 @@ impl NetboxClient {
         let status = response.status();
         let version = response.headers().get(ETAG).cloned();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
-        let body = body
-            .map_err(|error| unreadable_error(root_cause(error.as_ref())))?
-            .to_bytes();
+        let body = body.map_err(|error| unreadable_error(root_cause(error.as_ref())))?;
 
         if status == StatusCode::PRECONDITION_FAILED {
             return Err(IpamError::ConcurrentChange(String::new()));
         }
-        Ok((parse_response(&self.url, status, &body)?, version))
+        Ok((parse_response(&self.url, status, &body.to_bytes())?, version))
     }
 
     fn api_url(&self, path: &str) -> Result<Url, IpamError> {
@@ -433,9 +412,6 @@ impl NetboxClient {
     }
 }
 
-///
-/// # Errors
-/// When Netbox reports an error, or the body is malformed.
 pub fn parse_response<T: DeserializeOwned>(url: &str, status: StatusCode, body: &[u8]) -> Result<T, IpamError> {
     if status.is_success() {
         return serde_json::from_slice(body).map_err(unreadable_error);
@@ -444,10 +420,7 @@ pub fn parse_response<T: DeserializeOwned>(url: &str, status: StatusCode, body: 
     // A proxy may answer with HTML.
     let fields: Option<Map<String, Value>> = serde_json::from_slice(body).ok();
     let detail = fields.as_ref().and_then(error_detail);
-    let text = format!(
-        "HTTP {status}{}",
-        detail.map(|text| format!(": {text}")).unwrap_or_default()
-    );
+    let text = detail.map_or_else(|| format!("HTTP {status}"), |detail| format!("HTTP {status}: {detail}"));
 
     if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
         Err(unreachable_error(url, text))
@@ -518,10 +491,8 @@ pub fn service_mark(service: &ServiceKey) -> String {
 
 /// Whether any Service's mark is in a description.
 pub fn has_service_mark(description: &str) -> bool {
-    let words = description.split_whitespace();
-    words
-        .into_iter()
-        .any(|word| word.starts_with('[') && word.ends_with(']') && word.contains('/'))
+    let mut words = description.split_whitespace();
+    words.any(|word| word.starts_with('[') && word.ends_with(']') && word.contains('/'))
 }
 
 /// Appends a mark to a description.
@@ -567,14 +538,6 @@ fn certificate_error(error: &(dyn Error + 'static)) -> Option<String> {
         next = inner.map(|inner| inner as &dyn Error).or_else(|| error.source());
     }
     None
-}
-
-fn root_cause(error: &(dyn Error + 'static)) -> String {
-    let mut error = error;
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    sanitize(&error.to_string())
 }
 
 #[cfg(test)]

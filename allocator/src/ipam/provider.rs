@@ -7,9 +7,11 @@ use crds::ServiceKey;
 use crds::servicegroup::Source;
 use tokio::sync::Semaphore;
 
+use super::grpc::GrpcClient;
+use super::netbox::NetboxClient;
 use super::{
     IpamError, IpamQuery, IpamResponse, IpamStats, NetboxCredentials, REQUEST_TIMEOUT, ReleaseTarget,
-    RequestedAddresses, RpcMetrics, grpc, netbox,
+    RequestedAddresses, RpcMetrics, provider_name,
 };
 
 const MAX_CONCURRENT_REQUESTS: usize = 8;
@@ -25,48 +27,33 @@ pub struct IpamProvider {
 
 #[derive(Debug)]
 enum ProviderClient {
-    Grpc(Box<grpc::GrpcClient>),
-    Netbox(Box<netbox::NetboxClient>),
+    Grpc(Box<GrpcClient>),
+    Netbox(Box<NetboxClient>),
 }
 
 impl IpamProvider {
     /// Returns `None` for a group with its own pools. `credentials` are for Netbox, and `rpc_metrics` for gRPC
     /// providers.
     pub fn new(source: &Source, credentials: &NetboxCredentials, rpc_metrics: &RpcMetrics) -> Option<Self> {
-        let (client, name) = match source {
+        let (client, max_concurrent) = match source {
             Source::Pools(_) => return None,
             Source::External(external) => {
                 let socket = external.socket.as_deref().unwrap_or(::ipam::SOCKET);
-                (
-                    ProviderClient::Grpc(Box::new(grpc::GrpcClient::new(socket, rpc_metrics.clone()))),
-                    external.provider.clone(),
-                )
+                let client = GrpcClient::new(socket, rpc_metrics.clone());
+                (ProviderClient::Grpc(Box::new(client)), MAX_CONCURRENT_REQUESTS)
             }
-            Source::Netbox(netbox) => (
-                ProviderClient::Netbox(Box::new(netbox::NetboxClient::new(
-                    &netbox.url,
-                    &netbox.tenant,
-                    credentials,
-                ))),
-                "Netbox".to_owned(),
-            ),
+            // Netbox cannot allocate atomically, so it gets one request at a time.
+            Source::Netbox(netbox) => {
+                let client = NetboxClient::new(&netbox.url, &netbox.tenant, credentials);
+                (ProviderClient::Netbox(Box::new(client)), 1)
+            }
         };
 
-        // Netbox cannot allocate atomically, so it gets one request at a time.
-        let max_concurrent = if matches!(client, ProviderClient::Netbox(_)) {
-            1
-        } else {
-            MAX_CONCURRENT_REQUESTS
-        };
         Some(Self {
             client,
             permits: Semaphore::new(max_concurrent),
-            name,
+            name: provider_name(source).to_owned(),
         })
-    }
-
-    pub fn name(&self) -> &str {
-        &self.name
     }
 
     /// Requests addresses. Those of an invalid response are released before this returns, except `in_use`, which the
@@ -97,7 +84,7 @@ impl IpamProvider {
                 ..query.clone()
             };
             match self.allocate_and_validate(&query, in_use).await {
-                Ok(answer) => partial.addresses.extend(answer.addresses),
+                Ok(response) => partial.addresses.extend(response.addresses),
                 Err(problem) => partial.missing = Some(problem),
             }
         }
@@ -117,19 +104,17 @@ impl IpamProvider {
 
         let result = query.validate_response(&addresses);
         if let Err(problem) = &result {
-            tracing::warn!(pool = query.pool, service = %query.service, provider = self.name, %problem, "the provider's answer is invalid");
+            let (pool, service) = (&query.pool, &query.service);
+            tracing::warn!(pool, %service, provider = self.name, %problem, "the provider's answer is invalid");
             for scope in addresses_to_release(&addresses, in_use) {
-                if let Err(problem) = self.send_release(&query.pool, &query.service, &scope).await {
-                    tracing::warn!(pool = query.pool, service = %query.service, %problem, "cannot return an address to its provider");
+                if let Err(problem) = self.send_release(pool, service, &scope).await {
+                    tracing::warn!(pool, %service, %problem, "cannot return an address to its provider");
                 }
             }
         }
         result
     }
 
-    ///
-    /// # Errors
-    /// When the request fails.
     pub async fn release(&self, pool: &str, service: &ServiceKey, scope: &ReleaseTarget) -> Result<(), IpamError> {
         let _permit = self.permits.acquire().await;
         self.send_release(pool, service, scope).await
@@ -155,7 +140,7 @@ impl IpamProvider {
 }
 
 /// What to release after an invalid response: everything that the Service has there, unless some addresses are in use.
-pub(super) fn addresses_to_release(addresses: &[String], in_use: &[IpAddr]) -> Vec<ReleaseTarget> {
+fn addresses_to_release(addresses: &[String], in_use: &[IpAddr]) -> Vec<ReleaseTarget> {
     if in_use.is_empty() {
         return vec![ReleaseTarget::All];
     }
@@ -167,9 +152,8 @@ pub(super) fn addresses_to_release(addresses: &[String], in_use: &[IpAddr]) -> V
 }
 
 async fn with_timeout<T>(work: impl Future<Output = Result<T, IpamError>>) -> Result<T, IpamError> {
-    tokio::time::timeout(REQUEST_TIMEOUT, work)
-        .await
-        .unwrap_or(Err(IpamError::Timeout))
+    let result = tokio::time::timeout(REQUEST_TIMEOUT, work).await;
+    result.unwrap_or(Err(IpamError::Timeout))
 }
 
 #[cfg(test)]

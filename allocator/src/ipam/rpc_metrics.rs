@@ -11,14 +11,14 @@ use prometheus_client::registry::Registry;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CallLabels {
     socket: String,
-    method: &'static str,
+    method: String,
     code: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct MethodLabels {
     socket: String,
-    method: &'static str,
+    method: String,
 }
 
 #[derive(Clone, Debug)]
@@ -39,10 +39,10 @@ impl Default for RpcMetrics {
 
 impl RpcMetrics {
     /// `code` is the name of the gRPC status.
-    pub fn record_call(&self, socket: &str, method: &'static str, code: String, elapsed: Duration) {
+    pub fn record_call(&self, socket: &str, method: String, code: String, elapsed: Duration) {
         let labels = CallLabels {
             socket: socket.to_owned(),
-            method,
+            method: method.clone(),
             code,
         };
         self.calls.get_or_create(&labels).inc();
@@ -55,15 +55,9 @@ impl RpcMetrics {
     }
 
     pub fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "sidecar_rpc",
-            "Requests to external IPAM providers, by result",
-            self.calls.clone(),
-        );
-        registry.register(
-            "sidecar_rpc_duration_seconds",
-            "How long these took",
-            self.durations.clone(),
-        );
+        let help = "Requests to external IPAM providers, by result";
+        registry.register("sidecar_rpc", help, self.calls.clone());
+        let help = "How long these took";
+        registry.register("sidecar_rpc_duration_seconds", help, self.durations.clone());
     }
 }

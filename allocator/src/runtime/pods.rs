@@ -1,18 +1,19 @@
 //! Marks Pods of dead nodes not ready.
 
 use crds::Parsed;
-use crds::event::ALLOCATOR;
 use daemon::ApiError;
 use futures::{TryStreamExt, stream};
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, ObjectList, Patch, PatchParams};
+use kube::api::{ListParams, ObjectList, Patch};
 use kube::core::Request;
 use kube::{Client, Resource};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+
+use super::patch_params;
 
 /// Small, since each Pod may be large.
 const PAGE_LIMIT: u32 = 25;
@@ -35,19 +36,15 @@ struct SlimPodStatus {
 pub(super) async fn mark_pods_not_ready(client: &Client, node: &str) -> Result<usize, ApiError> {
     let requests = Request::new(Pod::url_path(&(), None));
     let mut marked = 0;
-    let mut params = ListParams::default()
-        .fields(&format!("spec.nodeName={node}"))
-        .limit(PAGE_LIMIT);
+    let selector = format!("spec.nodeName={node}");
+    let mut params = ListParams::default().fields(&selector).limit(PAGE_LIMIT);
 
     loop {
         let list: ObjectList<Parsed<SlimPod>> = daemon::send_request(client, requests.list(&params)).await?;
         params.continue_token = list.metadata.continue_.filter(|token| !token.is_empty());
 
-        let patches: Vec<_> = list
-            .items
-            .iter()
-            .filter_map(|pod| not_ready_patch(&pod.object))
-            .collect();
+        let pods = list.items.iter().map(|pod| &pod.object);
+        let patches: Vec<_> = pods.filter_map(not_ready_patch).collect();
         marked += patches.len();
         stream::iter(patches.into_iter().map(Ok))
             .try_for_each_concurrent(MAX_CONCURRENT_PATCHES, async |(namespace, name, patch)| {
@@ -62,12 +59,8 @@ pub(super) async fn mark_pods_not_ready(client: &Client, node: &str) -> Result<u
 }
 
 async fn patch_pod_status(client: &Client, namespace: &str, name: &str, patch: Value) -> Result<(), ApiError> {
-    let params = PatchParams {
-        field_manager: Some(ALLOCATOR.into()),
-        ..PatchParams::default()
-    };
     let requests = Request::new(Pod::url_path(&(), Some(namespace)));
-    let request = requests.patch_subresource("status", name, &params, &Patch::Strategic(patch));
+    let request = requests.patch_subresource("status", name, &patch_params(), &Patch::Strategic(patch));
 
     match daemon::send_request::<IgnoredAny>(client, request).await {
         // The Pod was deleted or replaced.
@@ -79,9 +72,8 @@ async fn patch_pod_status(client: &Client, namespace: &str, name: &str, patch: V
 /// Namespace, name and patch for a Pod that is ready.
 fn not_ready_patch(pod: &SlimPod) -> Option<(String, String, Value)> {
     let conditions = pod.status.as_ref()?.conditions.as_ref()?;
-    let is_ready = conditions
-        .iter()
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
+    let is_ready = |condition: &PodCondition| condition.type_ == "Ready" && condition.status == "True";
+    conditions.iter().find(|condition| is_ready(condition))?;
 
     let metadata = &pod.metadata;
     let patch = json!({
@@ -94,7 +86,7 @@ fn not_ready_patch(pod: &SlimPod) -> Option<(String, String, Value)> {
             "lastTransitionTime": Timestamp::now().to_string(),
         }]},
     });
-    is_ready.then(|| Some((metadata.namespace.clone()?, metadata.name.clone()?, patch)))?
+    Some((metadata.namespace.clone()?, metadata.name.clone()?, patch))
 }
 
 #[cfg(test)]
@@ -116,7 +108,9 @@ mod tests {
             json!({"conditions": null}),
             json!({"conditions": []}),
             json!({"conditions": [{"type": "Ready", "status": "False"}]}),
-            json!({"conditions": [{"type": "ContainersReady", "status": "True"}, {"type": "Ready", "status": "Unknown"}]}),
+            json!({"conditions": [
+                {"type": "ContainersReady", "status": "True"}, {"type": "Ready", "status": "Unknown"},
+            ]}),
         ] {
             assert_eq!(not_ready_patch(&pod(status.clone())), None, "{status}");
         }

@@ -55,11 +55,9 @@ pub(super) fn spawn_watches(
 /// Watches `ServiceCIDR`s in the newest version that the API server has.
 async fn watch_service_cidrs(client: Client, tx: mpsc::UnboundedSender<Input>) {
     for version in ["v1", "v1beta1"] {
+        let api_version = format!("networking.k8s.io/{version}");
         let kinds = loop {
-            match client
-                .list_api_group_resources(&format!("networking.k8s.io/{version}"))
-                .await
-            {
+            match client.list_api_group_resources(&api_version).await {
                 Ok(list) => break list.resources,
                 Err(kube::Error::Api(status)) if status.is_not_found() => break Vec::new(),
                 Err(error) => tracing::warn!(%error, "cannot discover the API group networking.k8s.io, will try again"),

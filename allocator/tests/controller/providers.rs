@@ -12,7 +12,10 @@ use crds::service::{RESERVED, ingress, is_load_balancer};
 use proptest::prelude::*;
 use serde_json::json;
 
-use crate::server::{FakeCluster, WriteFault};
+use crate::fake_cluster::{FakeCluster, WriteFault};
+use crate::fixtures::{
+    clear_ingress, history_config, make_cluster_ip, numbered_key, provider_group_spec, service_manifest,
+};
 
 /// Long enough for every retry.
 const SETTLE_TIME: Duration = Duration::from_mins(8);
@@ -150,6 +153,7 @@ impl ProviderSimulation {
                     }
                     other => self.cluster.execute(other),
                 }
+
                 // The allocator is killed before it receives the result.
                 if let Some(remaining) = &mut self.crash_after {
                     if *remaining == 0 {
@@ -164,30 +168,20 @@ impl ProviderSimulation {
         self.cluster.advance_time(until.saturating_sub(self.cluster.time()));
     }
 
-    fn step(&mut self, step: &Action) -> Result<(), TestCaseError> {
-        let service_key = |index: u8| ServiceKey::new("default", format!("s{index}"));
-        match step {
+    fn run_action(&mut self, action: &Action) -> Result<(), TestCaseError> {
+        match action {
             Action::PutService { index } => {
-                let existing = self.cluster.services.get(&service_key(*index));
+                let existing = self.cluster.services.get(&numbered_key(*index));
                 if existing.is_some_and(|existing| existing.metadata.deletion_timestamp.is_some()) {
                     return Ok(());
                 }
                 let mut object = existing.map_or_else(|| json!({}), |existing| serde_json::to_value(existing).unwrap());
-                object["spec"] = json!({
-                    "type": "LoadBalancer", "clusterIP": "10.96.0.1", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack",
-                    "ports": [{"port": 80, "protocol": "TCP"}],
-                });
-                self.cluster.put_service(&service_key(*index), object);
+                object["spec"] = service_manifest()["spec"].take();
+                self.cluster.put_service(&numbered_key(*index), object);
             }
-            Action::DeleteService { index } => self.cluster.delete_service(&service_key(*index)),
-            Action::ChangeType { index } => self.cluster.edit_service(&service_key(*index), |service| {
-                service.spec.as_mut().unwrap().type_ = Some("ClusterIP".into());
-            }),
-            Action::ClearStatus { index } => self.cluster.edit_service(&service_key(*index), |service| {
-                if let Some(status) = &mut service.status {
-                    status.load_balancer = None;
-                }
-            }),
+            Action::DeleteService { index } => self.cluster.delete_service(&numbered_key(*index)),
+            Action::ChangeType { index } => self.cluster.edit_service(&numbered_key(*index), make_cluster_ip),
+            Action::ClearStatus { index } => self.cluster.edit_service(&numbered_key(*index), clear_ingress),
             Action::Crash { after_effects } => self.crash_after = Some(*after_effects),
             Action::SetProviderHealth(health) => self.provider.health = *health,
             Action::SetWriteFault(fault) => self.cluster.write_fault = *fault,
@@ -229,7 +223,7 @@ impl ProviderSimulation {
 
         let existing: BTreeSet<&ServiceKey> = self.cluster.services.keys().collect();
         let leaked = self.provider.allocated.keys().find(|key| !existing.contains(key));
-        prop_assert_eq!(leaked, None, "nobody gives back what it has");
+        prop_assert_eq!(leaked, None, "the address of a deleted Service is not released");
         Ok(())
     }
 }
@@ -237,10 +231,7 @@ impl ProviderSimulation {
 #[test]
 fn unconfirmed_release_is_reallocated() {
     let mut simulation = ProviderSimulation::default();
-    simulation.cluster.put_group(
-        "default",
-        &json!({"external": {"provider": "book", "announce": "remote"}}),
-    );
+    simulation.cluster.put_group("default", &provider_group_spec());
 
     for action in [
         Action::PutService { index: 1 },
@@ -249,31 +240,29 @@ fn unconfirmed_release_is_reallocated() {
         Action::PutService { index: 1 },
         Action::SetProviderHealth(ProviderHealth::Healthy),
     ] {
-        simulation.step(&action).unwrap();
+        simulation.run_action(&action).unwrap();
     }
 
     assert_eq!(simulation.provider.allocated.len(), 1);
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(
-        std::env::var("PROPTEST_CASES").ok().and_then(|n| n.parse().ok()).unwrap_or(64),
-    ))]
+    #![proptest_config(history_config())]
 
     #[test]
-    fn allocator_and_provider_converge(steps in actions()) {
+    fn allocator_and_provider_converge(history in actions()) {
         let mut simulation = ProviderSimulation::default();
-        simulation.cluster.put_group("default", &json!({"external": {"provider": "book", "announce": "remote"}}));
+        simulation.cluster.put_group("default", &provider_group_spec());
 
-        for action in &steps {
-            simulation.step(action)?;
+        for action in &history {
+            simulation.run_action(action)?;
         }
 
-        simulation.step(&Action::SetWriteFault(WriteFault::None))?;
-        simulation.step(&Action::SetProviderHealth(ProviderHealth::Healthy))?;
+        simulation.run_action(&Action::SetWriteFault(WriteFault::None))?;
+        simulation.run_action(&Action::SetProviderHealth(ProviderHealth::Healthy))?;
 
         for index in 0..5 {
-            simulation.step(&Action::DeleteService { index })?;
+            simulation.run_action(&Action::DeleteService { index })?;
         }
 
         prop_assert!(simulation.cluster.services.is_empty() && simulation.provider.allocated.is_empty());

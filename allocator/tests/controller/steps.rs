@@ -9,25 +9,21 @@ use allocator::ipam::{IpamError, IpamResponse};
 use crds::ServiceKey;
 use crds::record::Granted;
 use crds::service::{annotation, ingress};
-use decisions::allocation::node_reports::NodeReport;
+use decisions::allocation::condition::allocated_condition;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 
-use crate::server::{FakeCluster, WriteFault};
+use crate::fake_cluster::{FakeCluster, WriteFault};
+use crate::fixtures::{
+    MINUTE, clear_ingress, make_cluster_ip, manifest_in_group, node_report, numbered_key, provider_group_spec,
+    provider_response, service_key, service_manifest,
+};
 
-const MINUTE: Duration = Duration::from_mins(1);
 /// Long enough for everything that waits for no timer.
 const NO_DELAY: Duration = Duration::from_millis(1);
 
 fn web_key() -> ServiceKey {
-    ServiceKey::new("default", "web")
-}
-
-fn service_manifest() -> Value {
-    json!({"spec": {
-        "type": "LoadBalancer", "clusterIP": "10.96.0.1", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack",
-        "ports": [{"port": 80, "protocol": "TCP"}],
-    }})
+    service_key("web")
 }
 
 fn local_group_spec(range: &str) -> Value {
@@ -50,10 +46,10 @@ fn describe_effects(effects: &[Effect]) -> Vec<String> {
             Effect::WriteService { service, target, .. } => format!("write {service} {target:?}"),
             Effect::WriteGroupStatus(key, _) => format!("write group {}", key.1),
             Effect::EmitEvent(object, notice) => {
-                format!("tell {} {}", object.name.as_deref().unwrap_or_default(), notice.reason)
+                format!("event {} {}", object.name.as_deref().unwrap_or_default(), notice.reason)
             }
-            Effect::Allocate { query, .. } => format!("ask {} for {}", query.pool, query.service),
-            Effect::Release { service, group, .. } => format!("give back to {group} from {service}"),
+            Effect::Allocate { query, .. } => format!("allocate from {} for {}", query.pool, query.service),
+            Effect::Release { service, group, .. } => format!("release to {group} from {service}"),
             Effect::SetReady => "ready".to_owned(),
             _ => return None,
         })
@@ -80,7 +76,7 @@ fn grant_orders_write_event_group_status() {
         steps,
         [
             "write default/web Status",
-            "tell web AddressAssigned",
+            "event web AddressAssigned",
             "write group default"
         ]
     );
@@ -89,12 +85,11 @@ fn grant_orders_write_event_group_status() {
 #[test]
 fn refusal_event_precedes_status_write() {
     let mut cluster = ready_cluster();
-    let mut manifest = service_manifest();
-    manifest["metadata"] = json!({"annotations": {"purelb.io/service-group": "none"}});
+    let manifest = manifest_in_group("none");
     cluster.put_service(&web_key(), manifest);
     assert_eq!(
         describe_effects(&cluster.run_for(NO_DELAY)),
-        ["tell web AllocationFailed", "write default/web Status"]
+        ["event web AllocationFailed", "write default/web Status"]
     );
 }
 
@@ -103,20 +98,20 @@ fn startup_serves_oldest_first_then_is_ready() {
     let mut cluster = FakeCluster::default();
     cluster.put_group("default", &local_group_spec("10.0.0.1-10.0.0.1"));
     for name in ["b", "a"] {
-        cluster.put_service(&ServiceKey::new("default", name), service_manifest());
+        cluster.put_service(&service_key(name), service_manifest());
         cluster.advance_time(MINUTE);
     }
 
     cluster.restart();
     let log = describe_effects(&cluster.run_for(NO_DELAY));
 
-    let position_of = |entry: &str| log.iter().position(|log| log == entry);
+    let position_of = |entry: &str| log.iter().position(|line| line == entry);
     assert!(
         position_of("write default/b Status") < position_of("write default/a Status"),
         "{log:?}"
     );
     assert!(position_of("write default/a Status") < position_of("ready"), "{log:?}");
-    assert_eq!(ingress(&cluster.services[&ServiceKey::new("default", "b")]).len(), 1);
+    assert_eq!(ingress(&cluster.services[&service_key("b")]).len(), 1);
 }
 
 #[test]
@@ -126,35 +121,35 @@ fn rejected_write_backs_off_with_one_event() {
     cluster.put_service(&web_key(), service_manifest());
 
     let log = describe_effects(&cluster.run_for(5 * MINUTE));
-    let count = |entry: &str| log.iter().filter(|log| *log == entry).count();
+    let count = |entry: &str| log.iter().filter(|line| *line == entry).count();
     assert!((5..=20).contains(&count("write default/web Status")), "{log:?}");
-    assert_eq!(count("tell web NotWritten"), 1, "{log:?}");
+    assert_eq!(count("event web NotWritten"), 1, "{log:?}");
 
     // Others do not wait for it.
-    let other = ServiceKey::new("default", "other");
+    let other = service_key("other");
     cluster.put_service(&other, service_manifest());
     cluster.run_for(NO_DELAY);
     assert_eq!(ingress(&cluster.services[&other]).len(), 1);
 
     cluster.rejected.clear();
     let mut log = describe_effects(&cluster.run_for(2 * MINUTE));
-    log.retain(|log| !log.starts_with("write group"));
-    assert_eq!(log, ["write default/web Status", "tell web AddressAssigned"]);
+    log.retain(|line| !line.starts_with("write group"));
+    assert_eq!(log, ["write default/web Status", "event web AddressAssigned"]);
 }
 
 #[test]
 fn api_outage_throttles_writes_then_recovers() {
     let mut cluster = ready_cluster();
     cluster.write_fault = WriteFault::RequestLost;
-    let keys: Vec<ServiceKey> = (0..4).map(|n| ServiceKey::new("default", format!("s{n}"))).collect();
+    let keys: Vec<ServiceKey> = (0..4).map(numbered_key).collect();
     for key in &keys {
         cluster.put_service(key, service_manifest());
     }
 
     let log = describe_effects(&cluster.run_for(MINUTE));
-    let writes = log.iter().filter(|log| log.starts_with("write default/")).count();
+    let writes = log.iter().filter(|line| line.starts_with("write default/")).count();
     assert!((8..=30).contains(&writes), "{log:?}");
-    assert!(!log.iter().any(|log| log.starts_with("tell")), "{log:?}");
+    assert!(!log.iter().any(|line| line.starts_with("event")), "{log:?}");
 
     cluster.write_fault = WriteFault::None;
     cluster.run_for(MINUTE);
@@ -175,7 +170,7 @@ fn write_conflict_retries_with_one_event() {
         [
             "write default/web Status",
             "write default/web Status",
-            "tell web AddressAssigned"
+            "event web AddressAssigned"
         ]
     );
 
@@ -204,8 +199,7 @@ fn replaced_service_keeps_address_silently() {
 #[test]
 fn recreated_service_gets_own_event() {
     let mut cluster = ready_cluster();
-    let mut manifest = service_manifest();
-    manifest["metadata"] = json!({"annotations": {"purelb.io/service-group": "none"}});
+    let manifest = manifest_in_group("none");
     cluster.put_service(&web_key(), manifest.clone());
     cluster.run_for(MINUTE);
 
@@ -216,7 +210,7 @@ fn recreated_service_gets_own_event() {
 
     assert_eq!(
         describe_effects(&cluster.run_for(MINUTE)),
-        ["tell web AllocationFailed", "write default/web Status"]
+        ["event web AllocationFailed", "write default/web Status"]
     );
 
     cluster.delete_service(&web_key());
@@ -234,7 +228,7 @@ fn deleted_service_cancels_its_timers() {
 
     cluster.delete_service(&web_key());
     let log = describe_effects(&cluster.run_for(5 * MINUTE));
-    assert!(!log.iter().any(|log| log.starts_with("write default/")), "{log:?}");
+    assert!(!log.iter().any(|line| line.starts_with("write default/")), "{log:?}");
     assert!(cluster.controller.is_idle());
 }
 
@@ -263,17 +257,14 @@ fn run_with_provider(
             }
         }
     }
-    log.retain(|log| !log.starts_with("write group"));
+    log.retain(|line| !line.starts_with("write group"));
     log
 }
 
 /// A cluster with a new Service whose group has a provider.
 fn cluster_with_provider() -> FakeCluster {
     let mut cluster = FakeCluster::default();
-    cluster.put_group(
-        "default",
-        &json!({"external": {"provider": "book", "announce": "remote"}}),
-    );
+    cluster.put_group("default", &provider_group_spec());
     cluster.run_for(NO_DELAY);
     cluster.put_service(&web_key(), service_manifest());
     cluster
@@ -282,10 +273,7 @@ fn cluster_with_provider() -> FakeCluster {
 #[test]
 fn finalizer_spans_provider_allocation() {
     let mut cluster = cluster_with_provider();
-    let allocation = || IpamResponse {
-        addresses: vec!["192.0.2.1".parse().unwrap()],
-        missing: None,
-    };
+    let allocation = || provider_response("192.0.2.1");
 
     // The provider fails twice. Each retry comes a little later.
     let slow = |allocate_calls: usize| {
@@ -298,27 +286,25 @@ fn finalizer_spans_provider_allocation() {
     let log = run_with_provider(&mut cluster, MINUTE, slow);
 
     let allocate_calls: Vec<usize> = (0..log.len())
-        .filter(|n| log[*n] == "ask default for default/web")
+        .filter(|n| log[*n] == "allocate from default for default/web")
         .collect();
     assert_eq!(
         (log[0].as_str(), allocate_calls.len()),
         ("write default/web Finalizers", 3),
         "{log:?}"
     );
-    assert_eq!(log.last().unwrap(), "tell web AddressAssigned", "{log:?}");
+    assert_eq!(log.last().unwrap(), "event web AddressAssigned", "{log:?}");
     assert_eq!(ingress(&cluster.services[&web_key()]), allocation().addresses);
     assert!(cluster.services[&web_key()].metadata.finalizers.is_some());
 
-    cluster.edit_service(&web_key(), |service| {
-        service.spec.as_mut().unwrap().type_ = Some("ClusterIP".into());
-    });
+    cluster.edit_service(&web_key(), make_cluster_ip);
     let log = run_with_provider(&mut cluster, MINUTE, |_| Ok(allocation()));
     assert_eq!(
         log,
         [
-            "tell web AddressReleased",
+            "event web AddressReleased",
             "write default/web Status",
-            "give back to default from default/web",
+            "release to default from default/web",
             "write default/web Finalizers"
         ]
     );
@@ -356,14 +342,15 @@ fn late_allocation_for_deleted_service_is_released() {
     cluster.run_for(NO_DELAY);
 
     let pending_query = pending_query.unwrap();
-    let answer = IpamResponse {
-        addresses: vec!["192.0.2.1".parse().unwrap()],
-        missing: None,
-    };
-    cluster.push_input(Input::Allocated(pending_query.service, pending_query.pool, Ok(answer)));
+    let response = provider_response("192.0.2.1");
+    cluster.push_input(Input::Allocated(
+        pending_query.service,
+        pending_query.pool,
+        Ok(response),
+    ));
 
     let log = run_with_provider(&mut cluster, MINUTE, |_| Err(IpamError::Timeout));
-    assert_eq!(log, ["give back to default from default/web"]);
+    assert_eq!(log, ["release to default from default/web"]);
     assert!(cluster.controller.is_idle());
 }
 
@@ -380,13 +367,10 @@ fn forged_finalizers_cause_one_event() {
     let mut manifest = service_manifest();
     manifest["metadata"] = json!({"finalizers": finalizers});
     cluster.put_service(&web_key(), manifest);
-    let allocation = || IpamResponse {
-        addresses: vec!["192.0.2.1".parse().unwrap()],
-        missing: None,
-    };
+    let allocation = || provider_response("192.0.2.1");
 
     let log = run_with_provider(&mut cluster, MINUTE, |_| Ok(allocation()));
-    assert_eq!(log, ["tell web AllocationFailed"]);
+    assert_eq!(log, ["event web AllocationFailed"]);
 
     // The remaining forged finalizer names a group that does not exist.
     cluster.edit_service(&web_key(), |service| {
@@ -412,10 +396,9 @@ fn forged_finalizers_cause_one_event() {
 #[test]
 fn out_of_scope_group_is_reported() {
     let mut cluster = ready_cluster();
-    let mut manifest = service_manifest();
-    manifest["metadata"] = json!({"annotations": {"purelb.io/service-group": "x7"}});
+    let manifest = manifest_in_group("x7");
     cluster.put_service(&web_key(), manifest);
-    cluster.put_service(&ServiceKey::new("default", "served"), service_manifest());
+    cluster.put_service(&service_key("served"), service_manifest());
     cluster.run_for(MINUTE);
 
     for n in 0..50 {
@@ -423,10 +406,10 @@ fn out_of_scope_group_is_reported() {
     }
 
     let log = describe_effects(&cluster.run_for(MINUTE));
-    let count = |prefix: &str| log.iter().filter(|log| log.starts_with(prefix)).count();
+    let count = |prefix: &str| log.iter().filter(|line| line.starts_with(prefix)).count();
     assert_eq!(
         (
-            count("tell x"),
+            count("event x"),
             count("write group x"),
             count("write default/web"),
             count("write default/served")
@@ -448,8 +431,7 @@ fn out_of_scope_group_is_reported() {
 #[test]
 fn waiting_event_repeats_before_it_expires() {
     let mut cluster = ready_cluster();
-    let mut manifest = service_manifest();
-    manifest["metadata"] = json!({"annotations": {"purelb.io/service-group": "late"}});
+    let manifest = manifest_in_group("late");
     cluster.put_service(&web_key(), manifest);
 
     let mut event_minutes = Vec::new();
@@ -458,7 +440,7 @@ fn waiting_event_repeats_before_it_expires() {
         if minute == 100 || minute == 130 {
             cluster.restart();
         }
-        if describe_effects(&cluster.run_for(MINUTE)).contains(&"tell web AllocationFailed".to_owned()) {
+        if describe_effects(&cluster.run_for(MINUTE)).contains(&"event web AllocationFailed".to_owned()) {
             event_minutes.push(minute);
         }
     }
@@ -474,20 +456,26 @@ fn waiting_event_repeats_before_it_expires() {
     assert_eq!(
         log,
         [
-            "tell late Parsed",
+            "event late Parsed",
             "write default/web Status",
-            "tell web AddressAssigned",
+            "event web AddressAssigned",
             "write group late"
         ]
     );
     assert!(cluster.controller.is_idle());
 }
 
+fn true_condition(type_: &str, message: &str) -> Value {
+    json!({
+        "type": type_, "status": "True", "reason": "Local", "message": message,
+        "lastTransitionTime": "2026-01-01T00:00:00Z",
+    })
+}
+
 #[test]
 fn service_of_other_installation_is_untouched() {
     for (namespace, class) in [("second", "example.org/second"), ("purelb", "example.org/removed")] {
         let mut cluster = ready_cluster();
-        let condition = |type_: &str, message: String| json!({"type": type_, "status": "True", "reason": "Local", "message": message, "lastTransitionTime": "2026-01-01T00:00:00Z"});
         let mut foreign = service_manifest();
         let finalizers = if namespace == "second" {
             json!(["ipam.purelb.io/default"])
@@ -497,9 +485,9 @@ fn service_of_other_installation_is_untouched() {
         foreign["metadata"] = json!({"annotations": {"purelb.io/allocated-by": "PureLB"}, "finalizers": finalizers});
         foreign["spec"]["loadBalancerClass"] = class.into();
         foreign["status"] = json!({"loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}, "conditions": [
-            condition("purelb.io/Served", format!("{class} by the installation in namespace {namespace}")),
-            condition("purelb.io/Granted", "10.0.0.1 from default".into()),
-            condition("purelb.io/Allocated", "from pool default".into()),
+            true_condition("purelb.io/Served", &format!("{class} by the installation in namespace {namespace}")),
+            true_condition("purelb.io/Granted", "10.0.0.1 from default"),
+            true_condition("purelb.io/Allocated", "from pool default"),
         ]});
         cluster.put_service(&web_key(), foreign);
 
@@ -508,10 +496,8 @@ fn service_of_other_installation_is_untouched() {
         log.extend(describe_effects(&cluster.run_for(MINUTE)));
 
         // Its address is in use, also while its status has none.
-        cluster.edit_service(&web_key(), |service| {
-            service.status.as_mut().unwrap().load_balancer = None
-        });
-        let managed = ServiceKey::new("default", "own");
+        cluster.edit_service(&web_key(), clear_ingress);
+        let managed = service_key("own");
         cluster.put_service(&managed, service_manifest());
         log.extend(describe_effects(&cluster.run_for(MINUTE)));
         assert_eq!(
@@ -531,7 +517,7 @@ fn service_of_other_installation_is_untouched() {
             log.extend(describe_effects(&cluster.run_for(MINUTE)));
         }
 
-        log.retain(|log| log.contains("web"));
+        log.retain(|line| line.contains("web"));
         assert_eq!(log, [""; 0], "{class}");
     }
 }
@@ -546,9 +532,9 @@ fn write_as_older_release(cluster: &mut FakeCluster, key: &ServiceKey, addresses
         let conditions = status.conditions.get_or_insert_default();
         conditions.retain(|existing| existing.type_ != "purelb.io/Allocated");
         if let Some(reason) = allocated {
-            let is_true = if reason == "Assigned" { "True" } else { "False" };
+            let truth = if reason == "Assigned" { "True" } else { "False" };
             let condition = json!({
-                "type": "purelb.io/Allocated", "status": is_true, "reason": reason, "message": "from pool default",
+                "type": "purelb.io/Allocated", "status": truth, "reason": reason, "message": "from pool default",
                 "lastTransitionTime": "2026-01-01T00:00:00Z",
             });
             conditions.push(serde_json::from_value(condition).unwrap());
@@ -582,6 +568,7 @@ fn rollback_cases() -> Vec<RollbackCase> {
         allocated: Some("Assigned"),
         expected: &["10.0.0.4"],
     };
+
     vec![
         RollbackCase {
             name: "pinned to another address",
@@ -664,7 +651,7 @@ fn status_overrides_stale_record_after_rollback() {
         write_as_older_release(&mut cluster, &web_key(), case.status_addresses, case.allocated);
 
         // Another Service gets the address that has become free.
-        let other = ServiceKey::new("default", "other");
+        let other = service_key("other");
         let is_free = !case.status_addresses.contains(&"10.0.0.1");
         if is_free {
             cluster.put_service(&other, service_manifest());
@@ -706,9 +693,7 @@ fn foreign_address_survives_restart() {
     };
 
     let reason_and_addresses = |cluster: &FakeCluster| {
-        let condition = decisions::allocation::condition::allocated_condition(&cluster.services[&web_key()])
-            .cloned()
-            .unwrap();
+        let condition = allocated_condition(&cluster.services[&web_key()]).cloned().unwrap();
         (condition.reason, ingress(&cluster.services[&web_key()]))
     };
     let expected = |ip: &str| ("StatusOverwritten".to_owned(), vec![ip.parse::<IpAddr>().unwrap()]);
@@ -753,7 +738,7 @@ fn foreign_ip_mode_is_reverted_with_one_event() {
         });
 
         let log = describe_effects(&cluster.run_for(NO_DELAY));
-        event_count += log.iter().filter(|log| *log == "tell web StatusOverwritten").count();
+        event_count += log.iter().filter(|line| *line == "event web StatusOverwritten").count();
         let status = cluster.services[&web_key()].status.clone().unwrap();
         let entry = status.load_balancer.unwrap().ingress.unwrap().remove(0);
         assert_eq!(
@@ -769,7 +754,7 @@ fn foreign_ip_mode_is_reverted_with_one_event() {
 fn purelb_provider_address_is_adopted() {
     for (name, is_rejected) in [("confirmed", false), ("refused", true)] {
         let mut cluster = FakeCluster::default();
-        cluster.put_group("book", &json!({"external": {"provider": "book", "announce": "remote"}}));
+        cluster.put_group("book", &provider_group_spec());
         let mut manifest = service_manifest();
         manifest["metadata"] = json!({"annotations": {
             "purelb.io/service-group": "book", "purelb.io/allocated-by": "PureLB", "purelb.io/allocated-from": "book",
@@ -780,20 +765,18 @@ fn purelb_provider_address_is_adopted() {
 
         let ip: IpAddr = "192.0.2.7".parse().unwrap();
         let respond = |_| {
-            let addresses = vec![ip];
-            let answer = IpamResponse {
-                addresses,
-                missing: None,
-            };
             if is_rejected {
                 Err(IpamError::Refused("not today".into()))
             } else {
-                Ok(answer)
+                Ok(provider_response("192.0.2.7"))
             }
         };
 
         let log = run_with_provider(&mut cluster, MINUTE, respond);
-        let allocate_calls = log.iter().filter(|log| *log == "ask book for default/web").count();
+        let allocate_calls = log
+            .iter()
+            .filter(|line| *line == "allocate from book for default/web")
+            .count();
         assert!(
             if is_rejected {
                 allocate_calls > 1
@@ -812,11 +795,11 @@ fn purelb_provider_address_is_adopted() {
             "{name}"
         );
 
-        // The address is given back with the Service.
+        // The address is released with the Service.
         cluster.delete_service(&web_key());
         let log = run_with_provider(&mut cluster, 10 * MINUTE, respond);
         assert!(
-            log.contains(&"give back to book from default/web".to_owned()),
+            log.contains(&"release to book from default/web".to_owned()),
             "{name}: {log:?}"
         );
         assert!(!cluster.services.contains_key(&web_key()), "{name}");
@@ -829,18 +812,12 @@ fn flapping_subnets_reconcile_once_a_second() {
     let pools = json!({"v4pool": {"pool": "10.0.0.1-10.0.0.4", "subnet": "10.0.0.0/24"}});
     cluster.put_group("default", &json!({"announce": "Auto", "local": pools}));
     for n in 0..4 {
-        cluster.put_service(&ServiceKey::new("default", format!("s{n}")), service_manifest());
+        cluster.put_service(&numbered_key(n), service_manifest());
     }
 
     let report = |subnet: &str| {
         let status = json!({"interfaces": [{"name": "eth0", "subnets": [subnet]}]});
-        let object = json!({
-            "apiVersion": "purelb.io/v2", "kind": "LBNode", "metadata": {"name": "n"}, "spec": {}, "status": status,
-        });
-        (
-            "n".to_owned(),
-            NodeReport::from_lbnode(&serde_json::from_value(object).unwrap()),
-        )
+        ("n".to_owned(), node_report(&status))
     };
 
     cluster.push_input(Input::LBNode(Event::Init));
@@ -854,7 +831,7 @@ fn flapping_subnets_reconcile_once_a_second() {
         let subnet = if n % 2 == 0 { "10.9.0.0/24" } else { "10.0.0.0/24" };
         cluster.push_input(Input::LBNode(Event::Apply(report(subnet))));
         let log = describe_effects(&cluster.run_for(Duration::from_millis(10)));
-        writes += log.iter().filter(|log| log.starts_with("write default/")).count();
+        writes += log.iter().filter(|line| line.starts_with("write default/")).count();
     }
     assert!((4..=12).contains(&writes), "{writes}");
 }

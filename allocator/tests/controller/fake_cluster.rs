@@ -219,8 +219,8 @@ impl FakeCluster {
         let object = json!({
             "apiVersion": "purelb.io/v2", "kind": "ServiceGroup",
             "metadata": {
-                "namespace": namespace, "name": name, "uid": format!("{namespace}/{name}"), "creationTimestamp": created,
-                "resourceVersion": version,
+                "namespace": namespace, "name": name, "uid": format!("{namespace}/{name}"),
+                "creationTimestamp": created, "resourceVersion": version,
             },
             "spec": spec, "status": status,
         });
@@ -272,11 +272,11 @@ impl FakeCluster {
                 let result = self.write_group_status(&key, *status);
                 self.inputs.push(Input::GroupStatusWritten(key, result));
             }
+
             Effect::ReadHistory => {
-                let pages =
-                    history::config_map_names().map(|name| self.history.get(&name).cloned().unwrap_or_default());
-                let pages = pages.collect();
-                self.inputs.push(Input::HistoryRead(Ok(pages)));
+                let segments = history::config_map_names().map(|name| self.history.get(&name).cloned());
+                let segments = segments.map(Option::unwrap_or_default).collect();
+                self.inputs.push(Input::HistoryRead(Ok(segments)));
             }
             Effect::WriteHistory(writes) => {
                 let written = writes.into_iter().map(|write| {
@@ -288,6 +288,7 @@ impl FakeCluster {
                 let written = written.collect();
                 self.inputs.push(Input::HistoryWritten(written));
             }
+
             Effect::EmitEvent(..)
             | Effect::SetReady
             | Effect::SetProvider(..)

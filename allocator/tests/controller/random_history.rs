@@ -4,16 +4,6 @@
 //! The real controller runs against a fake API server, in virtual time. After every action the model is recomputed from
 //! the Services' status: a map of address to Service, sharing key and ports. The usage of a group is counted address by
 //! address.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests may panic")]
-
-#[path = "histories/providers.rs"]
-mod providers;
-#[path = "histories/server.rs"]
-mod server;
-#[path = "histories/subnets.rs"]
-mod subnets;
-#[path = "histories/turns.rs"]
-mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,7 +23,9 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use server::{FakeCluster, WriteFault, merge_patch};
+
+use crate::fake_cluster::{FakeCluster, WriteFault, merge_patch};
+use crate::fixtures::{clear_ingress, history_config, numbered_key};
 
 #[derive(Clone, Debug)]
 enum Action {
@@ -175,12 +167,17 @@ const INFO_ANNOTATIONS: [&str; 3] = [
 ];
 const GROUP_NAMES: [&str; 3] = ["default", "a", "b"];
 
-fn v4(last: u8) -> IpAddr {
+fn ipv4_address(last: u8) -> IpAddr {
     IpAddr::from([10, 0, 0, last])
 }
 
-fn v6(last: u8) -> IpAddr {
+fn ipv6_address(last: u8) -> IpAddr {
     IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, u16::from(last)])
+}
+
+/// A pool of the addresses `first` to `first + extra`.
+fn pool_spec(ip: fn(u8) -> IpAddr, (first, extra): (u8, u8), subnet: &str) -> Value {
+    json!({"pool": format!("{}-{}", ip(first), ip(first + extra)), "subnet": subnet})
 }
 
 /// Whether a lasting event is due to be repeated: every 45 minutes from its start.
@@ -234,7 +231,7 @@ impl Simulation {
         let annotations = json!({
             "purelb.io/service-group": GROUP_NAMES[usize::from(spec.group)],
             "purelb.io/allow-shared-ip": if sharing_key.is_empty() { Value::Null } else { sharing_key.into() },
-            "purelb.io/addresses": spec.pin.map(|pin| if has_v6_only { v6(pin % 9) } else { v4(pin) }.to_string()),
+            "purelb.io/addresses": spec.pin.map(|pin| if has_v6_only { ipv6_address(pin % 9) } else { ipv4_address(pin) }.to_string()),
             "purelb.io/multi-pool": spec.multi_pool.then_some("true"),
         });
 
@@ -256,10 +253,13 @@ impl Simulation {
     }
 
     fn set_group(&mut self, name: &str, pools: &GroupParams) {
-        let pool = |ip: fn(u8) -> IpAddr, (first, extra): (u8, u8), subnet: &str| json!({"pool": format!("{}-{}", ip(first), ip(first + extra)), "subnet": subnet});
-        let ranges: Vec<Value> = pools.v4.iter().map(|range| pool(v4, *range, "10.0.0.0/24")).collect();
+        let ranges: Vec<Value> = pools
+            .v4
+            .iter()
+            .map(|range| pool_spec(ipv4_address, *range, "10.0.0.0/24"))
+            .collect();
         let spec = json!({"remote": {
-            "v4pools": ranges, "v6pool": pools.v6.map(|range| pool(v6, range, "fd00::/64")),
+            "v4pools": ranges, "v6pool": pools.v6.map(|range| pool_spec(ipv6_address, range, "fd00::/64")),
             "multiPool": pools.mode == 1, "balancePools": pools.mode == 2,
         }});
         self.cluster.put_group(name, &spec);
@@ -285,7 +285,7 @@ impl Simulation {
             } if self.cluster.is_patch_current(key, patch) => {
                 let before = &self.services()[key];
                 let after = self.cluster.patched_service(key, patch).unwrap();
-                prop_assert!(*before != after, "{key} says so already: {patch}");
+                prop_assert!(*before != after, "{key} has this already: {patch}");
                 if self.is_in_sync
                     && let ParsedService::Request(request) = request::parse_service(before, &Classes::default())
                 {
@@ -307,12 +307,12 @@ impl Simulation {
                         notice.reason != Reason::AllocationFailed
                             || failure.is_none_or(|existing| !notice.message.contains(&existing.message))
                             || is_reminder_due(service, self.cluster.wall_clock()),
-                        "told twice: {}",
+                        "event emitted twice: {}",
                         notice.message
                     );
                     prop_assert!(
                         notice.reason != Reason::AddressAssigned || !ingress(service).is_empty(),
-                        "told before it was so: {}",
+                        "event before the write: {}",
                         notice.message
                     );
                 }
@@ -619,7 +619,7 @@ impl Simulation {
                 .flatten()
                 .map(|(key, _)| key.as_str());
             let mut managed = annotations.filter(|key| WRITTEN_BY_US.contains(key));
-            prop_assert_eq!(managed.next(), None, "{} is not ours", key);
+            prop_assert_eq!(managed.next(), None, "{} is not managed", key);
 
             for type_ in [
                 condition::CONDITION_TYPE,
@@ -630,7 +630,7 @@ impl Simulation {
             ] {
                 prop_assert!(
                     record::condition(service, type_).is_none(),
-                    "{key} is not ours, and has {type_}"
+                    "{key} is not managed, and has {type_}"
                 );
             }
             return Ok(());
@@ -649,7 +649,7 @@ impl Simulation {
             let has_event = events.is_some_and(|events| events.iter().any(|(reason, _)| *reason == "AllocationFailed"));
             prop_assert!(
                 has_event,
-                "{key} waits and was not told why: {:?}",
+                "{key} waits without an event: {:?}",
                 condition::allocated_condition(service)
             );
         }
@@ -719,20 +719,19 @@ impl Simulation {
 
     /// Returns the Service that the action tampered with, which must not lose its address.
     fn apply_action(&mut self, action: &Action) -> Option<ServiceKey> {
-        let service_key = |index: u8| ServiceKey::new("default", format!("s{index}"));
         let annotations = |service: &mut Service, edit: fn(&mut BTreeMap<String, String>)| {
             edit(service.metadata.annotations.get_or_insert_default());
         };
 
         match action {
-            Action::PutService { index, spec } => self.put_service(&service_key(*index), spec),
-            Action::DeleteService { index } => self.cluster.delete_service(&service_key(*index)),
-            Action::ChangeType { index } => self.cluster.edit_service(&service_key(*index), |service| {
+            Action::PutService { index, spec } => self.put_service(&numbered_key(*index), spec),
+            Action::DeleteService { index } => self.cluster.delete_service(&numbered_key(*index)),
+            Action::ChangeType { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
                 let is_balancer = is_load_balancer(service);
                 let type_ = if is_balancer { "ClusterIP" } else { "LoadBalancer" };
                 service.spec.as_mut().unwrap().type_ = Some(type_.into());
             }),
-            Action::ChangeClass { index } => self.cluster.edit_service(&service_key(*index), |service| {
+            Action::ChangeClass { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
                 let spec = service.spec.as_mut().unwrap();
                 if spec.load_balancer_class.take().is_none() {
                     spec.load_balancer_class = Some("example.org/lb".into());
@@ -740,37 +739,33 @@ impl Simulation {
                     status.load_balancer = None;
                 }
             }),
-            Action::ReEvaluate { index } => self.cluster.edit_service(&service_key(*index), |service| {
+            Action::ReEvaluate { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
                 annotations(service, |map| {
                     _ = map.insert("purelb.io/re-evaluate".into(), "true".into());
                 });
             }),
             Action::ReplaceManifest { index } => {
-                self.cluster.edit_service(&service_key(*index), |service| {
+                self.cluster.edit_service(&numbered_key(*index), |service| {
                     annotations(service, |map| {
-                        map.retain(|key, _| !INFO_ANNOTATIONS.contains(&key.as_str()))
+                        map.retain(|key, _| !INFO_ANNOTATIONS.contains(&key.as_str()));
                     });
                 });
-                return Some(service_key(*index));
+                return Some(numbered_key(*index));
             }
             Action::ForgeAnnotations { index } => {
-                self.cluster.edit_service(&service_key(*index), |service| {
+                self.cluster.edit_service(&numbered_key(*index), |service| {
                     annotations(service, |map| {
                         map.extend(INFO_ANNOTATIONS.map(|key| (key.to_owned(), "PureLB".to_owned())));
                     });
                 });
-                return Some(service_key(*index));
+                return Some(numbered_key(*index));
             }
             Action::ClearStatus { index } => {
-                let key = service_key(*index);
+                let key = numbered_key(*index);
                 if self.services().get(&key).is_some_and(is_of_another_class) {
                     return None;
                 }
-                self.cluster.edit_service(&key, |service| {
-                    if let Some(status) = &mut service.status {
-                        status.load_balancer = None;
-                    }
-                });
+                self.cluster.edit_service(&key, clear_ingress);
                 return Some(key);
             }
             Action::PutGroup { name, pools } => self.set_group(GROUP_NAMES[usize::from(*name)], pools),
@@ -793,15 +788,15 @@ impl Simulation {
         None
     }
 
-    fn step(&mut self, step: &Action, delivery: Delivery) -> Result<(), TestCaseError> {
-        let is_restart = matches!(step, Action::Restart);
+    fn run_action(&mut self, action: &Action, delivery: Delivery) -> Result<(), TestCaseError> {
+        let is_restart = matches!(action, Action::Restart);
         let had_write_fault = self.has_write_fault();
         let was_at_rest = !had_write_fault && self.undelivered == 0;
         self.cluster.advance_time(Duration::from_secs(1));
         let before = self.comparable_services();
 
         self.cluster.is_watch_down |= delivery == Delivery::ByRelist;
-        let tampered = self.apply_action(step);
+        let tampered = self.apply_action(action);
         self.undelivered += 1;
 
         match delivery {
@@ -868,7 +863,11 @@ impl AddressHolder {
 /// The addresses of a range as this test writes it.
 fn expand_range(range: &str) -> Vec<IpAddr> {
     let (first, last) = range.split_once('-').unwrap();
-    let ip: fn(u8) -> IpAddr = if first.contains('.') { v4 } else { v6 };
+    let ip: fn(u8) -> IpAddr = if first.contains('.') {
+        ipv4_address
+    } else {
+        ipv6_address
+    };
     let number = |text: &str| match text.parse().unwrap() {
         IpAddr::V4(ip) => ip.octets()[3],
         IpAddr::V6(ip) => ip.octets()[15],
@@ -877,28 +876,25 @@ fn expand_range(range: &str) -> Vec<IpAddr> {
 }
 
 proptest! {
-    // Fewer than usual of histories that are longer than usual; PROPTEST_CASES says otherwise.
-    #![proptest_config(ProptestConfig::with_cases(
-        std::env::var("PROPTEST_CASES").ok().and_then(|n| n.parse().ok()).unwrap_or(64),
-    ))]
+    #![proptest_config(history_config())]
 
     /// No address is allocated twice or lost. No Service waits needlessly or without an event. Nothing is written
     /// twice, and no state of deleted Services remains.
     #[test]
-    fn random_history_keeps_invariants(steps in actions()) {
+    fn random_history_keeps_invariants(history in actions()) {
         const IMMEDIATE: Delivery = Delivery::Immediate { is_one_per_step: false };
         let mut simulation = Simulation::default();
         simulation.set_group("default", &GroupParams { v4: vec![(0, 2)], v6: Some((0, 1)), mode: 0 });
 
-        for (action, delivery) in &steps {
-            simulation.step(action, *delivery)?;
+        for (action, delivery) in &history {
+            simulation.run_action(action, *delivery)?;
         }
 
-        simulation.step(&Action::Recover, IMMEDIATE)?;
-        simulation.step(&Action::Restart, IMMEDIATE)?;
+        simulation.run_action(&Action::Recover, IMMEDIATE)?;
+        simulation.run_action(&Action::Restart, IMMEDIATE)?;
         // In the end all addresses are released.
         for key in simulation.services().keys().cloned().collect::<Vec<_>>() {
-            simulation.step(&Action::DeleteService { index: key.name[1..].parse().unwrap() }, IMMEDIATE)?;
+            simulation.run_action(&Action::DeleteService { index: key.name[1..].parse().unwrap() }, IMMEDIATE)?;
         }
 
         prop_assert!(simulation.holders_by_address().is_empty());

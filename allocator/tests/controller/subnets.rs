@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use allocator::controller::{Effect, Input};
+use crds::ServiceGroupStatus;
 use crds::service::ingress;
-use crds::{ServiceGroupStatus, ServiceKey};
 use decisions::allocation::node_reports::NodeReport;
 use decisions::allocation::reserved::NodeAddresses;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 
-use crate::server::{FakeCluster, WriteFault};
+use crate::fake_cluster::{FakeCluster, WriteFault};
+use crate::fixtures::{MINUTE, node_report, service_key};
 
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-const MINUTE: Duration = Duration::from_mins(1);
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// A cluster of three nodes, with the group `default`.
@@ -77,9 +77,10 @@ impl SubnetFixture {
             .collect();
         let addresses: Vec<_> = subnets.iter().map(|net| net.split('/').next()).collect();
 
-        let status = json!({"interfaces": [{"name": "eth0", "subnets": subnets}], "deprecatedPrefixes": deprecated, "addresses": addresses});
-        let object = json!({"metadata": {}, "spec": {}, "status": status});
-        let report = NodeReport::from_lbnode(&serde_json::from_value(object).unwrap());
+        let report = node_report(&json!({
+            "interfaces": [{"name": "eth0", "subnets": subnets}],
+            "deprecatedPrefixes": deprecated, "addresses": addresses,
+        }));
 
         for &node in nodes {
             self.reports.insert(node.to_owned(), report.clone());
@@ -118,10 +119,6 @@ impl SubnetFixture {
             .clone()
             .unwrap()
     }
-}
-
-fn service_key(name: &str) -> ServiceKey {
-    ServiceKey::new("default", name)
 }
 
 fn pin_annotation(address: &str) -> Value {

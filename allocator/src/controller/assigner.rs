@@ -1,0 +1,306 @@
+//! Applies decisions about Services to the ledger, and builds the patches of their status.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crds::ServiceKey;
+use crds::event::{Notice, Reason};
+use crds::record::Granted;
+use crds::service::{ingress, is_load_balancer, unserved};
+use crds::servicegroup::Group;
+use decisions::allocation::condition::ConditionText;
+use decisions::allocation::decide::{AddressGrant, keep_addresses};
+use decisions::allocation::events as notices;
+use decisions::allocation::ledger::{AddressClaim, HolderConflict};
+use decisions::allocation::node_reports::NodeReports;
+use decisions::allocation::ownership::Ownership;
+use decisions::allocation::patch::{PatchContext, assignment_patch, cleanup_patch, status_patch};
+use decisions::allocation::refusal::Refusal;
+use decisions::allocation::request::{self, AddressRequest, ParsedService};
+use serde_json::Value;
+
+use super::context::Context;
+use super::decision::{Assignment, ServiceDecision};
+use super::service_cache::KeyedService;
+use super::service_events::ServiceEvents;
+
+#[derive(Debug, Default)]
+pub(super) struct AddressAssigner {
+    /// Services whose request is not fully met.
+    waiting: BTreeSet<ServiceKey>,
+    /// Those of `waiting` that have no address at all.
+    without_address: BTreeSet<ServiceKey>,
+    /// Services into whose status another controller writes.
+    foreign: BTreeSet<ServiceKey>,
+}
+
+impl AddressAssigner {
+    pub(super) const fn waiting(&self) -> &BTreeSet<ServiceKey> {
+        &self.waiting
+    }
+
+    pub(super) const fn foreign(&self) -> &BTreeSet<ServiceKey> {
+        &self.foreign
+    }
+
+    pub(super) fn count_without_address(&self) -> usize {
+        self.without_address.len()
+    }
+
+    /// Enters the addresses of a Service's status into the ledger, also those of another controller. Returns the
+    /// Services that hold one of them too, though they may not share it.
+    pub(super) fn adopt_addresses(&mut self, ctx: &mut Context, service: &KeyedService) -> Vec<ServiceKey> {
+        let (key, ownership) = (&service.key, ownership_of(ctx, service));
+        let is_foreign = ownership.has_foreign_entries();
+        let was_foreign = set_membership(&mut self.foreign, key, is_foreign);
+        // An address that is gone from record and status stays in the ledger, and is written again.
+        if ownership == Ownership::NoAddress && !was_foreign && !ctx.config.classes.is_another(service) {
+            return Vec::new();
+        }
+
+        let addresses = ownership.addresses_in_use();
+        let claim = AddressClaim {
+            is_foreign,
+            ..request::parse_claim(service)
+        };
+        let mut conflicting = Vec::new();
+        for ip in &addresses {
+            conflicting.extend(ctx.ledger.conflicting_services(*ip, key, &claim).cloned());
+        }
+
+        ctx.should_retry_waiting |= ctx.ledger.hold(key, &addresses, &claim) && ctx.is_synced;
+        ctx.schedule_status_writes();
+        conflicting
+    }
+
+    /// Leaves a Service to the installation that serves it. Its addresses are in use as long as it is a load balancer.
+    pub(super) fn leave_to_other_installation(&mut self, ctx: &mut Context, service: &KeyedService) {
+        self.set_waiting(ctx, &service.key, false);
+        if !is_load_balancer(service) && ctx.ledger.release(&service.key) {
+            ctx.free_addresses_changed();
+        }
+    }
+
+    /// Updates the ledger and emits the events of a decision. Returns the patch of the status, unless that is current.
+    pub(super) fn apply_decision(
+        &mut self,
+        ctx: &mut Context,
+        events: &mut ServiceEvents,
+        nodes: &NodeReports,
+        service: &KeyedService,
+        decision: &ServiceDecision<'_>,
+    ) -> Option<Value> {
+        let mut update = StatusUpdate {
+            ctx,
+            events,
+            nodes,
+            service,
+        };
+        let (is_waiting, patch) = match decision {
+            ServiceDecision::Ignore => (false, None),
+            ServiceDecision::Disown => (false, update.disown()),
+            ServiceDecision::Release(notice) => {
+                self.foreign.remove(&service.key);
+                (false, update.release(notice))
+            }
+            // Writing against another controller would never end. So only the condition is set, and only if the
+            // allocator's own addresses were overwritten.
+            ServiceDecision::YieldToForeign => match ownership_of(update.ctx, service) {
+                Ownership::Overwritten { managed, foreign } => (true, update.report_overwritten(managed, &foreign)),
+                Ownership::Foreign(foreign) => {
+                    update.emit_unless(update.events.is_starting, notices::foreign_status(service, &foreign));
+                    (false, None)
+                }
+                _ => (self.waiting.contains(&service.key), None),
+            },
+            ServiceDecision::RefuseInvalid(refusal) => (true, update.refuse(refusal, update.held_addresses())),
+            ServiceDecision::CallProvider(_) => (true, None),
+            ServiceDecision::Assign(assignment) => match &assignment.result {
+                Ok(grant) => (grant.shortfall.is_some(), update.grant(assignment, grant)),
+                Err(refusal) => (true, update.refuse_assignment(assignment, refusal)),
+            },
+        };
+
+        self.set_waiting(ctx, &service.key, is_waiting);
+        patch
+    }
+
+    fn set_waiting(&mut self, ctx: &Context, key: &ServiceKey, is_waiting: bool) {
+        let has_no_address = ctx.ledger.addresses_of(key).is_empty();
+        set_membership(&mut self.waiting, key, is_waiting);
+        set_membership(&mut self.without_address, key, is_waiting && has_no_address);
+    }
+
+    pub(super) fn forget(&mut self, key: &ServiceKey) {
+        self.waiting.remove(key);
+        self.without_address.remove(key);
+        self.foreign.remove(key);
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.without_address.is_empty() && self.foreign.is_empty()
+    }
+}
+
+/// The update of one Service's status. Methods that return a patch return `None` if the status is current.
+struct StatusUpdate<'a> {
+    ctx: &'a mut Context,
+    events: &'a mut ServiceEvents,
+    nodes: &'a NodeReports,
+    service: &'a KeyedService,
+}
+
+impl StatusUpdate<'_> {
+    fn grant(&mut self, assignment: &Assignment<'_>, grant: &AddressGrant) -> Option<Value> {
+        let (service, request) = (self.service, assignment.request);
+        let is_changed = self.ctx.ledger.addresses_of(&service.key) != grant.addresses;
+        self.ctx.should_retry_waiting |= self.ctx.ledger.hold(&service.key, &grant.addresses, &request.claim);
+        if is_changed {
+            self.ctx.schedule_status_writes();
+        }
+        self.report_contested(assignment, &grant.addresses);
+
+        let Some(patch) = assignment_patch(service, request.re_evaluate, grant, self.patch_context()) else {
+            self.events.reset_reason(&service.key, Reason::AllocationFailed);
+            return None;
+        };
+        self.report_grant_warnings(request, grant);
+
+        // No event if a value is restored or a write is repeated.
+        if is_changed {
+            let group = grant.groups.first().and_then(|name| self.ctx.ledger.group(name));
+            let is_balanced = group.is_some_and(|group| group.balance_pools) && request.claim.sharing.is_none();
+            self.ctx.metrics.record_grant(grant, is_balanced);
+            let assigned = notices::addresses_assigned(service, request, grant);
+            self.events.defer_until_written(&service.key, grant, assigned);
+        }
+        Some(patch)
+    }
+
+    fn report_grant_warnings(&mut self, request: &AddressRequest, grant: &AddressGrant) {
+        let (ctx, events, service) = (&mut *self.ctx, &mut *self.events, self.service);
+        let unserved = unserved(service);
+        if !unserved.is_empty() {
+            events.report_reverted_ip_mode(ctx, service, notices::ip_mode_changed(&unserved));
+        }
+
+        // A group whose provider gave a pinned address was not ignored.
+        let mut groups = grant.groups.iter().filter_map(|name| ctx.ledger.group(name));
+        let is_external = groups.any(Group::is_elsewhere);
+        for notice in &request.events {
+            if !(is_external && notice.reason == Reason::ConfigurationWarning) {
+                events.emit_once(ctx, service, notice.clone());
+            }
+        }
+
+        if let Some(refusal) = &grant.shortfall
+            && !ConditionText::incomplete(refusal).is_set_on(service)
+        {
+            events.emit_once(ctx, service, notices::allocation_incomplete(refusal));
+        }
+    }
+
+    /// Reports contested addresses. `replacements` are the addresses that the Service has from now on.
+    fn report_contested(&mut self, assignment: &Assignment<'_>, replacements: &[IpAddr]) {
+        let contested = assignment.contested.iter();
+        let conflicts: Vec<_> = contested
+            .map(|(ip, conflict)| notices::address_conflict(*ip, &conflict.refusal, replacements))
+            .collect();
+        self.events.emit_each_once(self.ctx, self.service, &conflicts);
+    }
+
+    /// No other address is available. The Service keeps a contested one only if that harms no other Service.
+    fn refuse_assignment(&mut self, assignment: &Assignment<'_>, refusal: &Refusal) -> Option<Value> {
+        self.report_contested(assignment, &[]);
+
+        // A Service without a record does not adopt an address that another one has recorded.
+        let is_recorded = Granted::read(self.service).is_some();
+        let Assignment { request, contested, .. } = assignment;
+        let mut retained = self.held_addresses();
+        let is_tolerable = |conflict: &HolderConflict| conflict.is_tolerable && is_recorded;
+        retained.retain(|ip| contested.get(ip).is_none_or(is_tolerable));
+        if self.ctx.ledger.hold(&self.service.key, &retained, &request.claim) {
+            self.ctx.free_addresses_changed();
+        }
+        self.refuse(refusal, retained)
+    }
+
+    /// Reports why a Service waits, unless its condition has that reason already.
+    fn refuse(&mut self, refusal: &Refusal, retained: Vec<IpAddr>) -> Option<Value> {
+        let condition = ConditionText::refused(refusal);
+        if !condition.is_set_on(self.service) {
+            let mut groups = request::named_groups(self.service).into_iter();
+            let group = groups.find(|name| self.ctx.ledger.group(name).is_some());
+            self.ctx.metrics.record_rejection(refusal, group.as_deref());
+        }
+        self.set_failed_condition(&condition, notices::allocation_failed(self.service, refusal), retained)
+    }
+
+    fn report_overwritten(&mut self, managed: Vec<IpAddr>, foreign: &[String]) -> Option<Value> {
+        let condition = ConditionText::overwritten(self.service, foreign, &managed);
+        let notice = notices::status_overwritten(self.service, foreign, &managed);
+        self.set_failed_condition(&condition, notice, managed)
+    }
+
+    fn set_failed_condition(&mut self, text: &ConditionText, notice: Notice, retained: Vec<IpAddr>) -> Option<Value> {
+        self.emit_unless(text.is_set_on(self.service), notice);
+        let retained = keep_addresses(&self.ctx.ledger, &self.service.key, retained);
+        status_patch(self.service, &retained, text, false, self.patch_context())
+    }
+
+    /// Cleans up a Service of another class. The addresses from its own controller stay in use.
+    fn disown(&mut self) -> Option<Value> {
+        let patch = cleanup_patch(self.service, &self.ctx.config.classes)?;
+        tracing::info!(service = %self.service.key, "removed annotations from a Service of another class");
+        self.events.reset_all_reasons(&self.service.key);
+        Some(patch)
+    }
+
+    /// Releases the addresses, and removes everything that the allocator wrote.
+    fn release(&mut self, notice: &Notice) -> Option<Value> {
+        let (service, held) = (self.service, self.held_addresses());
+        if self.ctx.ledger.release(&service.key) {
+            self.ctx.free_addresses_changed();
+        }
+
+        let patch = cleanup_patch(service, &self.ctx.config.classes)?;
+        if !ingress(service).is_empty() || !held.is_empty() || Granted::read(service).is_some() {
+            tracing::info!(service = %service.key, addresses = ?held, cause = notice.message, "released");
+            self.ctx.emit_event(&service.object, notice.clone());
+        }
+        self.events.reset_all_reasons(&service.key);
+        Some(patch)
+    }
+
+    fn emit_unless(&mut self, is_known: bool, notice: Notice) {
+        self.events.emit_unless(is_known, self.ctx, self.service, notice);
+    }
+
+    fn held_addresses(&self) -> Vec<IpAddr> {
+        self.ctx.ledger.addresses_of(&self.service.key).to_vec()
+    }
+
+    fn patch_context(&self) -> PatchContext<'_> {
+        PatchContext {
+            namespace: &self.ctx.config.namespace,
+            nodes: self.nodes,
+            ledger: &self.ctx.ledger,
+            now: self.ctx.now.wall_clock,
+        }
+    }
+}
+
+fn ownership_of(ctx: &Context, service: &KeyedService) -> Ownership {
+    let classes = &ctx.config.classes;
+    let is_served = !matches!(request::parse_service(service, classes), ParsedService::Unmanaged);
+    Ownership::for_service(service, &ctx.ledger, classes, is_served)
+}
+
+/// Inserts or removes a key. Returns whether the set had it before.
+fn set_membership(set: &mut BTreeSet<ServiceKey>, key: &ServiceKey, is_member: bool) -> bool {
+    if is_member {
+        !set.insert(key.clone())
+    } else {
+        set.remove(key)
+    }
+}

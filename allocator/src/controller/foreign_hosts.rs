@@ -1,0 +1,143 @@
+//! Quarantines addresses that foreign hosts use. [`decisions::allocation::foreign_hosts`] has the limits.
+//!
+//! A node that detects such a host reports it, and does not announce the address. Within the limits, the Service gets
+//! another address in one PATCH, also from a provider (see [`crate::ipam`]). The quarantine ends after a while, since
+//! the host may be gone. If it is not, a node detects it again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::ServiceKey;
+use crds::conflict::{Conflict, Mac};
+use crds::event::Notice;
+use decisions::allocation::foreign_hosts::QUARANTINE_PERIOD;
+use decisions::allocation::request::AddressRequest;
+use decisions::allocation::{events, text};
+
+use super::context::Context;
+use super::groups::GroupCatalog;
+use super::timer::Timer;
+
+/// How often an unresolved conflict is checked again.
+const RECHECK_INTERVAL: Duration = Duration::from_mins(1);
+
+/// An address that a Service keeps though a foreign host uses it, because the limit of quarantines is reached.
+#[derive(Debug)]
+struct UnresolvedConflict {
+    group: String,
+    ip: IpAddr,
+    mac: Mac,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ForeignHostTracker {
+    unresolved: BTreeMap<ServiceKey, UnresolvedConflict>,
+}
+
+impl ForeignHostTracker {
+    /// Quarantines the addresses of a Service that have `conflicts`, and ends the quarantine of the others. Pinned and
+    /// shared addresses stay, because only the Service's author can choose.
+    pub(super) fn apply_conflicts(
+        &mut self,
+        ctx: &mut Context,
+        groups: &GroupCatalog,
+        request: &AddressRequest,
+        conflicts: &BTreeMap<IpAddr, Conflict>,
+    ) {
+        let key = &request.service;
+        let mut is_resolved = true;
+        for ip in ctx.ledger.addresses_of(key).to_vec() {
+            let Some(conflict) = conflicts.get(&ip).filter(|_| !request.is_pinned(ip)) else {
+                if ctx.ledger.end_quarantine(ip) {
+                    ctx.timers.cancel(&Timer::EndQuarantine(ip));
+                    ctx.schedule_status_writes();
+                }
+                continue;
+            };
+            if let Some((unresolved, notice)) = try_quarantine(ctx, key, ip, conflict) {
+                is_resolved = false;
+                self.record_unresolved(ctx, groups, key, unresolved, notice);
+            }
+        }
+
+        if is_resolved && self.forget(key).is_some() {
+            ctx.timers.cancel(&Timer::RecheckForeignHost(key.clone()));
+            ctx.schedule_status_writes();
+        }
+    }
+
+    /// The ServiceGroup gets one event for each host.
+    fn record_unresolved(
+        &mut self,
+        ctx: &mut Context,
+        groups: &GroupCatalog,
+        key: &ServiceKey,
+        conflict: UnresolvedConflict,
+        notice: Notice,
+    ) {
+        let is_new_host = self.in_group(&conflict.group).all(|other| other.mac != conflict.mac);
+        if is_new_host && let Some((_, object, _)) = groups.iter().find(|((_, name), ..)| *name == *conflict.group) {
+            ctx.emit_event(object, notice);
+        }
+
+        if self.unresolved.insert(key.clone(), conflict).is_none() {
+            ctx.schedule_status_writes();
+            ctx.set_timer(Timer::RecheckForeignHost(key.clone()), RECHECK_INTERVAL);
+        }
+    }
+
+    fn in_group(&self, group: &str) -> impl Iterator<Item = &UnresolvedConflict> {
+        self.unresolved.values().filter(move |conflict| conflict.group == group)
+    }
+
+    /// Lists the unresolved conflicts of a group, for its status.
+    pub(super) fn group_warning(&self, group: &str) -> Option<String> {
+        let hosts: BTreeSet<String> = self
+            .in_group(group)
+            .map(|conflict| format!("{} has {}", conflict.mac, conflict.ip))
+            .collect();
+        let hosts: Vec<String> = hosts.into_iter().take(text::MAX_LISTED + 1).collect();
+        (!hosts.is_empty()).then(|| events::foreign_hosts_message(&text::join_limited(&hosts, ", ")))
+    }
+
+    pub(super) fn has_unresolved(&self, key: &ServiceKey) -> bool {
+        self.unresolved.contains_key(key)
+    }
+
+    /// Returns the address of the Service's unresolved conflict, if it had one.
+    pub(super) fn forget(&mut self, key: &ServiceKey) -> Option<IpAddr> {
+        self.unresolved.remove(key).map(|conflict| conflict.ip)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.unresolved.is_empty()
+    }
+}
+
+/// Quarantines an address if the Service can get another. Returns the conflict and its event if a limit prevents that.
+fn try_quarantine(
+    ctx: &mut Context,
+    key: &ServiceKey,
+    ip: IpAddr,
+    conflict: &Conflict,
+) -> Option<(UnresolvedConflict, Notice)> {
+    // An address whose group is gone stays, since no other could replace it.
+    let group = ctx.ledger.source_group(ip)?.to_owned();
+    let (mac, node) = (conflict.mac, conflict.node.as_str());
+    if ctx.ledger.group(&group).is_none() || ctx.ledger.holder_count(ip) > 1 || !ctx.ledger.reserved().has_node(node) {
+        return None;
+    }
+
+    let was_quarantined = ctx.ledger.foreign_hosts().by_address().contains_key(&ip);
+    if let Err(limit) = ctx.ledger.quarantine(key, (ip, mac, node), ctx.now.wall_clock) {
+        let notice = events::quarantine_limit_reached(ip, mac, node, limit);
+        return Some((UnresolvedConflict { group, ip, mac }, notice));
+    }
+
+    tracing::warn!(service = %key, %ip, %mac, node, "another host has an address of a Service");
+    if !was_quarantined {
+        ctx.set_timer(Timer::EndQuarantine(ip), QUARANTINE_PERIOD);
+    }
+    None
+}

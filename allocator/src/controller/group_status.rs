@@ -1,0 +1,219 @@
+//! Writes the status of ServiceGroups: usage, detected subnets and warnings. New warnings also get an event.
+
+use std::time::Duration;
+
+use crds::record::Granted;
+use crds::servicegroup::{Detected, Group};
+use crds::{Family, ServiceGroup, ServiceGroupStatus, ServiceKey};
+use daemon::ApiError;
+use decisions::allocation::debouncer::Debouncer;
+use decisions::allocation::events;
+use decisions::allocation::group_status::{
+    ADDRESSES_LEFT_OUT, ADDRESSES_OUTSIDE, GroupWarnings, NO_NODE_SELECTED, NO_ROUTING_DAEMON, REMOTE_IN_SUBNET,
+    build_status,
+};
+use decisions::allocation::groups::{GroupKey, GroupValidity, conflicting_routes};
+use decisions::allocation::out_of_range::OutOfRangeTracker;
+use decisions::allocation::subnet_detection::{detect_subnets, next_prefix_expiry};
+use k8s_openapi::api::core::v1::Service;
+
+use super::context::Context;
+use super::effects::Effect;
+use super::foreign_hosts::ForeignHostTracker;
+use super::groups::GroupCatalog;
+use super::nodes::NodeTracker;
+use super::status_writes::StatusWrites;
+use super::timer::Timer;
+
+/// The parts of the status that only a valid group has.
+#[derive(Default)]
+struct GroupFindings {
+    detected: Option<Detected>,
+    no_prefix: Option<String>,
+    no_node_selected: Option<String>,
+    out_of_range: Option<String>,
+    remote_in_subnet: Option<String>,
+    no_routing_daemon: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct GroupStatusWriter {
+    pub(super) writes: StatusWrites<ServiceGroupStatus>,
+    /// Groups with routed addresses for which no node reports a routing daemon.
+    no_routing_daemon: Debouncer<GroupKey>,
+    out_of_range: OutOfRangeTracker,
+}
+
+impl GroupStatusWriter {
+    /// Tracks the addresses of a Service outside its group's ranges. Returns whether that changes a status.
+    pub(super) fn track_out_of_range(&mut self, ctx: &Context, key: &ServiceKey, service: Option<&Service>) -> bool {
+        let granted = service.and_then(Granted::read);
+        self.out_of_range.update_service(key, granted.as_ref(), &ctx.ledger)
+    }
+
+    /// Writes the statuses that have changed. Returns when to try again for those that have to wait.
+    pub(super) fn write_changed(
+        &mut self,
+        ctx: &mut Context,
+        groups: &GroupCatalog,
+        nodes: &NodeTracker,
+        foreign_hosts: &ForeignHostTracker,
+    ) -> Option<Duration> {
+        self.no_routing_daemon.retain(|key| groups.validity().contains_key(key));
+        let route_conflicts = conflicting_routes(groups.store().objects(), groups.validity());
+
+        for (key, object, validity) in groups.iter() {
+            let previous = self.writes.last_written(key).or(object.status.as_ref()).cloned();
+            let previous = previous.as_ref();
+            let findings = match validity {
+                GroupValidity::Valid(group) => self.inspect_group(ctx, nodes, key, object, group, previous),
+                _ => GroupFindings::default(),
+            };
+
+            let foreign_hosts = foreign_hosts.group_warning(&key.1);
+            let warnings = GroupWarnings {
+                detected: findings.detected.as_ref(),
+                no_prefix: findings.no_prefix.as_deref(),
+                no_node_selected: findings.no_node_selected.as_deref(),
+                route_conflict: route_conflicts.get(key.1.as_str()).map(String::as_str),
+                foreign_hosts: foreign_hosts.as_deref(),
+                out_of_range: findings.out_of_range.as_deref(),
+                remote_in_subnet: findings.remote_in_subnet.as_deref(),
+                no_routing_daemon: findings.no_routing_daemon.as_deref(),
+            };
+            let now = ctx.now.wall_clock;
+            let mut status = build_status(validity, (&key.0, &key.1), &ctx.ledger, warnings, previous, now);
+            status.problem = ctx.spec_fault(groups.store(), key).or(status.problem);
+
+            if previous != Some(&status) && self.writes.try_begin(ctx, key, &status) {
+                self.emit_new_warnings(ctx, key, object, previous, &status, findings);
+                ctx.effects.push(Effect::WriteGroupStatus(key.clone(), status.into()));
+            }
+        }
+        self.writes.take_retry()
+    }
+
+    fn inspect_group(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &NodeTracker,
+        key: &GroupKey,
+        object: &ServiceGroup,
+        group: &Group,
+        previous: Option<&ServiceGroupStatus>,
+    ) -> GroupFindings {
+        let stored = object.status.as_ref().and_then(|status| status.detected.as_ref());
+        let last_detected = previous.and_then(|status| status.detected.as_ref()).or(stored);
+        let detected = update_detected_subnets(ctx, nodes, key, group, last_detected);
+
+        // Until the nodes' reports are complete, these warnings stay as they are.
+        let mut remote_in_subnet = condition_message(previous, REMOTE_IN_SUBNET).map(ToOwned::to_owned);
+        let mut no_routing_daemon = condition_message(previous, NO_ROUTING_DAEMON).map(ToOwned::to_owned);
+        if !ctx.config.has_agents || nodes.reports.is_synced() {
+            remote_in_subnet = nodes.reports.remote_in_subnet_warning(group);
+            no_routing_daemon = self.check_routing_daemon(ctx, nodes, key, group, no_routing_daemon.is_some());
+        }
+
+        GroupFindings {
+            // A prefix that is about to be stored is no problem.
+            no_prefix: group.prefix_problem(stored).filter(|_| detected.as_ref() == stored),
+            detected,
+            no_node_selected: nodes.no_node_selected_warning(group),
+            out_of_range: self.out_of_range.warning(&key.1),
+            remote_in_subnet,
+            no_routing_daemon,
+        }
+    }
+
+    /// The warning for a group in use that lacks a routing daemon. It is debounced, unless the status has it already.
+    fn check_routing_daemon(
+        &mut self,
+        ctx: &Context,
+        nodes: &NodeTracker,
+        key: &GroupKey,
+        group: &Group,
+        is_reported: bool,
+    ) -> Option<String> {
+        let is_used = [Family::V4, Family::V6].map(|family| ctx.ledger.usage(&key.1, family).used > 0) != [false; 2];
+        let warning = nodes.reports.no_routing_daemon_warning(group).filter(|_| is_used);
+        match self.no_routing_daemon.update(key, warning.is_some(), ctx.now.uptime) {
+            Err(remaining) if !is_reported => {
+                self.writes.request_retry(remaining);
+                None
+            }
+            _ => warning,
+        }
+    }
+
+    fn emit_new_warnings(
+        &mut self,
+        ctx: &mut Context,
+        key: &GroupKey,
+        object: &ServiceGroup,
+        previous: Option<&ServiceGroupStatus>,
+        status: &ServiceGroupStatus,
+        findings: GroupFindings,
+    ) {
+        if let Some(message) = condition_message(Some(status), ADDRESSES_LEFT_OUT)
+            && condition_message(previous, ADDRESSES_LEFT_OUT) != Some(message)
+        {
+            ctx.emit_event(object, events::addresses_excluded(message.to_owned()));
+        }
+
+        let remote_in_subnet = findings.remote_in_subnet.map(events::remote_in_subnet);
+        let no_routing_daemon = findings.no_routing_daemon.map(events::no_routing_daemon);
+        let no_node_selected = findings.no_node_selected.map(events::no_node_selected);
+        for (type_, notice) in [
+            (REMOTE_IN_SUBNET, remote_in_subnet),
+            (NO_ROUTING_DAEMON, no_routing_daemon),
+            (NO_NODE_SELECTED, no_node_selected),
+        ] {
+            if let Some(notice) = notice.filter(|notice| condition_message(previous, type_) != Some(&notice.message)) {
+                ctx.emit_event(object, notice);
+            }
+        }
+
+        let was_out_of_range = condition_message(previous, ADDRESSES_OUTSIDE).is_some();
+        let is_new = self.out_of_range.mark_reported(&key.1, was_out_of_range);
+        if let Some(message) = findings.out_of_range.filter(|_| is_new) {
+            ctx.emit_event(object, events::addresses_out_of_range(message));
+        }
+    }
+
+    pub(super) fn finish_write(&mut self, ctx: &mut Context, key: &GroupKey, result: Result<(), ApiError>) {
+        ctx.metrics.record_status_write(&result);
+        if let Some(error) = self.writes.finish(ctx, key, result.err()) {
+            tracing::warn!(group = %key.1, %error, "status of ServiceGroup not written, will try again");
+        }
+    }
+}
+
+/// The subnets and prefixes for the status of a group whose pools name none.
+fn update_detected_subnets(
+    ctx: &mut Context,
+    nodes: &NodeTracker,
+    key: &GroupKey,
+    group: &Group,
+    previous: Option<&Detected>,
+) -> Option<Detected> {
+    if !group.needs_detection() {
+        return None;
+    }
+    let empty = Detected::default();
+    let previous = previous.unwrap_or(&empty);
+    let detected = detect_subnets(group, previous, &nodes.subnet_votes(group), ctx.now.wall_clock);
+
+    let (old, new) = (&previous.prefix, &detected.prefix);
+    if old != new {
+        tracing::info!(group = %key.1, old, new, "IPv6 prefix of the nodes changed");
+    }
+    if let Some(delay) = next_prefix_expiry(&detected, ctx.now.wall_clock) {
+        ctx.set_timer_if_earlier(Timer::ExpireOldPrefix, delay);
+    }
+    (detected != empty).then_some(detected)
+}
+
+fn condition_message<'a>(status: Option<&'a ServiceGroupStatus>, type_: &str) -> Option<&'a str> {
+    let mut conditions = status?.conditions.iter().flatten();
+    Some(&conditions.find(|condition| condition.type_ == type_)?.message)
+}

@@ -1,0 +1,106 @@
+//! Reports problems of whole nodes ([`decisions::allocation::node_health`]), and marks the Pods of dead nodes not ready
+//! ([`crate::dead_nodes`]).
+
+use std::collections::BTreeMap;
+
+use crds::event::Notice;
+use crds::{LBNode, LBNodeSpec};
+use daemon::ApiError;
+use decisions::allocation::events;
+use decisions::allocation::node_health::NodeHealth;
+use decisions::allocation::node_reports::NodeReport;
+
+use super::context::Context;
+use super::effects::Effect;
+use super::nodes::NodeTracker;
+use super::timer::Timer;
+use crate::dead_nodes::{DeadNode, DeadNodeTracker};
+
+#[derive(Debug, Default)]
+pub(super) struct NodeHealthMonitor {
+    health: NodeHealth,
+    dead_nodes: DeadNodeTracker,
+    /// For the references in events.
+    lbnode_uids: BTreeMap<String, String>,
+}
+
+impl NodeHealthMonitor {
+    pub(super) fn apply_report(&mut self, ctx: &Context, nodes: &NodeTracker, node: &str, report: &NodeReport) {
+        if let Some(uid) = report.uid() {
+            self.lbnode_uids.insert(node.to_owned(), uid.to_owned());
+        }
+        let (now, is_initial) = (ctx.now.uptime, !nodes.reports.is_synced());
+        self.health.apply_report(now, node, report.health().clone(), is_initial);
+        self.dead_nodes
+            .record_report(now, node, report.dead_nodes().iter().cloned());
+    }
+
+    pub(super) fn remove_node(&mut self, node: &str) {
+        self.lbnode_uids.remove(node);
+        self.health.remove_node(node);
+        self.dead_nodes.remove_agent(node);
+    }
+
+    pub(super) fn finish_initial_sync(&mut self, ctx: &Context) {
+        self.health.finish_initial_sync(ctx.now.uptime);
+    }
+
+    /// Emits events for problems that have lasted, and for those that have ended.
+    pub(super) fn report_health(&mut self, ctx: &mut Context, nodes: &NodeTracker) {
+        if !nodes.reports.is_synced() {
+            return;
+        }
+        for (node, notice) in self.health.due_events(ctx.now.uptime) {
+            tracing::info!(node, reason = %notice.reason, message = %notice.message, "event for a node");
+            self.emit_node_event(ctx, &node, notice);
+        }
+        if let Some(deadline) = self.health.next_deadline(ctx.now.uptime) {
+            ctx.timers.set_if_earlier(Timer::ReportNodeHealth, deadline);
+        }
+    }
+
+    pub(super) fn mark_dead_nodes(&mut self, ctx: &mut Context, nodes: &NodeTracker) {
+        if !ctx.config.marks_dead_pods || !nodes.reports.is_synced() {
+            return;
+        }
+
+        let is_node = |name: &str| nodes.labels.contains_key(name);
+        let (dead_nodes, retry_after) = self.dead_nodes.nodes_to_mark(ctx.now.uptime, is_node);
+        for dead in dead_nodes {
+            let (node, by, of) = (&dead.node, dead.votes, dead.agents);
+            tracing::warn!(node, by, of, "a node is dead: its Pods are to be marked not ready");
+            ctx.effects.push(Effect::MarkPodsNotReady(dead));
+        }
+        if let Some(delay) = retry_after {
+            ctx.set_timer(Timer::MarkDeadNodes, delay);
+        }
+    }
+
+    pub(super) fn finish_marking(&mut self, ctx: &mut Context, dead: &DeadNode, result: Result<usize, ApiError>) {
+        let (node, error) = (&dead.node, result.as_ref().err());
+        let should_log = self.dead_nodes.finish_marking(ctx.now.uptime, node, error);
+
+        match result {
+            Ok(0) => {}
+            Ok(pods) => {
+                ctx.metrics.pods_marked.inc_by(u64::try_from(pods).unwrap_or(u64::MAX));
+                tracing::warn!(node, pods, "the Pods of a dead node were marked not ready");
+                let notice = events::pods_marked_not_ready(node, dead.votes, dead.agents, pods);
+                self.emit_node_event(ctx, node, notice);
+            }
+            Err(error) => {
+                ctx.metrics.client.update_errors.inc();
+                if should_log {
+                    tracing::warn!(node, %error, "Pods of a dead node not marked, will try again");
+                }
+            }
+        }
+    }
+
+    fn emit_node_event(&self, ctx: &mut Context, node: &str, notice: Notice) {
+        let mut lbnode = LBNode::new(node, LBNodeSpec {});
+        lbnode.metadata.namespace = Some(ctx.config.namespace.clone());
+        lbnode.metadata.uid = self.lbnode_uids.get(node).cloned();
+        ctx.emit_event(&lbnode, notice);
+    }
+}

@@ -1,0 +1,400 @@
+//! Decides when to call the IPAM providers of groups. Each call is an effect, and its response an input of a later
+//! step.
+//!
+//! These rules keep either side from holding an address that the other has forgotten:
+//!
+//! - A Service gets a finalizer that names the group *before* the provider is called. It loses the finalizer when the
+//!   provider has confirmed that nothing is left. So allocations are known after a restart, and a deleted Service
+//!   stays until its addresses are released.
+//! - An address is released only when the Service no longer shows it. It is not used again before the provider has
+//!   responded.
+//! - A Service has one call to a provider in flight at a time.
+
+mod accounts;
+mod backoff;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::ServiceKey;
+use crds::service::{RESERVED, has_made_up_finalizers, ingress, reserved_in};
+use crds::servicegroup::{Group, Source};
+use decisions::allocation::decide::offered;
+use decisions::allocation::events as notices;
+use decisions::allocation::refusal::Refusal;
+use decisions::allocation::request::{AddressRequest, parse_claim};
+use serde_json::{Value, json};
+
+use self::accounts::{AccountAction, adopt_into_accounts, has_finalizer, next_account_action};
+use self::backoff::ProviderBackoffs;
+use super::context::Context;
+use super::decision::ProviderRequest;
+use super::effects::Effect;
+use super::groups::GroupCatalog;
+use super::service_cache::KeyedService;
+use super::service_events::ServiceEvents;
+use super::timer::ProviderMethod::{Allocate, Release};
+use super::timer::{ProviderCall, Timer};
+use crate::ipam::{self, IpamError, IpamQuery, IpamResponse, IpamStats, ReleaseTarget, RequestedAddresses};
+
+/// Stats are also fetched after each successful call.
+const STATS_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct ProviderTracker {
+    /// The provider of each group. Those of deleted groups stay, so that their addresses can be released.
+    sources: HashMap<String, Source>,
+    /// Groups whose stats are to be fetched.
+    stale_stats: BTreeSet<String>,
+    /// The groups that each Service waits for.
+    awaited: HashMap<ServiceKey, Vec<String>>,
+    /// The request of each Service at its last call.
+    last_requests: HashMap<ServiceKey, AddressRequest>,
+    /// By Service and group. Calls and backoffs outlive a Service until its addresses are released.
+    in_flight: HashSet<(ServiceKey, String)>,
+    backoffs: ProviderBackoffs,
+}
+
+impl ProviderTracker {
+    pub(super) fn update_sources(&mut self, ctx: &mut Context, groups: &GroupCatalog) {
+        for (name, group) in groups.valid_groups().filter(|(_, group)| group.is_elsewhere()) {
+            let previous = self.sources.get(name);
+            if previous.is_none_or(|previous| !ipam::is_same_provider(previous, &group.source)) {
+                self.sources.insert(name.to_owned(), group.source.clone());
+                self.stale_stats.insert(name.to_owned());
+                let source = Box::new(group.source.clone());
+                ctx.effects.push(Effect::SetProvider(name.to_owned(), source));
+            }
+        }
+    }
+
+    /// Enters into the ledger what providers have allocated to a Service, by its finalizers and its status.
+    pub(super) fn adopt_allocations(&self, ctx: &mut Context, service: &KeyedService, is_foreign: bool) {
+        for group in reserved_in(service) {
+            ctx.ledger.offers_mut().account_mut(&service.key, group);
+        }
+        if !self.sources.is_empty() || reserved_in(service).next().is_some() {
+            adopt_into_accounts(&mut ctx.ledger, service, is_foreign);
+        }
+    }
+
+    /// A changed request is not held up by the errors of the previous one.
+    pub(super) fn clear_errors_if_changed(&mut self, ctx: &mut Context, request: &AddressRequest) {
+        let key = &request.service;
+        if self.last_requests.get(key).is_some_and(|last| last != request) {
+            self.last_requests.remove(key);
+            for group in account_groups(ctx, key) {
+                ctx.ledger.offers_mut().account_mut(key, &group).error = None;
+            }
+        }
+    }
+
+    pub(super) fn set_awaited(&mut self, key: &ServiceKey, groups: &[&str]) {
+        if groups.is_empty() {
+            self.awaited.remove(key);
+        } else {
+            let groups = groups.iter().map(|group| (*group).to_owned());
+            self.awaited.insert(key.clone(), groups.collect());
+        }
+    }
+
+    /// Requests addresses from a provider. If the group's finalizer is missing, returns its patch instead.
+    pub(super) fn allocate(
+        &mut self,
+        ctx: &mut Context,
+        events: &mut ServiceEvents,
+        service: &KeyedService,
+        call: &ProviderRequest<'_>,
+    ) -> Option<Value> {
+        let (key, group) = (&service.key, call.group.as_str());
+        let is_deleted = service.metadata.deletion_timestamp.is_some();
+        if is_deleted || self.is_in_flight(key, group) || !self.sources.contains_key(group) {
+            return None;
+        }
+        if !has_finalizer(service, group) {
+            if has_made_up_finalizers(service) {
+                events.emit_once(ctx, service, notices::forged_finalizers());
+                return None;
+            }
+            return finalizer_patch(service, &[finalizer_name(group)], &[]);
+        }
+
+        let query = offered::build_query(&ctx.ledger, call.request, group, &call.current);
+        let mut in_use = ctx.ledger.offers().offered_addresses(key, group).to_vec();
+        in_use.retain(|ip| call.current.contains(ip));
+        ctx.ledger.offers_mut().account_mut(key, group).is_clear = false;
+        self.last_requests.insert(key.clone(), call.request.clone());
+
+        tracing::debug!(service = %key, group, want = ?query.requested, "asking");
+        self.start_allocate(ctx, query, in_use);
+        None
+    }
+
+    /// Requests the very addresses that a Service has from a provider already.
+    fn confirm_addresses(&mut self, ctx: &mut Context, service: &KeyedService, group: &str) {
+        let key = &service.key;
+        if self.backoffs.is_delayed(ctx, &Allocate.call_for(key, group)) || !self.sources.contains_key(group) {
+            return;
+        }
+
+        let addresses = ctx.ledger.offers().offered_addresses(key, group).to_vec();
+        let shared = addresses.iter().filter(|ip| ctx.ledger.holder_count(**ip) > 1);
+        let query = IpamQuery {
+            pool: group.to_owned(),
+            service: key.clone(),
+            sharing_key: parse_claim(service).sharing_key().map(ToOwned::to_owned),
+            shared: shared.copied().collect(),
+            requested: RequestedAddresses::Explicit(addresses.clone()),
+            is_held: true,
+            may_degrade: false,
+            avoid: BTreeSet::new(),
+        };
+
+        tracing::info!(service = %key, group, ?addresses, "confirming the Service's addresses with the provider");
+        self.start_allocate(ctx, query, addresses);
+    }
+
+    fn start_allocate(&mut self, ctx: &mut Context, query: IpamQuery, in_use: Vec<IpAddr>) {
+        self.in_flight.insert((query.service.clone(), query.pool.clone()));
+        let query = Box::new(query);
+        ctx.effects.push(Effect::Allocate { query, in_use });
+    }
+
+    pub(super) fn finish_allocate(
+        &mut self,
+        ctx: &mut Context,
+        call: ProviderCall,
+        service: Option<&KeyedService>,
+        result: Result<IpamResponse, IpamError>,
+    ) {
+        let (key, group) = (&call.service, call.group.as_str());
+        self.in_flight.remove(&(key.clone(), call.group.clone()));
+        let refusal = match result {
+            Ok(response) => self.accept_response(ctx, &call, service, response),
+            Err(error) => Some(self.provider_refusal(group, error)),
+        };
+        let Some(refusal) = refusal else {
+            return self.record_success(ctx, &call);
+        };
+
+        tracing::debug!(service = %key, group, %refusal, "the provider gave no address");
+        let error = match &refusal {
+            Refusal::Provider { error, .. } => Some(error.clone()),
+            _ => None,
+        };
+        ctx.ledger.offers_mut().account_mut(key, group).error = Some(refusal);
+        self.backoffs.record_failure(ctx, call, error);
+    }
+
+    /// Enters the addresses of a response into the account. Returns why one cannot be used, or why one is missing.
+    fn accept_response(
+        &self,
+        ctx: &mut Context,
+        call: &ProviderCall,
+        service: Option<&KeyedService>,
+        response: IpamResponse,
+    ) -> Option<Refusal> {
+        let (key, group) = (&call.service, call.group.as_str());
+        let claim = service.map(|service| parse_claim(service)).unwrap_or_default();
+        let pinned = self.last_requests.get(key).map_or(&[][..], |request| &request.pinned);
+        let unusable = response.addresses.iter().find_map(|ip| {
+            let foreign_host = offered::foreign_host_refusal(&ctx.ledger, group, *ip).filter(|_| !pinned.contains(ip));
+            foreign_host.or_else(|| offered::check_offer(&ctx.ledger, key, &claim, group, *ip).err())
+        });
+
+        let account = ctx.ledger.offers_mut().account_mut(key, group);
+        account.is_unconfirmed = false;
+        account.releasing.retain(|ip| !response.addresses.contains(ip));
+        for ip in response.addresses {
+            if !account.addresses.contains(&ip) {
+                account.addresses.push(ip);
+            }
+        }
+        unusable.or_else(|| Some(self.provider_refusal(group, response.missing?)))
+    }
+
+    /// Releases the addresses that a Service does not need, and confirms adopted ones. Returns the patch of its
+    /// finalizers, if these have to change. `service` is `None` for a deleted Service.
+    pub(super) fn reconcile_accounts(
+        &mut self,
+        ctx: &mut Context,
+        events: &mut ServiceEvents,
+        groups: &GroupCatalog,
+        key: &ServiceKey,
+        service: Option<&KeyedService>,
+    ) -> Option<Value> {
+        let mut in_use = ctx.ledger.addresses_of(key).to_vec();
+        in_use.extend(service.iter().flat_map(|service| ingress(service)));
+
+        let (mut added, mut removed) = (Vec::new(), Vec::new());
+        for group in &account_groups(ctx, key) {
+            let account = ctx.ledger.offers().account(key, group);
+            let Some(account) = account.filter(|_| !self.is_in_flight(key, group)) else {
+                continue;
+            };
+            let is_awaited = self.awaited.get(key).is_some_and(|awaited| awaited.contains(group));
+
+            match next_account_action(account, group, service, &in_use, is_awaited) {
+                AccountAction::None => {}
+                AccountAction::Release(_) if self.backoffs.is_delayed(ctx, &Release.call_for(key, group)) => {}
+                AccountAction::Release(_) if !self.sources.contains_key(group) => {
+                    release_without_provider(ctx, events, groups, Release.call_for(key, group), service);
+                }
+                AccountAction::Release(scope) => self.start_release(ctx, key, group, scope),
+                AccountAction::AddFinalizer => {
+                    ctx.ledger.offers_mut().account_mut(key, group).is_unconfirmed = true;
+                    added.push(finalizer_name(group));
+                }
+                AccountAction::Confirm(service) => self.confirm_addresses(ctx, service, group),
+                AccountAction::RemoveFinalizer => removed.push(finalizer_name(group)),
+                AccountAction::Close => {
+                    ctx.ledger.offers_mut().close_account(key, group);
+                    self.backoffs.cancel(ctx, Allocate.call_for(key, group));
+                    self.backoffs.cancel(ctx, Release.call_for(key, group));
+                }
+            }
+        }
+        finalizer_patch(service?, &added, &removed)
+    }
+
+    fn start_release(&mut self, ctx: &mut Context, key: &ServiceKey, group: &str, scope: ReleaseTarget) {
+        let account = ctx.ledger.offers_mut().account_mut(key, group);
+        let released = account.addresses.extract_if(.., |ip| scope.includes(*ip));
+        account.releasing.extend(released);
+
+        let (service, group) = (key.clone(), group.to_owned());
+        self.in_flight.insert((service.clone(), group.clone()));
+        ctx.effects.push(Effect::Release { service, group, scope });
+    }
+
+    pub(super) fn finish_release(
+        &mut self,
+        ctx: &mut Context,
+        events: &mut ServiceEvents,
+        call: ProviderCall,
+        service: Option<&KeyedService>,
+        result: Result<ReleaseTarget, IpamError>,
+    ) {
+        let (key, group) = (&call.service, call.group.as_str());
+        self.in_flight.remove(&(key.clone(), call.group.clone()));
+
+        match result {
+            Ok(scope) => {
+                tracing::info!(service = %key, group, what = ?scope, "addresses returned to their provider");
+                let account = ctx.ledger.offers_mut().account_mut(key, group);
+                account.releasing.retain(|ip| !scope.includes(*ip));
+                account.is_clear |= scope == ReleaseTarget::All;
+                self.record_success(ctx, &call);
+            }
+            Err(error) => {
+                if let Some(service) = service {
+                    let refusal = self.provider_refusal(group, error.clone());
+                    let is_deleted = service.metadata.deletion_timestamp.is_some();
+                    events.emit_once(ctx, service, notices::release_failed(&refusal, is_deleted));
+                }
+                self.backoffs.record_failure(ctx, call, Some(error));
+            }
+        }
+    }
+
+    fn record_success(&mut self, ctx: &mut Context, call: &ProviderCall) {
+        self.backoffs.record_success(ctx, call);
+        self.stale_stats.insert(call.group.clone());
+        ctx.schedule_status_writes();
+    }
+
+    fn is_in_flight(&self, key: &ServiceKey, group: &str) -> bool {
+        self.in_flight.contains(&(key.clone(), group.to_owned()))
+    }
+
+    fn provider_refusal(&self, group: &str, error: IpamError) -> Refusal {
+        let provider = self.sources.get(group).map_or("", ipam::provider_name).to_owned();
+        let group = group.to_owned();
+        Refusal::Provider { group, provider, error }
+    }
+
+    /// Fetches the stats of all providers, and schedules the next round.
+    pub(super) fn fetch_all_stats(&mut self, ctx: &mut Context) {
+        self.stale_stats.extend(ctx.ledger.group_names().map(ToOwned::to_owned));
+        self.fetch_stale_stats(ctx);
+        ctx.set_timer(Timer::FetchProviderStats, STATS_INTERVAL);
+    }
+
+    pub(super) fn fetch_stale_stats(&mut self, ctx: &mut Context) {
+        for group in std::mem::take(&mut self.stale_stats) {
+            if ctx.ledger.group(&group).is_some_and(Group::is_elsewhere) && self.sources.contains_key(&group) {
+                ctx.effects.push(Effect::FetchStats(group));
+            }
+        }
+    }
+
+    /// Forgets a deleted Service, except for its calls.
+    pub(super) fn forget(&mut self, key: &ServiceKey) {
+        self.awaited.remove(key);
+        self.last_requests.remove(key);
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        let has_calls = !self.in_flight.is_empty() || !self.backoffs.is_empty();
+        self.awaited.is_empty() && self.last_requests.is_empty() && !has_calls
+    }
+}
+
+pub(super) fn apply_provider_stats(ctx: &mut Context, group: &str, result: Result<Option<IpamStats>, IpamError>) {
+    match result {
+        Ok(stats) => {
+            if stats.is_some_and(|stats| ctx.ledger.offers_mut().set_stats(group, stats)) {
+                ctx.schedule_status_writes();
+            }
+        }
+        Err(problem) => tracing::debug!(group, %problem, "no stats"),
+    }
+}
+
+/// Clears the error of a failed allocation at the end of its backoff, so that the next reconcile calls again.
+pub(super) fn clear_call_error(ctx: &mut Context, call: &ProviderCall) {
+    let offers = ctx.ledger.offers_mut();
+    if call.method == Allocate && offers.account(&call.service, &call.group).is_some() {
+        offers.account_mut(&call.service, &call.group).error = None;
+    }
+}
+
+/// Reports that the group of an account has no provider. The account is given up, unless the group is only rejected
+/// and may become valid again.
+fn release_without_provider(
+    ctx: &mut Context,
+    events: &mut ServiceEvents,
+    groups: &GroupCatalog,
+    call: ProviderCall,
+    service: Option<&KeyedService>,
+) {
+    let is_rejected = groups.is_rejected(ctx, &call.group);
+    if let Some(service) = service {
+        let notice = notices::release_impossible(&call.group, is_rejected, &finalizer_name(&call.group));
+        events.emit_once(ctx, service, notice);
+    }
+    if !is_rejected {
+        ctx.ledger.offers_mut().account_mut(&call.service, &call.group).is_clear = true;
+        ctx.set_timer(Timer::RetryProviderCall(call), Duration::ZERO);
+    }
+}
+
+/// The groups with which a Service has an account.
+fn account_groups(ctx: &Context, key: &ServiceKey) -> Vec<String> {
+    ctx.ledger.offers().groups(key).map(ToOwned::to_owned).collect()
+}
+
+fn finalizer_name(group: &str) -> String {
+    format!("{RESERVED}{group}")
+}
+
+/// Returns `None` if nothing changes.
+fn finalizer_patch(service: &KeyedService, added: &[String], removed: &[String]) -> Option<Value> {
+    let version = &service.metadata.resource_version;
+    (!added.is_empty() || !removed.is_empty()).then(|| {
+        json!({"metadata": {
+            "resourceVersion": version, "finalizers": added, "$deleteFromPrimitiveList/finalizers": removed,
+        }})
+    })
+}

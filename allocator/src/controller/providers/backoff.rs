@@ -1,0 +1,69 @@
+//! Backoff of failed calls to IPAM providers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::controller::context::Context;
+use crate::controller::timer::{ProviderCall, ProviderMethod, Timer};
+use crate::ipam::IpamError;
+
+/// First and longest delay after a transient error.
+const TRANSIENT_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+/// First and longest delay after an error that lasts until somebody corrects something.
+const PERSISTENT_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_mins(5));
+
+#[derive(Debug)]
+struct CallBackoff {
+    failures: u32,
+    until: Duration,
+    error: Option<IpamError>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ProviderBackoffs(BTreeMap<ProviderCall, CallBackoff>);
+
+impl ProviderBackoffs {
+    pub(super) fn is_delayed(&self, ctx: &Context, call: &ProviderCall) -> bool {
+        self.0.get(call).is_some_and(|backoff| backoff.until > ctx.now.uptime)
+    }
+
+    pub(super) fn record_failure(&mut self, ctx: &mut Context, call: ProviderCall, error: Option<IpamError>) {
+        let (first, longest) = match &error {
+            Some(error) if error.is_transient() => TRANSIENT_BACKOFF,
+            _ => PERSISTENT_BACKOFF,
+        };
+        let failures = self.0.get(&call).map_or(0, |backoff| backoff.failures);
+        let until = ctx.now.uptime + first.saturating_mul(1 << failures.min(10)).min(longest);
+
+        ctx.timers.set(Timer::RetryProviderCall(call.clone()), until);
+        let failures = failures + 1;
+        self.0.insert(call, CallBackoff { failures, until, error });
+    }
+
+    /// Also retries other calls to the group at once: those that got no response, and after a release those that found
+    /// the pool exhausted.
+    pub(super) fn record_success(&mut self, ctx: &mut Context, succeeded: &ProviderCall) {
+        self.cancel(ctx, succeeded.clone());
+
+        for (call, backoff) in self.0.iter_mut().filter(|(call, _)| call.group == succeeded.group) {
+            let is_resolved = match &backoff.error {
+                Some(IpamError::Exhausted(_)) => succeeded.method == ProviderMethod::Release,
+                error => error.as_ref().is_some_and(IpamError::is_unanswered),
+            };
+            let timer = Timer::RetryProviderCall(call.clone());
+            if is_resolved && ctx.timers.is_set(&timer) {
+                backoff.until = ctx.now.uptime;
+                ctx.timers.set(timer, backoff.until);
+            }
+        }
+    }
+
+    pub(super) fn cancel(&mut self, ctx: &mut Context, call: ProviderCall) {
+        self.0.remove(&call);
+        ctx.timers.cancel(&Timer::RetryProviderCall(call));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}

@@ -1,0 +1,108 @@
+//! The cache of all Services.
+
+use std::collections::HashMap;
+use std::ops::Deref;
+
+use crds::record::Granted;
+use crds::store::{Store, StoreChange};
+use crds::{ServiceKey, SlimService};
+use decisions::allocation::ledger::Ledger;
+use decisions::allocation::ownership::{invalidate_record, stale_record_time};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::runtime::watcher;
+
+use super::packed::PackedService;
+
+/// An unpacked Service with its key.
+pub(super) struct KeyedService {
+    pub(super) key: ServiceKey,
+    pub(super) object: Service,
+}
+
+impl Deref for KeyedService {
+    type Target = Service;
+
+    fn deref(&self) -> &Service {
+        &self.object
+    }
+}
+
+#[derive(Default)]
+pub(super) struct ServiceCache {
+    store: Store<SlimService, PackedService>,
+    /// The times of address records that are older than their Service's status. Such a record is ignored until another
+    /// is written.
+    stale_records: HashMap<ServiceKey, Time>,
+}
+
+impl ServiceCache {
+    pub(super) const fn is_synced(&self) -> bool {
+        self.store.is_synced()
+    }
+
+    pub(super) fn apply_event(&mut self, event: watcher::Event<SlimService>) -> Vec<StoreChange<PackedService>> {
+        self.store.apply_event(event)
+    }
+
+    /// Stores the response to a write. Returns `false` if the watch has delivered a newer version already.
+    pub(super) fn record_write(&mut self, service: SlimService) -> bool {
+        self.store.record_write(service).is_some()
+    }
+
+    pub(super) fn packed(&self, key: &ServiceKey) -> Option<&PackedService> {
+        self.store.get(&(key.namespace.clone(), key.name.clone()))
+    }
+
+    /// Unpacks a Service, without its record if that is stale.
+    pub(super) fn get(&self, key: &ServiceKey) -> Option<KeyedService> {
+        let (key, mut object) = (key.clone(), self.packed(key)?.unpack()?);
+        if let Some(time) = self.stale_records.get(&key) {
+            invalidate_record(&mut object, time);
+        }
+        Some(KeyedService { key, object })
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = ServiceKey> {
+        let keys = self.store.objects().keys().cloned();
+        keys.map(|(namespace, name)| ServiceKey::new(namespace, name))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = KeyedService> {
+        self.keys().filter_map(|key| self.get(&key))
+    }
+
+    pub(super) fn oldest_first(&self, keys: impl Iterator<Item = ServiceKey>) -> Vec<ServiceKey> {
+        let mut keys: Vec<_> = keys.collect();
+        keys.sort_by_cached_key(|key| (self.packed(key).and_then(|service| service.created_at), key.clone()));
+        keys
+    }
+
+    /// Finds the records that a rollback to a release without records has left behind.
+    pub(super) fn find_stale_records(&mut self, ledger: &Ledger, keys: &[ServiceKey]) {
+        for key in keys {
+            if let Some(time) = self.get(key).and_then(|service| stale_record_time(&service, ledger)) {
+                tracing::info!(
+                    service = %key,
+                    "the status is newer than the record of its addresses: using the status"
+                );
+                self.stale_records.insert(key.clone(), time);
+            }
+        }
+    }
+
+    /// Forgets a stale record if the Service has a new one.
+    pub(super) fn clear_stale_record(&mut self, service: &KeyedService) {
+        if self.stale_records.contains_key(&service.key) && Granted::read(service).is_some() {
+            self.forget(&service.key);
+        }
+    }
+
+    pub(super) fn forget(&mut self, key: &ServiceKey) {
+        self.stale_records.remove(key);
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.stale_records.is_empty()
+    }
+}

@@ -1,0 +1,252 @@
+//! Events of Services: each is emitted once for its cause, and repeated while the cause lasts.
+//!
+//! The API server deletes events after an hour, and `kubectl describe` shows no other reason why a Service waits. The
+//! times of repetitions derive from the Service's condition, so neither a restart nor a new leader causes a gap.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::event::{Kind, Notice, Reason};
+use crds::record::{self, Granted};
+use crds::service::{annotation, ingress};
+use crds::{ServiceKey, annotations};
+use decisions::allocation::decide::AddressGrant;
+use decisions::allocation::node_reports::NodeReports;
+use decisions::allocation::request::ParsedService;
+use decisions::allocation::{events, lint};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::jiff::Timestamp;
+
+use super::context::Context;
+use super::service_cache::KeyedService;
+use super::timer::Timer;
+
+/// Events are kept for an hour, unless the API server has another `--event-ttl`.
+const REPEAT_INTERVAL: Duration = Duration::from_mins(45);
+/// How long an address is unannounced before that is reported. A move to another node takes less.
+const UNANNOUNCED_DELAY: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(super) struct ServiceEvents {
+    /// The first reconcile of all Services is in progress. The previous allocator has reported what it finds.
+    pub(super) is_starting: bool,
+    /// The last events of each reason.
+    emitted: HashMap<ServiceKey, Vec<Notice>>,
+    /// New addresses that are being written, and the events that follow the write.
+    pending_grants: HashMap<ServiceKey, (Vec<IpAddr>, Vec<Notice>)>,
+    /// Time of the last event about a reverted `ipMode`.
+    reverted_at: HashMap<ServiceKey, Duration>,
+    unannounced_since: HashMap<ServiceKey, Duration>,
+}
+
+impl ServiceEvents {
+    /// Emits an event, unless it is the last one of its reason.
+    pub(super) fn emit_once(&mut self, ctx: &mut Context, service: &KeyedService, notice: Notice) {
+        self.emit_each_once(ctx, service, &[notice]);
+    }
+
+    /// Like [`Self::emit_once`], for several events with the same reason.
+    pub(super) fn emit_each_once(&mut self, ctx: &mut Context, service: &KeyedService, notices: &[Notice]) {
+        for notice in self.record_emitted(&service.key, notices) {
+            log_and_emit(ctx, service, notice);
+        }
+    }
+
+    /// With `is_known`, only records the event, so that it is repeated later.
+    pub(super) fn emit_unless(&mut self, is_known: bool, ctx: &mut Context, service: &KeyedService, notice: Notice) {
+        if is_known {
+            self.record_emitted(&service.key, &[notice]);
+        } else {
+            self.emit_once(ctx, service, notice);
+        }
+    }
+
+    /// Replaces the recorded events of the same reasons. Returns those of `notices` that are new.
+    fn record_emitted(&mut self, key: &ServiceKey, notices: &[Notice]) -> Vec<Notice> {
+        let mut new = notices.to_vec();
+        new.retain(|notice| self.emitted.get(key).is_none_or(|emitted| !emitted.contains(notice)));
+        if !new.is_empty() {
+            let emitted = self.emitted.entry(key.clone()).or_default();
+            emitted.retain(|old| notices.contains(old) || notices.iter().all(|notice| notice.reason != old.reason));
+            emitted.extend(new.iter().cloned());
+        }
+        new
+    }
+
+    /// Lets the events of a reason be emitted again.
+    pub(super) fn reset_reason(&mut self, key: &ServiceKey, reason: Reason) {
+        if let Some(emitted) = self.emitted.get_mut(key) {
+            emitted.retain(|notice| notice.reason != reason);
+            if emitted.is_empty() {
+                self.reset_all_reasons(key);
+            }
+        }
+    }
+
+    pub(super) fn reset_all_reasons(&mut self, key: &ServiceKey) {
+        self.emitted.remove(key);
+    }
+
+    /// Reports mistakes in the annotations or the class.
+    pub(super) fn report_lints(&mut self, ctx: &mut Context, service: &KeyedService, parsed: &ParsedService) {
+        let notice = match parsed {
+            ParsedService::Request(_) | ParsedService::Invalid(..) => lint::lint_annotations(service),
+            ParsedService::Unmanaged => lint::lint_class(service, &ctx.config.classes),
+            ParsedService::OtherType(_) => None,
+        };
+        match notice {
+            Some(notice) => self.emit_unless(self.is_starting, ctx, service, notice),
+            None => self.reset_reason(&service.key, Reason::AnnotationIgnored),
+        }
+    }
+
+    /// Reports that a foreign `ipMode` is reverted. Another controller may set it again every second, so this is
+    /// emitted once in the lifetime of an event.
+    pub(super) fn report_reverted_ip_mode(&mut self, ctx: &mut Context, service: &KeyedService, notice: Notice) {
+        let last = self.reverted_at.get(&service.key);
+        if last.is_none_or(|last| ctx.now.uptime >= *last + REPEAT_INTERVAL) {
+            self.reverted_at.insert(service.key.clone(), ctx.now.uptime);
+            log_and_emit(ctx, service, notice);
+        }
+    }
+
+    /// Holds the events about new addresses back until these are written.
+    pub(super) fn defer_until_written(&mut self, key: &ServiceKey, grant: &AddressGrant, notices: Vec<Notice>) {
+        let pending = (grant.addresses.clone(), notices);
+        self.pending_grants.insert(key.clone(), pending);
+    }
+
+    /// Emits the deferred events after a successful write, if the Service has their addresses now.
+    pub(super) fn report_written(&mut self, ctx: &mut Context, key: &ServiceKey, service: &Service) {
+        self.reset_reason(key, Reason::NotWritten);
+        let Some((addresses, notices)) = self.pending_grants.remove(key) else {
+            return;
+        };
+        if addresses != ingress(service) || Granted::read(service).is_none() {
+            return;
+        }
+
+        let pool = annotation(service, annotations::ALLOCATED_FROM).unwrap_or_default();
+        tracing::info!(service = %key, ?addresses, pool, "addresses assigned");
+        for notice in notices {
+            ctx.emit_event(service, notice);
+        }
+        // A later refusal is reported again. A part of the request that is still missing is not.
+        self.reset_reason(key, Reason::AllocationFailed);
+    }
+
+    /// Reports addresses that no node has announced for [`UNANNOUNCED_DELAY`], unless the nodes report that themselves.
+    pub(super) fn report_unannounced(&mut self, ctx: &mut Context, service: &KeyedService, nodes: &NodeReports) {
+        let key = &service.key;
+        let reports = Granted::read(service).and_then(|granted| nodes.for_service(service, &granted));
+        let reports = reports.unwrap_or_default();
+        let mut unannounced: Vec<_> = reports.unannounced().collect();
+        unannounced.retain(|(_, reason, _)| events::is_reported_by_allocator(reason));
+        if unannounced.is_empty() {
+            if self.unannounced_since.remove(key).is_some() {
+                ctx.timers.cancel(&Timer::ReportUnannounced(key.clone()));
+            }
+            return self.reset_reason(key, Reason::NotAnnounced);
+        }
+
+        // If the condition is old, the previous allocator has emitted the event.
+        let notice = events::not_announced(&unannounced);
+        let age = age_of(false_since(service, record::ANNOUNCED), ctx.now.wall_clock);
+        if !self.unannounced_since.contains_key(key) && age > 2 * UNANNOUNCED_DELAY {
+            self.record_emitted(key, std::slice::from_ref(&notice));
+        }
+
+        let deadline = *self.unannounced_since.entry(key.clone()).or_insert(ctx.now.uptime) + UNANNOUNCED_DELAY;
+        if ctx.now.uptime >= deadline {
+            self.emit_once(ctx, service, notice);
+        } else {
+            let timer = Timer::ReportUnannounced(key.clone());
+            ctx.timers.set_if_earlier(timer, deadline);
+        }
+    }
+
+    /// The emitted events whose cause persists.
+    fn ongoing_events(&self, service: &KeyedService) -> impl Iterator<Item = &Notice> {
+        let is_waiting = false_since(service, record::ALLOCATED).is_some();
+        let emitted = self.emitted.get(&service.key).into_iter().flatten();
+        emitted.filter(move |notice| match notice.reason {
+            Reason::AllocationFailed | Reason::StatusOverwritten => is_waiting,
+            Reason::NotAnnounced | Reason::NotWritten => true,
+            _ => false,
+        })
+    }
+
+    /// Sets the timer that repeats ongoing events, or cancels it if there are none.
+    pub(super) fn schedule_repeat(&self, ctx: &mut Context, service: &KeyedService) {
+        let timer = Timer::RepeatEvents(service.key.clone());
+        if self.ongoing_events(service).next().is_none() {
+            ctx.timers.cancel(&timer);
+        } else {
+            let since = false_since(service, record::ALLOCATED).max(false_since(service, record::ANNOUNCED));
+            ctx.set_timer_if_unset(timer, time_until_repeat(since, ctx.now.wall_clock));
+        }
+    }
+
+    pub(super) fn repeat_ongoing(&self, ctx: &mut Context, service: &KeyedService) {
+        for notice in self.ongoing_events(service) {
+            ctx.emit_event(&service.object, notice.clone());
+        }
+        self.schedule_repeat(ctx, service);
+    }
+
+    pub(super) fn forget(&mut self, key: &ServiceKey) {
+        self.emitted.remove(key);
+        self.pending_grants.remove(key);
+        self.reverted_at.remove(key);
+        self.unannounced_since.remove(key);
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        let has_timestamps = !self.reverted_at.is_empty() || !self.unannounced_since.is_empty();
+        self.emitted.is_empty() && self.pending_grants.is_empty() && !has_timestamps
+    }
+}
+
+/// Emits an event, and logs it if it is a warning.
+fn log_and_emit(ctx: &mut Context, service: &KeyedService, notice: Notice) {
+    if notice.kind == Kind::Warning {
+        let (reason, message) = (notice.reason, &notice.message);
+        tracing::warn!(service = %service.key, %reason, %message, "warning event for a Service");
+    }
+    ctx.emit_event(&service.object, notice);
+}
+
+/// Since when a condition of a Service is `False`.
+fn false_since(service: &Service, type_: &str) -> Option<Timestamp> {
+    let condition = record::condition(service, type_).filter(|condition| condition.status == "False")?;
+    Some(condition.last_transition_time.0)
+}
+
+fn age_of(since: Option<Timestamp>, now: Timestamp) -> Duration {
+    since.map_or(Duration::ZERO, |since| now.duration_since(since).unsigned_abs())
+}
+
+fn time_until_repeat(since: Option<Timestamp>, now: Timestamp) -> Duration {
+    let elapsed = Duration::from_secs(age_of(since, now).as_secs() % REPEAT_INTERVAL.as_secs());
+    REPEAT_INTERVAL.saturating_sub(elapsed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeat_times_derive_from_condition_age() {
+        let since = Timestamp::UNIX_EPOCH;
+        for (age, remaining) in [(0, 2_700), (1, 2_699), (2_699, 1), (2_700, 2_700), (10_000, 800)] {
+            let now = Timestamp::from_second(age).unwrap();
+            assert_eq!(
+                time_until_repeat(Some(since), now),
+                Duration::from_secs(remaining),
+                "{age}"
+            );
+        }
+        assert_eq!(time_until_repeat(None, since), REPEAT_INTERVAL);
+    }
+}

@@ -1,0 +1,94 @@
+//! Writes Services: one PATCH at a time for each, many at once, and with backoff after failures.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use crds::ServiceKey;
+use daemon::{ApiError, WriteLimiter, WriteSlot};
+use serde_json::Value;
+
+use super::context::Context;
+use super::effects::{Effect, PatchTarget};
+use super::timer::Timer;
+
+#[derive(Debug, Default)]
+pub(super) struct ServiceWriter {
+    limiter: WriteLimiter<ServiceKey>,
+    /// Services to reconcile again when their write has finished.
+    deferred: HashSet<ServiceKey>,
+    /// Services that wait for a free write slot, by their position.
+    queue: BTreeMap<u64, ServiceKey>,
+    positions: HashMap<ServiceKey, u64>,
+    next_position: u64,
+}
+
+impl ServiceWriter {
+    pub(super) fn is_in_flight(&self, key: &ServiceKey) -> bool {
+        self.limiter.is_in_flight(key)
+    }
+
+    /// Returns `true` if a Service cannot be written now, and schedules another attempt. Such a Service is not
+    /// reconciled, because thousands of pending patches would take too much memory.
+    pub(super) fn defer_if_blocked(&mut self, ctx: &mut Context, key: &ServiceKey) -> bool {
+        match self.limiter.slot(key, ctx.now.uptime) {
+            WriteSlot::Ready => return false,
+            WriteSlot::After(delay) => ctx.set_timer_if_earlier(Timer::RetryWrite(key.clone()), delay),
+            WriteSlot::Busy if self.is_in_flight(key) => _ = self.deferred.insert(key.clone()),
+            WriteSlot::Busy if self.positions.contains_key(key) => {}
+            WriteSlot::Busy => {
+                self.queue.insert(self.next_position, key.clone());
+                self.positions.insert(key.clone(), self.next_position);
+                self.next_position += 1;
+            }
+        }
+        true
+    }
+
+    /// Takes the first Service from the queue, unless it still has to wait for the writes of others.
+    pub(super) fn pop_unblocked(&mut self, ctx: &Context) -> Option<ServiceKey> {
+        let (_, key) = self.queue.first_key_value()?;
+        if !self.is_in_flight(key) && self.limiter.slot(key, ctx.now.uptime) == WriteSlot::Busy {
+            return None;
+        }
+        self.positions.remove(key);
+        self.queue.pop_first().map(|(_, key)| key)
+    }
+
+    pub(super) fn has_queued(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Starts a write, if there is a patch.
+    pub(super) fn write(&mut self, ctx: &mut Context, key: &ServiceKey, target: PatchTarget, patch: Option<Value>) {
+        if let Some(patch) = patch {
+            self.limiter.begin(key.clone());
+            let service = key.clone();
+            ctx.effects.push(Effect::WriteService { service, target, patch });
+        }
+    }
+
+    /// Records the result of a write. Returns whether a reconcile was deferred meanwhile.
+    pub(super) fn finish_write(&mut self, ctx: &Context, key: &ServiceKey, error: Option<&ApiError>) -> bool {
+        // A deleted Service is no failure. The watch reports it.
+        let error = error.filter(|error| !error.is_not_found());
+        let should_log = self.limiter.finish(key, error, ctx.now.uptime);
+        if let Some(error) = error {
+            ctx.metrics.client.update_errors.inc();
+            if should_log {
+                tracing::warn!(service = %key, %error, "write failed, will try again");
+            }
+        }
+        self.deferred.remove(key)
+    }
+
+    pub(super) fn forget(&mut self, key: &ServiceKey) {
+        self.limiter.forget(key);
+        self.deferred.remove(key);
+        if let Some(position) = self.positions.remove(key) {
+            self.queue.remove(&position);
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.deferred.is_empty() && self.queue.is_empty() && self.positions.is_empty()
+    }
+}

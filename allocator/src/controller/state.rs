@@ -1,0 +1,107 @@
+//! The allocator's state for `/state`, built on request.
+
+use crds::event::cut;
+use crds::lbnode::MOST_TEXT;
+use crds::state::{AllocatorState, Change, ForeignHost, Group, MOST, MOST_PAST, VERSION, Waiting};
+use crds::{Family, ServiceGroupStatus};
+use decisions::allocation::condition::allocated_condition;
+use decisions::allocation::groups::{GroupKey, GroupValidity};
+use decisions::allocation::history::{AddressHistory, HistoryEntry, HistoryEvent};
+use decisions::allocation::ledger::Ledger;
+use decisions::allocation::usage::PoolUsage;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+
+use super::context::Context;
+use super::group_status::GroupStatusWriter;
+use super::groups::GroupCatalog;
+use super::service_cache::KeyedService;
+
+/// State of an allocator that does not lead.
+pub fn standby_state(instance: &str, now: Timestamp) -> AllocatorState {
+    AllocatorState {
+        version: VERSION,
+        program_version: env!("CARGO_PKG_VERSION").to_owned(),
+        time: Some(Time(now)),
+        instance: instance.to_owned(),
+        ..AllocatorState::default()
+    }
+}
+
+pub(super) fn leader_state(
+    ctx: &Context,
+    groups: &GroupCatalog,
+    statuses: &GroupStatusWriter,
+    waiting: impl Iterator<Item = KeyedService>,
+    history: &AddressHistory,
+    now: Timestamp,
+) -> AllocatorState {
+    let groups = groups.validity().iter();
+    let groups =
+        groups.map(|(key, validity)| group_state(&ctx.ledger, key, validity, statuses.writes.last_written(key)));
+    let hosts = ctx.ledger.foreign_hosts().by_address().iter();
+    let hosts = hosts.map(|(ip, host)| ForeignHost {
+        ip: ip.to_string(),
+        mac: host.mac.to_string(),
+        node: host.node.clone(),
+        until: Some(Time(host.until)),
+    });
+    let assignments = history.latest_assignments().take(MOST_PAST);
+
+    AllocatorState {
+        leads: true,
+        groups: groups.take(MOST).collect(),
+        waiting: waiting.take(MOST).map(|service| waiting_state(&service)).collect(),
+        foreign_hosts: hosts.take(MOST).collect(),
+        changes: assignments.filter_map(change_from_history).collect(),
+        ..standby_state(&ctx.config.instance, now)
+    }
+}
+
+fn waiting_state(service: &KeyedService) -> Waiting {
+    let condition = allocated_condition(service).filter(|condition| condition.reason != "Assigned");
+    Waiting {
+        service: service.key.to_string(),
+        since: condition.map(|condition| condition.last_transition_time.clone()),
+        reason: condition.map_or_else(String::new, |condition| condition.reason.clone()),
+        message: condition.map_or_else(String::new, |condition| cut(&condition.message, MOST_TEXT)),
+    }
+}
+
+fn group_state(
+    ledger: &Ledger,
+    key: &GroupKey,
+    validity: &GroupValidity,
+    status: Option<&ServiceGroupStatus>,
+) -> Group {
+    let (namespace, name) = key;
+    let [v4, v6] = [Family::V4, Family::V6].map(|family| match validity {
+        GroupValidity::Valid(_) => ledger.usage(name, family),
+        _ => PoolUsage::default(),
+    });
+    let conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
+
+    Group {
+        namespace: namespace.to_string(),
+        name: name.to_string(),
+        fault: validity.problem(namespace).map(|fault| cut(&fault, MOST_TEXT)),
+        remarks: conditions.map(|condition| cut(&condition.message, MOST_TEXT)).collect(),
+        used: v4.used.saturating_add(v6.used),
+        free: v4.free.saturating_add(v6.free),
+    }
+}
+
+fn change_from_history(entry: &HistoryEntry) -> Option<Change> {
+    let (what, service, group) = match &entry.what {
+        HistoryEvent::Given { service, group, .. } => ("given", service, group.clone()),
+        HistoryEvent::Taken { service, .. } => ("taken", service, None),
+        HistoryEvent::Moved { .. } => return None,
+    };
+    Some(Change {
+        time: Some(Time(entry.time)),
+        ip: entry.ip.to_string(),
+        service: service.clone(),
+        what: what.to_owned(),
+        group,
+    })
+}
