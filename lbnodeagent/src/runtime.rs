@@ -25,7 +25,7 @@ use crate::agent::{Agent, AgentInput, AgentSettings, Effect, ForwardingOutcome, 
 use crate::dataplane::forwarding::health::HopProbe;
 use crate::dataplane::forwarding::{self, ForwardingCheck, TableUpdate};
 use crate::dataplane::port_filter::{self, FilterChange, TableFingerprint};
-use crate::dataplane::{bypass, kube_proxy, netfilter};
+use crate::dataplane::{kube_proxy, netfilter};
 use crate::liveness::allowlist::PeerAllowlist;
 use crate::liveness::dead_nodes::prober::probe_host;
 use crate::liveness::detector::{DetectorConfig, DetectorHandle, PeerState, PeerStates, TargetTiming};

@@ -10,7 +10,6 @@ use crds::lbnode::RoutingDaemon;
 use tokio::time::timeout;
 
 use crate::bgp::client::query_daemon;
-use crate::bgp::client::query_sessions;
 use crate::bgp::status::{
     CauseDebouncer, DaemonKind, DaemonSocket, PrefixCounts, QueryResult, UnadvertisedCause, count_peers_by_state,
     count_prefixes_sent, daemon_status, problem_file, unadvertised_causes,
