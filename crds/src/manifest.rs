@@ -133,16 +133,7 @@ fn lb_node_crd() -> CustomResourceDefinition {
 
 fn remove_defaults(schema: &mut JSONSchemaProps) {
     schema.default = None;
-    for property in schema
-        .properties
-        .iter_mut()
-        .flat_map(|properties| properties.values_mut())
-    {
-        remove_defaults(property);
-    }
-    if let Some(JSONSchemaPropsOrArray::Schema(items)) = &mut schema.items {
-        remove_defaults(items);
-    }
+    child_schemas(schema).for_each(remove_defaults);
 }
 
 /// Serves a copy of the stored version v2 as v1, in first place. Both have one structural schema. Each can then get its
@@ -231,16 +222,7 @@ fn normalize_schema(schema: &mut JSONSchemaProps) {
         schema.maximum.get_or_insert(u32::MAX.into());
     }
 
-    for property in schema
-        .properties
-        .iter_mut()
-        .flat_map(|properties| properties.values_mut())
-    {
-        normalize_schema(property);
-    }
-    if let Some(JSONSchemaPropsOrArray::Schema(items)) = &mut schema.items {
-        normalize_schema(items);
-    }
+    child_schemas(schema).for_each(normalize_schema);
 }
 
 fn validation_rules(texts: &[(&str, &str)]) -> Vec<ValidationRule> {
@@ -270,6 +252,16 @@ fn schema_property<'a>(schema: &'a mut JSONSchemaProps, path: &[&str]) -> Option
         current = current.properties.as_mut()?.get_mut(*name)?;
     }
     Some(current)
+}
+
+/// The schemas of an object's fields, or of a list's items.
+fn child_schemas(schema: &mut JSONSchemaProps) -> impl Iterator<Item = &mut JSONSchemaProps> {
+    let items = match &mut schema.items {
+        Some(JSONSchemaPropsOrArray::Schema(items)) => Some(&mut **items),
+        _ => None,
+    };
+    let properties = schema.properties.iter_mut();
+    properties.flat_map(|properties| properties.values_mut()).chain(items)
 }
 
 #[cfg(test)]

@@ -100,10 +100,8 @@ pub fn spec_fault(metadata: &ObjectMeta) -> Option<&str> {
 
 /// Removes all annotations except the mark for [`spec_fault`].
 pub fn clear_annotations(metadata: &mut ObjectMeta) {
-    let mark = metadata
-        .annotations
-        .take()
-        .and_then(|mut annotations| annotations.remove_entry(SPEC_FAULT_ANNOTATION));
+    let mut annotations = metadata.annotations.take().unwrap_or_default();
+    let mark = annotations.remove_entry(SPEC_FAULT_ANNOTATION);
     metadata.annotations = mark.map(|mark| [mark].into());
 }
 

@@ -15,7 +15,7 @@ use kube::Resource;
 use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use crate::annotations;
+use crate::annotations::{self, ADDRESSES, cut};
 use crate::service::{MOST_RESERVED, RESERVED, is_load_balancer};
 
 /// Limit of unsupported annotations whose keys are stored for a warning.
@@ -216,8 +216,7 @@ struct WireSpec {
     cluster_ip: Option<String>,
     #[serde(rename = "clusterIPs")]
     cluster_ips: Option<Vec<String>>,
-    #[serde(rename = "externalIPs")]
-    #[serde(default, deserialize_with = "parse_external_ips")]
+    #[serde(rename = "externalIPs", default, deserialize_with = "parse_external_ips")]
     external_ips: Option<Vec<String>>,
     #[serde(default, deserialize_with = "parse_selector")]
     selector: Option<BTreeMap<String, String>>,
@@ -225,8 +224,9 @@ struct WireSpec {
     ip_families: Option<Vec<String>>,
     ip_family_policy: Option<String>,
     load_balancer_class: Option<String>,
+    /// The API server accepts any length. It is truncated like `purelb.io/addresses`.
     #[serde(rename = "loadBalancerIP")]
-    load_balancer_ip: Option<LoadBalancerIp>,
+    load_balancer_ip: Option<String>,
     #[serde(default, deserialize_with = "parse_ports")]
     ports: Option<Vec<WirePort>>,
     session_affinity: Option<String>,
@@ -245,17 +245,6 @@ struct WirePort {
     #[serde(rename = "port")]
     number: i32,
     protocol: Option<String>,
-}
-
-/// `spec.loadBalancerIP`, which the API server takes at any length. It is read like `purelb.io/addresses`.
-#[derive(Deserialize)]
-#[serde(from = "Cow<str>")]
-struct LoadBalancerIp(String);
-
-impl From<Cow<'_, str>> for LoadBalancerIp {
-    fn from(text: Cow<'_, str>) -> Self {
-        Self(annotations::cut(annotations::ADDRESSES, &text))
-    }
 }
 
 impl From<WirePort> for ServicePort {
@@ -284,7 +273,7 @@ impl From<WireSpec> for ServiceSpec {
             ip_families: spec.ip_families,
             ip_family_policy: spec.ip_family_policy,
             load_balancer_class: spec.load_balancer_class,
-            load_balancer_ip: spec.load_balancer_ip.map(|LoadBalancerIp(text)| text),
+            load_balancer_ip: spec.load_balancer_ip.map(|text| cut(ADDRESSES, &text)),
             ports: spec
                 .ports
                 .map(|ports| ports.into_iter().map(ServicePort::from).collect()),
@@ -428,7 +417,7 @@ impl Visitor<'_> for AnnotationValueSeed {
     }
 
     fn visit_str<E>(self, text: &str) -> Result<String, E> {
-        Ok(annotations::cut(self.0, text))
+        Ok(cut(self.0, text))
     }
 }
 

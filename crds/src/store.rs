@@ -115,14 +115,9 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
             }
             watcher::Event::InitDone => {
                 let listed_keys = self.listed_keys.take().unwrap_or_default();
-                let deleted: Vec<ObjectKey> = self
-                    .objects
-                    .keys()
-                    .filter(|key| !listed_keys.contains(*key))
-                    .cloned()
-                    .collect();
-                let mut changes: Vec<StoreChange<Stored>> =
-                    deleted.into_iter().filter_map(|key| self.remove(key)).collect();
+                let unlisted = self.objects.keys().filter(|key| !listed_keys.contains(*key));
+                let deleted: Vec<ObjectKey> = unlisted.cloned().collect();
+                let mut changes: Vec<_> = deleted.into_iter().filter_map(|key| self.remove(key)).collect();
 
                 if !self.is_synced {
                     self.is_synced = true;
@@ -142,10 +137,7 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
         let key = object_key(&object);
         let mut changes = Vec::new();
         if let Some(cached) = self.objects.get(&key) {
-            if cached
-                .uid_hash()
-                .is_some_and(|cached_uid| cached_uid != uid_hash(&object))
-            {
+            if cached.uid_hash().is_some_and(|uid| uid != uid_hash(&object)) {
                 changes.extend(self.remove(key.clone()));
             } else if cached.resource_version() > resource_version(&object) && self.unconfirmed_writes.contains(&key) {
                 return changes;
@@ -167,14 +159,11 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
 
         let is_readable = previous_fault.is_none_or(|fault| fault.has_readable_version);
         let readable = self.objects.get(key).filter(|_| is_readable).cloned();
-        let has_readable_version = readable.is_some();
-        self.spec_faults.insert(
-            key.clone(),
-            SpecFault {
-                message,
-                has_readable_version,
-            },
-        );
+        let fault = SpecFault {
+            message,
+            has_readable_version: readable.is_some(),
+        };
+        self.spec_faults.insert(key.clone(), fault);
         readable
     }
 
@@ -202,9 +191,8 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
     fn remove(&mut self, key: ObjectKey) -> Option<StoreChange<Stored>> {
         self.unconfirmed_writes.remove(&key);
         self.spec_faults.remove(&key);
-        self.objects
-            .remove(&key)
-            .map(|object| StoreChange::Deleted(key, object))
+        let object = self.objects.remove(&key)?;
+        Some(StoreChange::Deleted(key, object))
     }
 }
 
@@ -215,12 +203,8 @@ fn object_key<K: Resource>(object: &K) -> ObjectKey {
 
 /// The resourceVersion as a number, or 0. Those of one kind can be compared (KEP-5504), also of different objects.
 pub fn resource_version<K: Resource>(object: &K) -> u64 {
-    object
-        .meta()
-        .resource_version
-        .as_deref()
-        .and_then(|version| version.parse().ok())
-        .unwrap_or(0)
+    let version = object.meta().resource_version.as_deref();
+    version.and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
 /// A digest of the uid, which differs between objects of the same name.

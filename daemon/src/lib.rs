@@ -111,10 +111,8 @@ impl CommonFlags {
         config.default_retry = false;
         let host = config.cluster_url.host().unwrap_or_default();
         let server_ip = host.trim_matches(['[', ']']).parse().ok();
-        Ok((
-            client::wrap_for_watches(connect(config)?, client::ClientTimeouts::DEFAULT),
-            server_ip,
-        ))
+        let client = client::wrap_for_watches(connect(config)?, client::ClientTimeouts::DEFAULT);
+        Ok((client, server_ip))
     }
 
     /// The address of the API server and the credentials for it, to [`connect`] with.

@@ -40,18 +40,12 @@ impl Default for RpcMetrics {
 impl RpcMetrics {
     /// `code` is the name of the gRPC status.
     pub fn record_call(&self, socket: &str, method: String, code: String, elapsed: Duration) {
-        let labels = CallLabels {
-            socket: socket.to_owned(),
-            method: method.clone(),
-            code,
-        };
-        self.calls.get_or_create(&labels).inc();
-
-        let labels = MethodLabels {
-            socket: socket.to_owned(),
-            method,
-        };
+        let socket = socket.to_owned();
+        let labels = MethodLabels { socket, method };
         self.durations.get_or_create(&labels).observe(elapsed.as_secs_f64());
+
+        let MethodLabels { socket, method } = labels;
+        self.calls.get_or_create(&CallLabels { socket, method, code }).inc();
     }
 
     pub fn register(&self, registry: &mut Registry) {
