@@ -46,7 +46,7 @@ pub(super) fn place_local(
         if name == input.node {
             reached_self = true;
         } else if !reached_self {
-            healthy_count += u8::from(candidate.is_healthy(peer_state));
+            healthy_count += usize::from(candidate.is_healthy(peer_state));
             higher_ranked.push((name, candidate, target));
         }
         // The remaining nodes, maybe a thousand, cannot change the result.
