@@ -107,7 +107,8 @@ impl Ledger {
     fn build_pools(&self, group: Group) -> GroupPools {
         let (mut spaces, mut excluded) = (Vec::new(), Vec::new());
         for pool in group.pools() {
-            let reserved = self.reserved_in_range(&pool.range);
+            let reserved = self.reserved.in_range(&pool.range).into_iter();
+            let reserved: Vec<_> = reserved.map(|(range, reason)| (range, reason.clone())).collect();
             let mut space = PoolSpace::new(pool.range, reserved.iter().map(|(range, _)| *range));
             for (ip, _) in self.foreign_hosts.by_address().range(bounds(&pool.range)) {
                 space.exclude(*ip);
@@ -197,11 +198,6 @@ impl Ledger {
     pub fn group_of(&self, ip: IpAddr) -> Option<&str> {
         let current = self.pool_of(ip).map(|(group, _)| group);
         current.or_else(|| Some(self.retired_address(ip)?.group))
-    }
-
-    fn reserved_in_range(&self, range: &AddressRange) -> Vec<(AddressRange, ReservedReason)> {
-        let found = self.reserved.in_range(range).into_iter();
-        found.map(|(range, reason)| (range, reason.clone())).collect()
     }
 
     /// Reserved addresses, to change them. [`Ledger::apply_reservations`] applies the changes.

@@ -49,7 +49,6 @@ fn truncate_daemon(daemon: &RoutingDaemon) -> RoutingDaemon {
     RoutingDaemon {
         name: truncate_node_text(&daemon.name),
         problem: daemon.problem.as_deref().map(truncate_node_text),
-        established: String::new(),
         sessions: sessions.collect(),
         ..RoutingDaemon::default()
     }

@@ -31,6 +31,8 @@ use crate::lists::parse_valid;
 /// The longest name of an interface: IFNAMSIZ less one (linux/if.h).
 const MAX_INTERFACE_NAME_LEN: usize = 15;
 const MAX_SUBNETS: usize = 64;
+/// Reasons why a routing daemon advertises no route. An agent of another version may report others.
+const UNADVERTISED_REASONS: [&str; 3] = ["NoAnswer", "NoSession", "NotExported"];
 
 /// Report of a node about an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,40 +44,7 @@ pub enum AddressReport {
     /// Not announced, with reason and message.
     Unannounced(Silence, String),
     /// Held by the node, but its routing daemon advertises no route: with reason and message.
-    Unadvertised(UnadvertisedReason, String),
-}
-
-/// Why a routing daemon advertises no route: the causes of `NotAdvertised` as reasons of a condition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnadvertisedReason {
-    /// The daemon does not answer.
-    NoAnswer,
-    /// No session is established.
-    NoSession,
-    /// The daemon advertises other prefixes only.
-    NotExported,
-    /// An unknown cause, from an agent of another version.
-    Other,
-}
-
-impl UnadvertisedReason {
-    const ALL: [Self; 3] = [Self::NoAnswer, Self::NoSession, Self::NotExported];
-
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::NoAnswer => "NoAnswer",
-            Self::NoSession => "NoSession",
-            Self::NotExported => "NotExported",
-            Self::Other => "NotAdvertised",
-        }
-    }
-
-    fn from_reason(reason: &str) -> Self {
-        Self::ALL
-            .into_iter()
-            .find(|cause| cause.as_str() == reason)
-            .unwrap_or(Self::Other)
-    }
+    Unadvertised(&'static str, String),
 }
 
 /// The parts of an LBNode that the allocator uses.
@@ -209,8 +178,8 @@ fn parse_reports(status: &LBNodeStatus) -> Vec<(IpAddr, AddressReport)> {
         reports.extend(entry.ip.parse().ok().zip(report));
     }
     for entry in status.unadvertised.iter().take(MOST_VIPS) {
-        let reason = UnadvertisedReason::from_reason(&entry.reason);
-        let report = AddressReport::Unadvertised(reason, truncate_node_text(&entry.message));
+        let reason = UNADVERTISED_REASONS.into_iter().find(|known| *known == entry.reason);
+        let report = AddressReport::Unadvertised(reason.unwrap_or("NotAdvertised"), truncate_node_text(&entry.message));
         reports.extend(entry.ip.parse().ok().map(|ip| (ip, report)));
     }
 
@@ -459,13 +428,13 @@ impl NodeReports {
             AddressReport::Unadvertised(cause, _) => Some(*cause),
             _ => None,
         });
-        let causes: Vec<UnadvertisedReason> = causes.collect();
+        let causes: Vec<&'static str> = causes.collect();
 
         let problem = self.first_problem(ip);
         let remark = problem.map(|(node, message)| format!("on node {node}: {message}"));
         match (remark, causes.first()) {
             (Some(message), Some(cause)) if causes.len() >= self.summary.routing_count => {
-                announced_by_nobody(cause.as_str(), &message)
+                announced_by_nobody(cause, &message)
             }
             (remark, _) => Voice::Routed { remark },
         }

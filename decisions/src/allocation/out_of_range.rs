@@ -1,7 +1,7 @@
 //! Services whose addresses lie outside of their group's ranges after an edit. An edit never releases an address, so
 //! these are reported on the group.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::ServiceKey;
@@ -14,8 +14,6 @@ use crate::allocation::text;
 #[derive(Debug, Default)]
 pub struct OutOfRangeTracker {
     groups: BTreeMap<String, BTreeMap<ServiceKey, BTreeSet<IpAddr>>>,
-    /// The groups under which each Service is listed.
-    by_service: HashMap<ServiceKey, BTreeSet<String>>,
     /// The addresses of each group that an event has reported.
     reported: BTreeMap<String, BTreeSet<IpAddr>>,
 }
@@ -34,27 +32,16 @@ impl OutOfRangeTracker {
             }
         }
 
-        let before = self.by_service.remove(service).unwrap_or_default();
-        let mut is_changed = false;
-        for name in before.iter().filter(|name| !current.contains_key(*name)) {
-            is_changed = true;
-            if let Some(group) = self.groups.get_mut(name) {
-                group.remove(service);
-                if group.is_empty() {
-                    self.groups.remove(name);
-                }
-            }
-        }
+        let mut before = BTreeMap::new();
+        self.groups.retain(|name, services| {
+            before.extend(services.remove(service).map(|ips| (name.clone(), ips)));
+            !services.is_empty()
+        });
 
-        if !current.is_empty() {
-            self.by_service
-                .insert(service.clone(), current.keys().cloned().collect());
-        }
+        let is_changed = before != current;
         for (name, ips) in current {
-            let group = self.groups.entry(name).or_default();
-            is_changed |= group.insert(service.clone(), ips.clone()) != Some(ips);
+            self.groups.entry(name).or_default().insert(service.clone(), ips);
         }
-
         is_changed
     }
 

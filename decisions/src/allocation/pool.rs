@@ -38,13 +38,10 @@ impl IntervalSet {
 
     /// Returns whether the number was in the set.
     fn remove(&mut self, n: u128) -> bool {
-        let Some((&start, &end)) = self.0.range(..=n).next_back() else {
+        let Some((&start, &end)) = self.0.range(..=n).next_back().filter(|(_, end)| **end >= n) else {
             return false;
         };
 
-        if end < n {
-            return false;
-        }
         self.0.remove(&start);
         if start < n {
             self.0.insert(start, n - 1);

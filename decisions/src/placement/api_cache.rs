@@ -378,13 +378,12 @@ impl ApiCache {
     }
 
     fn update_service(&mut self, key: ServiceKey, managed: Option<ManagedService>) {
-        if managed.is_some() || self.managed.get(&key).is_some() {
-            self.changed_services.insert(key.clone());
-        }
         if let Some(service) = managed {
+            self.changed_services.insert(key.clone());
             let service = self.with_endpoints(&key, service);
             self.dirty_scope.add(self.managed.insert(key, service));
         } else if self.managed.get(&key).is_some() {
+            self.changed_services.insert(key.clone());
             self.dirty_scope.add(self.managed.remove(&key));
             self.removed.services.push(key);
         }
@@ -494,9 +493,7 @@ impl ApiCache {
 
     fn refresh_endpoints(&mut self, key: &ServiceKey) {
         if let Some(cached) = self.managed.get(key).cloned() {
-            self.changed_services.insert(key.clone());
-            let service = self.with_endpoints(key, cached);
-            self.dirty_scope.add(self.managed.insert(key.clone(), service));
+            self.update_service(key.clone(), Some(cached));
         }
     }
 

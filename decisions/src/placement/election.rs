@@ -20,7 +20,9 @@ pub fn rank_nodes<'a>(candidates: impl IntoIterator<Item = &'a str>, ip: IpAddr)
 
 /// Sorts candidates into the order of [`rank_nodes`].
 pub fn sort_by_rank<T>(candidates: &mut [T], name: impl Fn(&T) -> &str, ip: IpAddr) {
-    sort_by_digest(candidates, name, &ip.to_string());
+    let key = ip.to_string();
+    // No two digests are equal.
+    candidates.sort_by_cached_key(|candidate| digest(name(candidate), &key));
 }
 
 /// How many nodes of each ranking are cached. The others matter only if none of these is eligible.
@@ -84,11 +86,6 @@ pub fn elect_owner<'a>(candidates: impl IntoIterator<Item = &'a str>, ip: IpAddr
     candidates.into_iter().min_by_key(|node| (digest(node, &key), *node))
 }
 
-fn sort_by_digest<T>(candidates: &mut [T], name: impl Fn(&T) -> &str, key: &str) {
-    // No two digests are equal.
-    candidates.sort_by_cached_key(|candidate| digest(name(candidate), key));
-}
-
 fn digest(node: &str, key: &str) -> [u8; 32] {
     let mut hash = Sha256::new();
     hash.update(node.as_bytes());
@@ -126,9 +123,8 @@ mod tests {
             ("test-key-nodeXX", "test-node1"),
             ("test-key-foo", "test-node2"),
         ] {
-            let mut nodes = nodes;
-            sort_by_digest(&mut nodes, |node| node, key);
-            assert_eq!(nodes.first(), Some(&winner), "{key}");
+            let first = nodes.into_iter().min_by_key(|node| digest(node, key));
+            assert_eq!(first, Some(winner), "{key}");
         }
     }
 

@@ -34,21 +34,7 @@ impl NodeId {
 
 impl<'de> Deserialize<'de> for NodeId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct NodeNameVisitor;
-
-        impl Visitor<'_> for NodeNameVisitor {
-            type Value = NodeId;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a node's name")
-            }
-
-            fn visit_str<E>(self, name: &str) -> Result<NodeId, E> {
-                Ok(NodeId::from_name(name))
-            }
-        }
-
-        deserializer.deserialize_str(NodeNameVisitor)
+        String::deserialize(deserializer).map(|name| Self::from_name(&name))
     }
 }
 
@@ -262,18 +248,6 @@ struct RawConditions {
     terminating: Option<bool>,
 }
 
-impl RawConditions {
-    /// Missing conditions count as good, as for kube-proxy.
-    fn is_ready(&self) -> bool {
-        self.ready.unwrap_or(true)
-    }
-
-    /// Whether it serves while it ends.
-    fn is_serving_terminating(&self) -> bool {
-        self.terminating.unwrap_or(false) && self.serving.unwrap_or(true)
-    }
-}
-
 /// Parses endpoints one at a time, so that only one is in memory.
 fn deserialize_endpoints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SliceEndpoints, D::Error> {
     struct EndpointsVisitor;
@@ -304,10 +278,11 @@ fn deserialize_endpoints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<S
 
                 has_hints |= endpoint.hints.is_some();
                 let conditions = endpoint.conditions.unwrap_or_default();
-                let is_ready = conditions.is_ready();
+                // Missing conditions count as good, as for kube-proxy.
+                let is_ready = conditions.ready != Some(false);
                 let nodes = if is_ready {
                     &mut ready
-                } else if conditions.is_serving_terminating() {
+                } else if conditions.terminating == Some(true) && conditions.serving != Some(false) {
                     &mut serving
                 } else {
                     draining.extend(endpoint.node_name);

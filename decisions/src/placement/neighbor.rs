@@ -59,9 +59,7 @@ pub struct AnnounceSchedule {
 impl AnnounceSchedule {
     /// The waits, one before each round.
     pub fn delays(self) -> impl Iterator<Item = Duration> {
-        let first = (self.count > 0).then_some(self.initial_delay);
-        let others = self.count.saturating_sub(1);
-        first.into_iter().chain((0..others).map(move |_| self.interval))
+        (0..self.count).map(move |round| if round == 0 { self.initial_delay } else { self.interval })
     }
 }
 

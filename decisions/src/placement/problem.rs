@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use crate::allocation::text::join_limited;
+
 /// Text that identifies [`NodeProblem::ClosedPort`] in an LBNode.
 pub const CLOSED_PORT_MARKER: &str = "answer this node on UDP port 7935";
 /// Text that identifies [`NodeProblem::OpenPorts`] in an LBNode.
@@ -42,13 +44,10 @@ impl NodeProblem {
 
 /// Joins the first few items, or returns `none`.
 pub fn join_or_none(items: &[impl Display]) -> String {
-    const MAX_LISTED: usize = 8;
     if items.is_empty() {
         return "none".to_owned();
     }
-    let listed: Vec<String> = items.iter().take(MAX_LISTED).map(ToString::to_string).collect();
-    let more = if items.len() > MAX_LISTED { ", …" } else { "" };
-    format!("{}{more}", listed.join(", "))
+    join_limited(items, ", ")
 }
 
 /// Problem of kube-proxy.

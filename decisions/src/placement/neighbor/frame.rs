@@ -31,7 +31,7 @@ pub(crate) const NA_FRAME_LEN: usize = 86;
 /// RFC 826 for the format, RFC 5227 section 2.3 ("ARP announcement") for the content. Every host with an entry for the
 /// VIP updates it.
 pub fn gratuitous_arp_request(mac: Mac, ip: Ipv4Addr) -> [u8; ARP_FRAME_LEN] {
-    gratuitous_arp(1, mac, [0; 6], ip)
+    arp_frame(BROADCAST, 1, (mac, ip), ([0; 6], ip))
 }
 
 /// An ARP probe: a request with the sender protocol address zero, which changes no host's cache (RFC 5227 section
@@ -43,11 +43,7 @@ pub fn arp_probe(mac: Mac, ip: Ipv4Addr, to: Option<Mac>) -> [u8; ARP_FRAME_LEN]
 /// A gratuitous ARP reply: like the request, but with the sender's own address as target hardware address (RFC 5944
 /// section 4.6). Some hosts update their cache only from replies.
 pub fn gratuitous_arp_reply(mac: Mac, ip: Ipv4Addr) -> [u8; ARP_FRAME_LEN] {
-    gratuitous_arp(2, mac, mac, ip)
-}
-
-fn gratuitous_arp(operation: u8, sender: Mac, target: Mac, ip: Ipv4Addr) -> [u8; ARP_FRAME_LEN] {
-    arp_frame(BROADCAST, operation, (sender, ip), (target, ip))
+    arp_frame(BROADCAST, 2, (mac, ip), (mac, ip))
 }
 
 fn arp_frame(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> [u8; ARP_FRAME_LEN] {

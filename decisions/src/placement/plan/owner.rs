@@ -164,7 +164,7 @@ fn place_owned(input: &PlanInput<'_>, shared: &SharedVip<'_>, placed: InterfaceA
     }
 
     let skips_probe = !input.config.detects_conflicts
-        || shared.was_announced()
+        || shared.recorded_owner().is_some()
         || shared
             .find_pool(input.groups)
             .is_some_and(|(_, group, _)| skips_dad(group, Family::of(ip)));

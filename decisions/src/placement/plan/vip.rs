@@ -38,11 +38,6 @@ impl SharedVip<'_> {
             .all(|service| service.needs_endpoints && !service.has_endpoints)
     }
 
-    /// Whether it was ever announced by anybody.
-    pub(super) fn was_announced(&self) -> bool {
-        self.recorded_owner().is_some()
-    }
-
     /// Node that announces the VIP, according to its Services.
     pub(super) fn recorded_owner(&self) -> Option<&str> {
         self.services.iter().find_map(|service| service.recorded_owner(self.ip))
