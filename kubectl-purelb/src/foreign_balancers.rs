@@ -2,9 +2,9 @@
 
 use crds::Parsed;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
-use k8s_openapi::api::core::v1::{ConfigMap, Pod, PodSpec, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, PodSpec};
 use kube::api::{Api, ListParams, PartialObjectMeta};
-use kube::{Client, ResourceExt};
+use kube::{Client, Resource, ResourceExt};
 use serde_json::Value;
 
 use crate::client::{list_newest_version, list_objects, object_key};
@@ -47,11 +47,10 @@ const PURELB_SPEAKER_IMAGE: &str = "purelb/k8gobgp";
 /// Objects of other load balancers, and of kube-proxy.
 pub(crate) struct ForeignObjects {
     workloads: [kube::Result<Vec<ForeignBalancer>>; 3],
-    cilium: Option<ForeignBalancer>,
+    /// Cilium and PureLB, which the names of workloads do not identify.
+    other_balancers: Vec<ForeignBalancer>,
+    purelb_speaker: Option<String>,
     kube_proxy_config: kube::Result<Option<ConfigMap>>,
-    /// Workloads named like PureLB's, with their images. Bellwether's have the same names.
-    same_name_workloads: Vec<(String, Vec<String>)>,
-    has_bgp_configuration: bool,
 }
 
 pub(crate) async fn read_foreign_objects(client: &Client) -> ForeignObjects {
@@ -70,14 +69,21 @@ pub(crate) async fn read_foreign_objects(client: &Client) -> ForeignObjects {
         has_bgp_configuration(client),
     );
 
-    let allocators = allocators.into_iter().flatten().map(|deployment| {
-        let name = format!("Deployment {}", object_key(&deployment));
-        (name, container_images(deployment.spec.map(|spec| spec.template)))
-    });
-    let agents = agents.into_iter().flatten().map(|daemonset| {
-        let name = format!("DaemonSet {}", object_key(&daemonset));
-        (name, container_images(daemonset.spec.map(|spec| spec.template)))
-    });
+    // PureLB's workloads have the same names as Bellwether's, so only their images identify them.
+    let allocators = allocators.into_iter().flatten();
+    let allocators = allocators.map(|it| ("Deployment", object_key(&it), it.spec.unwrap_or_default().template));
+    let agents = agents.into_iter().flatten();
+    let agents = agents.map(|it| ("DaemonSet", object_key(&it), it.spec.unwrap_or_default().template));
+    let mut other_balancers: Vec<ForeignBalancer> = cilium.into_iter().collect();
+    let mut purelb_speaker = None;
+    for (kind, key, template) in allocators.chain(agents) {
+        let containers = template.spec.unwrap_or_default().containers;
+        let images = || containers.iter().filter_map(|container| container.image.as_deref());
+        other_balancers.extend(identify_balancer(kind, &key, images()));
+        if has_bgp_configuration && images().any(|image| image.contains(PURELB_SPEAKER_IMAGE)) {
+            purelb_speaker = Some(format!("{kind} {key}"));
+        }
+    }
 
     let mut workloads = [
         identify_workloads("Deployment", deployments),
@@ -91,40 +97,22 @@ pub(crate) async fn read_foreign_objects(client: &Client) -> ForeignObjects {
     }
 
     ForeignObjects {
-        same_name_workloads: allocators.chain(agents).collect(),
-        has_bgp_configuration,
         workloads,
-        cilium,
+        other_balancers,
+        purelb_speaker,
         kube_proxy_config: config,
     }
 }
 
-fn container_images(template: Option<PodTemplateSpec>) -> Vec<String> {
-    let containers = template
-        .and_then(|template| template.spec)
-        .unwrap_or_default()
-        .containers;
-    containers.into_iter().filter_map(|container| container.image).collect()
-}
-
 impl ForeignObjects {
     pub(crate) fn add_to_snapshot(self, cluster: &mut ClusterSnapshot) {
-        let mut found: Vec<ForeignBalancer> = Vec::new();
+        let mut found = self.other_balancers;
         for workloads in self.workloads {
             // Only the first failure is recorded.
             if workloads.is_ok() || cluster.was_read("workloads") {
                 found.extend(cluster.or_record_failure("workloads", workloads));
             }
         }
-
-        for (workload, images) in &self.same_name_workloads {
-            let (kind, key) = workload.split_once(' ').unwrap_or_default();
-            found.extend(identify_balancer(kind, key, images.iter().map(String::as_str)));
-            if self.has_bgp_configuration && images.iter().any(|image| image.contains(PURELB_SPEAKER_IMAGE)) {
-                cluster.purelb_speaker = Some(workload.clone());
-            }
-        }
-        found.extend(self.cilium);
 
         // Leave out the Pods of a workload that was identified.
         let is_pod = |balancer: &ForeignBalancer| balancer.workload.starts_with("Pod ");
@@ -134,6 +122,7 @@ impl ForeignObjects {
         found.sort();
         found.dedup();
         cluster.foreign_balancers = found;
+        cluster.purelb_speaker = self.purelb_speaker;
 
         let config = cluster.or_record_failure("kube-proxy's ConfigMap", self.kube_proxy_config);
         cluster.kube_proxy = config.as_ref().and_then(parse_kube_proxy_config);
@@ -141,23 +130,14 @@ impl ForeignObjects {
 }
 
 /// The load balancers among workloads of a kind.
-fn identify_workloads<K: Clone>(
+fn identify_workloads<K: Clone + Resource>(
     kind: &str,
     listed: kube::Result<Vec<PartialObjectMeta<K>>>,
 ) -> kube::Result<Vec<ForeignBalancer>> {
     let found = listed?.into_iter().filter_map(|object| {
-        let metadata = object.metadata;
-        let labels = metadata.labels.unwrap_or_default();
-        let labels = ["app", "app.kubernetes.io/name"].map(|label| labels.get(label));
-        let (namespace, name) = (
-            metadata.namespace.unwrap_or_default(),
-            metadata.name.unwrap_or_default(),
-        );
-        identify_balancer(
-            kind,
-            &format!("{namespace}/{name}"),
-            labels.into_iter().flatten().map(String::as_str),
-        )
+        let key = object_key(&object);
+        let labels = ["app", "app.kubernetes.io/name"].map(|label| object.labels().get(label));
+        identify_balancer(kind, &key, labels.into_iter().flatten().map(String::as_str))
     });
     Ok(found.collect())
 }

@@ -28,6 +28,7 @@ mod unread;
 
 use std::collections::BTreeSet;
 
+use clap::ValueEnum;
 use crds::bgp::{RouteAttributes, route_conflicts};
 use crds::servicegroup::Group;
 use crds::{LBNodeAgent, LBNodeAgentSpec, ServiceGroup};
@@ -98,7 +99,7 @@ fn convert_objects(
 ) -> ImportResult {
     let (input, namespace) = (&ImportInput::new(objects, is_from_files), &options.namespace);
     let balancers = if options.balancers.is_empty() {
-        &SourceBalancer::ALL[..]
+        SourceBalancer::value_variants()
     } else {
         &options.balancers
     };

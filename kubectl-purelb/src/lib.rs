@@ -26,11 +26,10 @@ mod logs;
 pub mod manifests;
 mod migration;
 mod program_state;
-mod snapshot;
-
 pub mod render;
 pub mod run;
 pub mod schema;
+mod snapshot;
 pub mod support_bundle;
 pub mod top;
 pub mod traffic_check;

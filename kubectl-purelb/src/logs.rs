@@ -99,16 +99,11 @@ impl LogMerger {
 
     /// Removes the lines that have waited long enough, and all older ones, in the order of time.
     pub(crate) fn pop_ready(&mut self, now: Duration) -> Vec<String> {
-        let newest_ready = self
-            .pending
-            .iter()
-            .rev()
-            .find(|(_, (received, _))| *received + REORDER_DELAY <= now);
-        let Some((last, _)) = newest_ready else {
+        let mut pending = self.pending.iter();
+        let Some((&(time, sequence), _)) = pending.rfind(|(_, (received, _))| *received + REORDER_DELAY <= now) else {
             return Vec::new();
         };
-        let last = *last;
-        let later = self.pending.split_off(&(last.0, last.1 + 1));
+        let later = self.pending.split_off(&(time, sequence + 1));
         let ready = std::mem::replace(&mut self.pending, later);
         ready.into_values().map(|(_, line)| line).collect()
     }

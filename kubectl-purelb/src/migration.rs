@@ -79,15 +79,11 @@ impl ConnectionProbe {
         Self { attempts, task }
     }
 
-    fn sorted_attempts(&self) -> Vec<(Instant, bool)> {
-        let mut attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        attempts.sort();
-        attempts
-    }
-
     /// The longest time between two successful connections with a failed one between them; `None` if none succeeded.
     fn longest_outage(&self) -> Option<Duration> {
-        longest_outage_in(&self.sorted_attempts())
+        let mut attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        attempts.sort();
+        longest_outage_in(&attempts)
     }
 }
 

@@ -21,10 +21,8 @@ use decisions::allocation::groups::{GroupKey, GroupValidity, validate_groups};
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::node_reports::parse_addresses;
 use decisions::placement::api_cache::{ApiCache, WatchEvent, node};
-
 use decisions::placement::plan::{ManagedService, UnannouncedReason};
 use ipnet::IpNet;
-
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;

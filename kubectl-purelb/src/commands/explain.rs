@@ -55,7 +55,6 @@ struct PathStep {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-
 enum StepState {
     #[serde(rename = "well")]
     Healthy,

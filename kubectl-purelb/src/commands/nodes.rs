@@ -180,7 +180,6 @@ fn build_row(name: &str, agent: &NodeAgent<'_>, standby_of: usize) -> NodeRow {
         owns: status.local,
         routes: status.routed,
         standby_of,
-
         routing_daemon: daemon.map(|daemon| daemon.name.clone()),
         sessions: sessions().count(),
         sessions_established: sessions().filter(|session| session.state == "Established").count(),

@@ -26,14 +26,6 @@ pub enum SourceBalancer {
 }
 
 impl SourceBalancer {
-    pub(super) const ALL: [Self; 5] = [
-        Self::Metallb,
-        Self::KubeVip,
-        Self::Cilium,
-        Self::Servicelb,
-        Self::Purelb,
-    ];
-
     /// Its name as people write it.
     pub const fn name(self) -> &'static str {
         match self {

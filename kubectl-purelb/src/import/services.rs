@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use clap::ValueEnum;
 use crds::annotations::{self, BRAND, FOREIGN, OURS};
 use crds::record::Granted;
 use crds::service::{ingress, is_load_balancer, is_traffic_local};
@@ -97,7 +98,7 @@ fn foreign_annotation<'a>(service: &'a Service, balancer: SourceBalancer, native
 
 /// The addresses that a Service requests by annotations of other load balancers, or by `spec.loadBalancerIP`.
 fn requested_addresses(service: &Service) -> Vec<IpAddr> {
-    let mut balancers = SourceBalancer::ALL.into_iter();
+    let mut balancers = SourceBalancer::value_variants().iter().copied();
     let annotation = balancers.find_map(|balancer| foreign_annotation(service, balancer, annotations::ADDRESSES));
     let text = annotation.or_else(|| service.spec.as_ref()?.load_balancer_ip.as_ref());
     let ips = text.into_iter().flat_map(|text| text.split(','));

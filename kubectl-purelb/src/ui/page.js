@@ -35,6 +35,15 @@ const svgEl = (name, attributes = {}, ...children) =>
 const button = (key, text, action, attributes = {}) =>
   el("button", { type: "button", "data-key": key, onclick: action, ...attributes }, text);
 
+const div = (classes, ...children) => el("div", { class: classes }, children);
+const quietText = (text) => el("p", { class: "quiet" }, text);
+
+/** `headings` and each of `rows` are lists of cells. */
+function table(headings, rows) {
+  const tableRow = (cells) => el("tr", {}, cells);
+  return el("table", {}, headings && el("thead", {}, tableRow(headings)), el("tbody", {}, rows.map(tableRow)));
+}
+
 /** Replaces the children of an element, and restores the focus and the scroll position. */
 function replaceContent(parent, ...children) {
   const key = parent.contains(document.activeElement) ? document.activeElement.dataset.key : undefined;
@@ -284,15 +293,14 @@ function renderFindings() {
 
   section.classList.toggle("alarm", page.header.errors > 0);
   const rows = (showsAllFindings ? page.findings : page.findings.slice(0, MAX_COLLAPSED_FINDINGS)).map((finding) =>
-    el(
-      "div",
-      { class: "finding" },
+    div(
+      "finding",
       el(
         "span",
         { class: `pill ${finding.severity}`, title: finding.title },
         `${SEVERITY_SYMBOLS[finding.severity]} ${finding.code}`,
       ),
-      el("div", { class: "said" }, el("b", {}, finding.object), ": ", finding.message),
+      div("said", el("b", {}, finding.object), ": ", finding.message),
       el(
         "span",
         { class: "act" },
@@ -316,9 +324,7 @@ function renderFindings() {
           renderFindings();
         })
       : null,
-    page.leftOut.findings
-      ? el("p", { class: "quiet" }, `${page.leftOut.findings} more: kubectl purelb check -o json has all.`)
-      : null,
+    page.leftOut.findings ? quietText(`${page.leftOut.findings} more: kubectl purelb check -o json has all.`) : null,
     page.notAsked.map((what) => el("p", { class: "waits said" }, `? not asked: ${what}`)),
   );
 }
@@ -333,10 +339,12 @@ function findNode(name) {
   return findNode.map.get(name);
 }
 
+const explainTarget = (vip) => vip.address ?? vip.services[0];
+
 function vipChip(vip, kind, extra) {
   const label = vip.address ?? "no address";
   const text = [el("b", {}, label), " ", el("span", { class: "who" }, serviceLabel(vip), extra ? ` ${extra}` : "")];
-  return button(`c-${kind}-${label}-${vip.services[0]}`, text, () => explain(vip.address ?? vip.services[0]), {
+  return button(`c-${kind}-${label}-${vip.services[0]}`, text, () => explain(explainTarget(vip)), {
     class: `chip ${vip.well ? kind : "bad"}`,
     title: `${label} ${vip.services.join(", ")}: ${vip.state}`,
   });
@@ -416,9 +424,8 @@ function nodeCard(name, segmentIndex, maxChips, owned, standbyOf, routed) {
       role: "group",
       "aria-label": `node ${name}: announces ${owned.length}, stands by for ${standbyOf.length}`,
     },
-    el(
-      "div",
-      { class: "top" },
+    div(
+      "top",
       button(`n-${segmentIndex}-${name}`, shortNodeName(name), () => openNodeDialog(name), {
         class: "name",
         title: name,
@@ -426,9 +433,8 @@ function nodeCard(name, segmentIndex, maxChips, owned, standbyOf, routed) {
       el("span", { class: "meta" }, maxChips && nodeAddress ? nodeAddress.split("/")[0] : String(owned.length)),
     ),
     problem ? el("div", { class: "problem said", title: problem }, problem) : null,
-    el(
-      "div",
-      { class: "chips" },
+    div(
+      "chips",
       shown.slice(0, chipLimit).map((vip) => vipChip(vip, "own")),
       rest > 0 && chipLimit
         ? button(`m-${segmentIndex}-${name}`, `${rest} more`, () => openNodeDialog(name), { class: "more" })
@@ -436,9 +442,8 @@ function nodeCard(name, segmentIndex, maxChips, owned, standbyOf, routed) {
       standbyShown.map((vip) => vipChip(vip, "standby", "standby")),
     ),
     owned.length > chipLimit ? vipMinimap(owned, maxChips ? 16 : 12) : null,
-    el(
-      "div",
-      { class: "meta below" },
+    div(
+      "meta below",
       [
         standbyOf.length > standbyShown.length ? `stands by for ${standbyOf.length}` : null,
         routed && maxChips ? `${routed} routed` : null,
@@ -510,9 +515,8 @@ function renderAddresses() {
   const wire = (segmentIndex, names, label, routers) => {
     const maxChips = chipsPerCard(names.length);
     const width = maxChips >= 5 ? 220 : maxChips === 3 ? 190 : 138;
-    const cards = el(
-      "div",
-      { class: "cards" },
+    const cards = div(
+      "cards",
       names.map((name) =>
         nodeCard(
           name,
@@ -529,7 +533,7 @@ function renderAddresses() {
       "div",
       { class: "wire", "data-wire": String(segmentIndex) },
       svgEl("svg", { "aria-hidden": "true" }),
-      el("div", { class: "label" }, label, routers.map(routerBadge)),
+      div("label", label, routers.map(routerBadge)),
       cards,
     );
   };
@@ -567,9 +571,8 @@ function renderAddresses() {
           "div",
           {},
           el("h3", {}, title),
-          el(
-            "div",
-            { class: "chips across" },
+          div(
+            "chips across",
             shown.slice(0, MAX_CHIPS_PER_LIST).map((vip) => vipChip(vip, kind, describe(vip))),
             shown.length > MAX_CHIPS_PER_LIST
               ? el("span", { class: "quiet" }, `${shown.length - MAX_CHIPS_PER_LIST} more: filter, or look at the list`)
@@ -601,7 +604,7 @@ function renderAddresses() {
       (vip) => vip.state,
     ),
     page.leftOut.vips
-      ? el("p", { class: "quiet" }, `${page.leftOut.vips} more addresses are not shown: kubectl purelb vips has all.`)
+      ? quietText(`${page.leftOut.vips} more addresses are not shown: kubectl purelb vips has all.`)
       : null,
   );
 
@@ -723,9 +726,7 @@ function renderSimulation() {
     el(
       "ul",
       {},
-      [...to].map(([node, addresses]) =>
-        el("li", { class: "said", title: node }, `${summarize(addresses)} → ${node}`),
-      ),
+      [...to].map(([node, addresses]) => el("li", { class: "said", title: node }, `${summarize(addresses)} → ${node}`)),
       simulation.lost.slice(0, 12).map((item) => el("li", { class: "wrong said" }, `${item.address}: ${item.why}`)),
     ),
   );
@@ -758,47 +759,26 @@ function renderVipTable(all) {
   if (!details.open) return;
 
   const rows = (all ?? viewedVips()).filter(matchesFilter);
+  const titles = ["address", "Service", "group", "owner", "standby", "since", "state"];
+  const headings = titles.map((text) => el("th", { scope: "col" }, text));
+  const cells = (vip) => [
+    el(
+      "td",
+      {},
+      button(`l-${explainTarget(vip)}`, vip.address ?? "none", () => explain(explainTarget(vip))),
+    ),
+    el("td", { class: "said" }, serviceLabel(vip)),
+    el("td", { class: "said" }, vip.group ?? "–"),
+    el("td", { class: "said", title: vip.owner }, vip.owner ? shortNodeName(vip.owner) : routedLabel(vip)),
+    el("td", { class: "said", title: vip.standby }, vip.standby ? shortNodeName(vip.standby) : "–"),
+    el("td", {}, vip.since ? formatMoment(vip.since) : "–"),
+    el("td", { class: `said${vip.well ? "" : " wrong"}` }, vip.state),
+  ];
+
   replaceContent(
     details.querySelector(".scroll"),
-    el(
-      "table",
-      {},
-      el(
-        "thead",
-        {},
-        el(
-          "tr",
-          {},
-          ["address", "Service", "group", "owner", "standby", "since", "state"].map((text) =>
-            el("th", { scope: "col" }, text),
-          ),
-        ),
-      ),
-      el(
-        "tbody",
-        {},
-        rows.slice(0, MAX_TABLE_ROWS).map((vip) =>
-          el(
-            "tr",
-            {},
-            el(
-              "td",
-              {},
-              button(`l-${vip.address ?? vip.services[0]}`, vip.address ?? "none", () =>
-                explain(vip.address ?? vip.services[0]),
-              ),
-            ),
-            el("td", { class: "said" }, serviceLabel(vip)),
-            el("td", { class: "said" }, vip.group ?? "–"),
-            el("td", { class: "said", title: vip.owner }, vip.owner ? shortNodeName(vip.owner) : routedLabel(vip)),
-            el("td", { class: "said", title: vip.standby }, vip.standby ? shortNodeName(vip.standby) : "–"),
-            el("td", {}, vip.since ? formatMoment(vip.since) : "–"),
-            el("td", { class: `said${vip.well ? "" : " wrong"}` }, vip.state),
-          ),
-        ),
-      ),
-    ),
-    rows.length > MAX_TABLE_ROWS ? el("p", { class: "quiet" }, `${rows.length - MAX_TABLE_ROWS} more: filter`) : null,
+    table(headings, rows.slice(0, MAX_TABLE_ROWS).map(cells)),
+    rows.length > MAX_TABLE_ROWS ? quietText(`${rows.length - MAX_TABLE_ROWS} more: filter`) : null,
   );
 }
 
@@ -839,21 +819,18 @@ function openNodeDialog(name) {
       ),
       fact("sessions down", down.join(", "), "wrong"),
     ),
-    el(
-      "div",
-      { class: "row" },
+    div(
+      "row",
       button("simulate", "What if it goes?", () => simulateDrain(name)),
     ),
     el("h3", {}, `Announces ${pluralize(owned.length, "address")}`),
-    el(
-      "div",
-      { class: "chips across" },
+    div(
+      "chips across",
       owned.slice(0, MAX_TABLE_ROWS).map((vip) => vipChip(vip, "own")),
     ),
     el("h3", {}, `Stands by for ${pluralize(standby.length, "address")}`),
-    el(
-      "div",
-      { class: "chips across" },
+    div(
+      "chips across",
       standby.slice(0, MAX_TABLE_ROWS).map((vip) => vipChip(vip, "standby", vip.owner ? `of ${vip.owner}` : "")),
     ),
   );
@@ -966,9 +943,8 @@ function rangeMap(group, map, mapIndex) {
   element.addEventListener("focus", () => move(mapCursors.get(key) ?? 0));
   if (mapCursors.has(key)) move(mapCursors.get(key));
   return [
-    el(
-      "div",
-      { class: "quiet said" },
+    div(
+      "quiet said",
       map.range,
       map.each > 1 ? ` · a cell is ${map.each} addresses` : "",
       map.isCut ? " · the beginning" : "",
@@ -991,9 +967,8 @@ function renderPoolUsage() {
       const bar = el("i", { class: size !== undefined && usage.free === 0 && size > 0 ? "full" : "" });
       bar.style.width = `${percent && Math.max(percent, 1)}%`;
       return [
-        el(
-          "div",
-          { class: "top" },
+        div(
+          "top",
           el("span", { class: "quiet" }, usage.family),
           el("span", {}, `${usage.used} of ${size === undefined ? "many" : size}`),
         ),
@@ -1024,34 +999,26 @@ function renderPoolUsage() {
         )
       : null;
     mapIsOpen.set(group.name, isOpen);
-    return el(
-      "div",
-      { class: "group" },
-      el(
-        "div",
-        { class: "top" },
+    return div(
+      "group",
+      div(
+        "top",
         el("b", { class: "said" }, group.name),
         el("span", { class: "quiet said" }, `${kind || "refused"} · ${group.servedBy}`),
       ),
       bars,
       group.waiting
-        ? el(
-            "div",
-            { class: "wrong" },
-            `${pluralize(group.waiting, "Service")} ${group.waiting === 1 ? "waits" : "wait"}`,
-          )
+        ? div("wrong", `${pluralize(group.waiting, "Service")} ${group.waiting === 1 ? "waits" : "wait"}`)
         : null,
-      group.problem ? el("div", { class: "wrong said" }, group.problem) : null,
+      group.problem ? div("wrong said", group.problem) : null,
       details,
     );
   });
 
   replaceContent(
     byId("full").querySelector(".body"),
-    groups.length ? groups : el("p", { class: "quiet" }, "There is no ServiceGroup."),
-    page.leftOut.groups
-      ? el("p", { class: "quiet" }, `${page.leftOut.groups} more groups: kubectl purelb pools has all.`)
-      : null,
+    groups.length ? groups : quietText("There is no ServiceGroup."),
+    page.leftOut.groups ? quietText(`${page.leftOut.groups} more groups: kubectl purelb pools has all.`) : null,
   );
 }
 
@@ -1209,12 +1176,8 @@ function renderMoves() {
     body,
     shown.length
       ? chart
-      : el(
-          "p",
-          { class: "quiet" },
-          filter ? "Nothing that fits has moved in this time." : "Nothing has moved in this time.",
-        ),
-    rest > 0 ? el("p", { class: "quiet" }, `${rest} more addresses: filter to see them`) : null,
+      : quietText(filter ? "Nothing that fits has moved in this time." : "Nothing has moved in this time."),
+    rest > 0 ? quietText(`${rest} more addresses: filter to see them`) : null,
   );
 
   const slider = byId("when");
@@ -1244,43 +1207,20 @@ function renderEventTable() {
         ? "given"
         : "taken";
 
-  replaceContent(
-    details.querySelector(".scroll"),
+  const titles = ["time", "address", "Service", "what", "gap"];
+  const headings = titles.map((text) => el("th", { scope: "col", class: text === "gap" ? "number" : "" }, text));
+  const cells = (event) => [
+    el("td", {}, formatMoment(event.time)),
     el(
-      "table",
+      "td",
       {},
-      el(
-        "thead",
-        {},
-        el(
-          "tr",
-          {},
-          ["time", "address", "Service", "what", "gap"].map((text) =>
-            el("th", { scope: "col", class: text === "gap" ? "number" : "" }, text),
-          ),
-        ),
-      ),
-      el(
-        "tbody",
-        {},
-        rows.map((event) =>
-          el(
-            "tr",
-            {},
-            el("td", {}, formatMoment(event.time)),
-            el(
-              "td",
-              {},
-              button(`h-${event.time}-${event.address}`, event.address, () => explain(event.address)),
-            ),
-            el("td", { class: "said" }, event.services.join(", ")),
-            el("td", { class: "said" }, describe(event)),
-            el("td", { class: "number" }, event.milliseconds === undefined ? "" : `${event.milliseconds} ms`),
-          ),
-        ),
-      ),
+      button(`h-${event.time}-${event.address}`, event.address, () => explain(event.address)),
     ),
-  );
+    el("td", { class: "said" }, event.services.join(", ")),
+    el("td", { class: "said" }, describe(event)),
+    el("td", { class: "number" }, event.milliseconds === undefined ? "" : `${event.milliseconds} ms`),
+  ];
+  replaceContent(details.querySelector(".scroll"), table(headings, rows.map(cells)));
 }
 
 function goTo(time) {
@@ -1320,7 +1260,7 @@ async function explain(target) {
     return;
   }
 
-  replaceContent(dialog.querySelector(".body"), el("p", { class: "quiet" }, "asking…"));
+  replaceContent(dialog.querySelector(".body"), quietText("asking…"));
   try {
     const report = await fetchJson("explain", { what: target });
     replaceContent(dialog.querySelector(".body"), report.items.map(explanationView));
@@ -1328,6 +1268,21 @@ async function explain(target) {
     showError(error);
   }
 }
+
+function commandView(command) {
+  const copy = (event) =>
+    navigator.clipboard
+      ?.writeText(command)
+      .then(() => (event.target.textContent = "copied"))
+      .catch(() => {});
+  return div("command", el("code", {}, command), button(`copy-${command}`, "copy", copy));
+}
+
+const eventCells = (event) => [
+  el("td", {}, event.time ? formatMoment(event.time) : "–"),
+  el("td", { class: event.kind === "Warning" ? "waits" : "" }, event.reason),
+  el("td", { class: "said" }, event.message, event.count > 1 ? ` (${event.count} times)` : ""),
+];
 
 function explanationView(item) {
   const factsAbout = (about) => item.facts.filter((fact) => fact.about === about).map((fact) => fact.said);
@@ -1345,45 +1300,24 @@ function explanationView(item) {
       "div",
       { class: `step ${step.state}`, role: "listitem" },
       el("h3", {}, `${STEP_SYMBOLS[step.state]} ${STEP_TITLES[step.name] ?? step.name}`),
-      factsAbout(step.name).length
-        ? factsAbout(step.name).map((text) => el("p", {}, text))
-        : el("p", { class: "quiet" }, "nothing yet"),
+      factsAbout(step.name).length ? factsAbout(step.name).map((text) => el("p", {}, text)) : quietText("nothing yet"),
     ),
   ]);
 
+  const eventTable = table(null, item.events.map(eventCells));
   return el(
     "article",
     {},
     el("p", { class: `headline ${item.well ? "good" : "wrong"}` }, item.headline),
     steps.length ? el("div", { class: "steps", role: "list", "aria-label": "the way of the address" }, steps) : null,
     item.findings.map((finding) =>
-      el(
-        "div",
-        { class: "finding" },
+      div(
+        "finding",
         el("span", { class: `pill ${finding.severity}` }, `${SEVERITY_SYMBOLS[finding.severity]} ${finding.code}`),
-        el("div", { class: "said" }, finding.object === item.object ? "" : `${finding.object}: `, finding.message),
+        div("said", finding.object === item.object ? "" : `${finding.object}: `, finding.message),
       ),
     ),
-    item.commands.length
-      ? [
-          el("h3", {}, "The way out"),
-          item.commands.map((command) =>
-            el(
-              "div",
-              { class: "command" },
-              el("code", {}, command),
-              button(`copy-${command}`, "copy", (event) => {
-                navigator.clipboard
-                  ?.writeText(command)
-                  .then(() => {
-                    event.target.textContent = "copied";
-                  })
-                  .catch(() => {});
-              }),
-            ),
-          ),
-        ]
-      : null,
+    item.commands.length ? [el("h3", {}, "The way out"), item.commands.map(commandView)] : null,
     el(
       "dl",
       {},
@@ -1391,32 +1325,7 @@ function explanationView(item) {
         .filter((fact) => !inSteps.has(fact.about))
         .map((fact) => [el("dt", {}, fact.about), el("dd", {}, fact.said)]),
     ),
-    item.events.length
-      ? [
-          el("h3", {}, "Events, the latest first"),
-          el(
-            "div",
-            { class: "scroll" },
-            el(
-              "table",
-              {},
-              el(
-                "tbody",
-                {},
-                item.events.map((event) =>
-                  el(
-                    "tr",
-                    {},
-                    el("td", {}, event.time ? formatMoment(event.time) : "–"),
-                    el("td", { class: event.kind === "Warning" ? "waits" : "" }, event.reason),
-                    el("td", { class: "said" }, event.message, event.count > 1 ? ` (${event.count} times)` : ""),
-                  ),
-                ),
-              ),
-            ),
-          ),
-        ]
-      : null,
+    item.events.length ? [el("h3", {}, "Events, the latest first"), div("scroll", eventTable)] : null,
     (item.notAsked ?? []).map((text) => el("p", { class: "waits said" }, `? not asked: ${text}`)),
   );
 }
