@@ -4,6 +4,13 @@
 //! [`report`], [`dataplane`], [`liveness`] and [`vips`], of which each uses only those after it. [`bgp`] configures and
 //! queries the routing daemon.
 
+/// Registers metrics from rows of name, metric and help text.
+macro_rules! register_metrics {
+    ($registry:ident; $($name:literal, $metric:expr, $help:literal;)+) => {
+        $($registry.register($name, $help, $metric.clone());)+
+    };
+}
+
 pub mod agent;
 pub mod bgp;
 pub mod dataplane;

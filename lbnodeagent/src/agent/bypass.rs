@@ -9,6 +9,7 @@ use super::context::Context;
 use super::effect_queue::EffectQueue;
 use crate::dataplane::bypass::{BypassedPorts, ELEMENT_TIMEOUT, PodBypass};
 use crate::liveness::dead_nodes::{DeadNodeDetector, SuspectNodes};
+use crate::report::metrics::gauge_value;
 
 #[derive(Debug, Default)]
 pub(super) struct BypassController {
@@ -102,8 +103,7 @@ impl BypassController {
         if has_changed {
             let dead: Vec<&str> = self.dead_nodes().collect();
             tracing::info!(?dead, "the list of dead nodes has changed");
-            let count = i64::try_from(dead.len()).unwrap_or(i64::MAX);
-            ctx.metrics.dead_nodes.set(count);
+            ctx.metrics.dead_nodes.set(gauge_value(dead.len()));
         }
         has_changed
     }

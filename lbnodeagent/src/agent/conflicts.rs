@@ -14,7 +14,6 @@ use super::context::Context;
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use super::last_sync::LastFullSync;
-
 use crate::vips::neighbor::AnnounceSchedule;
 use crate::vips::neighbor::frame::Mac;
 use crate::vips::reannounce::AnnouncedVips;

@@ -20,6 +20,7 @@ use crate::liveness::isolation::{ContactEvidence, GossipRxMonitor, IsolationActi
 use crate::liveness::link_damping::{LinkDamper, PeerPresence};
 use crate::liveness::members::NodeAddresses;
 use crate::liveness::probe_assignment;
+use crate::report::metrics::gauge_value;
 use crate::vips::kernel::KernelSnapshot;
 
 /// Evaluates the other nodes from gossip, the failure detector and the API server.
@@ -228,11 +229,11 @@ impl PeerTracker {
         let continuous = configs.filter(|config| config.mode == ProbeMode::Continuous);
 
         let metrics = &ctx.metrics;
-        metrics.members.set(to_gauge(ctx.peer_view.live_members.len()));
+        metrics.members.set(gauge_value(ctx.peer_view.live_members.len()));
         metrics.is_member.set(i64::from(!self.is_isolated));
         metrics.local_subnets.set(count_subnets(local_subnets.iter()));
         metrics.subnets.set(count_subnets(all_subnets));
-        metrics.probe_targets.set(to_gauge(continuous.count()));
+        metrics.probe_targets.set(gauge_value(continuous.count()));
     }
 
     pub(super) const fn is_isolated(&self) -> bool {
@@ -270,9 +271,5 @@ impl PeerTracker {
 
 /// Counts the distinct subnets of these addresses.
 fn count_subnets<'a>(addresses: impl Iterator<Item = &'a IpNet>) -> i64 {
-    to_gauge(addresses.map(IpNet::trunc).collect::<BTreeSet<_>>().len())
-}
-
-fn to_gauge(count: usize) -> i64 {
-    i64::try_from(count).unwrap_or(i64::MAX)
+    gauge_value(addresses.map(IpNet::trunc).collect::<BTreeSet<_>>().len())
 }

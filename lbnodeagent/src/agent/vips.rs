@@ -27,7 +27,6 @@ use crate::vips::kernel::{
     AddOutcome, AddressChange, AppliedChange, KernelAddress, KernelSnapshot, VipAddress, diff_addresses,
     next_refresh_in,
 };
-
 use crate::vips::neighbor::frame::Mac;
 
 /// Time that an address stays after another node has won it. The winner adds and announces it first, so that a planned

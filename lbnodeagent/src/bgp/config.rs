@@ -279,7 +279,7 @@ impl FromStr for Community {
         parsed.ok_or_else(|| {
             format!(
                 "{text:?} is not a community: write \"64512:100\" (numbers up to 65535), \"64512:1:100\" for a \
-                     large one, or a name such as no-export"
+                 large one, or a name such as no-export"
             )
         })
     }

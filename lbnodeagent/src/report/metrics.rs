@@ -172,13 +172,6 @@ impl Default for TakeoverMetrics {
     }
 }
 
-/// Registers metrics from rows of name, metric and help text.
-macro_rules! register_metrics {
-    ($registry:ident; $($name:literal, $metric:expr, $help:literal;)+) => {
-        $($registry.register($name, $help, $metric.clone());)+
-    };
-}
-
 impl AgentMetrics {
     pub fn registry(&self) -> Registry {
         let mut registry = self.client.registry();
@@ -361,7 +354,7 @@ impl AgentMetrics {
     }
 }
 
-fn gauge_value(count: usize) -> i64 {
+pub(crate) fn gauge_value(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 

@@ -45,13 +45,9 @@ pub async fn watch_claims(
 fn read_claims(listener: &ClaimListener, announced: &watch::Receiver<AnnouncedVips>) -> BTreeMap<LinkAddress, Mac> {
     let announced = announced.borrow();
     let mut claims = BTreeMap::new();
-    for _ in 0..MAX_FRAMES_PER_POLL {
-        let Ok(claim) = listener.read_claim() else { break };
-        let Some((link, ip, mac)) = claim else { continue };
-        if announced
-            .get(&ip)
-            .is_some_and(|target| target.link == link && target.mac != mac)
-        {
+    for (link, ip, mac) in listener.read_claims(MAX_FRAMES_PER_POLL) {
+        let target = announced.get(&ip);
+        if target.is_some_and(|target| target.link == link && target.mac != mac) {
             claims.insert((link, ip), mac);
         }
     }

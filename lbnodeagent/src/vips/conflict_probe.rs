@@ -156,9 +156,7 @@ impl ClaimCollector {
 
     fn read_claims(&mut self) {
         for listener in &self.listeners {
-            for _ in 0..MAX_FRAMES_PER_POLL {
-                let Ok(claim) = listener.read_claim() else { break };
-                let Some((link, ip, mac)) = claim else { continue };
+            for (link, ip, mac) in listener.read_claims(MAX_FRAMES_PER_POLL) {
                 if self.links.contains(&link) && self.relevant_ips.contains(&ip) && !self.local_macs.contains(&mac) {
                     self.received.insert((ip, mac));
                 }

@@ -27,16 +27,10 @@ impl DetectorCounters {
         for kind in Self::PACKET_KINDS {
             drop(self.packets.get_or_create(&PacketKindLabel { kind }));
         }
-        registry.register(
-            "packets",
-            "Packets of the standby watch: probe, answer, kernel, call, refused",
-            self.packets.clone(),
-        );
-        registry.register(
-            "false_alarms",
-            "Nodes considered dead that answered again within a second",
-            self.false_alarms.clone(),
-        );
+        register_metrics! { registry;
+            "packets", self.packets, "Packets of the standby watch: probe, answer, kernel, call, refused";
+            "false_alarms", self.false_alarms, "Nodes considered dead that answered again within a second";
+        }
     }
 
     /// Returns the previous count.

@@ -29,7 +29,7 @@ use crate::liveness::members::GossipKeys;
 use crate::liveness::sockets;
 use crate::vips::neighbor::NeighborAnnouncer;
 use crate::vips::neighbor::frame::{arp_probe, dad_solicitation, unicast_solicitation};
-use crate::vips::neighbor::listen::{AddressClaim, ClaimListener};
+use crate::vips::neighbor::listen::ClaimListener;
 
 /// The packet sockets for kernel probes are closed this long after the last probe.
 const PACKET_SOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -277,10 +277,12 @@ impl DetectorThread {
                     self.read_packets(index);
                 }
             }
-            self.kernel_prober.read_claims(|(link, ip, mac)| {
-                self.detector
-                    .handle_kernel_answer(self.started.elapsed(), link, ip, mac);
-            });
+            for listener in self.kernel_prober.listeners() {
+                for (link, ip, mac) in listener.read_claims(MAX_READS_PER_POLL) {
+                    let now = self.started.elapsed();
+                    self.detector.handle_kernel_answer(now, link, ip, mac);
+                }
+            }
 
             let now = self.started.elapsed();
             for message in self.detector.poll(now) {
@@ -521,19 +523,11 @@ impl KernelProber {
     }
 
     fn sockets(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.v4.iter().chain(&self.v6).map(ClaimListener::as_fd)
+        self.listeners().map(ClaimListener::as_fd)
     }
 
-    fn read_claims(&self, mut on_claim: impl FnMut(AddressClaim)) {
-        for listener in self.v4.iter().chain(&self.v6) {
-            for _ in 0..MAX_READS_PER_POLL {
-                match listener.read_claim() {
-                    Ok(Some(claim)) => on_claim(claim),
-                    Ok(None) => {}
-                    Err(_) => break,
-                }
-            }
-        }
+    fn listeners(&self) -> impl Iterator<Item = &ClaimListener> {
+        self.v4.iter().chain(&self.v6)
     }
 
     fn close_when_idle(&mut self, now: Duration) {

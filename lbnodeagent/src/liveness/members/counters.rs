@@ -80,17 +80,12 @@ impl GossipMetrics {
         for (_, labels) in &MEMBERLIST_COUNTERS {
             drop(self.bytes.get_or_create(labels));
         }
-        registry.register("bytes", "Gossip sent and received, in bytes", self.bytes.clone());
-        registry.register(
-            "refused",
-            "Gossip packets and streams that do not decrypt",
-            self.undecryptable.clone(),
-        );
-        registry.register(
-            "streams_refused",
-            "Gossip streams refused because their address belongs to no Node, or too many are open",
-            self.streams_refused.clone(),
-        );
+        register_metrics! { registry;
+            "bytes", self.bytes, "Gossip sent and received, in bytes";
+            "refused", self.undecryptable, "Gossip packets and streams that do not decrypt";
+            "streams_refused", self.streams_refused,
+                "Gossip streams refused because their address belongs to no Node, or too many are open";
+        }
     }
 }
 

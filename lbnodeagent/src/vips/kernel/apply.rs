@@ -1,7 +1,6 @@
 //! Applies changes of addresses, idempotently and in batches.
 
 use std::collections::BTreeSet;
-
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crds::Family;

@@ -47,22 +47,12 @@ pub struct AnnouncementCounters {
 
 impl AnnouncementCounters {
     pub fn register(&self, registry: &mut Registry) {
-        registry.register("garp_sent", "Gratuitous ARP frames sent", self.garps.clone());
-        registry.register(
-            "garp_errors",
-            "Gratuitous ARP packets that could not be sent",
-            self.garp_errors.clone(),
-        );
-        registry.register(
-            "na_sent",
-            "Unsolicited neighbour advertisements sent",
-            self.advertisements.clone(),
-        );
-        registry.register(
-            "na_errors",
-            "Neighbour advertisements that could not be sent",
-            self.advertisement_errors.clone(),
-        );
+        register_metrics! { registry;
+            "garp_sent", self.garps, "Gratuitous ARP frames sent";
+            "garp_errors", self.garp_errors, "Gratuitous ARP packets that could not be sent";
+            "na_sent", self.advertisements, "Unsolicited neighbour advertisements sent";
+            "na_errors", self.advertisement_errors, "Neighbour advertisements that could not be sent";
+        }
     }
 
     fn record(&self, ip: IpAddr, is_sent: bool) {

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use decisions::placement::neighbor::frame::{Mac, parse_claim};
-use nix::errno::Errno;
 use nix::sys::socket::{LinkAddr, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
@@ -75,9 +74,6 @@ const UNSOLICITED_NA_FILTER: [SockFilter; 10] = [
     SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
-/// The link on which a claim arrived, the address, and the MAC that claims it.
-pub type AddressClaim = (u32, IpAddr, Mac);
-
 /// Receives claims to addresses of one family, on all links of its network namespace. A listener for all claims should
 /// exist only during a probe, so that few frames wake an idle process.
 #[derive(Debug)]
@@ -117,19 +113,18 @@ impl ClaimListener {
         Ok(Self(socket))
     }
 
-    /// Reads the next frame, and returns its claim if it has one.
-    ///
-    /// # Errors
-    /// `WouldBlock` where there is none.
-    pub fn read_claim(&self) -> io::Result<Option<AddressClaim>> {
-        let mut buffer = [0; 128];
-        let (length, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut buffer).map_err(|errno| match errno {
-            Errno::EAGAIN => io::ErrorKind::WouldBlock.into(),
-            other => io::Error::from(other),
-        })?;
-        let link = from.and_then(|from| u32::try_from(from.ifindex()).ok());
-        let claimed = buffer.get(..length).and_then(parse_claim);
-        Ok(link.zip(claimed).map(|(link, (ip, mac))| (link, ip, mac)))
+    /// Reads up to `max_frames` waiting frames. Yields the link, the address and the MAC of each claim among them.
+    pub fn read_claims(&self, max_frames: usize) -> impl Iterator<Item = (u32, IpAddr, Mac)> {
+        let frames = std::iter::from_fn(move || {
+            let mut buffer = [0; 128];
+            let (length, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut buffer).ok()?;
+            let link = from.and_then(|from| u32::try_from(from.ifindex()).ok());
+            Some(link.zip(buffer.get(..length).and_then(parse_claim)))
+        });
+        frames
+            .take(max_frames)
+            .flatten()
+            .map(|(link, (ip, mac))| (link, ip, mac))
     }
 }
 
