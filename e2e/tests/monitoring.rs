@@ -22,7 +22,7 @@ const METRIC_SOURCES: [&str; 5] = [
     "allocator/src/ipam/rpc_metrics.rs",
     "allocator/src/metrics.rs",
     "lbnodeagent/src/report/metrics.rs",
-    "lbnodeagent/src/liveness/members/traffic.rs",
+    "lbnodeagent/src/liveness/members/counters.rs",
     "daemon/src/http.rs",
 ];
 
