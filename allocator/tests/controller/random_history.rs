@@ -227,11 +227,14 @@ impl Simulation {
             .collect();
 
         let sharing_key = ["", "", "", "k", "l"][usize::from(spec.sharing_key)];
-        let has_v6_only = spec.families == 1;
+        let pinned = spec.pin.map(|pin| match spec.families {
+            1 => ipv6_address(pin % 9),
+            _ => ipv4_address(pin),
+        });
         let annotations = json!({
             "purelb.io/service-group": GROUP_NAMES[usize::from(spec.group)],
             "purelb.io/allow-shared-ip": if sharing_key.is_empty() { Value::Null } else { sharing_key.into() },
-            "purelb.io/addresses": spec.pin.map(|pin| if has_v6_only { ipv6_address(pin % 9) } else { ipv4_address(pin) }.to_string()),
+            "purelb.io/addresses": pinned,
             "purelb.io/multi-pool": spec.multi_pool.then_some("true"),
         });
 
