@@ -45,7 +45,7 @@ fn fragmented_ledger(pool: &str, first: IpAddr) -> Ledger {
     ledger.set_groups(BTreeMap::from([("default".to_owned(), spec.parse().expect("a group"))]));
     for i in 0..ALLOCATED_ADDRESSES {
         let ip = address(family, number(first) + 2 * u128::from(i)).expect("an address");
-        ledger.hold(&ServiceKey::new("held", i.to_string()), &[ip], &AddressClaim::default());
+        ledger.hold_addresses(&ServiceKey::new("held", i.to_string()), &[ip], &AddressClaim::default());
     }
     ledger
 }
@@ -73,7 +73,7 @@ fn bench_decisions(criterion: &mut Criterion) {
         group.bench_function("decided, written down and given back", |bencher| {
             bencher.iter(|| {
                 let grant = decide_addresses(&ledger, black_box(&unpinned), &[]).expect("free addresses");
-                ledger.hold(&unpinned.service, &grant.addresses, &unpinned.claim);
+                ledger.hold_addresses(&unpinned.service, &grant.addresses, &unpinned.claim);
                 ledger.release(&unpinned.service);
             });
         });

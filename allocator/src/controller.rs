@@ -20,13 +20,13 @@ mod history;
 mod named_events;
 mod node_health;
 mod nodes;
-mod packed;
+mod packed_service;
 mod providers;
 mod reserved;
 mod service_cache;
 mod service_events;
 mod service_writer;
-mod state;
+mod state_report;
 mod status_writes;
 mod timer;
 
@@ -43,7 +43,7 @@ use decisions::allocation::ledger::Ledger;
 use decisions::allocation::node_reports::NodeReport;
 use decisions::allocation::ownership::startup_priority;
 use decisions::allocation::request::{ParsedService, parse_service};
-use decisions::allocation::reserved::ServiceAddresses;
+use decisions::allocation::reserved::ServiceSpecAddresses;
 use decisions::allocation::{cluster_addresses, events};
 use kube::runtime::watcher;
 
@@ -65,7 +65,7 @@ use self::reserved::ReservedSources;
 use self::service_cache::ServiceCache;
 use self::service_events::ServiceEvents;
 use self::service_writer::ServiceWriter;
-pub use self::state::standby_state;
+pub use self::state_report::standby_state;
 use self::timer::{ProviderMethod, Timer};
 use crate::metrics::AllocatorMetrics;
 
@@ -135,7 +135,7 @@ impl Controller {
     pub fn state(&self, now: Now) -> AllocatorState {
         let waiting = self.assigner.waiting().iter().filter_map(|key| self.services.get(key));
         let (history, now) = (&self.history.entries, now.wall_clock);
-        state::leader_state(&self.ctx, &self.groups, &self.group_status, waiting, history, now)
+        state_report::leader_state(&self.ctx, &self.groups, &self.group_status, waiting, history, now)
     }
 
     pub const fn ledger(&self) -> &Ledger {
@@ -311,7 +311,7 @@ impl Controller {
         // Apply. At most one of the two patches exists.
         let patch = self.assigner.apply_decision(ctx, events, reports, service, &decision);
         self.writer.write(ctx, key, PatchTarget::Status, patch);
-        self.providers.set_awaited(key, &decision.awaited_groups());
+        self.providers.set_awaited_groups(key, &decision.awaited_groups());
         if let ServiceDecision::CallProvider(request) = &decision {
             let patch = self.providers.allocate(ctx, events, service, request);
             self.writer.write(ctx, key, PatchTarget::Finalizers, patch);
@@ -386,7 +386,7 @@ impl Controller {
 
         self.group_status.track_out_of_range(&self.ctx, key, None);
         self.history.record_addresses(&mut self.ctx, key, None);
-        self.reserve_service_addresses(key, ServiceAddresses::default());
+        self.reserve_service_addresses(key, ServiceSpecAddresses::default());
 
         let addresses = self.ctx.ledger.addresses_of(key).to_vec();
         if self.ctx.ledger.release(key) {
@@ -410,7 +410,7 @@ impl Controller {
     }
 
     fn reconcile_after_provider_call(&mut self, key: &ServiceKey) {
-        if self.services.packed(key).is_some() {
+        if self.services.get_packed(key).is_some() {
             self.reconcile(key);
         } else {
             self.reconcile_provider_accounts(key);
@@ -436,7 +436,7 @@ impl Controller {
         self.validate_groups();
         self.ctx.ledger.apply_reservations();
         let keys = self.services.oldest_first(self.services.keys());
-        self.fill_ledger(&keys);
+        self.adopt_all_services(&keys);
         self.track_all_out_of_range();
         tracing::info!(services = keys.len(), groups = self.groups.validity().len(), "ready");
 
@@ -454,7 +454,7 @@ impl Controller {
     }
 
     /// `keys` are all Services, the oldest first.
-    fn fill_ledger(&mut self, keys: &[ServiceKey]) {
+    fn adopt_all_services(&mut self, keys: &[ServiceKey]) {
         self.services.find_stale_records(&self.ctx.ledger, keys);
         let mut by_priority = keys.to_vec();
         by_priority.sort_by_cached_key(|key| self.services.get(key).map(|service| startup_priority(&service)));
@@ -465,7 +465,7 @@ impl Controller {
 
         let records = self.services.iter().filter_map(|service| Granted::read(&service));
         let recorded = records.flat_map(|granted| granted.addresses).map(|(ip, _)| ip);
-        self.ctx.ledger.reserved_mut().exempt_recorded(&recorded.collect());
+        self.ctx.ledger.reserved_mut().exempt_assigned_vips(&recorded.collect());
         self.ctx.ledger.apply_reservations();
     }
 
@@ -480,7 +480,7 @@ impl Controller {
     }
 
     /// Reserves the other addresses of a Service, such as its cluster IPs.
-    fn reserve_service_addresses(&mut self, key: &ServiceKey, addresses: ServiceAddresses) {
+    fn reserve_service_addresses(&mut self, key: &ServiceKey, addresses: ServiceSpecAddresses) {
         if self.ctx.ledger.reserve_service_addresses(key, addresses) && self.ctx.is_synced {
             self.reconcile_holders_of_reserved();
         }
@@ -559,8 +559,10 @@ impl Controller {
         groups.update_usage_metrics(ctx);
         self.providers.fetch_stale_stats(ctx);
 
-        let agent_retry = self.agent_status.write_changed(ctx, nodes);
-        let group_retry = self.group_status.write_changed(ctx, groups, nodes, &self.foreign_hosts);
+        let agent_retry = self.agent_status.write_if_changed(ctx, nodes);
+        let group_retry = self
+            .group_status
+            .write_if_changed(ctx, groups, nodes, &self.foreign_hosts);
         if let Some(delay) = agent_retry.into_iter().chain(group_retry).min() {
             ctx.set_timer(Timer::WriteStatuses, delay);
         }

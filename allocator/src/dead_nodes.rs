@@ -108,7 +108,7 @@ mod tests {
 
     const NANOSECOND: Duration = Duration::from_nanos(1);
 
-    fn forbidden() -> ApiError {
+    fn forbidden_error() -> ApiError {
         ApiError::Rejected {
             code: 403,
             message: "pods is forbidden".into(),
@@ -116,7 +116,7 @@ mod tests {
         }
     }
 
-    fn finish_z(tracker: &mut DeadNodeTracker, now: Duration, failure: Option<&ApiError>) -> bool {
+    fn finish_marking_z(tracker: &mut DeadNodeTracker, now: Duration, failure: Option<&ApiError>) -> bool {
         tracker.finish_marking(now, &"z".to_owned(), failure)
     }
 
@@ -126,7 +126,7 @@ mod tests {
         }
     }
 
-    fn poll(tracker: &mut DeadNodeTracker, now: Duration) -> (Vec<DeadNode>, Option<Duration>) {
+    fn nodes_to_mark(tracker: &mut DeadNodeTracker, now: Duration) -> (Vec<DeadNode>, Option<Duration>) {
         tracker.nodes_to_mark(now, |node| node != "nobody")
     }
 
@@ -152,7 +152,7 @@ mod tests {
             report_dead(&mut tracker, secs(1), reporters, &["nobody", "z"]);
 
             assert_eq!(
-                node_names(&poll(&mut tracker, secs(1))) == ["z"],
+                node_names(&nodes_to_mark(&mut tracker, secs(1))) == ["z"],
                 is_dead,
                 "{agents:?} {reporters:?}"
             );
@@ -163,7 +163,7 @@ mod tests {
     fn node_is_marked_once_per_failure() {
         let mut tracker = DeadNodeTracker::default();
         report_dead(&mut tracker, secs(0), &["a", "b", "z"], &[]);
-        assert_eq!(poll(&mut tracker, secs(0)), (Vec::new(), None));
+        assert_eq!(nodes_to_mark(&mut tracker, secs(0)), (Vec::new(), None));
 
         report_dead(&mut tracker, secs(1), &["a", "b"], &["z"]);
         let dead_node = DeadNode {
@@ -171,20 +171,20 @@ mod tests {
             votes: 2,
             agents: 3,
         };
-        assert_eq!(poll(&mut tracker, secs(1)), (vec![dead_node], None));
-        assert_eq!(poll(&mut tracker, secs(1)), (Vec::new(), None), "under way");
+        assert_eq!(nodes_to_mark(&mut tracker, secs(1)), (vec![dead_node], None));
+        assert_eq!(nodes_to_mark(&mut tracker, secs(1)), (Vec::new(), None), "under way");
 
-        finish_z(&mut tracker, secs(2), None);
+        finish_marking_z(&mut tracker, secs(2), None);
         assert_eq!(
-            poll(&mut tracker, secs(60)),
+            nodes_to_mark(&mut tracker, secs(60)),
             (Vec::new(), None),
             "a kubelet is not contradicted"
         );
 
         report_dead(&mut tracker, secs(61), &["a"], &[]);
-        assert_eq!(poll(&mut tracker, secs(61)), (Vec::new(), None), "it lives");
+        assert_eq!(nodes_to_mark(&mut tracker, secs(61)), (Vec::new(), None), "it lives");
         report_dead(&mut tracker, secs(62), &["a"], &["z"]);
-        assert_eq!(node_names(&poll(&mut tracker, secs(62))), ["z"]);
+        assert_eq!(node_names(&nodes_to_mark(&mut tracker, secs(62))), ["z"]);
     }
 
     #[test]
@@ -192,23 +192,23 @@ mod tests {
         let mut tracker = DeadNodeTracker::default();
         report_dead(&mut tracker, secs(0), &["a", "b"], &["z"]);
         tracker.record_report(secs(0), "z", []);
-        assert_eq!(node_names(&poll(&mut tracker, secs(0))), ["z"]);
+        assert_eq!(node_names(&nodes_to_mark(&mut tracker, secs(0))), ["z"]);
 
         let (mut now, mut attempts, mut log_lines) = (secs(1), 1, 0);
         while now < secs(120) {
-            log_lines += usize::from(finish_z(&mut tracker, now, Some(&forbidden())));
-            let (dead_nodes, wait) = poll(&mut tracker, now);
+            log_lines += usize::from(finish_marking_z(&mut tracker, now, Some(&forbidden_error())));
+            let (dead_nodes, wait) = nodes_to_mark(&mut tracker, now);
             assert_eq!(dead_nodes, Vec::new());
             let wait = wait.expect("it is looked again");
             assert_eq!(
-                node_names(&poll(&mut tracker, (now + wait).saturating_sub(NANOSECOND))),
+                node_names(&nodes_to_mark(&mut tracker, (now + wait).saturating_sub(NANOSECOND))),
                 Vec::<&str>::new()
             );
 
             now += wait;
             // Agents renew their reports every minute.
             report_dead(&mut tracker, now, &["a", "b"], &["z"]);
-            assert_eq!(node_names(&poll(&mut tracker, now)), ["z"]);
+            assert_eq!(node_names(&nodes_to_mark(&mut tracker, now)), ["z"]);
             attempts += 1;
         }
 
@@ -216,10 +216,10 @@ mod tests {
         assert_eq!(log_lines, 1, "in the log");
 
         report_dead(&mut tracker, now, &["a", "b"], &[]);
-        assert_eq!(poll(&mut tracker, now), (Vec::new(), None));
-        finish_z(&mut tracker, now, Some(&forbidden()));
+        assert_eq!(nodes_to_mark(&mut tracker, now), (Vec::new(), None));
+        finish_marking_z(&mut tracker, now, Some(&forbidden_error()));
         assert_eq!(
-            poll(&mut tracker, now + secs(60)),
+            nodes_to_mark(&mut tracker, now + secs(60)),
             (Vec::new(), None),
             "it came back meanwhile"
         );
@@ -229,15 +229,15 @@ mod tests {
     fn failure_during_marking_is_marked_again() {
         let mut tracker = DeadNodeTracker::default();
         report_dead(&mut tracker, secs(0), &["a", "b"], &["z"]);
-        assert_eq!(node_names(&poll(&mut tracker, secs(0))), ["z"]);
+        assert_eq!(node_names(&nodes_to_mark(&mut tracker, secs(0))), ["z"]);
 
         report_dead(&mut tracker, secs(1), &["a", "b"], &[]);
-        assert_eq!(poll(&mut tracker, secs(1)), (Vec::new(), None));
+        assert_eq!(nodes_to_mark(&mut tracker, secs(1)), (Vec::new(), None));
         report_dead(&mut tracker, secs(2), &["a", "b"], &["z"]);
-        assert_eq!(poll(&mut tracker, secs(2)), (Vec::new(), None), "under way");
+        assert_eq!(nodes_to_mark(&mut tracker, secs(2)), (Vec::new(), None), "under way");
 
-        finish_z(&mut tracker, secs(3), None);
-        assert_eq!(node_names(&poll(&mut tracker, secs(3))), ["z"]);
+        finish_marking_z(&mut tracker, secs(3), None);
+        assert_eq!(node_names(&nodes_to_mark(&mut tracker, secs(3))), ["z"]);
     }
 
     #[test]
@@ -246,15 +246,15 @@ mod tests {
         report_dead(&mut tracker, secs(0), &["a", "b", "z"], &[]);
         report_dead(&mut tracker, secs(1), &["a", "b"], &["z"]);
         assert_eq!(
-            node_names(&poll(&mut tracker, secs(1) + REPORT_TTL)),
+            node_names(&nodes_to_mark(&mut tracker, secs(1) + REPORT_TTL)),
             Vec::<&str>::new()
         );
 
         // An agent whose Node is gone does not count.
         report_dead(&mut tracker, secs(200), &["a"], &["z"]);
-        assert_eq!(node_names(&poll(&mut tracker, secs(200))), Vec::<&str>::new());
+        assert_eq!(node_names(&nodes_to_mark(&mut tracker, secs(200))), Vec::<&str>::new());
         tracker.remove_agent("b");
         tracker.remove_agent("z");
-        assert_eq!(node_names(&poll(&mut tracker, secs(200))), ["z"]);
+        assert_eq!(node_names(&nodes_to_mark(&mut tracker, secs(200))), ["z"]);
     }
 }

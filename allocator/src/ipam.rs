@@ -18,5 +18,5 @@ fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
-    sanitize(&error.to_string())
+    sanitize_provider_text(&error.to_string())
 }

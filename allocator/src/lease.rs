@@ -237,7 +237,7 @@ impl ElectionLoop {
                 spec: Some(self.claimed_spec(&LeaseSpec::default())),
             };
             let (params, lease) = (PostParams::default(), Parsed { object, fault: None });
-            return self.write_and_hold(self.api.create(&params, &lease)).await;
+            return self.write_and_lead(self.api.create(&params, &lease)).await;
         };
 
         let observed = observed.get_or_insert_with(|| ObservedLease {
@@ -251,7 +251,7 @@ impl ElectionLoop {
         if is_free || observed.holder() == Some(&self.identity) {
             let spec = json!(self.claimed_spec(&observed.spec));
             return self
-                .write_and_hold(self.patch_spec(observed.version.as_deref(), &spec))
+                .write_and_lead(self.patch_spec(observed.version.as_deref(), &spec))
                 .await;
         }
 
@@ -287,7 +287,7 @@ impl ElectionLoop {
 
     /// Writes the Lease as its holder, and waits until it has to be renewed. The term counts from before the request,
     /// so it ends before any other candidate sees it expire.
-    async fn write_and_hold(&self, write: impl Future<Output = kube::Result<Parsed<Lease>>>) -> anyhow::Result<()> {
+    async fn write_and_lead(&self, write: impl Future<Output = kube::Result<Parsed<Lease>>>) -> anyhow::Result<()> {
         let started_at = Instant::now();
         self.with_timeout(write).await?;
         let valid_for = self.timing.duration.saturating_sub(self.timing.safety_margin());

@@ -226,7 +226,7 @@ mod tests {
         let mut ledger = Ledger::default();
         ledger.set_groups([("lan".to_owned(), group.clone())].into());
         let addresses = ["10.0.0.1", "fd00::"].map(|ip| ip.parse().unwrap());
-        ledger.hold(&ServiceKey::new("default", "a"), &addresses, &AddressClaim::default());
+        ledger.hold_addresses(&ServiceKey::new("default", "a"), &addresses, &AddressClaim::default());
 
         let metrics = AllocatorMetrics::default();
         metrics.set_group_usage("lan", &group, &ledger);

@@ -197,18 +197,18 @@ pub fn unread(key: &str) -> Option<Unread> {
 fn similar_foreign_keys(name: &str) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     FOREIGN.into_iter().filter_map(move |(key, owner, equivalent)| {
         let (prefix, foreign_name) = key.rsplit_once('/')?;
-        is_similar(name, foreign_name).then_some((prefix, owner, equivalent))
+        is_similar_name(name, foreign_name).then_some((prefix, owner, equivalent))
     })
 }
 
 fn similar_key(name: &str) -> Option<&'static str> {
     let mut keys = WRITTEN_BY_AUTHORS.into_iter();
-    keys.find(|key| is_similar(name, strip_purelb_prefix(key)))
+    keys.find(|key| is_similar_name(name, strip_purelb_prefix(key)))
 }
 
 fn resembles_purelb(prefix: &str) -> bool {
-    let prefix = normalize(prefix);
-    prefix.contains("purelb") || strsim::osa_distance(&prefix, &normalize(OURS)) <= 2
+    let prefix = normalize_name(prefix);
+    prefix.contains("purelb") || strsim::osa_distance(&prefix, &normalize_name(OURS)) <= 2
 }
 
 /// Finds the probable key for a name with the prefix `purelb.io/`. The name can be that of another load balancer.
@@ -220,32 +220,37 @@ fn suggest_key(name: &str) -> Option<&'static str> {
 }
 
 fn nearest_key(name: &str) -> Option<&'static str> {
-    let name = normalize(name);
-    let scores = WRITTEN_BY_AUTHORS.map(|key| (strsim::jaro_winkler(&normalize(strip_purelb_prefix(key)), &name), key));
+    let name = normalize_name(name);
+    let scores = WRITTEN_BY_AUTHORS.map(|key| {
+        (
+            strsim::jaro_winkler(&normalize_name(strip_purelb_prefix(key)), &name),
+            key,
+        )
+    });
     let (similarity, key) = scores.into_iter().max_by(|(a, _), (b, _)| a.total_cmp(b))?;
     (similarity >= MIN_SIMILARITY).then_some(key)
 }
 
 fn suggest_key_without_prefix(name: &str) -> Option<&'static str> {
-    let name = normalize(name);
+    let name = normalize_name(name);
     if let Some(rest) = name.strip_prefix("purelbio").or_else(|| name.strip_prefix("purelb")) {
         return similar_key(rest);
     }
 
     // A key without a prefix could belong to anyone, so only an exact match counts.
     let mut keys = WRITTEN_BY_AUTHORS.into_iter();
-    keys.find(|key| name == normalize(strip_purelb_prefix(key)))
+    keys.find(|key| name == normalize_name(strip_purelb_prefix(key)))
 }
 
 /// Compares two names. Up to two letters may be wrong, or one in a short name.
-fn is_similar(name: &str, expected: &str) -> bool {
-    let expected = normalize(expected);
+fn is_similar_name(name: &str, expected: &str) -> bool {
+    let expected = normalize_name(expected);
     let max_distance = if expected.len() < 8 { 1 } else { 2 };
-    strsim::osa_distance(&normalize(name), &expected) <= max_distance
+    strsim::osa_distance(&normalize_name(name), &expected) <= max_distance
 }
 
 /// Removes case and separators.
-fn normalize(text: &str) -> String {
+fn normalize_name(text: &str) -> String {
     let letters = text.chars().filter(char::is_ascii_alphanumeric);
     letters.map(|letter| letter.to_ascii_lowercase()).collect()
 }

@@ -272,13 +272,13 @@ pub enum As {
 }
 
 /// How [`As::External`] is written.
-const EXTERNAL: &str = "external";
+const EXTERNAL_AS_KEYWORD: &str = "external";
 
 impl fmt::Display for As {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Number(number) => write!(f, "{number}"),
-            Self::External => f.write_str(EXTERNAL),
+            Self::External => f.write_str(EXTERNAL_AS_KEYWORD),
         }
     }
 }
@@ -287,7 +287,7 @@ impl Serialize for As {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Number(number) => serializer.serialize_u32(*number),
-            Self::External => serializer.serialize_str(EXTERNAL),
+            Self::External => serializer.serialize_str(EXTERNAL_AS_KEYWORD),
         }
     }
 }
@@ -313,7 +313,7 @@ impl<'de> Deserialize<'de> for As {
 
             fn visit_str<E: de::Error>(self, text: &str) -> Result<As, E> {
                 match text {
-                    EXTERNAL => Ok(As::External),
+                    EXTERNAL_AS_KEYWORD => Ok(As::External),
                     _ => Err(E::custom("write an AS number or external")),
                 }
             }

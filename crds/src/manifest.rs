@@ -28,7 +28,7 @@ fn service_group_crd() -> CustomResourceDefinition {
         schema.x_kubernetes_validations = Some(validation_rules(&[NAME_LENGTH_RULE]));
     }
 
-    add_v1(&mut definition);
+    add_v1_version(&mut definition);
     for (schema, rules) in version_schemas(&mut definition).zip([V1_SPEC_RULES, V2_SPEC_RULES]) {
         if let Some(spec) = schema_property(schema, &["spec"]) {
             spec.x_kubernetes_validations = Some(validation_rules(rules));
@@ -114,7 +114,7 @@ fn lb_node_agent_crd() -> CustomResourceDefinition {
     let mut definition = LBNodeAgent::crd();
     version_schemas(&mut definition).for_each(normalize_schema);
 
-    add_v1(&mut definition);
+    add_v1_version(&mut definition);
     set_v1_default(&mut definition, &["spec", "local", "localint"], "default");
     set_v1_default(&mut definition, &["spec", "local", "extlbint"], DUMMY_INTERFACE);
     definition
@@ -138,7 +138,7 @@ fn remove_defaults(schema: &mut JSONSchemaProps) {
 
 /// Serves a copy of the stored version v2 as v1, in first place. Both have one structural schema. Each can then get its
 /// own defaults and rules, which are no part of the structure.
-fn add_v1(definition: &mut CustomResourceDefinition) {
+fn add_v1_version(definition: &mut CustomResourceDefinition) {
     let Some(v2) = definition.spec.versions.last() else {
         return;
     };

@@ -247,7 +247,7 @@ mod tests {
     use crate::{LBNodeAgent, ServiceGroup, SlimService};
 
     /// A time that the API server stores and `Timestamp` cannot hold.
-    const LAST_SECOND: &str = "9999-12-31T23:59:59Z";
+    const OUT_OF_RANGE_TIME: &str = "9999-12-31T23:59:59Z";
 
     fn parse<K: DeserializeOwned>(object: &Value) -> Parsed<K> {
         serde_json::from_str(&object.to_string()).unwrap()
@@ -276,7 +276,7 @@ mod tests {
             })
         };
         let conditions = [
-            condition("late", json!(LAST_SECOND)),
+            condition("late", json!(OUT_OF_RANGE_TIME)),
             condition("ours", json!("2026-01-01T00:00:00Z")),
             condition("timeless", Value::Null),
         ];
@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn managed_fields_are_never_parsed() {
         let deep = format!("{}{{}}{}", r#"{"f:a":"#.repeat(1_000), "}".repeat(1_000));
-        let entry = format!(r#"{{"time": "{LAST_SECOND}", "fieldsV1": {deep}}}"#);
+        let entry = format!(r#"{{"time": "{OUT_OF_RANGE_TIME}", "fieldsV1": {deep}}}"#);
         let text = format!(r#"{{"metadata": {{"name": "a", "managedFields": [{entry}]}}, "spec": {{"order": 1}}}}"#);
         let group: Parsed<ServiceGroup> = serde_json::from_str(&text).unwrap();
         assert_eq!((group.fault, group.object.spec.order), (None, Some(1)));

@@ -860,7 +860,7 @@ mod tests {
     }
 
     #[test]
-    fn pool_order_is_lists_single_flat() {
+    fn pool_lists_precede_single_and_flat_pools() {
         let yaml = r"
 local:
   v4pool: {pool: 10.0.3.1-10.0.3.9, subnet: 10.0.3.0/24}

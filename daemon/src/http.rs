@@ -393,8 +393,8 @@ mod tests {
 
     /// A port below the ephemeral range. A free ephemeral port may be taken by another process a moment later.
     fn unique_port() -> u16 {
-        static NEXT: AtomicU16 = AtomicU16::new(21_000);
-        NEXT.fetch_add(1, Ordering::Relaxed)
+        static NEXT_PORT: AtomicU16 = AtomicU16::new(21_000);
+        NEXT_PORT.fetch_add(1, Ordering::Relaxed)
     }
 
     fn listen_flags() -> ListenFlags {

@@ -63,13 +63,13 @@ pub(crate) fn parse_group(yaml: &str) -> Group {
 }
 
 /// Valid groups from their names and specs.
-pub(crate) fn groups(specs: &[(&str, &str)]) -> BTreeMap<String, Group> {
+pub(crate) fn parse_groups(specs: &[(&str, &str)]) -> BTreeMap<String, Group> {
     specs
         .iter()
         .map(|(name, yaml)| ((*name).to_owned(), parse_group(yaml)))
         .collect()
 }
 
-pub(crate) fn apply_event<K: DeserializeOwned>(object: serde_json::Value) -> watcher::Event<K> {
+pub(crate) fn watch_apply_event<K: DeserializeOwned>(object: serde_json::Value) -> watcher::Event<K> {
     watcher::Event::Apply(serde_json::from_value(object).unwrap())
 }

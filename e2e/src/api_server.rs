@@ -103,7 +103,7 @@ impl SharedApiServer {
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 if let Ok(upstream) = connect_upstream(&namespaces) {
-                    tokio::spawn(relay(client, upstream));
+                    tokio::spawn(relay_connection(client, upstream));
                 }
             }
         });
@@ -278,7 +278,7 @@ fn connect_upstream(namespaces: &NamespaceHandles) -> Result<tokio::net::TcpStre
     Ok(tokio::net::TcpStream::from_std(connection)?)
 }
 
-async fn relay(mut client: tokio::net::TcpStream, mut upstream: tokio::net::TcpStream) {
+async fn relay_connection(mut client: tokio::net::TcpStream, mut upstream: tokio::net::TcpStream) {
     let _ = (client.set_nodelay(true), upstream.set_nodelay(true));
     let _ = copy_bidirectional(&mut client, &mut upstream).await;
 }

@@ -47,7 +47,7 @@ impl SpeakerConfig {
 
     /// Replaces `$NAME` by a value.
     #[must_use]
-    pub fn with(self, name: &str, value: &str) -> Self {
+    pub fn with_value(self, name: &str, value: &str) -> Self {
         Self(self.0.replace(&format!("${name}"), value))
     }
 
@@ -99,7 +99,9 @@ impl SpeakerConfig {
             if line.contains(&placeholder) {
                 for row in rows {
                     let line = Self(line.to_owned());
-                    let line = row.iter().fold(line, |line, (name, value)| line.with(name, value));
+                    let line = row
+                        .iter()
+                        .fold(line, |line, (name, value)| line.with_value(name, value));
                     filled.0 += &line.0;
                 }
             } else {
@@ -133,8 +135,8 @@ impl SpeakerConfig {
     /// Fills in a node's own `$IPV4` and `$IPV6`.
     #[must_use]
     pub fn for_node(self, node: &LabNode) -> Self {
-        self.with("IPV4", &node.ipv4.to_string())
-            .with("IPV6", &node.ipv6.to_string())
+        self.with_value("IPV4", &node.ipv4.to_string())
+            .with_value("IPV6", &node.ipv6.to_string())
     }
 }
 

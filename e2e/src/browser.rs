@@ -120,20 +120,20 @@ impl Browser {
         };
 
         let target = browser
-            .call("Target.createTarget", json!({"url": "about:blank"}))
+            .call_devtools("Target.createTarget", json!({"url": "about:blank"}))
             .await?;
         let attach = json!({"targetId": target["targetId"], "flatten": true});
-        let attached = browser.call("Target.attachToTarget", attach).await?;
+        let attached = browser.call_devtools("Target.attachToTarget", attach).await?;
         browser.session = attached["sessionId"].as_str().map(ToOwned::to_owned);
 
         for domain in ["Runtime.enable", "Log.enable", "Page.enable"] {
-            browser.call(domain, json!({})).await?;
+            browser.call_devtools(domain, json!({})).await?;
         }
         Ok(browser)
     }
 
     /// Calls a method of the protocol and returns its result.
-    pub async fn call(&mut self, method: &str, parameters: Value) -> Result<Value> {
+    pub async fn call_devtools(&mut self, method: &str, parameters: Value) -> Result<Value> {
         self.last_id += 1;
         let id = self.last_id;
         let mut request = json!({"id": id, "method": method, "params": parameters});
@@ -182,7 +182,7 @@ impl Browser {
     }
 
     pub async fn open(&mut self, url: &str) -> Result<()> {
-        let opened = self.call("Page.navigate", json!({"url": url})).await?;
+        let opened = self.call_devtools("Page.navigate", json!({"url": url})).await?;
         ensure!(opened["errorText"].is_null(), "{url}: {opened}");
         Ok(())
     }
@@ -190,7 +190,7 @@ impl Browser {
     /// The value of an expression in the page; a promise is waited for.
     pub async fn evaluate(&mut self, expression: &str) -> Result<Value> {
         let parameters = json!({"expression": expression, "awaitPromise": true, "returnByValue": true});
-        let result = self.call("Runtime.evaluate", parameters).await?;
+        let result = self.call_devtools("Runtime.evaluate", parameters).await?;
         let exception = &result["exceptionDetails"];
         ensure!(exception.is_null(), "{expression}: {exception}");
         Ok(result["result"]["value"].clone())
@@ -231,7 +231,7 @@ impl Browser {
         for kind in ["mousePressed", "mouseReleased"] {
             let event =
                 json!({"type": kind, "x": position["x"], "y": position["y"], "button": "left", "clickCount": 1});
-            self.call("Input.dispatchMouseEvent", event).await?;
+            self.call_devtools("Input.dispatchMouseEvent", event).await?;
         }
         Ok(())
     }
@@ -240,22 +240,24 @@ impl Browser {
         for kind in ["keyDown", "keyUp"] {
             let mut event = key_event(name);
             event["type"] = kind.into();
-            self.call("Input.dispatchKeyEvent", event).await?;
+            self.call_devtools("Input.dispatchKeyEvent", event).await?;
         }
         Ok(())
     }
 
     /// Types a text where the focus is.
     pub async fn type_text(&mut self, text: &str) -> Result<()> {
-        self.call("Input.insertText", json!({"text": text})).await.map(drop)
+        self.call_devtools("Input.insertText", json!({"text": text}))
+            .await
+            .map(drop)
     }
 
     /// Sets the window's width and its color scheme, `light` or `dark`.
     pub async fn set_viewport(&mut self, width: u32, scheme: &str) -> Result<()> {
         let size = json!({"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false});
-        self.call("Emulation.setDeviceMetricsOverride", size).await?;
+        self.call_devtools("Emulation.setDeviceMetricsOverride", size).await?;
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
-        self.call("Emulation.setEmulatedMedia", media).await.map(drop)
+        self.call_devtools("Emulation.setEmulatedMedia", media).await.map(drop)
     }
 
     /// Saves a screenshot of the page or the window to the directory `E2E_SCREENSHOTS`, if that is set.
@@ -267,7 +269,7 @@ impl Browser {
             self.evaluate("scrollTo(0, 0)").await?;
         }
         let parameters = json!({"format": "png", "captureBeyondViewport": is_full_page});
-        let screenshot = self.call("Page.captureScreenshot", parameters).await?;
+        let screenshot = self.call_devtools("Page.captureScreenshot", parameters).await?;
         let path = Path::new(&directory).join(format!("{name}.base64"));
         std::fs::write(path, screenshot["data"].as_str().context("no picture")?)?;
         Ok(())

@@ -338,7 +338,7 @@ async fn start_proxies(lab: &Lab, mode: ProxyMode) -> Result<()> {
         let description = format!("kube-proxy on {} is healthy", node.ns);
         wait_until(&description, Duration::from_secs(30), async || {
             // kube-proxy may crash when it sees its Node too soon (1.34.4), and a kubelet would start it again.
-            let exited = lab.take_required(&proxy_process_name(node), |process| !process.is_running());
+            let exited = lab.take_required_process(&proxy_process_name(node), |process| !process.is_running());
             if exited.is_some() {
                 start_proxy(lab, node)?;
             }

@@ -199,8 +199,8 @@ impl Lab {
         std::fs::write(opt_dir.join("kube-proxy.json"), proxy_config().to_string())?;
 
         let bird = SpeakerConfig::from_file("ebgp/node-bird.conf")?
-            .with("IPV4", &IPV4.to_string())
-            .with("IPV6", &IPV6.to_string());
+            .with_value("IPV4", &IPV4.to_string())
+            .with_value("IPV6", &IPV6.to_string());
         std::fs::write(opt_dir.join("bird.conf"), bird.text())?;
         std::fs::write(
             opt_dir.join("start"),

@@ -268,12 +268,12 @@ impl Lab {
 
     /// A client of the API server with the administrator's rights.
     pub fn client(&self) -> Client {
-        self.access().client.clone()
+        self.cluster_access().client.clone()
     }
 
     /// The administrator's kubeconfig, a path for programs that run in the lab.
     pub fn admin_kubeconfig(&self) -> &str {
-        &self.access().admin_kubeconfig
+        &self.cluster_access().admin_kubeconfig
     }
 
     /// The path at which this process sees a path of the lab's private `/run`.
@@ -396,7 +396,7 @@ impl Lab {
 
     /// Applies manifests (YAML or JSON), as the administrator, and returns what they name.
     pub async fn apply(&self, manifests: &str) -> Result<String> {
-        apply::apply_manifests(&self.access().client, manifests).await
+        apply::apply_manifests(&self.cluster_access().client, manifests).await
     }
 
     /// Starts a program that runs on in a namespace; what it prints goes to `NAME.log` among the logs.
@@ -476,7 +476,7 @@ impl Lab {
             .await
             .with_context(|| format!("a token of ServiceAccount {namespace}/{name}"))?;
         let token = response.status.context("a token request without a token")?.token;
-        Ok(self.access().token_kubeconfig(name, &token).to_string())
+        Ok(self.cluster_access().token_kubeconfig(name, &token).to_string())
     }
 
     /// Fetches `http://ADDRESS[:PORT]/…` from a namespace, over a new connection, within 5 s.
@@ -556,7 +556,7 @@ impl Lab {
     /// Ends the kube-proxy of a node at once. Its rules stay in the kernel.
     pub async fn kill_proxy(&self, node: &str) -> Result<()> {
         let name = control_plane::proxy_process_name(self.node(node)?);
-        let process = self.take_required(&name, |_| true);
+        let process = self.take_required_process(&name, |_| true);
         let process = process.with_context(|| format!("{name} does not run"))?;
         process.kill().await.map(|_| ())
     }
@@ -584,7 +584,7 @@ impl Lab {
     }
 
     /// Removes a process from the required ones if `predicate` accepts it, so that it may exit or be replaced.
-    pub(crate) fn take_required(&self, name: &str, predicate: impl Fn(&Process) -> bool) -> Option<Process> {
+    pub(crate) fn take_required_process(&self, name: &str, predicate: impl Fn(&Process) -> bool) -> Option<Process> {
         let mut required_processes = self.0.required_processes.lock().unwrap_or_else(PoisonError::into_inner);
         let index = required_processes
             .iter()
@@ -609,7 +609,7 @@ impl Lab {
         }
     }
 
-    fn access(&self) -> &ClusterAccess {
+    fn cluster_access(&self) -> &ClusterAccess {
         self.0.access.get().expect("set before the test gets hold of the lab")
     }
 

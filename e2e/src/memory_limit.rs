@@ -49,11 +49,11 @@ impl MemoryLimit {
     }
 
     /// A command line that stops before it runs the program, until [`MemoryLimit::attach`] continues it.
-    pub(crate) fn stopped_argv(program: &str) -> [&str; 4] {
+    pub(crate) fn paused_launch_argv(program: &str) -> [&str; 4] {
         ["sh", "-c", "kill -STOP $$; exec \"$0\"", program]
     }
 
-    /// Moves a process that was started with [`MemoryLimit::stopped_argv`] into the group, and continues it.
+    /// Moves a process that was started with [`MemoryLimit::paused_launch_argv`] into the group, and continues it.
     pub(crate) async fn attach(&self, process: &Process) -> Result<()> {
         let stat = format!("/proc/{}/stat", process.pid());
         wait_until("the program waits", Duration::from_secs(10), async || {

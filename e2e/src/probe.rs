@@ -115,7 +115,7 @@ impl TrafficProbe {
         }));
 
         let (stop, stopped) = oneshot::channel();
-        let target = ProbeTarget {
+        let target = TrafficTarget {
             protocol,
             server: SocketAddr::new(address, port),
             interval,
@@ -192,7 +192,7 @@ fn lock_log(log: &Mutex<ProbeLog>) -> std::sync::MutexGuard<'_, ProbeLog> {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct ProbeTarget {
+struct TrafficTarget {
     protocol: ProbeProtocol,
     server: SocketAddr,
     interval: Duration,
@@ -200,7 +200,7 @@ struct ProbeTarget {
 
 fn run_probe(
     namespaces: &NamespaceHandles,
-    target: ProbeTarget,
+    target: TrafficTarget,
     log: &Arc<Mutex<ProbeLog>>,
     stopped: oneshot::Receiver<()>,
 ) -> Result<()> {
@@ -217,7 +217,7 @@ fn run_probe(
 
 /// Sends numbered datagrams from one socket, and takes note of those that come back.
 async fn send_udp_flow(
-    target: ProbeTarget,
+    target: TrafficTarget,
     log: &Arc<Mutex<ProbeLog>>,
     mut stopped: oneshot::Receiver<()>,
 ) -> Result<()> {
@@ -287,7 +287,7 @@ pub fn enlarge_receive_buffer(socket: &UdpSocket) {
     let _ = nix::sys::socket::setsockopt(socket, nix::sys::socket::sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
 }
 
-async fn send_requests(target: ProbeTarget, log: &Arc<Mutex<ProbeLog>>, mut stopped: oneshot::Receiver<()>) {
+async fn send_requests(target: TrafficTarget, log: &Arc<Mutex<ProbeLog>>, mut stopped: oneshot::Receiver<()>) {
     let sessions = (0..SESSION_COUNT).filter(|_| target.protocol == ProbeProtocol::Sessions);
     let sessions = join_all(sessions.map(|_| open_connection(target.server))).await;
     let sessions: Vec<SharedConnection> = sessions
@@ -337,7 +337,7 @@ async fn open_connection(server: SocketAddr) -> Result<http::HttpConnection> {
 }
 
 /// Sends one request over a connection that is there, and returns the node that answered.
-async fn request_on_connection(target: ProbeTarget, session: &SharedConnection) -> Result<String> {
+async fn request_on_connection(target: TrafficTarget, session: &SharedConnection) -> Result<String> {
     let mut slot = session.lock().await;
     // The connection goes back when the answer is there.
     let mut connection = slot.take().context("it broke before")?;
@@ -348,7 +348,7 @@ async fn request_on_connection(target: ProbeTarget, session: &SharedConnection) 
 }
 
 /// Sends one request and returns the node that answered.
-async fn request_once(target: ProbeTarget) -> Result<String> {
+async fn request_once(target: TrafficTarget) -> Result<String> {
     match target.protocol {
         ProbeProtocol::Http | ProbeProtocol::Sessions => {
             let started = Instant::now();

@@ -265,7 +265,7 @@ impl Lab {
         let Some(limit) = limit else {
             return self.start_process(ns, name, [program.as_ref()], environment);
         };
-        let process = self.start_process(ns, name, MemoryLimit::stopped_argv(&program), environment)?;
+        let process = self.start_process(ns, name, MemoryLimit::paused_launch_argv(&program), environment)?;
         limit.attach(&process).await?;
         Ok(process)
     }

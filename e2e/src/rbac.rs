@@ -14,7 +14,7 @@ use crate::product::NAMESPACE;
 const SERVICE_ACCOUNTS: [&str; 4] = ["allocator", "lbnodeagent", "purelb-crds", "purelb-test"];
 
 /// The EndpointSlice of the API server, and the agents' DaemonSet.
-const FIXED_NAMES: [&str; 2] = ["kubernetes", "lbnodeagent"];
+const FIXED_OBJECT_NAMES: [&str; 2] = ["kubernetes", "lbnodeagent"];
 
 /// One kind of request that a `ServiceAccount` of the product made.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -111,7 +111,10 @@ fn parse_request(event: &Value) -> Option<ApiRequest> {
         resource,
         namespace: text(&object["namespace"]),
         // Services and events have arbitrary names.
-        name: if name.starts_with("purelb") || name.ends_with("purelb.io") || FIXED_NAMES.contains(&name.as_str()) {
+        name: if name.starts_with("purelb")
+            || name.ends_with("purelb.io")
+            || FIXED_OBJECT_NAMES.contains(&name.as_str())
+        {
             name
         } else {
             String::new()

@@ -84,7 +84,7 @@ impl ServiceChurn {
     }
 
     /// A few come, a few go; there are always more than addresses.
-    async fn step(&mut self) -> Result<()> {
+    async fn create_and_delete(&mut self) -> Result<()> {
         for _ in 0..3 {
             self.create().await?;
         }
@@ -94,7 +94,7 @@ impl ServiceChurn {
         Ok(())
     }
 
-    async fn audit(&self) -> Result<(Vec<Service>, BTreeSet<IpAddr>)> {
+    async fn audit_addresses(&self) -> Result<(Vec<Service>, BTreeSet<IpAddr>)> {
         let services = self.api.list(&ListParams::default()).await?.items;
         let used = check_allocations(&services, &[POOL])?;
         Ok((services, used))
@@ -103,10 +103,10 @@ impl ServiceChurn {
     /// Waits until the pool is full, or until only Services with a sharing key are pending.
     async fn wait_until_settled(&self, context: &str) -> Result<()> {
         // Audit first, so that waiting cannot hide a fault.
-        self.audit().await.with_context(|| context.to_owned())?;
+        self.audit_addresses().await.with_context(|| context.to_owned())?;
 
         let settled = wait_until("everybody is served who can be", WAIT_TIMEOUT, async || {
-            let (services, used) = self.audit().await?;
+            let (services, used) = self.audit_addresses().await?;
             let is_pending = |service: &&Service| service::is_load_balancer(service) && ingress(service).is_empty();
             let pending: Vec<&Service> = services.iter().filter(is_pending).collect();
             let has_sharing_key =
@@ -148,15 +148,15 @@ fn kill_at_any_request_keeps_ledger_consistent() -> Result<()> {
                 (None, _) => &[CutPoint::After],
             };
             for cut_point in cut_points.iter().copied() {
-                churn.step().await?;
+                churn.create_and_delete().await?;
                 proxy.arm(Some((record, cut_point)));
                 let allocator = start_allocator().await?;
                 // Services keep changing. If the allocator finishes before the cut point, it is killed while idle.
-                churn.step().await?;
+                churn.create_and_delete().await?;
                 let _ = tokio::time::timeout(Duration::from_secs(2), proxy.wait_for_cut()).await;
                 allocator.kill().await?;
                 churn
-                    .audit()
+                    .audit_addresses()
                     .await
                     .with_context(|| format!("cut {cut_point:?} record {record}"))?;
 
@@ -184,7 +184,7 @@ fn kill_at_any_request_keeps_ledger_consistent() -> Result<()> {
         }
 
         wait_until("the whole pool is in use", WAIT_TIMEOUT, async || {
-            let (_, used) = churn.audit().await?;
+            let (_, used) = churn.audit_addresses().await?;
             ensure!(used.len() == 12, "{used:?}");
             Ok(())
         })
@@ -203,24 +203,24 @@ async fn current_leader(lab: &Lab) -> Result<String> {
 
 #[test]
 fn leader_change_never_duplicates_addresses() -> Result<()> {
-    const LEASE: (&str, &str) = ("PURELB_ALLOCATOR_LEASE_DURATION", "3");
+    const LEASE_ENV: (&str, &str) = ("PURELB_ALLOCATOR_LEASE_DURATION", "3");
     Lab::run(LabOptions::one_node(), async |lab| {
         lab.install().await?;
         lab.apply(GROUP).await?;
         let mut churn = ServiceChurn::new(&lab);
         let mut replicas: Vec<Process> = Vec::new();
         for name in ["one", "two"] {
-            replicas.push(lab.start_allocator_replica(name, &[LEASE]).await?);
+            replicas.push(lab.start_allocator_replica(name, &[LEASE_ENV]).await?);
         }
 
         for round in 0..8 {
-            churn.step().await?;
+            churn.create_and_delete().await?;
             churn.wait_until_settled("a leader serves").await?;
             let name = current_leader(&lab).await?;
             let index = replicas.iter().position(|replica| replica.name() == name);
             let old = replicas.swap_remove(index.context("an unknown leader")?);
 
-            churn.step().await?;
+            churn.create_and_delete().await?;
             let stopped_at = Instant::now();
             // Rounds alternate between SIGKILL and a graceful stop.
             if round % 2 == 0 {
@@ -228,7 +228,7 @@ fn leader_change_never_duplicates_addresses() -> Result<()> {
             } else {
                 old.stop().await?;
             }
-            churn.step().await?;
+            churn.create_and_delete().await?;
 
             let new = wait_until("another leads", WAIT_TIMEOUT, async || {
                 let new = current_leader(&lab).await?;
@@ -248,7 +248,7 @@ fn leader_change_never_duplicates_addresses() -> Result<()> {
             );
 
             churn.wait_until_settled(&format!("after {name} was {ending}")).await?;
-            replicas.push(lab.start_allocator_replica(&name, &[LEASE]).await?);
+            replicas.push(lab.start_allocator_replica(&name, &[LEASE_ENV]).await?);
         }
         Ok(())
     })
@@ -256,7 +256,7 @@ fn leader_change_never_duplicates_addresses() -> Result<()> {
 
 #[test]
 fn isolated_leader_stops_before_successor_starts() -> Result<()> {
-    const LEASE: (&str, &str) = ("PURELB_ALLOCATOR_LEASE_DURATION", "4");
+    const LEASE_ENV: (&str, &str) = ("PURELB_ALLOCATOR_LEASE_DURATION", "4");
     Lab::run(LabOptions::one_node(), async |lab| {
         lab.install().await?;
         lab.apply(GROUP).await?;
@@ -264,12 +264,12 @@ fn isolated_leader_stops_before_successor_starts() -> Result<()> {
 
         let (proxy, kubeconfig) = start_api_proxy(&lab).await?;
         let old = lab
-            .start_allocator_replica("old", &[LEASE, ("KUBECONFIG", &kubeconfig)])
+            .start_allocator_replica("old", &[LEASE_ENV, ("KUBECONFIG", &kubeconfig)])
             .await?;
-        churn.step().await?;
+        churn.create_and_delete().await?;
         churn.wait_until_settled("the first serves").await?;
 
-        let new = lab.start_allocator_replica("new", &[LEASE]).await?;
+        let new = lab.start_allocator_replica("new", &[LEASE_ENV]).await?;
         proxy.arm(Some((1, CutPoint::Before)));
         wait_until("the other leads", WAIT_TIMEOUT, async || {
             let holder = current_leader(&lab).await?;
@@ -279,17 +279,17 @@ fn isolated_leader_stops_before_successor_starts() -> Result<()> {
         .await?;
         ensure!(old.log().contains("lost the Lease"), "{}", old.log());
 
-        churn.step().await?;
+        churn.create_and_delete().await?;
         churn.wait_until_settled("the second serves").await?;
 
         // The first comes back and waits.
         proxy.arm(None);
-        churn.step().await?;
+        churn.create_and_delete().await?;
         churn.wait_until_settled("both are there").await?;
         ensure!(current_leader(&lab).await? == "new", "the first took over again");
 
         new.stop().await?;
-        churn.step().await?;
+        churn.create_and_delete().await?;
         churn.wait_until_settled("the first leads again").await
     })
 }

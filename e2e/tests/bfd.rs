@@ -77,7 +77,7 @@ fn check_bfd_sessions(daemon: &str) -> Result<()> {
     })
 }
 
-struct Routers {
+struct BfdRouters {
     /// A router of another AS, a switch of the node's AS, and a route reflector that is two hops away. Each has BFD by
     /// IPv4 and IPv6.
     frr: Vec<BgpSpeaker>,
@@ -85,7 +85,7 @@ struct Routers {
     bird: BgpSpeaker,
 }
 
-async fn start_routers(lab: &Lab) -> Result<Routers> {
+async fn start_routers(lab: &Lab) -> Result<BfdRouters> {
     let node = lab.node("m")?;
     for (ns, host) in [("switch", 252), ("other", 253)] {
         // The IPv6 address has the same digits.
@@ -101,8 +101,8 @@ async fn start_routers(lab: &Lab) -> Result<Routers> {
         ("outside", "64515", "172.31.0.2"),
     ] {
         let mut config = SpeakerConfig::from_file("bfd/router.conf")?
-            .with("AS", autonomous_system)
-            .with("IPV4", ipv4);
+            .with_value("AS", autonomous_system)
+            .with_value("IPV4", ipv4);
         if ns == "router" {
             let remote = format!(" neighbor {} remote-as 64515\n", node.ipv4);
             let password = format!(" neighbor {} password {PASSWORD}\n", node.ipv4);
@@ -113,5 +113,5 @@ async fn start_routers(lab: &Lab) -> Result<Routers> {
 
     let config = SpeakerConfig::from_file("bfd/other-port.conf")?.for_node(node);
     let bird = lab.start_speaker(SpeakerKind::Bird, "other", &config).await?;
-    Ok(Routers { frr, bird })
+    Ok(BfdRouters { frr, bird })
 }

@@ -19,10 +19,10 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use crate::fixtures::{LONG_TIMEOUT, SEGMENT_GROUP, get_field, join_manifests, options_with_proxy};
 
 /// How long a node is cut off while a client opens connections.
-const CUT_DURATION: Duration = Duration::from_secs(10);
+const UNPLUG_DURATION: Duration = Duration::from_secs(10);
 const CONNECT_INTERVAL: Duration = Duration::from_millis(20);
 /// A slower response needed a retransmission of the first segment.
-const LATE_THRESHOLD: Duration = Duration::from_millis(900);
+const SLOW_RESPONSE_TIME: Duration = Duration::from_millis(900);
 const UDP_FLOWS: usize = 6;
 const BYPASS_TABLE: &str = "purelb-bypass";
 
@@ -126,7 +126,7 @@ fn agent_majority_marks_dead_pods_not_ready() -> Result<()> {
         wait_until("nothing goes to the dead Pod", LONG_TIMEOUT, async || {
             for _ in 0..20 {
                 let response = lab.http_get("w11", &format!("http://{ip}/")).await?;
-                ensure!(response.elapsed < LATE_THRESHOLD, "{:?}", response.elapsed);
+                ensure!(response.elapsed < SLOW_RESPONSE_TIME, "{:?}", response.elapsed);
             }
             Ok(())
         })
@@ -295,7 +295,7 @@ fn check_bypass(proxy: ProxyMode) -> Result<()> {
         );
         for flow in &with.flows {
             ensure!(
-                flow.longest_outage < CUT_DURATION / 2,
+                flow.longest_outage < UNPLUG_DURATION / 2,
                 "a flow stayed with a dead Pod: {flow}"
             );
         }
@@ -356,7 +356,7 @@ async fn measure_outage(lab: &Lab, name: &str, is_bypassed: bool) -> Result<Outa
 
     lab.unplug("w12").await?;
     let table_check = async {
-        sleep(CUT_DURATION / 2).await;
+        sleep(UNPLUG_DURATION / 2).await;
         let tables = list_tables(lab, "w11").await?;
         println!("{tables}");
         ensure!(
@@ -365,7 +365,7 @@ async fn measure_outage(lab: &Lab, name: &str, is_bypassed: bool) -> Result<Outa
         );
         Ok(())
     };
-    let (opened, table_check) = tokio::join!(open_connections(lab, CUT_DURATION, CONNECT_INTERVAL), table_check);
+    let (opened, table_check) = tokio::join!(open_connections(lab, UNPLUG_DURATION, CONNECT_INTERVAL), table_check);
     table_check?;
 
     let mut stats = opened?;
@@ -408,7 +408,7 @@ async fn open_connections(lab: &Lab, duration: Duration, period: Duration) -> Re
     };
     for outcome in join_all(opened).await {
         match outcome? {
-            (_, Some(elapsed)) => stats.late += usize::from(elapsed > LATE_THRESHOLD),
+            (_, Some(elapsed)) => stats.late += usize::from(elapsed > SLOW_RESPONSE_TIME),
             (opened_at, None) => {
                 stats.failed += 1;
                 stats.last_failure = opened_at;

@@ -46,7 +46,7 @@ async fn start_reflectors(lab: &Lab) -> Result<Vec<BgpSpeaker>> {
     let mut speakers = Vec::new();
     for (ns, ipv4, ipv6) in REFLECTORS {
         lab.add_host(ns, ipv4, ipv6).await?;
-        let config = config.clone().with("IPV4", &ipv4.to_string());
+        let config = config.clone().with_value("IPV4", &ipv4.to_string());
         speakers.push(lab.start_speaker(SpeakerKind::Bird, ns, &config).await?);
     }
     Ok(speakers)
@@ -71,12 +71,12 @@ async fn start_switches(lab: &Lab) -> Result<()> {
     .await?;
     for rack in &RACKS {
         let tor = SpeakerConfig::from_file("leaf-spine/tor.conf")?
-            .with("RACK_AS", &rack.autonomous_system.to_string())
-            .with("RACK_IPV4", rack.subnet_ipv4)
-            .with("RACK_IPV6", rack.subnet_ipv6)
-            .with("SPINE_IPV4", &rack.spine_ipv4.to_string())
-            .with("SPINE_IPV6", &rack.spine_ipv6.to_string())
-            .with("IPV4", &rack.ipv4.to_string());
+            .with_value("RACK_AS", &rack.autonomous_system.to_string())
+            .with_value("RACK_IPV4", rack.subnet_ipv4)
+            .with_value("RACK_IPV6", rack.subnet_ipv6)
+            .with_value("SPINE_IPV4", &rack.spine_ipv4.to_string())
+            .with_value("SPINE_IPV6", &rack.spine_ipv6.to_string())
+            .with_value("IPV4", &rack.ipv4.to_string());
         lab.start_speaker(SpeakerKind::Frr, rack.tor, &tor).await?;
     }
     Ok(())
@@ -164,11 +164,11 @@ fn frr_peers_with_two_routers_using_bfd() -> Result<()> {
         lab.start_speaker(
             SpeakerKind::Frr,
             "router2",
-            &config.clone().with("IPV4", "10.31.254.252"),
+            &config.clone().with_value("IPV4", "10.31.254.252"),
         )
         .await?;
         let frr = lab
-            .start_speaker(SpeakerKind::Frr, "router", &config.with("IPV4", "10.31.254.251"))
+            .start_speaker(SpeakerKind::Frr, "router", &config.with_value("IPV4", "10.31.254.251"))
             .await?;
 
         let config = SpeakerConfig::from_file("frr-bfd/node.conf")?;
@@ -267,9 +267,9 @@ fn leaf_spine_routes_between_two_racks() -> Result<()> {
             let number = rack.autonomous_system.to_string();
             for node in lab.nodes().iter().filter(|node| rack.contains(node)) {
                 let config = SpeakerConfig::from_file("leaf-spine/node.conf")?
-                    .with("RACK_AS", &number)
-                    .with("TOR_IPV4", &rack.ipv4.to_string())
-                    .with("TOR_IPV6", &rack.ipv6.to_string())
+                    .with_value("RACK_AS", &number)
+                    .with_value("TOR_IPV4", &rack.ipv4.to_string())
+                    .with_value("TOR_IPV6", &rack.ipv6.to_string())
                     .for_node(node);
                 speakers.push(lab.start_speaker(SpeakerKind::Bird, &node.ns, &config).await?);
                 let label = if number == "64601" { "rack=1" } else { "rack=2" };

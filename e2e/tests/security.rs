@@ -20,7 +20,7 @@
 //! - Create ServiceGroups in other namespaces: `out_of_scope_group_is_reported`.
 //! - Write control characters: `control_characters_become_spaces`, `sanitize_keeps_only_color_escapes`.
 //! - Fill the metrics with names: `series_are_removed_with_their_subject`.
-//! - Use the group of another namespace: `enforcement_confines_namespace_closes_groups`.
+//! - Use the group of another namespace: `enforced_binding_restricts_namespace_and_groups`.
 //! - Open many connections, or announce huge messages: `huge_gossip_frames_cost_no_memory`,
 //!   `stream_limits_do_not_block_members`.
 //! - Send invalid packets: `corpus_replays_without_panic`.

@@ -73,7 +73,7 @@ reportingInstance: nobody
 ";
 
 /// The chip of an address on the card of a node.
-fn chip_on_card(node: &str, ip: &str) -> String {
+fn node_shows_vip_js(node: &str, ip: &str) -> String {
     format!(
         "[...document.querySelectorAll('[data-node={node:?}] .chip.own')].some((it) => \
          it.textContent.startsWith({ip:?}))"
@@ -172,7 +172,7 @@ async fn use_every_panel(lab: &Lab, page: &mut Browser, owner: &str) -> Result<(
     page.type_text(&vip).await?;
     page.wait_for("document.querySelectorAll('.card.dim').length >= 1")
         .await?;
-    page.wait_for(&chip_on_card(owner, &vip)).await?;
+    page.wait_for(&node_shows_vip_js(owner, &vip)).await?;
     page.press_key("Escape").await?;
     page.wait_for("document.querySelectorAll('.card.dim').length === 0")
         .await?;
@@ -241,11 +241,11 @@ async fn check_markup_is_escaped(page: &mut Browser) -> Result<()> {
 /// The owner's cable is cut while the page watches.
 async fn check_failover_is_shown(lab: &Lab, page: &mut Browser, owner: &str, standby: &str) -> Result<()> {
     let vip = VIP.to_string();
-    page.wait_for(&chip_on_card(owner, &vip)).await?;
+    page.wait_for(&node_shows_vip_js(owner, &vip)).await?;
 
     lab.unplug("w11").await?;
-    page.wait_for(&chip_on_card(standby, &vip)).await?;
-    page.wait_for(&format!("!({})", chip_on_card(owner, &vip))).await?;
+    page.wait_for(&node_shows_vip_js(standby, &vip)).await?;
+    page.wait_for(&format!("!({})", node_shows_vip_js(owner, &vip))).await?;
 
     // The gap, in milliseconds.
     page.wait_for("/^\\d+ ms/.test(document.querySelector('#moves .gap-text')?.textContent)")
@@ -263,11 +263,11 @@ async fn check_failover_is_shown(lab: &Lab, page: &mut Browser, owner: &str, sta
     // The slider shows an earlier state, and then the present one.
     page.evaluate("goTo(millis(page.happened.find((it) => it.what === 'moved').time) - 500)")
         .await?;
-    page.wait_for(&chip_on_card(owner, &vip)).await?;
+    page.wait_for(&node_shows_vip_js(owner, &vip)).await?;
     page.wait_for("!document.querySelector('#past').hidden").await?;
     page.save_screenshot("past", true).await?;
     page.press_key("n").await?;
-    page.wait_for(&chip_on_card(standby, &vip)).await?;
+    page.wait_for(&node_shows_vip_js(standby, &vip)).await?;
     page.evaluate("document.querySelector('#when').focus()").await?;
     page.press_key("ArrowLeft").await?;
     page.wait_for("at !== null").await?;
@@ -275,7 +275,7 @@ async fn check_failover_is_shown(lab: &Lab, page: &mut Browser, owner: &str, sta
     page.wait_for("at === null").await?;
 
     lab.plug_in("w11").await?;
-    page.wait_for(&chip_on_card(owner, &vip)).await
+    page.wait_for(&node_shows_vip_js(owner, &vip)).await
 }
 
 /// Checks that nothing is wider than the window, and takes screenshots.
@@ -346,7 +346,7 @@ fn page_works_in_browser_and_shows_failover() -> Result<()> {
         let mut page = Browser::start(&lab, ROOT).await?;
         page.set_viewport(1280, "light").await?;
         page.open(&url).await?;
-        page.wait_for(&chip_on_card(&owner, &VIP.to_string())).await?;
+        page.wait_for(&node_shows_vip_js(&owner, &VIP.to_string())).await?;
 
         use_every_panel(&lab, &mut page, &owner).await?;
         check_markup_is_escaped(&mut page).await?;

@@ -24,7 +24,7 @@ endpoints: [{addresses: [192.0.2.9]}]
 ";
 
 /// Objects that only definitions without maxima accept.
-const TOO_LARGE_OBJECTS: &str = "
+const OUT_OF_RANGE_OBJECTS: &str = "
 apiVersion: purelb.io/v2
 kind: ServiceGroup
 metadata: {name: big, namespace: purelb}
@@ -48,15 +48,15 @@ async fn add_service(lab: &Lab, name: &str, group: &str) -> Result<()> {
     lab.apply(&service.to_string()).await.map(drop)
 }
 
-/// Stores [`TOO_LARGE_OBJECTS`] under definitions without the maxima, and restores the definitions.
-async fn store_too_large(lab: &Lab) -> Result<()> {
+/// Stores [`OUT_OF_RANGE_OBJECTS`] under definitions without the maxima, and restores the definitions.
+async fn store_out_of_range_objects(lab: &Lab) -> Result<()> {
     for (_, definition) in crds::manifest::definitions() {
         let text = json!(definition).to_string();
         lab.apply(&text.replace(r#""maximum":4294967295.0"#, r#""maximum":1e15"#))
             .await?;
     }
     wait_until("the numbers are stored", LONG_TIMEOUT, async || {
-        lab.apply(TOO_LARGE_OBJECTS).await
+        lab.apply(OUT_OF_RANGE_OBJECTS).await
     })
     .await?;
     lab.install().await
@@ -90,12 +90,12 @@ fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
         lab.wait_for_holders("10.31.200.1", Some("eth0"), &["m"], LONG_TIMEOUT)
             .await?;
         ensure!(
-            lab.apply(TOO_LARGE_OBJECTS).await.is_err(),
+            lab.apply(OUT_OF_RANGE_OBJECTS).await.is_err(),
             "the definitions have maxima"
         );
 
         // Running programs keep the last readable LBNodeAgent, and use a new group without the field.
-        store_too_large(&lab).await?;
+        store_out_of_range_objects(&lab).await?;
         wait_for_output(&lab, "get sg big -n purelb", &["spec.routes[0].med cannot be read"]).await?;
         wait_for_output(&lab, "get lbna default -n purelb", &["validLifetime cannot be read"]).await?;
         add_service(&lab, "routed", "big").await?;

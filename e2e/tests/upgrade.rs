@@ -80,13 +80,13 @@ spec:
     )
 }
 
-type ServiceAddresses = BTreeMap<String, BTreeSet<IpAddr>>;
+type AddressesByService = BTreeMap<String, BTreeSet<IpAddr>>;
 
 struct Rollout<'a> {
     lab: &'a Lab,
     programs: BTreeMap<&'static str, Process>,
     /// Addresses that Services must keep.
-    expected: ServiceAddresses,
+    expected: AddressesByService,
     connections: Vec<(IpAddr, OpenFlows)>,
     /// Programs replaced so far.
     replaced: u8,
@@ -110,7 +110,7 @@ async fn start_program(lab: &Lab, version: &ProductVersion, program: &str) -> Re
     Ok(agent)
 }
 
-async fn list_addresses(lab: &Lab) -> Result<ServiceAddresses> {
+async fn list_addresses(lab: &Lab) -> Result<AddressesByService> {
     let services = Api::<Service>::namespaced(lab.client(), "default");
     let services = services.list(&ListParams::default()).await?;
     let addresses = services
@@ -144,7 +144,7 @@ impl<'a> Rollout<'a> {
         let mut rollout = Self {
             lab,
             programs,
-            expected: ServiceAddresses::new(),
+            expected: AddressesByService::new(),
             connections: Vec::new(),
             replaced: 0,
         };

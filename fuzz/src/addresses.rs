@@ -95,12 +95,12 @@ fn check_response(query: &IpamQuery, texts: &[String]) {
             let reparsed: Vec<String> = response.addresses.iter().map(ToString::to_string).collect();
             assert_eq!(query.validate_response(&reparsed), Ok(response));
         }
-        Err(problem) => check_problem(&problem),
+        Err(problem) => check_error_length(&problem),
     }
 }
 
 /// Problems appear in conditions and events, so their length is bounded.
-fn check_problem(problem: &IpamError) {
+fn check_error_length(problem: &IpamError) {
     assert!(
         problem.to_string().len() <= 512 && problem.message_prefix().len() <= 512,
         "{problem}"
@@ -134,7 +134,7 @@ pub(crate) fn fuzz_netbox_response(bytes: &[u8]) {
 
     let page = match parse_response::<AddressPage>("http://netbox/", status, body) {
         Ok(page) => page,
-        Err(problem) => return check_problem(&problem),
+        Err(problem) => return check_error_length(&problem),
     };
     assert!(status.is_success());
 
@@ -146,7 +146,7 @@ pub(crate) fn fuzz_netbox_response(bytes: &[u8]) {
                 assert!(has_service_mark(&marked) && marked.contains(&mark) && marked.chars().count() <= 200);
                 assert_eq!(remove_mark(&marked, &mark), remove_mark(description, &mark));
             }
-            Err(problem) => check_problem(&problem),
+            Err(problem) => check_error_length(&problem),
         }
     }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use futures::FutureExt;
 use hmac::{Hmac, KeyInit, Mac};
 use lbnodeagent::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys};
-use lbnodeagent::liveness::members::admission::{FRAME_HEADER_LEN, FrameReader, MAX_FRAME_LEN, frame_len};
+use lbnodeagent::liveness::members::admission::{FRAME_HEADER_LEN, GossipReader, MAX_FRAME_LEN, frame_len};
 use lbnodeagent::liveness::members::{GossipKeys, MAX_META_LEN, NodeMeta};
 use memberlist::bytes::BytesMut;
 use memberlist::proto::{Data, EncryptionAlgorithm, Message, MessagesDecoder, ProtoDecoder, ProtoReader, SecretKey};
@@ -36,7 +36,7 @@ fn new_decoder() -> ProtoDecoder {
 
 /// Decrypted bytes of a stream, as memberlist gets them.
 fn decrypt_stream(stream: &[u8]) -> Option<Vec<u8>> {
-    let mut reader = FrameReader::new(stream);
+    let mut reader = GossipReader::new(stream);
     let decoder = new_decoder();
     let decoding = decoder.decode_from_reader::<_, TokioRuntime>(&mut reader);
     decoding
@@ -53,7 +53,7 @@ pub(crate) fn fuzz_stream(bytes: &[u8]) {
     assert!(length.is_none_or(|length| length <= MAX_FRAME_LEN + 28));
 
     // In pieces of any length.
-    let mut reader = FrameReader::new(bytes);
+    let mut reader = GossipReader::new(bytes);
     let mut passed: Vec<u8> = Vec::new();
     let chunk_size = bytes.last().map_or(1, |byte| usize::from(*byte) + 1);
     let mut buffer = vec![0; chunk_size];
@@ -104,7 +104,7 @@ pub(crate) fn fuzz_packet(bytes: &[u8]) {
 }
 
 /// Metadata of a node.
-pub(crate) fn fuzz_meta(bytes: &[u8]) {
+pub(crate) fn fuzz_node_metadata(bytes: &[u8]) {
     let Ok(meta) = NodeMeta::decode(bytes) else { return };
     assert!(meta.subnets.len() * 5 <= bytes.len());
     assert!(

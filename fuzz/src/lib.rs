@@ -70,7 +70,7 @@ pub const TARGETS: [FuzzTarget; 16] = [
     },
     FuzzTarget {
         name: "gossip_meta",
-        check: gossip::fuzz_meta,
+        check: gossip::fuzz_node_metadata,
     },
     FuzzTarget {
         name: "gossip_packet",

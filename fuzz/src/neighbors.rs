@@ -7,8 +7,8 @@ use futures::FutureExt;
 use lbnodeagent::bgp::client::query_sessions;
 use lbnodeagent::bgp::status::{DaemonKind, daemon_status, unadvertised_causes};
 use lbnodeagent::vips::neighbor::frame::{
-    Mac, arp_probe, dad_solicitation, gratuitous_arp_reply, gratuitous_arp_request, parse_claim, unicast_solicitation,
-    unsolicited_na,
+    Mac, arp_probe, dad_solicitation, gratuitous_arp_reply, gratuitous_arp_request, parse_address_claim,
+    unicast_solicitation, unsolicited_na,
 };
 
 /// The agent reads only the start of a frame.
@@ -16,8 +16,8 @@ const CAPTURE_BYTES: usize = 128;
 
 /// A frame's claim consists of bytes of the frame, and the agent's own frames claim the intended address.
 pub(crate) fn fuzz_frame(bytes: &[u8]) {
-    let claimed = parse_claim(bytes);
-    assert_eq!(parse_claim(&bytes[..bytes.len().min(CAPTURE_BYTES)]), claimed);
+    let claimed = parse_address_claim(bytes);
+    assert_eq!(parse_address_claim(&bytes[..bytes.len().min(CAPTURE_BYTES)]), claimed);
     if let Some((ip, mac)) = claimed {
         let octets = match ip {
             IpAddr::V4(ip) => ip.octets().to_vec(),
@@ -26,7 +26,7 @@ pub(crate) fn fuzz_frame(bytes: &[u8]) {
         assert!(bytes.windows(6).any(|part| part == mac));
         assert!(bytes.windows(octets.len()).any(|part| part == octets));
         // Padding by the driver does not change the claim.
-        assert!(bytes.len() < 86 || parse_claim(&[bytes, &[0; 18]].concat()) == claimed);
+        assert!(bytes.len() < 86 || parse_address_claim(&[bytes, &[0; 18]].concat()) == claimed);
     }
 
     let mut padded = [0; 38];
@@ -37,23 +37,26 @@ pub(crate) fn fuzz_frame(bytes: &[u8]) {
     let v6 = Ipv6Addr::from(*padded[16..].first_chunk::<16>().unwrap());
 
     let claims_v4 = (!v4.is_unspecified()).then_some((v4.into(), mac));
-    assert_eq!(parse_claim(&gratuitous_arp_request(mac, v4)), Some((v4.into(), mac)));
-    assert_eq!(parse_claim(&gratuitous_arp_reply(mac, v4)), claims_v4);
     assert_eq!(
-        parse_claim(&arp_probe(mac, v4, Some(other_mac))),
+        parse_address_claim(&gratuitous_arp_request(mac, v4)),
+        Some((v4.into(), mac))
+    );
+    assert_eq!(parse_address_claim(&gratuitous_arp_reply(mac, v4)), claims_v4);
+    assert_eq!(
+        parse_address_claim(&arp_probe(mac, v4, Some(other_mac))),
         Some((v4.into(), mac))
     );
     assert_eq!(
-        parse_claim(&unsolicited_na(mac, v6, mac[0] == 0)),
+        parse_address_claim(&unsolicited_na(mac, v6, mac[0] == 0)),
         Some((v6.into(), mac))
     );
     assert_eq!(
-        parse_claim(&dad_solicitation(mac, v6, Some(other_mac))),
+        parse_address_claim(&dad_solicitation(mac, v6, Some(other_mac))),
         Some((v6.into(), mac))
     );
     // A host that asks from an address of its own claims nothing.
     assert_eq!(
-        parse_claim(&unicast_solicitation(mac, Ipv6Addr::LOCALHOST, v6, other_mac)),
+        parse_address_claim(&unicast_solicitation(mac, Ipv6Addr::LOCALHOST, v6, other_mac)),
         None
     );
 }

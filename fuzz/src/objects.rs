@@ -15,7 +15,7 @@ use decisions::allocation::node_reports::{NodeReport, NodeReports};
 use decisions::allocation::request::{AddressRequest, ParsedService, parse_service};
 use decisions::placement::api_cache::node;
 use decisions::placement::endpoint_slice;
-use decisions::placement::endpoint_slice::NodeId;
+use decisions::placement::endpoint_slice::NodeNameHash;
 use k8s_openapi::api::core::v1::{Service, ServiceStatus};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -71,7 +71,7 @@ fn check_service(json: &[u8]) {
     let Ok(SlimService(service)) = serde_json::from_slice(json) else {
         return;
     };
-    check_bounds(&service);
+    check_service_limits(&service);
     let written = serde_json::to_vec(&service).expect("what was read from JSON can be written");
     let SlimService(reparsed) = serde_json::from_slice(&written).expect("and read again");
     assert_eq!(serde_json::to_vec(&reparsed).unwrap(), written);
@@ -90,7 +90,7 @@ fn check_service(json: &[u8]) {
         }
     }
 
-    check_record(&service);
+    check_granted_record(&service);
     check_conflicts(&service);
     assert!(allocated_from(&service).all(|name| !name.is_empty() && name.trim() == name));
     assert!(reserved_in(&service).count() <= service.metadata.finalizers.iter().flatten().count());
@@ -101,7 +101,7 @@ fn assert_round_trip<T: Debug + PartialEq>(read: &T, written: &T) {
 }
 
 /// The parsed Service stays within the documented limits.
-fn check_bounds(service: &Service) {
+fn check_service_limits(service: &Service) {
     let annotations = service.metadata.annotations.iter().flatten();
     assert!(annotations.clone().count() <= WRITTEN_BY_AUTHORS.len() + WRITTEN_BY_US.len() + 8);
     for (key, value) in annotations {
@@ -164,7 +164,7 @@ fn with_condition(service: &Service, condition: Condition) -> Service {
     }
 }
 
-fn check_record(service: &Service) {
+fn check_granted_record(service: &Service) {
     if let Some(granted) = Granted::read(service) {
         assert!(granted.addresses.iter().all(|(ip, _)| granted.contains(*ip)));
         assert!(granted.groups().len() <= granted.addresses.len());
@@ -248,11 +248,11 @@ pub(crate) fn fuzz_service_group(bytes: &[u8]) {
 
 /// An EndpointSlice in JSON. The cached form agrees with the full object.
 pub(crate) fn fuzz_endpoint_slice(bytes: &[u8]) {
-    let Ok(wire) = serde_json::from_slice::<endpoint_slice::WireSlice>(bytes) else {
+    let Ok(wire) = serde_json::from_slice::<endpoint_slice::SlimEndpointSlice>(bytes) else {
         return;
     };
     let cached: Arc<endpoint_slice::CachedSlice> = wire.into();
-    let usable = &cached.usable;
+    let usable = &cached.endpoints;
     assert!(usable.addresses.len() <= 128);
     assert!(usable.has_usable || (usable.ready.is_empty() && usable.serving.is_empty()));
 
@@ -260,8 +260,8 @@ pub(crate) fn fuzz_endpoint_slice(bytes: &[u8]) {
         return;
     };
 
-    let ready: BTreeSet<NodeId> = usable.ready.iter().copied().collect();
-    let serving: BTreeSet<NodeId> = usable.serving.iter().copied().collect();
+    let ready: BTreeSet<NodeNameHash> = usable.ready.iter().copied().collect();
+    let serving: BTreeSet<NodeNameHash> = usable.serving.iter().copied().collect();
     assert_eq!(ready, endpoint_nodes(&full, |ready, _| ready));
     assert_eq!(serving, endpoint_nodes(&full, |ready, serving| !ready && serving));
     let labels = full.metadata.labels.as_ref();
@@ -270,7 +270,7 @@ pub(crate) fn fuzz_endpoint_slice(bytes: &[u8]) {
 }
 
 /// The nodes of the endpoints whose conditions `ready` and `serving` satisfy `predicate`.
-fn endpoint_nodes(full: &EndpointSlice, predicate: fn(bool, bool) -> bool) -> BTreeSet<NodeId> {
+fn endpoint_nodes(full: &EndpointSlice, predicate: fn(bool, bool) -> bool) -> BTreeSet<NodeNameHash> {
     let endpoints = full.endpoints.iter().filter(|endpoint| {
         let conditions = endpoint.conditions.as_ref();
         let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
@@ -278,13 +278,13 @@ fn endpoint_nodes(full: &EndpointSlice, predicate: fn(bool, bool) -> bool) -> BT
         predicate(ready, serving)
     });
     endpoints
-        .filter_map(|endpoint| endpoint.node_name.as_deref().map(NodeId::from_name))
+        .filter_map(|endpoint| endpoint.node_name.as_deref().map(NodeNameHash::from_name))
         .collect()
 }
 
 /// A Node in JSON.
 pub(crate) fn fuzz_node(bytes: &[u8]) {
-    let Ok(wire) = serde_json::from_slice::<node::WireNode>(bytes) else {
+    let Ok(wire) = serde_json::from_slice::<node::SlimNode>(bytes) else {
         return;
     };
     let cached: Arc<node::CachedNode> = wire.into();

@@ -26,10 +26,10 @@ use proptest::sample::select;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-const TIME: &str = "2026-01-01T00:00:00Z";
+const EXAMPLE_TIME: &str = "2026-01-01T00:00:00Z";
 /// Times that the API server stores. Go writes its zero time as null.
 const EDGE_TIMES: [Option<&str>; 6] = [
-    Some(TIME),
+    Some(EXAMPLE_TIME),
     Some("0000-01-01T00:00:00Z"),
     Some("9999-12-30T00:00:00Z"),
     Some("9999-12-31T23:59:59Z"),
@@ -131,7 +131,7 @@ fn schema_from_example(example: &Value) -> Value {
         }
         Value::Array(items) => json!({"type": "array", "items": schema_from_example(&items[0])}),
         Value::Number(_) => json!({"type": "integer", "format": "int32", "example": example}),
-        Value::String(text) if text == TIME => json!({"type": "string", "format": "date-time"}),
+        Value::String(text) if text == EXAMPLE_TIME => json!({"type": "string", "format": "date-time"}),
         Value::String(_) => json!({"type": "string", "example": example}),
         Value::Bool(_) | Value::Null => json!({"type": "boolean"}),
     }
@@ -140,7 +140,7 @@ fn schema_from_example(example: &Value) -> Value {
 /// The kinds of Kubernetes that the programs read, each with an example.
 fn kubernetes_examples() -> Vec<(&'static str, Value)> {
     let conditions = json!([{
-        "type": "Ready", "status": "True", "reason": "A", "message": "a", "lastTransitionTime": TIME,
+        "type": "Ready", "status": "True", "reason": "A", "message": "a", "lastTransitionTime": EXAMPLE_TIME,
         "observedGeneration": 1,
     }]);
     let pod = json!({"nodeName": "a", "containers": [{"name": "a", "image": "a", "ports": [{"containerPort": 80}]}]});
@@ -167,7 +167,7 @@ fn kubernetes_examples() -> Vec<(&'static str, Value)> {
     });
 
     let node = json!({
-        "spec": {"podCIDRs": ["10.244.0.0/24"], "taints": [{"key": "a", "effect": "NoExecute", "timeAdded": TIME}]},
+        "spec": {"podCIDRs": ["10.244.0.0/24"], "taints": [{"key": "a", "effect": "NoExecute", "timeAdded": EXAMPLE_TIME}]},
         "status": {
             "addresses": [{"type": "InternalIP", "address": "10.0.0.101"}], "conditions": conditions,
             "daemonEndpoints": {"kubeletEndpoint": {"Port": 1}},
@@ -175,11 +175,11 @@ fn kubernetes_examples() -> Vec<(&'static str, Value)> {
     });
 
     let event = json!({
-        "eventTime": TIME, "deprecatedLastTimestamp": TIME, "series": {"count": 2, "lastObservedTime": TIME},
+        "eventTime": EXAMPLE_TIME, "deprecatedLastTimestamp": EXAMPLE_TIME, "series": {"count": 2, "lastObservedTime": EXAMPLE_TIME},
         "note": "a",
         "reportingController": "purelb-allocator", "regarding": {"kind": "Service", "namespace": "team", "name": "old"},
     });
-    let lease = json!({"spec": {"holderIdentity": "a", "leaseDurationSeconds": 10, "renewTime": TIME}});
+    let lease = json!({"spec": {"holderIdentity": "a", "leaseDurationSeconds": 10, "renewTime": EXAMPLE_TIME}});
 
     vec![
         ("Service", service),
@@ -191,7 +191,7 @@ fn kubernetes_examples() -> Vec<(&'static str, Value)> {
         ),
         (
             "Pod",
-            json!({"spec": pod, "status": {"startTime": TIME, "conditions": conditions}}),
+            json!({"spec": pod, "status": {"startTime": EXAMPLE_TIME, "conditions": conditions}}),
         ),
         ("Deployment", workload.clone()),
         ("DaemonSet", workload),
@@ -216,7 +216,7 @@ fn arbitrary_objects() -> impl Strategy<Value = Vec<(String, Value)>> {
     );
 
     let metadata = schema_from_example(&json!({
-        "deletionTimestamp": TIME, "managedFields": [{"time": TIME}], "finalizers": ["a"],
+        "deletionTimestamp": EXAMPLE_TIME, "managedFields": [{"time": EXAMPLE_TIME}], "finalizers": ["a"],
         "labels": {"kubernetes.io/service-name": "old"}, "annotations": {"purelb.io/addresses": "10.0.0.1"},
     }));
     let objects = schemas.into_iter().enumerate().map(|(number, (kind, schema))| {
@@ -237,10 +237,10 @@ fn arbitrary_objects() -> impl Strategy<Value = Vec<(String, Value)>> {
 }
 
 /// A group, a Service that has its address, and one that needs one.
-fn bystander_objects() -> Vec<(String, Value)> {
+fn unaffected_objects() -> Vec<(String, Value)> {
     let metadata = |namespace: &str, name: &str| {
         let annotations = json!({"purelb.io/service-group": "good"});
-        json!({"namespace": namespace, "name": name, "creationTimestamp": TIME, "annotations": annotations})
+        json!({"namespace": namespace, "name": name, "creationTimestamp": EXAMPLE_TIME, "annotations": annotations})
     };
 
     let pool = json!({"pool": "198.51.100.1-198.51.100.9", "subnet": "198.51.100.0/24"});
@@ -248,7 +248,7 @@ fn bystander_objects() -> Vec<(String, Value)> {
         json!({"type": "LoadBalancer", "clusterIP": "10.96.0.1", "ipFamilies": ["IPv4"], "ports": [{"port": 80}]});
     let granted = json!({
         "type": "purelb.io/Granted", "status": "True", "reason": "Local", "message": "198.51.100.1 from good",
-        "lastTransitionTime": TIME,
+        "lastTransitionTime": EXAMPLE_TIME,
     });
     let status = json!({"loadBalancer": {"ingress": [{"ip": "198.51.100.1"}]}, "conditions": [granted]});
 
@@ -285,7 +285,10 @@ impl StoredObjects {
         list.items.into_iter().map(Parsed::into_marked).collect()
     }
 
-    fn events<K: Resource + Clone + DeserializeOwned + Debug>(&self, kind: &str) -> impl Iterator<Item = Event<K>> {
+    fn watch_events<K: Resource + Clone + DeserializeOwned + Debug>(
+        &self,
+        kind: &str,
+    ) -> impl Iterator<Item = Event<K>> {
         let listed = self.list(kind).into_iter().map(Event::InitApply);
         [Event::Init].into_iter().chain(listed).chain([Event::InitDone])
     }
@@ -303,27 +306,27 @@ fn check_allocator(stored: &StoredObjects) {
     let mut controller = Controller::new(settings, AllocatorMetrics::default());
 
     let node = |node: &Node| (from_node(node), node.labels().clone());
-    let mut inputs: Vec<Input> = stored.events("Service").map(Input::Service).collect();
-    inputs.extend(stored.events("ServiceGroup").map(Input::ServiceGroup));
-    inputs.extend(stored.events("LBNodeAgent").map(Input::LBNodeAgent));
+    let mut inputs: Vec<Input> = stored.watch_events("Service").map(Input::Service).collect();
+    inputs.extend(stored.watch_events("ServiceGroup").map(Input::ServiceGroup));
+    inputs.extend(stored.watch_events("LBNodeAgent").map(Input::LBNodeAgent));
     inputs.extend(
         stored
-            .events("Node")
+            .watch_events("Node")
             .map(|event| Input::Node(to_named_event(event, node))),
     );
     inputs.extend(
         stored
-            .events("LBNode")
+            .watch_events("LBNode")
             .map(|event| Input::LBNode(to_named_event(event, NodeReport::from_lbnode))),
     );
     inputs.extend(
         stored
-            .events("EndpointSlice")
+            .watch_events("EndpointSlice")
             .map(|event| Input::ApiServerEndpoints(to_named_event(event, from_endpoint_slice))),
     );
     inputs.extend(
         stored
-            .events("ServiceCIDR")
+            .watch_events("ServiceCIDR")
             .map(|event| Input::ServiceCidr(to_named_event(event, from_service_cidr))),
     );
 
@@ -349,22 +352,22 @@ fn check_allocator(stored: &StoredObjects) {
 fn check_agent(stored: &StoredObjects) {
     let mut cache = ApiCache::new("a", "purelb");
     stored
-        .events("Service")
+        .watch_events("Service")
         .for_each(|event| cache.apply_event(WatchEvent::Service(event)));
     stored
-        .events("ServiceGroup")
+        .watch_events("ServiceGroup")
         .for_each(|event| cache.apply_event(WatchEvent::Group(event)));
     stored
-        .events("LBNodeAgent")
+        .watch_events("LBNodeAgent")
         .for_each(|event| cache.apply_event(WatchEvent::Agent(event)));
     stored
-        .events("Node")
+        .watch_events("Node")
         .for_each(|event| cache.apply_event(WatchEvent::Node(event)));
     stored
-        .events("EndpointSlice")
+        .watch_events("EndpointSlice")
         .for_each(|event| cache.apply_event(WatchEvent::Slice(event)));
 
-    assert!(cache.is_ready() && cache.groups().contains_key("good"));
+    assert!(cache.is_synced() && cache.groups().contains_key("good"));
     assert!(
         cache
             .managed_services()
@@ -375,7 +378,7 @@ fn check_agent(stored: &StoredObjects) {
 
 fn check_plugin(stored: &StoredObjects) {
     let cluster = ClusterSnapshot {
-        now: TIME.parse().unwrap(),
+        now: EXAMPLE_TIME.parse().unwrap(),
         services: stored
             .list("Service")
             .into_iter()
@@ -409,7 +412,7 @@ proptest! {
 
     #[test]
     fn accepted_object_stops_no_other_service(arbitrary in arbitrary_objects()) {
-        let stored = StoredObjects([arbitrary, bystander_objects()].concat());
+        let stored = StoredObjects([arbitrary, unaffected_objects()].concat());
         check_allocator(&stored);
         check_agent(&stored);
         check_plugin(&stored);

@@ -38,7 +38,7 @@ pub struct ClusterSnapshot {
     /// All Services, reduced to what the programs read of them.
     pub services: Vec<Service>,
     /// EndpointSlices, reduced to the nodes with endpoints.
-    pub slices: Vec<endpoint_slice::WireSlice>,
+    pub slices: Vec<endpoint_slice::SlimEndpointSlice>,
     pub api_server_ips: Vec<IpAddr>,
     /// The networks of cluster IPs, by the name of their `ServiceCIDR`.
     pub service_networks: BTreeMap<String, Vec<IpNet>>,
@@ -216,7 +216,7 @@ impl ClusterSnapshot {
     }
 
     /// Whether an object is in the install namespace.
-    pub(crate) fn is_installed(&self, object: &impl Resource) -> bool {
+    pub(crate) fn in_install_namespace(&self, object: &impl Resource) -> bool {
         object.meta().namespace.as_ref() == Some(&self.namespace)
     }
 
@@ -261,7 +261,7 @@ pub fn component_label(pod: &Pod) -> Option<&str> {
     component.map(String::as_str)
 }
 
-pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
+pub(crate) fn pod_node(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref()
 }
 

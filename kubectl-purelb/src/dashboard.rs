@@ -22,11 +22,11 @@ pub(crate) const MAX_NODES: usize = 1_000;
 pub const MAX_VIPS: usize = 5_000;
 pub(crate) const MAX_GROUPS: usize = 200;
 /// Cells of the maps of all groups together.
-pub(crate) const MAX_TOTAL_CELLS: usize = 32 * 1024;
+pub(crate) const MAX_USAGE_CELLS: usize = 32 * 1024;
 /// Addresses with a timeline.
 pub const MAX_TIMELINES: usize = 400;
 /// Spans of all timelines together.
-pub const MAX_SPANS: usize = 4_000;
+pub const MAX_OWNER_SPANS: usize = 4_000;
 pub const MAX_RECENT_EVENTS: usize = 200;
 /// Names in a list, such as the Services that share an address.
 const MAX_LISTED_NAMES: usize = 8;
@@ -181,7 +181,7 @@ pub struct GroupCard {
     /// Problem, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    pub maps: Vec<pools::RangeCells>,
+    pub maps: Vec<pools::UsageCells>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -445,7 +445,7 @@ fn build_groups(view: &ClusterView<'_>, omitted: &mut OmittedCounts) -> Vec<Grou
     let mut rows = pools::list_pools(view, &pools::PoolsArgs::default()).groups;
     omitted.groups = truncate_list(&mut rows, MAX_GROUPS);
     let services_by_address = view.services_by_address();
-    let mut cells_left = MAX_TOTAL_CELLS;
+    let mut cells_left = MAX_USAGE_CELLS;
 
     let build_card = |row: pools::GroupRow| {
         let mut maps = Vec::new();
@@ -455,7 +455,7 @@ fn build_groups(view: &ClusterView<'_>, omitted: &mut OmittedCounts) -> Vec<Grou
             if cells_left < pools::MAX_RANGE_CELLS {
                 break;
             }
-            let cells = pools::build_cells(view, &row.name, pool, &services_by_address);
+            let cells = pools::build_usage_cells(view, &row.name, pool, &services_by_address);
             cells_left = cells_left.saturating_sub(cells.cells.len());
             maps.push(cells);
         }
@@ -535,7 +535,7 @@ fn build_timelines(
     timelines.sort_by_key(|(ip, timeline)| (std::cmp::Reverse(timeline.last_change), *ip));
     omitted.timelines = truncate_list(&mut timelines, MAX_TIMELINES);
 
-    let spans_per_timeline = MAX_SPANS / timelines.len().max(1);
+    let spans_per_timeline = MAX_OWNER_SPANS / timelines.len().max(1);
     let finish = |(address, builder): (IpAddr, TimelineBuilder)| {
         let first = builder.spans.len().saturating_sub(spans_per_timeline.max(2));
         OwnerTimeline {

@@ -59,7 +59,7 @@ const PAGE_HTML: &str = include_str!("ui/page.html");
 const PAGE_CSS: &str = include_str!("ui/page.css");
 const PAGE_SCRIPT: &str = include_str!("ui/page.js");
 
-const X_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 type ResponseBody = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -149,7 +149,7 @@ impl SnapshotCache {
     }
 
     /// Waits until a client wants data.
-    pub async fn wait_for_demand(&self) {
+    pub async fn wait_for_request(&self) {
         loop {
             let is_recent = self
                 .last_request
@@ -406,7 +406,7 @@ impl ServerState {
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         headers.insert(X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
         headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-        headers.insert(X_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+        headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
         headers
             .entry(CONTENT_SECURITY_POLICY)
             .or_insert(HeaderValue::from_static("default-src 'none'; frame-ancestors 'none'"));
@@ -426,7 +426,7 @@ impl ServerState {
     }
 
     /// Runs a query on the latest snapshot. It can take long in a large cluster, so it runs on another thread.
-    async fn query_view<T: Serialize>(
+    async fn query_snapshot<T: Serialize>(
         &self,
         query: impl FnOnce(&ClusterView<'_>) -> Result<T> + Send + 'static,
     ) -> Response<ResponseBody> {
@@ -448,7 +448,7 @@ impl ServerState {
 
     async fn serve_explain(&self, target: String) -> Response<ResponseBody> {
         let namespace = self.cache.namespace.clone();
-        self.query_view(move |view| {
+        self.query_snapshot(move |view| {
             let explanations = explain::explain_target(view, &target, &namespace)?;
             // The same as `explain -o json`.
             let text = render_as(&explanations, OutputFormat::Json, TextStyle::default())?;
@@ -458,7 +458,8 @@ impl ServerState {
     }
 
     async fn serve_drain_simulation(&self, node: String) -> Response<ResponseBody> {
-        self.query_view(move |view| nodes::simulate_drain(view, &node)).await
+        self.query_snapshot(move |view| nodes::simulate_drain(view, &node))
+            .await
     }
 
     /// Sends an event after each read: `page` if the content changed, `seen` if not, and `trouble` if the read failed.

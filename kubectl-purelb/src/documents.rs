@@ -11,7 +11,7 @@ use serde_saphyr::Error;
 const MANIFEST_EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 /// A file in a directory that is not valid YAML, such as a template, is only reported if it contains one of these
 /// words.
-const RELEVANT_WORDS: [&str; 6] = ["cilium", "kube-vip", "kubevip", "loadbalancer", "metallb", "purelb"];
+const BALANCER_KEYWORDS: [&str; 6] = ["cilium", "kube-vip", "kubevip", "loadbalancer", "metallb", "purelb"];
 /// Signs of common causes of YAML errors, each with its advice.
 const YAML_ERROR_HINTS: [(&str, &str); 3] = [
     ("{{", ". If it is a template, render it first"),
@@ -111,7 +111,7 @@ impl InputFiles {
             Ok(values) => self.add_documents(&file, values, true),
             Err(error) => {
                 let text = text.to_lowercase();
-                if RELEVANT_WORDS.iter().any(|word| text.contains(word)) {
+                if BALANCER_KEYWORDS.iter().any(|word| text.contains(word)) {
                     self.unreadable.push((file, error.to_string()));
                 }
             }

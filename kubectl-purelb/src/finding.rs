@@ -31,7 +31,7 @@ pub fn preinstall_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = installation::check_prerequisites(view);
     findings.extend(nodes::check_kube_proxy(view));
     if view.cluster.has_crds {
-        findings.extend(groups::check_out_of_scope(view));
+        findings.extend(groups::check_ignored_groups(view));
         findings.extend(services::check_purelb_takeover(view));
     }
     findings.sort();

@@ -77,12 +77,12 @@ pub fn import_files(files: &InputFiles, options: &ImportOptions) -> ImportResult
         .documents
         .iter()
         .filter(|document| seen.insert(document.value.to_string()));
-    let objects: Vec<Value> = objects.map(object_or_named_values).collect();
+    let objects: Vec<Value> = objects.map(document_to_object).collect();
     convert_objects(&objects, true, draft, options)
 }
 
 /// The object of a document. One without a kind, such as the values of a chart, is named after its file for remarks.
-fn object_or_named_values(document: &YamlDocument) -> Value {
+fn document_to_object(document: &YamlDocument) -> Value {
     let value = &document.value;
     if value.get("kind").is_some_and(Value::is_string) {
         return value.clone();

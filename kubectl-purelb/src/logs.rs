@@ -13,7 +13,7 @@ use kube::{Client, ResourceExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::cluster::{component_label, error_message, node_of, parse_service_key};
+use crate::cluster::{component_label, error_message, parse_service_key, pod_node};
 use crate::program_state::pod_containers;
 use crate::render::{join_first, sanitize};
 use crate::view::ClusterView;
@@ -124,7 +124,7 @@ impl LogMerger {
 
 /// Source of a line: the node for an agent, the Pod for others.
 fn source_name(pod: &Pod, container: &str) -> String {
-    let node = node_of(pod).map(ToOwned::to_owned);
+    let node = pod_node(pod).map(ToOwned::to_owned);
     match component_label(pod) {
         Some("lbnodeagent") => node.unwrap_or_else(|| pod.name_any()),
         Some("allocator") => pod.name_any(),

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
-use crate::cluster::{ProgramStates, component_label, node_of};
+use crate::cluster::{ProgramStates, component_label, pod_node};
 
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// For all requests together.
@@ -56,7 +56,7 @@ pub(crate) async fn fetch_states(client: &Client, pods: &[Pod]) -> ProgramStates
             } else {
                 let agent: AgentState = parse_state(&response)?;
                 // An agent may only report for the node that it runs on.
-                let node = node_of(&pod).unwrap_or(&agent.node).to_owned();
+                let node = pod_node(&pod).unwrap_or(&agent.node).to_owned();
                 programs.agents.insert(node, agent);
             }
             Ok(())

@@ -170,7 +170,7 @@ async fn run_show(global: &GlobalOptions, command: ShowCommand) -> Result<Comman
             return Ok(CommandOutcome::from_health(report.is_healthy(strict)));
         }
 
-        let (text, outcome) = build_report(global, &command, &cluster, &session.namespace)?;
+        let (text, outcome) = render_show_command(global, &command, &cluster, &session.namespace)?;
         if !print_and_wait(global, &text).await? {
             return Ok(outcome);
         }
@@ -221,7 +221,7 @@ const fn read_options_for(command: &ShowCommand) -> ReadOptions {
 }
 
 /// The command's report as text, and its outcome.
-fn build_report(
+fn render_show_command(
     global: &GlobalOptions,
     command: &ShowCommand,
     cluster: &ClusterSnapshot,

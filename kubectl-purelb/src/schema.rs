@@ -140,7 +140,7 @@ fn without_nulls(value: &Value) -> Value {
 }
 
 fn check_value(schema: &Value, value: &Value, path: &str, errors: &mut Vec<String>) {
-    if let Some(expected) = wrong_type(schema, value).or_else(|| exceeded_limit(schema, value)) {
+    if let Some(expected) = type_violation(schema, value).or_else(|| limit_violation(schema, value)) {
         let is_variable = value.as_str().is_some_and(|text| text.contains("${"));
         let hint = if is_variable { " (fill in variables first)" } else { "" };
         errors.push(format!("{path} must {expected}{hint}"));
@@ -196,7 +196,7 @@ fn check_object(schema: &Value, fields: &Map<String, Value>, path: &str, errors:
 }
 
 /// The requirement that the type of a value does not meet, such as `be a list`.
-fn wrong_type(schema: &Value, value: &Value) -> Option<String> {
+fn type_violation(schema: &Value, value: &Value) -> Option<String> {
     let is_integer = value.is_i64() || value.is_u64();
     let (matches_type, expected) = match schema.get("type").and_then(Value::as_str) {
         Some("array") => (value.is_array(), "a list"),
@@ -214,7 +214,7 @@ fn wrong_type(schema: &Value, value: &Value) -> Option<String> {
 }
 
 /// The first limit that a value of the right type exceeds, such as `be at most 255`.
-fn exceeded_limit(schema: &Value, value: &Value) -> Option<String> {
+fn limit_violation(schema: &Value, value: &Value) -> Option<String> {
     if let Some(allowed) = schema.get("enum").and_then(Value::as_array)
         && !allowed.contains(value)
     {

@@ -10,7 +10,7 @@ use crds::{LBNode, LBNodeAgent, Parsed, ServiceGroup, SlimService};
 use decisions::allocation::cluster_addresses::{from_endpoint_slice, from_service_cidr};
 use decisions::allocation::history::{self, HistoryEntry};
 use decisions::placement::api_cache::SLICE_LABEL_SELECTOR;
-use decisions::placement::endpoint_slice::WireSlice;
+use decisions::placement::endpoint_slice::SlimEndpointSlice;
 use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -69,8 +69,8 @@ pub(crate) async fn read_snapshot(
         list_objects::<DaemonSet>(Api::all(client.clone()), &program_labels),
         list_objects::<Pod>(Api::all(client.clone()), &program_labels),
         bindings.get_opt(ALLOCATOR_BINDING),
-        run_if(extras.events, || read_events(client)),
-        run_if(extras.foreign_balancers, || read_foreign_objects(client)),
+        read_if(extras.events, || read_events(client)),
+        read_if(extras.foreign_balancers, || read_foreign_objects(client)),
     );
     objects?;
 
@@ -90,11 +90,18 @@ pub(crate) async fn read_snapshot(
         }
     };
 
-    cluster.allocator_deployment = deployments.into_iter().find(|object| cluster.is_installed(object));
-    cluster.agent_daemonset = daemonsets.into_iter().find(|object| cluster.is_installed(object));
-    cluster.pods = pods.into_iter().filter(|pod| cluster.is_installed(pod)).collect();
+    cluster.allocator_deployment = deployments
+        .into_iter()
+        .find(|object| cluster.in_install_namespace(object));
+    cluster.agent_daemonset = daemonsets
+        .into_iter()
+        .find(|object| cluster.in_install_namespace(object));
+    cluster.pods = pods
+        .into_iter()
+        .filter(|pod| cluster.in_install_namespace(pod))
+        .collect();
     let lbnodes = std::mem::take(&mut cluster.lbnodes).into_iter();
-    cluster.lbnodes = lbnodes.filter(|lbnode| cluster.is_installed(lbnode)).collect();
+    cluster.lbnodes = lbnodes.filter(|lbnode| cluster.in_install_namespace(lbnode)).collect();
 
     let leases: Api<Parsed<Lease>> = Api::namespaced(client.clone(), &cluster.namespace);
     let lease = cluster.or_record_failure("leases", leases.get_opt(crds::LEASE).await);
@@ -127,7 +134,7 @@ async fn read_core_objects(client: &Client, cluster: &mut ClusterSnapshot) -> Re
         list_parsed::<LBNodeAgent>(Api::all(client.clone()), &unfiltered),
         list_parsed::<LBNode>(Api::all(client.clone()), &unfiltered),
         list_parsed::<Node>(Api::all(client.clone()), &unfiltered),
-        list_parsed::<WireSlice>(Api::all(client.clone()), &slice_labels),
+        list_parsed::<SlimEndpointSlice>(Api::all(client.clone()), &slice_labels),
         list_objects::<EndpointSlice>(Api::namespaced(client.clone(), "default"), &api_server_name),
         read_service_cidrs(client),
         client.apiserver_version(),
@@ -164,7 +171,7 @@ fn is_component(workload: &impl ResourceExt, component: &str) -> bool {
         .is_some_and(|label| label == component)
 }
 
-async fn run_if<F: Future>(is_wanted: bool, read: impl FnOnce() -> F) -> Option<F::Output> {
+async fn read_if<F: Future>(is_wanted: bool, read: impl FnOnce() -> F) -> Option<F::Output> {
     if is_wanted { Some(read().await) } else { None }
 }
 

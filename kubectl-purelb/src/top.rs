@@ -411,7 +411,7 @@ pub(crate) async fn run_top(client: Client, options: DashboardOptions) -> Result
                 Some(Event::Key(key)) => match (screen.handle_key(key), &state.borrow().latest) {
                     (Some(KeyAction::Quit), _) => break Ok(()),
                     (Some(action), Some(latest)) => {
-                        let (title, text) = run_action(&ClusterView::new(&latest.cluster), &action, &namespace);
+                        let (title, text) = run_key_action(&ClusterView::new(&latest.cluster), &action, &namespace);
                         screen.show_popup(&title, text);
                     }
                     _ => {}
@@ -429,7 +429,7 @@ pub(crate) async fn run_top(client: Client, options: DashboardOptions) -> Result
 }
 
 /// Runs the command for an action. Returns a title and a text.
-pub fn run_action(view: &ClusterView<'_>, action: &KeyAction, namespace: &str) -> (String, String) {
+pub fn run_key_action(view: &ClusterView<'_>, action: &KeyAction, namespace: &str) -> (String, String) {
     let (title, text) = match action {
         KeyAction::Explain(target) => (
             format!("explain {target}"),

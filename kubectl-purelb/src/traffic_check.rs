@@ -19,7 +19,7 @@ use kube::{Client, ResourceExt};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{node_of, tcp_ports};
+use crate::cluster::{pod_node, tcp_ports};
 use crate::finding::{Finding, PLB436};
 use crate::render::{join_first, pluralize, print_stderr};
 use crate::view::{Announcement, ClusterView};
@@ -232,7 +232,7 @@ async fn wait_for_result(pods: &Api<Pod>, job: &str) -> Result<(String, Vec<(Soc
     loop {
         let listed = pods.list(&job_selector).await.context("listing Pods")?;
         if let Some(pod) = listed.items.first() {
-            let node = node_of(pod).unwrap_or_default().to_owned();
+            let node = pod_node(pod).unwrap_or_default().to_owned();
 
             let status = pod.status.as_ref();
             let container = status.and_then(|status| status.container_statuses.as_ref()?.first());

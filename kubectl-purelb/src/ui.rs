@@ -67,7 +67,7 @@ pub(crate) async fn run_dashboard(
 /// Reads the cluster repeatedly while a client wants data.
 pub(crate) async fn refresh_loop(client: Client, options: DashboardOptions, cache: Arc<SnapshotCache>) -> Infallible {
     loop {
-        cache.wait_for_demand().await;
+        cache.wait_for_request().await;
         let started = Instant::now();
         let read = read_snapshot(&client, options.install_namespace.as_deref(), DASHBOARD_READ_OPTIONS);
         let snapshot = timeout(READ_TIMEOUT, Box::pin(read)).await;

@@ -131,7 +131,7 @@ impl<'a> ClusterView<'a> {
                 let group = self.ledger.group(name).filter(|group| !group.is_elsewhere());
                 let is_outside =
                     group.is_some_and(|group| !group.pools().iter().any(|pool| pool.range.contains(vip.ip)));
-                let retired = self.ledger.retired_address(vip.ip);
+                let retired = self.ledger.old_prefix_address(vip.ip);
                 if is_outside && !retired.is_some_and(|retired| retired.keeps_old) {
                     by_group.entry(name).or_default().push((vip.ip, key));
                 }
@@ -223,7 +223,7 @@ fn build_ledger(cluster: &ClusterSnapshot, groups: &BTreeMap<GroupKey, GroupVali
 
     let mut ledger = Ledger::default();
     ledger.set_groups(valid);
-    ledger.set_rejected(rejected);
+    ledger.set_rejected_groups(rejected);
 
     let reserved = ledger.reserved_mut();
     for node in &cluster.nodes {
@@ -250,7 +250,7 @@ fn build_api_cache(cluster: &ClusterSnapshot) -> ApiCache {
     let mut cache = ApiCache::new("", &cluster.namespace);
     let nodes = cluster.nodes.iter().filter_map(|node| {
         let value = serde_json::to_value(node).ok()?;
-        serde_json::from_value::<node::WireNode>(value).ok()
+        serde_json::from_value::<node::SlimNode>(value).ok()
     });
     load_objects(&mut cache, nodes, WatchEvent::Node);
 
@@ -258,10 +258,13 @@ fn build_api_cache(cluster: &ClusterSnapshot) -> ApiCache {
     load_objects(&mut cache, services, WatchEvent::Service);
     load_objects(&mut cache, cluster.slices.iter().cloned(), WatchEvent::Slice);
 
-    let groups = cluster.groups.iter().filter(|group| cluster.is_installed(*group));
+    let groups = cluster
+        .groups
+        .iter()
+        .filter(|group| cluster.in_install_namespace(*group));
     load_objects(&mut cache, groups.cloned(), WatchEvent::Group);
     let configs = cluster.agent_configs.iter();
-    let configs = configs.filter(|config| cluster.is_installed(*config));
+    let configs = configs.filter(|config| cluster.in_install_namespace(*config));
     load_objects(&mut cache, configs.cloned(), WatchEvent::Agent);
     cache
 }

@@ -162,7 +162,7 @@ impl Agent {
                     effects.requeue_all(uptime);
                 }
             }
-            AgentInput::OtherService(event) => self.port_filter.apply_other_event(ctx, &event, effects),
+            AgentInput::OtherService(event) => self.port_filter.apply_non_lb_event(ctx, &event, effects),
             AgentInput::TakenOver => effects.request_reannounce(),
             AgentInput::JobDone(result) => {
                 if let JobResult::Forwarding(check) = &result {
@@ -275,7 +275,7 @@ impl Agent {
     /// The full sync. Returns `None` while this node takes no part in elections.
     async fn reconcile_all(&mut self, host: &mut impl Host) -> Result<Option<LastFullSync>, KernelError> {
         self.peers.update_allowlist(&self.ctx, &mut self.effects);
-        if !self.ctx.cluster.is_ready() || !self.participation.try_join(&self.ctx, &mut self.effects) {
+        if !self.ctx.cluster.is_synced() || !self.participation.try_join(&self.ctx, &mut self.effects) {
             return Ok(None);
         }
         let Some((config, mut kernel)) = self.load_config(host).await? else {

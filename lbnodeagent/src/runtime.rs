@@ -132,7 +132,7 @@ async fn run_event_loop(
             Ok(()) = host.live_members.changed() => {}
             Ok(()) = host.peer_states.changed() => {}
             () = kernel.changed() => {}
-            () = detector.taken_over() => {
+            () = detector.wait_for_takeover() => {
                 tracing::info!("another node announced addresses of this node meanwhile: announcing them again");
                 agent.handle_input(host.now(), AgentInput::TakenOver);
                 is_full_sync = false;

@@ -29,7 +29,7 @@ async fn reconcile(
     should_adopt: impl Fn(&KernelAddress) -> bool,
 ) -> Vec<AddressChange> {
     let mut snapshot = kernel.snapshot().await.unwrap();
-    snapshot.adopt(should_adopt);
+    snapshot.adopt_unmarked(should_adopt);
     let changes = diff_addresses(desired, &snapshot);
     for applied in kernel.apply(&changes).await {
         applied.result.unwrap();

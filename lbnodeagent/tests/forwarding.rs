@@ -152,7 +152,7 @@ fn apply_table(desired: &DesiredTable, previous: Option<&DesiredTable>, timeout:
         backends: [(desired.backends_id(), desired.backends.clone())].into(),
         replaces_backends: true,
         shapes: (desired.slots > 0)
-            .then(|| desired.backends_id().shape())
+            .then(|| desired.backends_id().slot_layout())
             .into_iter()
             .collect(),
         local_pod_counts: ports

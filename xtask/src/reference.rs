@@ -43,7 +43,7 @@ pub(crate) fn render_page() -> String {
 
     write_annotations(&mut writer.text);
     for (_, definition) in crds::manifest::definitions() {
-        write_kind(&mut writer, &definition);
+        write_crd_section(&mut writer, &definition);
     }
 
     while let Some((name, schema)) = writer.shared_types.pop_first() {
@@ -72,7 +72,7 @@ pub(crate) fn render_state_schema() -> String {
     serde_json::to_string_pretty(&schema).unwrap_or_default() + "\n"
 }
 
-fn write_kind(writer: &mut PageWriter, definition: &CustomResourceDefinition) {
+fn write_crd_section(writer: &mut PageWriter, definition: &CustomResourceDefinition) {
     let names = &definition.spec.names;
     let short_names = names.short_names.iter().flatten().map(|name| format!("`{name}`"));
     let schemas: Vec<_> = definition

@@ -103,7 +103,7 @@ fn conflicting_packages_are_not_installed() {
 }
 
 /// The files of a release, and a curl that logs requests and answers them with `script`.
-fn fake_forge(name: &str, script: &str) -> (FakeTools, String) {
+fn fake_release_api(name: &str, script: &str) -> (FakeTools, String) {
     let tools = FakeTools::new(name);
     let release = tools.directory.join("release");
     fs::create_dir_all(release.join("krew")).unwrap();
@@ -146,7 +146,7 @@ esac"#;
         ("GITHUB_REF_NAME", "v1.2.3"),
         ("GITHUB_TOKEN", "secret"),
     ];
-    let (tools, release) = fake_forge("github", responses);
+    let (tools, release) = fake_release_api("github", responses);
 
     let (passed, output, log) = tools.run("images/upload", &[&release], &variables);
     assert!(passed, "{output}");
@@ -178,7 +178,7 @@ esac"#;
 
 #[test]
 fn upload_fills_gitlab_package_registry() {
-    let (tools, release) = fake_forge("gitlab", r#"[ "$method" != GET ] || exit 22"#);
+    let (tools, release) = fake_release_api("gitlab", r#"[ "$method" != GET ] || exit 22"#);
     let variables = [
         ("GITHUB_ACTIONS", ""),
         ("CI_API_V4_URL", "http://127.0.0.1:1/api/v4"),

@@ -7,13 +7,13 @@ use crds::lbnodeagent::LBNodeAgentSpec;
 use crds::store::{ObjectKey, Store, StoreChange};
 use crds::{LBNodeAgent, LBNodeAgentStatus};
 use daemon::ApiError;
-use decisions::allocation::agent_status::evaluate_agent;
+use decisions::allocation::agent_status::build_agent_status;
 use kube::runtime::watcher;
 
 use super::context::Context;
 use super::effects::Effect;
 use super::nodes::NodeTracker;
-use super::packed::strip_metadata;
+use super::packed_service::strip_metadata;
 use super::status_writes::StatusWrites;
 
 #[derive(Debug, Default)]
@@ -45,13 +45,14 @@ impl AgentStatusWriter {
     }
 
     /// Writes the statuses that have changed. Returns when to try again for those that have to wait.
-    pub(super) fn write_changed(&mut self, ctx: &mut Context, nodes: &NodeTracker) -> Option<Duration> {
+    pub(super) fn write_if_changed(&mut self, ctx: &mut Context, nodes: &NodeTracker) -> Option<Duration> {
         if !self.store.is_synced() || !nodes.reports.is_synced() {
             return None;
         }
 
         for (key, agent) in self.store.objects() {
-            let (mut status, notice) = evaluate_agent(agent, &ctx.config.namespace, &nodes.labels, &nodes.agent_usage);
+            let (mut status, notice) =
+                build_agent_status(agent, &ctx.config.namespace, &nodes.labels, &nodes.agent_usage);
             status.problem = ctx.spec_fault(&self.store, key).or(status.problem);
             let previous = self.writes.last_written(key).or(agent.status.as_ref());
             let is_new_problem = previous.and_then(|previous| previous.problem.as_ref()) != status.problem.as_ref();

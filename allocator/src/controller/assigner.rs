@@ -8,12 +8,12 @@ use crds::event::{Notice, Reason};
 use crds::record::Granted;
 use crds::service::{ingress, is_load_balancer, unserved};
 use crds::servicegroup::Group;
-use decisions::allocation::condition::ConditionText;
+use decisions::allocation::condition::AllocatedCondition;
 use decisions::allocation::decide::{AddressGrant, keep_addresses};
 use decisions::allocation::events as notices;
 use decisions::allocation::ledger::{AddressClaim, HolderConflict};
 use decisions::allocation::node_reports::NodeReports;
-use decisions::allocation::ownership::Ownership;
+use decisions::allocation::ownership::AddressOwnership;
 use decisions::allocation::patch::{PatchContext, assignment_patch, cleanup_patch, status_patch};
 use decisions::allocation::refusal::Refusal;
 use decisions::allocation::request::{self, AddressRequest, ParsedService};
@@ -54,7 +54,7 @@ impl AddressAssigner {
         let is_foreign = ownership.has_foreign_entries();
         let was_foreign = set_membership(&mut self.foreign, key, is_foreign);
         // An address that is gone from record and status stays in the ledger, and is written again.
-        if ownership == Ownership::NoAddress && !was_foreign && !ctx.config.classes.is_another(service) {
+        if ownership == AddressOwnership::NoAddress && !was_foreign && !ctx.config.classes.is_another(service) {
             return Vec::new();
         }
 
@@ -68,7 +68,7 @@ impl AddressAssigner {
             conflicting.extend(ctx.ledger.conflicting_services(*ip, key, &claim).cloned());
         }
 
-        ctx.should_retry_waiting |= ctx.ledger.hold(key, &addresses, &claim) && ctx.is_synced;
+        ctx.should_retry_waiting |= ctx.ledger.hold_addresses(key, &addresses, &claim) && ctx.is_synced;
         ctx.schedule_status_writes();
         conflicting
     }
@@ -106,14 +106,19 @@ impl AddressAssigner {
             // Writing against another controller would never end. So only the condition is set, and only if the
             // allocator's own addresses were overwritten.
             ServiceDecision::YieldToForeign => match ownership_of(update.ctx, service) {
-                Ownership::Overwritten { managed, foreign } => (true, update.report_overwritten(managed, &foreign)),
-                Ownership::Foreign(foreign) => {
-                    update.emit_unless(update.events.is_starting, notices::foreign_status(service, &foreign));
+                AddressOwnership::Overwritten { managed, foreign } => {
+                    (true, update.report_overwritten(managed, &foreign))
+                }
+                AddressOwnership::Foreign(foreign) => {
+                    update.emit_unless_known(
+                        update.events.is_starting,
+                        notices::status_has_foreign_entries(service, &foreign),
+                    );
                     (false, None)
                 }
                 _ => (self.waiting.contains(&service.key), None),
             },
-            ServiceDecision::RefuseInvalid(refusal) => (true, update.refuse(refusal, update.held_addresses())),
+            ServiceDecision::RefuseInvalid(refusal) => (true, update.apply_refusal(refusal, update.held_addresses())),
             ServiceDecision::CallProvider(_) => (true, None),
             ServiceDecision::Assign(assignment) => match &assignment.result {
                 Ok(grant) => (grant.shortfall.is_some(), update.grant(assignment, grant)),
@@ -154,7 +159,10 @@ impl StatusUpdate<'_> {
     fn grant(&mut self, assignment: &Assignment<'_>, grant: &AddressGrant) -> Option<Value> {
         let (service, request) = (self.service, assignment.request);
         let is_changed = self.ctx.ledger.addresses_of(&service.key) != grant.addresses;
-        self.ctx.should_retry_waiting |= self.ctx.ledger.hold(&service.key, &grant.addresses, &request.claim);
+        self.ctx.should_retry_waiting |= self
+            .ctx
+            .ledger
+            .hold_addresses(&service.key, &grant.addresses, &request.claim);
         if is_changed {
             self.ctx.schedule_status_writes();
         }
@@ -194,7 +202,7 @@ impl StatusUpdate<'_> {
         }
 
         if let Some(refusal) = &grant.shortfall
-            && !ConditionText::incomplete(refusal).is_set_on(service)
+            && !AllocatedCondition::incomplete(refusal).is_set_on(service)
         {
             events.emit_once(ctx, service, notices::allocation_incomplete(refusal));
         }
@@ -219,15 +227,19 @@ impl StatusUpdate<'_> {
         let mut retained = self.held_addresses();
         let is_tolerable = |conflict: &HolderConflict| conflict.is_tolerable && is_recorded;
         retained.retain(|ip| contested.get(ip).is_none_or(is_tolerable));
-        if self.ctx.ledger.hold(&self.service.key, &retained, &request.claim) {
+        if self
+            .ctx
+            .ledger
+            .hold_addresses(&self.service.key, &retained, &request.claim)
+        {
             self.ctx.free_addresses_changed();
         }
-        self.refuse(refusal, retained)
+        self.apply_refusal(refusal, retained)
     }
 
     /// Reports why a Service waits, unless its condition has that reason already.
-    fn refuse(&mut self, refusal: &Refusal, retained: Vec<IpAddr>) -> Option<Value> {
-        let condition = ConditionText::refused(refusal);
+    fn apply_refusal(&mut self, refusal: &Refusal, retained: Vec<IpAddr>) -> Option<Value> {
+        let condition = AllocatedCondition::refused(refusal);
         if !condition.is_set_on(self.service) {
             let mut groups = request::named_groups(self.service).into_iter();
             let group = groups.find(|name| self.ctx.ledger.group(name).is_some());
@@ -237,13 +249,18 @@ impl StatusUpdate<'_> {
     }
 
     fn report_overwritten(&mut self, managed: Vec<IpAddr>, foreign: &[String]) -> Option<Value> {
-        let condition = ConditionText::overwritten(self.service, foreign, &managed);
+        let condition = AllocatedCondition::overwritten(self.service, foreign, &managed);
         let notice = notices::status_overwritten(self.service, foreign, &managed);
         self.set_failed_condition(&condition, notice, managed)
     }
 
-    fn set_failed_condition(&mut self, text: &ConditionText, notice: Notice, retained: Vec<IpAddr>) -> Option<Value> {
-        self.emit_unless(text.is_set_on(self.service), notice);
+    fn set_failed_condition(
+        &mut self,
+        text: &AllocatedCondition,
+        notice: Notice,
+        retained: Vec<IpAddr>,
+    ) -> Option<Value> {
+        self.emit_unless_known(text.is_set_on(self.service), notice);
         let retained = keep_addresses(&self.ctx.ledger, &self.service.key, retained);
         status_patch(self.service, &retained, text, false, self.patch_context())
     }
@@ -272,8 +289,8 @@ impl StatusUpdate<'_> {
         Some(patch)
     }
 
-    fn emit_unless(&mut self, is_known: bool, notice: Notice) {
-        self.events.emit_unless(is_known, self.ctx, self.service, notice);
+    fn emit_unless_known(&mut self, is_known: bool, notice: Notice) {
+        self.events.emit_unless_known(is_known, self.ctx, self.service, notice);
     }
 
     fn held_addresses(&self) -> Vec<IpAddr> {
@@ -290,10 +307,10 @@ impl StatusUpdate<'_> {
     }
 }
 
-fn ownership_of(ctx: &Context, service: &KeyedService) -> Ownership {
+fn ownership_of(ctx: &Context, service: &KeyedService) -> AddressOwnership {
     let classes = &ctx.config.classes;
     let is_served = !matches!(request::parse_service(service, classes), ParsedService::Unmanaged);
-    Ownership::for_service(service, &ctx.ledger, classes, is_served)
+    AddressOwnership::for_service(service, &ctx.ledger, classes, is_served)
 }
 
 /// Inserts or removes a key. Returns whether the set had it before.

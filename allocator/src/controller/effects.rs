@@ -9,7 +9,7 @@ use crds::{LBNodeAgent, LBNodeAgentStatus, ServiceGroup, ServiceGroupStatus, Ser
 use daemon::ApiError;
 use decisions::allocation::agent_status::NodeLabels;
 use decisions::allocation::groups::GroupKey;
-use decisions::allocation::history::{RingSlot, SegmentWrite, StoredSegment};
+use decisions::allocation::history::{SegmentIndex, SegmentWrite, StoredSegment};
 use decisions::allocation::node_reports::NodeReport;
 use decisions::allocation::reserved::NodeAddresses;
 use ipnet::IpNet;
@@ -48,7 +48,7 @@ pub enum Input {
 }
 
 /// The new resourceVersion of a segment of the address history, or the error.
-pub(super) type SegmentWriteResult = (RingSlot, Result<Option<String>, ApiError>);
+pub(super) type SegmentWriteResult = (SegmentIndex, Result<Option<String>, ApiError>);
 
 #[derive(Debug)]
 pub enum WriteOutcome {

@@ -76,7 +76,9 @@ impl ForeignHostTracker {
         conflict: UnresolvedConflict,
         notice: Notice,
     ) {
-        let is_new_host = self.in_group(&conflict.group).all(|other| other.mac != conflict.mac);
+        let is_new_host = self
+            .unresolved_in(&conflict.group)
+            .all(|other| other.mac != conflict.mac);
         if is_new_host && let Some((_, object, _)) = groups.iter().find(|((_, name), ..)| *name == *conflict.group) {
             ctx.emit_event(object, notice);
         }
@@ -87,14 +89,14 @@ impl ForeignHostTracker {
         }
     }
 
-    fn in_group(&self, group: &str) -> impl Iterator<Item = &UnresolvedConflict> {
+    fn unresolved_in(&self, group: &str) -> impl Iterator<Item = &UnresolvedConflict> {
         self.unresolved.values().filter(move |conflict| conflict.group == group)
     }
 
     /// Lists the unresolved conflicts of a group, for its status.
     pub(super) fn group_warning(&self, group: &str) -> Option<String> {
         let hosts: BTreeSet<String> = self
-            .in_group(group)
+            .unresolved_in(group)
             .map(|conflict| format!("{} has {}", conflict.mac, conflict.ip))
             .collect();
         let hosts: Vec<String> = hosts.into_iter().take(text::MAX_LISTED + 1).collect();

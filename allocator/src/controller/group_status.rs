@@ -6,10 +6,10 @@ use crds::record::Granted;
 use crds::servicegroup::{Detected, Group};
 use crds::{Family, ServiceGroup, ServiceGroupStatus, ServiceKey};
 use daemon::ApiError;
-use decisions::allocation::debouncer::Debouncer;
+use decisions::allocation::debouncer::AbsenceDebouncer;
 use decisions::allocation::events;
 use decisions::allocation::group_status::{
-    ADDRESSES_LEFT_OUT, ADDRESSES_OUTSIDE, GroupWarnings, NO_NODE_SELECTED, NO_ROUTING_DAEMON, REMOTE_IN_SUBNET,
+    EXCLUDED_CONDITION, GroupWarnings, NO_NODE_SELECTED, NO_ROUTING_DAEMON, OUT_OF_RANGE_CONDITION, REMOTE_IN_SUBNET,
     build_status,
 };
 use decisions::allocation::groups::{GroupKey, GroupValidity, conflicting_routes};
@@ -40,7 +40,7 @@ struct GroupFindings {
 pub(super) struct GroupStatusWriter {
     pub(super) writes: StatusWrites<ServiceGroupStatus>,
     /// Groups with routed addresses for which no node reports a routing daemon.
-    no_routing_daemon: Debouncer<GroupKey>,
+    no_routing_daemon: AbsenceDebouncer<GroupKey>,
     out_of_range: OutOfRangeTracker,
 }
 
@@ -52,7 +52,7 @@ impl GroupStatusWriter {
     }
 
     /// Writes the statuses that have changed. Returns when to try again for those that have to wait.
-    pub(super) fn write_changed(
+    pub(super) fn write_if_changed(
         &mut self,
         ctx: &mut Context,
         groups: &GroupCatalog,
@@ -154,8 +154,8 @@ impl GroupStatusWriter {
         status: &ServiceGroupStatus,
         findings: GroupFindings,
     ) {
-        if let Some(message) = condition_message(Some(status), ADDRESSES_LEFT_OUT)
-            && condition_message(previous, ADDRESSES_LEFT_OUT) != Some(message)
+        if let Some(message) = condition_message(Some(status), EXCLUDED_CONDITION)
+            && condition_message(previous, EXCLUDED_CONDITION) != Some(message)
         {
             ctx.emit_event(object, events::addresses_excluded(message.to_owned()));
         }
@@ -173,7 +173,7 @@ impl GroupStatusWriter {
             }
         }
 
-        let was_out_of_range = condition_message(previous, ADDRESSES_OUTSIDE).is_some();
+        let was_out_of_range = condition_message(previous, OUT_OF_RANGE_CONDITION).is_some();
         let is_new = self.out_of_range.mark_reported(&key.1, was_out_of_range);
         if let Some(message) = findings.out_of_range.filter(|_| is_new) {
             ctx.emit_event(object, events::addresses_out_of_range(message));

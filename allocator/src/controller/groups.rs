@@ -11,7 +11,7 @@ use decisions::allocation::groups::{GroupKey, GroupValidity, validate_groups};
 use kube::runtime::watcher;
 
 use super::context::Context;
-use super::packed::strip_metadata;
+use super::packed_service::strip_metadata;
 
 type ValidityByGroup = BTreeMap<GroupKey, GroupValidity>;
 
@@ -87,7 +87,7 @@ impl GroupCatalog {
         let out_of_scope = self.iter().filter(|(_, _, validity)| is_out_of_scope(validity));
         let types = out_of_scope.map(|(key, object, _)| (key, object.spec.kind()));
         ctx.metrics.reset_groups(types);
-        ctx.ledger.set_rejected(rejection_reasons(&self.validity));
+        ctx.ledger.set_rejected_groups(rejection_reasons(&self.validity));
         let mut change = GroupChange::OutOfScope;
         if in_scope(&previous).ne(in_scope(&self.validity)) {
             let valid = self

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crds::ServiceKey;
 use crds::servicegroup::Group;
-use decisions::allocation::agent_status::{AgentUsage, NodeLabels, check_selector_matches};
+use decisions::allocation::agent_status::{AgentConfigReport, NodeLabels, unmatched_selector_problem};
 use decisions::allocation::node_reports::{AffectedAddresses, NodeReport, NodeReports};
-use decisions::allocation::subnet_detection::{NodeSubnets, SubnetVotes};
+use decisions::allocation::subnet_detection::{NodeSubnetReports, NodeSubnets};
 use kube::core::SelectorExt;
 
 use super::context::Context;
@@ -23,8 +23,8 @@ pub(super) struct NodeTracker {
     pub(super) reports: NodeReports,
     /// Has an entry for each Node.
     pub(super) labels: BTreeMap<String, NodeLabels>,
-    pub(super) agent_usage: BTreeMap<String, AgentUsage>,
-    subnet_votes: SubnetVotes,
+    pub(super) agent_usage: BTreeMap<String, AgentConfigReport>,
+    subnet_votes: NodeSubnetReports,
     reconcile_all_not_before: Duration,
 }
 
@@ -44,7 +44,7 @@ impl NodeTracker {
         report: Option<NodeReport>,
     ) -> BTreeSet<ServiceKey> {
         let now = ctx.now.uptime;
-        let usage = report.as_ref().map(|report| report.agent_usage().clone());
+        let usage = report.as_ref().map(|report| report.config_report().clone());
         let subnets = report.as_ref().map(NodeReport::subnets).unwrap_or_default();
         let has_new_subnets = self.subnet_votes.record_report(now, node, subnets);
         if update_entry(&mut self.agent_usage, node, usage) || has_new_subnets {
@@ -86,12 +86,12 @@ impl NodeTracker {
     pub(super) fn subnet_votes(&self, group: &Group) -> Vec<&NodeSubnets> {
         let is_selected = |labels| group.nodes.selector.iter().all(|selector| selector.matches(labels));
         self.subnet_votes
-            .selected_votes(|node| self.reports.is_synced() && self.labels.get(node).is_some_and(is_selected))
+            .subnets_of_selected(|node| self.reports.is_synced() && self.labels.get(node).is_some_and(is_selected))
     }
 
     pub(super) fn no_node_selected_warning(&self, group: &Group) -> Option<String> {
         let selector = group.nodes.selector.as_ref()?;
-        check_selector_matches(selector, &self.labels, "no node announces its addresses")
+        unmatched_selector_problem(selector, &self.labels, "no node announces its addresses")
     }
 }
 

@@ -72,7 +72,7 @@ impl ProviderTracker {
     /// Enters into the ledger what providers have allocated to a Service, by its finalizers and its status.
     pub(super) fn adopt_allocations(&self, ctx: &mut Context, service: &KeyedService, is_foreign: bool) {
         for group in reserved_in(service) {
-            ctx.ledger.offers_mut().account_mut(&service.key, group);
+            ctx.ledger.offers_mut().reservation_mut(&service.key, group);
         }
         if !self.sources.is_empty() || reserved_in(service).next().is_some() {
             adopt_into_accounts(&mut ctx.ledger, service, is_foreign);
@@ -85,12 +85,12 @@ impl ProviderTracker {
         if self.last_requests.get(key).is_some_and(|last| last != request) {
             self.last_requests.remove(key);
             for group in account_groups(ctx, key) {
-                ctx.ledger.offers_mut().account_mut(key, &group).error = None;
+                ctx.ledger.offers_mut().reservation_mut(key, &group).error = None;
             }
         }
     }
 
-    pub(super) fn set_awaited(&mut self, key: &ServiceKey, groups: &[&str]) {
+    pub(super) fn set_awaited_groups(&mut self, key: &ServiceKey, groups: &[&str]) {
         if groups.is_empty() {
             self.awaited.remove(key);
         } else {
@@ -123,7 +123,7 @@ impl ProviderTracker {
         let query = offered::build_query(&ctx.ledger, call.request, group, &call.current);
         let mut in_use = ctx.ledger.offers().offered_addresses(key, group).to_vec();
         in_use.retain(|ip| call.current.contains(ip));
-        ctx.ledger.offers_mut().account_mut(key, group).is_clear = false;
+        ctx.ledger.offers_mut().reservation_mut(key, group).is_clear = false;
         self.last_requests.insert(key.clone(), call.request.clone());
 
         tracing::debug!(service = %key, group, want = ?query.requested, "asking");
@@ -183,7 +183,7 @@ impl ProviderTracker {
             Refusal::Provider { error, .. } => Some(error.clone()),
             _ => None,
         };
-        ctx.ledger.offers_mut().account_mut(key, group).error = Some(refusal);
+        ctx.ledger.offers_mut().reservation_mut(key, group).error = Some(refusal);
         self.backoffs.record_failure(ctx, call, error);
     }
 
@@ -203,7 +203,7 @@ impl ProviderTracker {
             foreign_host.or_else(|| offered::check_offer(&ctx.ledger, key, &claim, group, *ip).err())
         });
 
-        let account = ctx.ledger.offers_mut().account_mut(key, group);
+        let account = ctx.ledger.offers_mut().reservation_mut(key, group);
         account.is_unconfirmed = false;
         account.releasing.retain(|ip| !response.addresses.contains(ip));
         for ip in response.addresses {
@@ -229,7 +229,7 @@ impl ProviderTracker {
 
         let (mut added, mut removed) = (Vec::new(), Vec::new());
         for group in &account_groups(ctx, key) {
-            let account = ctx.ledger.offers().account(key, group);
+            let account = ctx.ledger.offers().reservation(key, group);
             let Some(account) = account.filter(|_| !self.is_in_flight(key, group)) else {
                 continue;
             };
@@ -243,13 +243,13 @@ impl ProviderTracker {
                 }
                 AccountAction::Release(scope) => self.start_release(ctx, key, group, scope),
                 AccountAction::AddFinalizer => {
-                    ctx.ledger.offers_mut().account_mut(key, group).is_unconfirmed = true;
+                    ctx.ledger.offers_mut().reservation_mut(key, group).is_unconfirmed = true;
                     added.push(finalizer_name(group));
                 }
                 AccountAction::Confirm(service) => self.confirm_addresses(ctx, service, group),
                 AccountAction::RemoveFinalizer => removed.push(finalizer_name(group)),
                 AccountAction::Close => {
-                    ctx.ledger.offers_mut().close_account(key, group);
+                    ctx.ledger.offers_mut().remove_reservation(key, group);
                     self.backoffs.cancel(ctx, Allocate.call_for(key, group));
                     self.backoffs.cancel(ctx, Release.call_for(key, group));
                 }
@@ -259,7 +259,7 @@ impl ProviderTracker {
     }
 
     fn start_release(&mut self, ctx: &mut Context, key: &ServiceKey, group: &str, scope: ReleaseTarget) {
-        let account = ctx.ledger.offers_mut().account_mut(key, group);
+        let account = ctx.ledger.offers_mut().reservation_mut(key, group);
         let released = account.addresses.extract_if(.., |ip| scope.includes(*ip));
         account.releasing.extend(released);
 
@@ -282,7 +282,7 @@ impl ProviderTracker {
         match result {
             Ok(scope) => {
                 tracing::info!(service = %key, group, what = ?scope, "addresses returned to their provider");
-                let account = ctx.ledger.offers_mut().account_mut(key, group);
+                let account = ctx.ledger.offers_mut().reservation_mut(key, group);
                 account.releasing.retain(|ip| !scope.includes(*ip));
                 account.is_clear |= scope == ReleaseTarget::All;
                 self.record_success(ctx, &call);
@@ -355,8 +355,8 @@ pub(super) fn apply_provider_stats(ctx: &mut Context, group: &str, result: Resul
 /// Clears the error of a failed allocation at the end of its backoff, so that the next reconcile calls again.
 pub(super) fn clear_call_error(ctx: &mut Context, call: &ProviderCall) {
     let offers = ctx.ledger.offers_mut();
-    if call.method == Allocate && offers.account(&call.service, &call.group).is_some() {
-        offers.account_mut(&call.service, &call.group).error = None;
+    if call.method == Allocate && offers.reservation(&call.service, &call.group).is_some() {
+        offers.reservation_mut(&call.service, &call.group).error = None;
     }
 }
 
@@ -375,7 +375,10 @@ fn release_without_provider(
         events.emit_once(ctx, service, notice);
     }
     if !is_rejected {
-        ctx.ledger.offers_mut().account_mut(&call.service, &call.group).is_clear = true;
+        ctx.ledger
+            .offers_mut()
+            .reservation_mut(&call.service, &call.group)
+            .is_clear = true;
         ctx.set_timer(Timer::RetryProviderCall(call), Duration::ZERO);
     }
 }

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::runtime::watcher;
 
-use super::packed::PackedService;
+use super::packed_service::PackedService;
 
 /// An unpacked Service with its key.
 pub(super) struct KeyedService {
@@ -50,13 +50,13 @@ impl ServiceCache {
         self.store.record_write(service).is_some()
     }
 
-    pub(super) fn packed(&self, key: &ServiceKey) -> Option<&PackedService> {
+    pub(super) fn get_packed(&self, key: &ServiceKey) -> Option<&PackedService> {
         self.store.get(&(key.namespace.clone(), key.name.clone()))
     }
 
     /// Unpacks a Service, without its record if that is stale.
     pub(super) fn get(&self, key: &ServiceKey) -> Option<KeyedService> {
-        let (key, mut object) = (key.clone(), self.packed(key)?.unpack()?);
+        let (key, mut object) = (key.clone(), self.get_packed(key)?.unpack()?);
         if let Some(time) = self.stale_records.get(&key) {
             invalidate_record(&mut object, time);
         }
@@ -74,7 +74,7 @@ impl ServiceCache {
 
     pub(super) fn oldest_first(&self, keys: impl Iterator<Item = ServiceKey>) -> Vec<ServiceKey> {
         let mut keys: Vec<_> = keys.collect();
-        keys.sort_by_cached_key(|key| (self.packed(key).and_then(|service| service.created_at), key.clone()));
+        keys.sort_by_cached_key(|key| (self.get_packed(key).and_then(|service| service.created_at), key.clone()));
         keys
     }
 

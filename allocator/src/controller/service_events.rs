@@ -54,7 +54,13 @@ impl ServiceEvents {
     }
 
     /// With `is_known`, only records the event, so that it is repeated later.
-    pub(super) fn emit_unless(&mut self, is_known: bool, ctx: &mut Context, service: &KeyedService, notice: Notice) {
+    pub(super) fn emit_unless_known(
+        &mut self,
+        is_known: bool,
+        ctx: &mut Context,
+        service: &KeyedService,
+        notice: Notice,
+    ) {
         if is_known {
             self.record_emitted(&service.key, &[notice]);
         } else {
@@ -96,7 +102,7 @@ impl ServiceEvents {
             ParsedService::OtherType(_) => None,
         };
         match notice {
-            Some(notice) => self.emit_unless(self.is_starting, ctx, service, notice),
+            Some(notice) => self.emit_unless_known(self.is_starting, ctx, service, notice),
             None => self.reset_reason(&service.key, Reason::AnnotationIgnored),
         }
     }
@@ -152,7 +158,7 @@ impl ServiceEvents {
 
         // If the condition is old, the previous allocator has emitted the event.
         let notice = events::not_announced(&unannounced);
-        let age = age_of(false_since(service, record::ANNOUNCED), ctx.now.wall_clock);
+        let age = age_of(condition_false_since(service, record::ANNOUNCED), ctx.now.wall_clock);
         if !self.unannounced_since.contains_key(key) && age > 2 * UNANNOUNCED_DELAY {
             self.record_emitted(key, std::slice::from_ref(&notice));
         }
@@ -168,7 +174,7 @@ impl ServiceEvents {
 
     /// The emitted events whose cause persists.
     fn ongoing_events(&self, service: &KeyedService) -> impl Iterator<Item = &Notice> {
-        let is_waiting = false_since(service, record::ALLOCATED).is_some();
+        let is_waiting = condition_false_since(service, record::ALLOCATED).is_some();
         let emitted = self.emitted.get(&service.key).into_iter().flatten();
         emitted.filter(move |notice| match notice.reason {
             Reason::AllocationFailed | Reason::StatusOverwritten => is_waiting,
@@ -183,7 +189,8 @@ impl ServiceEvents {
         if self.ongoing_events(service).next().is_none() {
             ctx.timers.cancel(&timer);
         } else {
-            let since = false_since(service, record::ALLOCATED).max(false_since(service, record::ANNOUNCED));
+            let since = condition_false_since(service, record::ALLOCATED)
+                .max(condition_false_since(service, record::ANNOUNCED));
             ctx.set_timer_if_unset(timer, time_until_repeat(since, ctx.now.wall_clock));
         }
     }
@@ -218,7 +225,7 @@ fn log_and_emit(ctx: &mut Context, service: &KeyedService, notice: Notice) {
 }
 
 /// Since when a condition of a Service is `False`.
-fn false_since(service: &Service, type_: &str) -> Option<Timestamp> {
+fn condition_false_since(service: &Service, type_: &str) -> Option<Timestamp> {
     let condition = record::condition(service, type_).filter(|condition| condition.status == "False")?;
     Some(condition.last_transition_time.0)
 }

@@ -24,11 +24,11 @@ use tonic::{Code, Response, Status};
 
 use super::{
     IpamError, IpamQuery, IpamStats, REQUEST_TIMEOUT, ReleaseTarget, RequestedAddresses, RpcMetrics, root_cause,
-    sanitize,
+    sanitize_provider_text,
 };
 
 /// How often a conflicting address is replaced before the pool counts as exhausted.
-const MAX_SWAP_ROUNDS: usize = 8;
+const MAX_CONFLICT_SWAPS: usize = 8;
 
 /// Holds addresses of foreign hosts for a moment. No real Service has a dot in its name.
 fn placeholder_service() -> ServiceKey {
@@ -94,7 +94,7 @@ impl GrpcClient {
         query: &IpamQuery,
         mut conflicting: Vec<IpAddr>,
     ) -> Result<Vec<String>, IpamError> {
-        for _ in 0..MAX_SWAP_ROUNDS {
+        for _ in 0..MAX_CONFLICT_SWAPS {
             for ip in conflicting {
                 tracing::debug!(pool = query.pool, service = %query.service, %ip, "requesting another address");
                 let scope = ReleaseTarget::One(ip.to_string());
@@ -176,7 +176,7 @@ impl GrpcClient {
         Ok(IpamStats {
             in_use: [stats.in_use_v4, stats.in_use_v6],
             size: stats.has_known_capacity.then_some([stats.size_v4, stats.size_v6]),
-            ranges: ranges.map(|text| sanitize(text)).collect(),
+            ranges: ranges.map(|text| sanitize_provider_text(text)).collect(),
         })
     }
 
@@ -211,7 +211,7 @@ impl GrpcClient {
         let text = if status.message().is_empty() {
             status.code().description().to_owned()
         } else {
-            sanitize(status.message())
+            sanitize_provider_text(status.message())
         };
 
         match status.code() {

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use url::Url;
 
-use super::{IpamError, IpamQuery, ReleaseTarget, RequestedAddresses, root_cause, sanitize};
+use super::{IpamError, IpamQuery, ReleaseTarget, RequestedAddresses, root_cause, sanitize_provider_text};
 
 /// Status of an address that is free to take.
 const STATUS_RESERVED: &str = "reserved";
@@ -183,7 +183,7 @@ impl NetboxClient {
             let is_wanted = |entry: &AddressEntry| entry.ip().is_some_and(|ip| wanted.matches(ip) && is_usable(ip));
             let ip = match marked.iter().find(|entry| is_wanted(entry)) {
                 Some(entry) => entry.ip(),
-                None => match self.join_shared(query, &wanted, &mark).await? {
+                None => match self.join_shared_ip(query, &wanted, &mark).await? {
                     Some(ip) => Some(ip),
                     None if query.is_held => self.adopt_unmarked(&wanted, &mark).await?,
                     None => self.allocate_free(is_wanted, &mark).await?,
@@ -276,7 +276,7 @@ impl NetboxClient {
     }
 
     /// Marks an address that Services with the same sharing key have.
-    async fn join_shared(
+    async fn join_shared_ip(
         &self,
         query: &IpamQuery,
         wanted: &WantedAddress,
@@ -334,13 +334,13 @@ impl NetboxClient {
         let (current, version): (AddressEntry, _) = self.send(Method::GET, &url, None, None).await?;
         let is_same = current.address == entry.address && current.description == entry.description;
         if !is_same || current.status() != entry.status() {
-            return Err(IpamError::ConcurrentChange(sanitize(&entry.address)));
+            return Err(IpamError::ConcurrentChange(sanitize_provider_text(&entry.address)));
         }
 
         let body = serde_json::to_vec(&AddressPatch { status, description }).map_err(unreadable_error)?;
         let result = self.send(Method::PATCH, &url, Some(body), version).await;
         let (current, _): (AddressEntry, _) = result.map_err(|error| match error {
-            IpamError::ConcurrentChange(_) => IpamError::ConcurrentChange(sanitize(&entry.address)),
+            IpamError::ConcurrentChange(_) => IpamError::ConcurrentChange(sanitize_provider_text(&entry.address)),
             error => error,
         })?;
 
@@ -433,11 +433,15 @@ pub fn parse_response<T: DeserializeOwned>(url: &str, status: StatusCode, body: 
 /// valid choice."]}`.
 fn error_detail(fields: &Map<String, Value>) -> Option<String> {
     if let Some(text) = fields.get("detail").and_then(Value::as_str) {
-        return Some(sanitize(text));
+        return Some(sanitize_provider_text(text));
     }
     fields.iter().find_map(|(field, faults)| {
         let text = faults.as_str().or_else(|| faults.get(0)?.as_str())?;
-        Some(format!("{}: {}", sanitize(field), sanitize(text)))
+        Some(format!(
+            "{}: {}",
+            sanitize_provider_text(field),
+            sanitize_provider_text(text)
+        ))
     })
 }
 
@@ -523,7 +527,7 @@ fn unreachable_error(url: &str, cause: String) -> IpamError {
 }
 
 fn unreadable_error(error: impl fmt::Display) -> IpamError {
-    IpamError::MalformedResponse(sanitize(&error.to_string()))
+    IpamError::MalformedResponse(sanitize_provider_text(&error.to_string()))
 }
 
 /// Fault of the certificate, if that caused the error.
@@ -531,7 +535,7 @@ fn certificate_error(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(rustls::Error::InvalidCertificate(_)) = error.downcast_ref() {
-            return Some(sanitize(&error.to_string()));
+            return Some(sanitize_provider_text(&error.to_string()));
         }
         // `source` of an I/O error skips the error that it wraps.
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);

@@ -1,6 +1,6 @@
 //! A fake API server for Services and ServiceGroups, with the allocator's controller, in virtual time.
 //!
-//! The server rejects writes with a stale resourceVersion, and may lose requests or responses. [`FakeCluster::execute`]
+//! The server rejects writes with a stale resourceVersion, and may lose requests or responses. [`FakeCluster::execute_effect`]
 //! carries out the controller's effects. Their results are inputs of the next step, as in the allocator's runtime.
 
 use std::collections::BTreeMap;
@@ -103,7 +103,7 @@ impl FakeCluster {
         }
     }
 
-    pub(crate) const fn time(&self) -> Duration {
+    pub(crate) const fn uptime(&self) -> Duration {
         self.time
     }
 
@@ -205,10 +205,10 @@ impl FakeCluster {
 
     /// Creates or replaces a ServiceGroup.
     pub(crate) fn put_group(&mut self, name: &str, spec: &Value) {
-        self.put_group_in("purelb", name, spec);
+        self.put_group_in_namespace("purelb", name, spec);
     }
 
-    pub(crate) fn put_group_in(&mut self, namespace: &str, name: &str, spec: &Value) {
+    pub(crate) fn put_group_in_namespace(&mut self, namespace: &str, name: &str, spec: &Value) {
         let key: GroupKey = (namespace.into(), name.into());
         let existing = self.groups.get(&key);
         let created = existing.and_then(|existing| existing.metadata.creation_timestamp.clone());
@@ -262,7 +262,7 @@ impl FakeCluster {
     }
 
     /// Carries out an effect. Requests to providers are ignored.
-    pub(crate) fn execute(&mut self, effect: Effect) {
+    pub(crate) fn execute_effect(&mut self, effect: Effect) {
         match effect {
             Effect::WriteService { service, patch, .. } => {
                 let result = self.write_service(&service, &patch);
@@ -307,7 +307,7 @@ impl FakeCluster {
         while let Some(effects) = self.step(until) {
             for effect in effects {
                 all_effects.push(effect.clone());
-                self.execute(effect);
+                self.execute_effect(effect);
             }
         }
         self.time = until;

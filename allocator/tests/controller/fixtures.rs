@@ -61,7 +61,7 @@ pub(crate) fn node_report(status: &Value) -> NodeReport {
 }
 
 /// Fewer cases than usual, since histories are long. `PROPTEST_CASES` overrides that.
-pub(crate) fn history_config() -> ProptestConfig {
+pub(crate) fn proptest_settings() -> ProptestConfig {
     let cases = std::env::var("PROPTEST_CASES")
         .ok()
         .and_then(|cases| cases.parse().ok());

@@ -14,14 +14,14 @@ use serde_json::json;
 
 use crate::fake_cluster::{FakeCluster, WriteFault};
 use crate::fixtures::{
-    clear_ingress, history_config, make_cluster_ip, numbered_key, provider_group_spec, service_manifest,
+    clear_ingress, make_cluster_ip, numbered_key, proptest_settings, provider_group_spec, service_manifest,
 };
 
 /// Long enough for every retry.
 const SETTLE_TIME: Duration = Duration::from_mins(8);
 
 #[derive(Clone, Debug)]
-enum Action {
+enum ProviderAction {
     /// A Service is created, or is a load balancer again.
     PutService {
         index: u8,
@@ -56,25 +56,25 @@ enum ProviderHealth {
     Rejecting,
 }
 
-fn actions() -> impl Strategy<Value = Vec<Action>> {
+fn arbitrary_actions() -> impl Strategy<Value = Vec<ProviderAction>> {
     let action = prop_oneof![
-        8 => (0..5u8).prop_map(|index| Action::PutService { index }),
-        4 => (0..5u8).prop_map(|index| Action::DeleteService { index }),
-        2 => (0..5u8).prop_map(|index| Action::ChangeType { index }),
-        1 => (0..5u8).prop_map(|index| Action::ClearStatus { index }),
-        3 => (0..6usize).prop_map(|after_effects| Action::Crash { after_effects }),
+        8 => (0..5u8).prop_map(|index| ProviderAction::PutService { index }),
+        4 => (0..5u8).prop_map(|index| ProviderAction::DeleteService { index }),
+        2 => (0..5u8).prop_map(|index| ProviderAction::ChangeType { index }),
+        1 => (0..5u8).prop_map(|index| ProviderAction::ClearStatus { index }),
+        3 => (0..6usize).prop_map(|after_effects| ProviderAction::Crash { after_effects }),
         3 => prop_oneof![
             2 => Just(ProviderHealth::Healthy),
             1 => Just(ProviderHealth::Unreachable),
             1 => Just(ProviderHealth::ResponseLost),
             1 => Just(ProviderHealth::Rejecting),
-        ].prop_map(Action::SetProviderHealth),
+        ].prop_map(ProviderAction::SetProviderHealth),
         2 => prop_oneof![
             2 => Just(WriteFault::None),
             1 => Just(WriteFault::RequestLost),
             1 => Just(WriteFault::ResponseLost),
-        ].prop_map(Action::SetWriteFault),
-        1 => Just(Action::RaceNextWrite),
+        ].prop_map(ProviderAction::SetWriteFault),
+        1 => Just(ProviderAction::RaceNextWrite),
     ];
     prop::collection::vec(action, 1..40)
 }
@@ -138,7 +138,7 @@ struct ProviderSimulation {
 
 impl ProviderSimulation {
     fn run_until_settled(&mut self) {
-        let until = self.cluster.time() + SETTLE_TIME;
+        let until = self.cluster.uptime() + SETTLE_TIME;
         while let Some(effects) = self.cluster.step(until) {
             for effect in effects {
                 match effect {
@@ -151,7 +151,7 @@ impl ProviderSimulation {
                         let result = self.provider.release(&service, &scope);
                         self.cluster.push_input(Input::Released(service, group, scope, result));
                     }
-                    other => self.cluster.execute(other),
+                    other => self.cluster.execute_effect(other),
                 }
 
                 // The allocator is killed before it receives the result.
@@ -165,12 +165,12 @@ impl ProviderSimulation {
                 }
             }
         }
-        self.cluster.advance_time(until.saturating_sub(self.cluster.time()));
+        self.cluster.advance_time(until.saturating_sub(self.cluster.uptime()));
     }
 
-    fn run_action(&mut self, action: &Action) -> Result<(), TestCaseError> {
+    fn run_action(&mut self, action: &ProviderAction) -> Result<(), TestCaseError> {
         match action {
-            Action::PutService { index } => {
+            ProviderAction::PutService { index } => {
                 let existing = self.cluster.services.get(&numbered_key(*index));
                 if existing.is_some_and(|existing| existing.metadata.deletion_timestamp.is_some()) {
                     return Ok(());
@@ -179,13 +179,13 @@ impl ProviderSimulation {
                 object["spec"] = service_manifest()["spec"].take();
                 self.cluster.put_service(&numbered_key(*index), object);
             }
-            Action::DeleteService { index } => self.cluster.delete_service(&numbered_key(*index)),
-            Action::ChangeType { index } => self.cluster.edit_service(&numbered_key(*index), make_cluster_ip),
-            Action::ClearStatus { index } => self.cluster.edit_service(&numbered_key(*index), clear_ingress),
-            Action::Crash { after_effects } => self.crash_after = Some(*after_effects),
-            Action::SetProviderHealth(health) => self.provider.health = *health,
-            Action::SetWriteFault(fault) => self.cluster.write_fault = *fault,
-            Action::RaceNextWrite => self.cluster.has_racing_writer = true,
+            ProviderAction::DeleteService { index } => self.cluster.delete_service(&numbered_key(*index)),
+            ProviderAction::ChangeType { index } => self.cluster.edit_service(&numbered_key(*index), make_cluster_ip),
+            ProviderAction::ClearStatus { index } => self.cluster.edit_service(&numbered_key(*index), clear_ingress),
+            ProviderAction::Crash { after_effects } => self.crash_after = Some(*after_effects),
+            ProviderAction::SetProviderHealth(health) => self.provider.health = *health,
+            ProviderAction::SetWriteFault(fault) => self.cluster.write_fault = *fault,
+            ProviderAction::RaceNextWrite => self.cluster.has_racing_writer = true,
         }
 
         self.run_until_settled();
@@ -234,11 +234,11 @@ fn unconfirmed_release_is_reallocated() {
     simulation.cluster.put_group("default", &provider_group_spec());
 
     for action in [
-        Action::PutService { index: 1 },
-        Action::SetProviderHealth(ProviderHealth::ResponseLost),
-        Action::ChangeType { index: 1 },
-        Action::PutService { index: 1 },
-        Action::SetProviderHealth(ProviderHealth::Healthy),
+        ProviderAction::PutService { index: 1 },
+        ProviderAction::SetProviderHealth(ProviderHealth::ResponseLost),
+        ProviderAction::ChangeType { index: 1 },
+        ProviderAction::PutService { index: 1 },
+        ProviderAction::SetProviderHealth(ProviderHealth::Healthy),
     ] {
         simulation.run_action(&action).unwrap();
     }
@@ -247,10 +247,10 @@ fn unconfirmed_release_is_reallocated() {
 }
 
 proptest! {
-    #![proptest_config(history_config())]
+    #![proptest_config(proptest_settings())]
 
     #[test]
-    fn allocator_and_provider_converge(history in actions()) {
+    fn allocator_and_provider_converge(history in arbitrary_actions()) {
         let mut simulation = ProviderSimulation::default();
         simulation.cluster.put_group("default", &provider_group_spec());
 
@@ -258,11 +258,11 @@ proptest! {
             simulation.run_action(action)?;
         }
 
-        simulation.run_action(&Action::SetWriteFault(WriteFault::None))?;
-        simulation.run_action(&Action::SetProviderHealth(ProviderHealth::Healthy))?;
+        simulation.run_action(&ProviderAction::SetWriteFault(WriteFault::None))?;
+        simulation.run_action(&ProviderAction::SetProviderHealth(ProviderHealth::Healthy))?;
 
         for index in 0..5 {
-            simulation.run_action(&Action::DeleteService { index })?;
+            simulation.run_action(&ProviderAction::DeleteService { index })?;
         }
 
         prop_assert!(simulation.cluster.services.is_empty() && simulation.provider.allocated.is_empty());

@@ -25,10 +25,10 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use crate::fake_cluster::{FakeCluster, WriteFault, merge_patch};
-use crate::fixtures::{clear_ingress, history_config, numbered_key};
+use crate::fixtures::{clear_ingress, numbered_key, proptest_settings};
 
 #[derive(Clone, Debug)]
-enum Action {
+enum ClusterAction {
     /// A Service is created, or changed if it is there.
     PutService {
         index: u8,
@@ -81,7 +81,7 @@ enum Action {
 
 /// How an action's watch events reach the controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Delivery {
+enum WatchDelivery {
     /// All in one step, or one in each step.
     Immediate { is_one_per_step: bool },
     /// Together with those of the next action.
@@ -108,7 +108,7 @@ struct GroupParams {
     mode: u8,
 }
 
-fn actions() -> impl Strategy<Value = Vec<(Action, Delivery)>> {
+fn arbitrary_actions() -> impl Strategy<Value = Vec<(ClusterAction, WatchDelivery)>> {
     let spec = (
         0..3u8,
         0..4u8,
@@ -135,26 +135,26 @@ fn actions() -> impl Strategy<Value = Vec<(Action, Delivery)>> {
     let pools = pools.prop_map(|(v4, v6, mode)| GroupParams { v4, v6, mode });
 
     let action = prop_oneof![
-        8 => (0..8u8, spec).prop_map(|(index, spec)| Action::PutService { index, spec }),
-        3 => (0..8u8).prop_map(|index| Action::DeleteService { index }),
-        1 => (0..8u8).prop_map(|index| Action::ChangeType { index }),
-        1 => (0..8u8).prop_map(|index| Action::ChangeClass { index }),
-        1 => (0..8u8).prop_map(|index| Action::ReEvaluate { index }),
-        1 => (0..8u8).prop_map(|index| Action::ReplaceManifest { index }),
-        1 => (0..8u8).prop_map(|index| Action::ForgeAnnotations { index }),
-        1 => (0..8u8).prop_map(|index| Action::ClearStatus { index }),
-        3 => (0..3u8, pools).prop_map(|(name, pools)| Action::PutGroup { name, pools }),
-        1 => (0..3u8).prop_map(|name| Action::DeleteGroup { name }),
-        2 => Just(Action::Restart),
-        1 => any::<bool>().prop_map(|is_response_lost| Action::LoseWrites { is_response_lost }),
-        1 => Just(Action::Recover),
-        1 => Just(Action::RaceNextWrite),
+        8 => (0..8u8, spec).prop_map(|(index, spec)| ClusterAction::PutService { index, spec }),
+        3 => (0..8u8).prop_map(|index| ClusterAction::DeleteService { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ChangeType { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ChangeClass { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ReEvaluate { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ReplaceManifest { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ForgeAnnotations { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ClearStatus { index }),
+        3 => (0..3u8, pools).prop_map(|(name, pools)| ClusterAction::PutGroup { name, pools }),
+        1 => (0..3u8).prop_map(|name| ClusterAction::DeleteGroup { name }),
+        2 => Just(ClusterAction::Restart),
+        1 => any::<bool>().prop_map(|is_response_lost| ClusterAction::LoseWrites { is_response_lost }),
+        1 => Just(ClusterAction::Recover),
+        1 => Just(ClusterAction::RaceNextWrite),
     ];
 
     let delivery = prop_oneof![
-        10 => any::<bool>().prop_map(|is_one_per_step| Delivery::Immediate { is_one_per_step }),
-        2 => Just(Delivery::Delayed),
-        1 => Just(Delivery::ByRelist),
+        10 => any::<bool>().prop_map(|is_one_per_step| WatchDelivery::Immediate { is_one_per_step }),
+        2 => Just(WatchDelivery::Delayed),
+        1 => Just(WatchDelivery::ByRelist),
     ];
     prop::collection::vec((action, delivery), 1..80)
 }
@@ -181,7 +181,7 @@ fn pool_spec(ip: fn(u8) -> IpAddr, (first, extra): (u8, u8), subnet: &str) -> Va
 }
 
 /// Whether a lasting event is due to be repeated: every 45 minutes from its start.
-fn is_reminder_due(service: &Service, now: Timestamp) -> bool {
+fn is_event_repeat_due(service: &Service, now: Timestamp) -> bool {
     let since = [record::ALLOCATED, record::ANNOUNCED].map(|type_| {
         record::condition(service, type_)
             .map(|condition| now.duration_since(condition.last_transition_time.0).as_secs())
@@ -194,7 +194,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(40);
 
 /// The API server, and what its users see.
 #[derive(Default)]
-struct Simulation {
+struct ClusterSimulation {
     cluster: FakeCluster,
     /// Events of each object, by its uid.
     events: BTreeMap<String, Vec<(&'static str, String)>>,
@@ -204,7 +204,7 @@ struct Simulation {
     is_in_sync: bool,
 }
 
-impl Simulation {
+impl ClusterSimulation {
     fn has_write_fault(&self) -> bool {
         self.cluster.write_fault != WriteFault::None
     }
@@ -269,14 +269,14 @@ impl Simulation {
     }
 
     fn run_until_settled(&mut self) -> Result<(), TestCaseError> {
-        let until = self.cluster.time() + SETTLE_TIME;
+        let until = self.cluster.uptime() + SETTLE_TIME;
         while let Some(effects) = self.cluster.step(until) {
             for effect in effects {
                 self.check_effect(&effect)?;
-                self.cluster.execute(effect);
+                self.cluster.execute_effect(effect);
             }
         }
-        self.cluster.advance_time(until.saturating_sub(self.cluster.time()));
+        self.cluster.advance_time(until.saturating_sub(self.cluster.uptime()));
         Ok(())
     }
 
@@ -309,7 +309,7 @@ impl Simulation {
                     prop_assert!(
                         notice.reason != Reason::AllocationFailed
                             || failure.is_none_or(|existing| !notice.message.contains(&existing.message))
-                            || is_reminder_due(service, self.cluster.wall_clock()),
+                            || is_event_repeat_due(service, self.cluster.wall_clock()),
                         "event emitted twice: {}",
                         notice.message
                     );
@@ -333,13 +333,13 @@ impl Simulation {
     // ---- the model --------------------------------------------------------------------------------
 
     /// Holders of each address, by the Services' status, or by their record if the status was cleared.
-    fn holders_by_address(&self) -> BTreeMap<IpAddr, Vec<AddressHolder>> {
-        let mut model: BTreeMap<IpAddr, Vec<AddressHolder>> = BTreeMap::new();
+    fn holders_by_address(&self) -> BTreeMap<IpAddr, Vec<ExpectedHolder>> {
+        let mut model: BTreeMap<IpAddr, Vec<ExpectedHolder>> = BTreeMap::new();
         for (key, service) in self.services().iter().filter(|(_, service)| is_load_balancer(service)) {
             let granted = Granted::read(service).into_iter().flat_map(|granted| granted.addresses);
             let addresses: BTreeSet<IpAddr> = granted.map(|(ip, _)| ip).chain(ingress(service)).collect();
             for ip in addresses {
-                model.entry(ip).or_default().push(AddressHolder::new(key, service));
+                model.entry(ip).or_default().push(ExpectedHolder::new(key, service));
             }
         }
         model
@@ -389,7 +389,7 @@ impl Simulation {
     /// Checks that each new address is exclusive or validly shared, and comes from the right range.
     fn check_grant(&self, service: &Service, request: &AddressRequest, after: &Service) -> Result<(), TestCaseError> {
         let model = self.holders_by_address();
-        let holder = AddressHolder::new(&request.service, service);
+        let holder = ExpectedHolder::new(&request.service, service);
         let recorded = Granted::read(service).into_iter().flat_map(|granted| granted.addresses);
         let current: BTreeSet<IpAddr> = recorded.map(|(ip, _)| ip).chain(ingress(service)).collect();
 
@@ -424,7 +424,7 @@ impl Simulation {
                 .filter(|(ip, _)| Family::of(**ip) == family)
                 .filter(|(_, holders)| {
                     let shares_key =
-                        |other: &AddressHolder| other.key != holder.key && other.sharing_key == holder.sharing_key;
+                        |other: &ExpectedHolder| other.key != holder.key && other.sharing_key == holder.sharing_key;
                     holder.sharing_key.is_some() && holders.iter().any(shares_key)
                 })
                 .map(|(ip, _)| *ip)
@@ -685,7 +685,7 @@ impl Simulation {
     fn check_idle_after_relist(&mut self) -> Result<(), TestCaseError> {
         for is_first in [true, false] {
             self.cluster.relist();
-            let until = self.cluster.time() + SETTLE_TIME;
+            let until = self.cluster.uptime() + SETTLE_TIME;
             let mut is_quiet = true;
             while let Some(effects) = self.cluster.step(until) {
                 is_quiet &= effects.is_empty();
@@ -697,7 +697,7 @@ impl Simulation {
                     };
                     prop_assert!(is_first && is_waiting, "at rest: {effect:?}");
                     self.check_effect(&effect)?;
-                    self.cluster.execute(effect);
+                    self.cluster.execute_effect(effect);
                 }
             }
             if is_quiet {
@@ -721,20 +721,20 @@ impl Simulation {
     }
 
     /// Returns the Service that the action tampered with, which must not lose its address.
-    fn apply_action(&mut self, action: &Action) -> Option<ServiceKey> {
+    fn apply_action(&mut self, action: &ClusterAction) -> Option<ServiceKey> {
         let annotations = |service: &mut Service, edit: fn(&mut BTreeMap<String, String>)| {
             edit(service.metadata.annotations.get_or_insert_default());
         };
 
         match action {
-            Action::PutService { index, spec } => self.put_service(&numbered_key(*index), spec),
-            Action::DeleteService { index } => self.cluster.delete_service(&numbered_key(*index)),
-            Action::ChangeType { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
+            ClusterAction::PutService { index, spec } => self.put_service(&numbered_key(*index), spec),
+            ClusterAction::DeleteService { index } => self.cluster.delete_service(&numbered_key(*index)),
+            ClusterAction::ChangeType { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
                 let is_balancer = is_load_balancer(service);
                 let type_ = if is_balancer { "ClusterIP" } else { "LoadBalancer" };
                 service.spec.as_mut().unwrap().type_ = Some(type_.into());
             }),
-            Action::ChangeClass { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
+            ClusterAction::ChangeClass { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
                 let spec = service.spec.as_mut().unwrap();
                 if spec.load_balancer_class.take().is_none() {
                     spec.load_balancer_class = Some("example.org/lb".into());
@@ -742,12 +742,12 @@ impl Simulation {
                     status.load_balancer = None;
                 }
             }),
-            Action::ReEvaluate { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
+            ClusterAction::ReEvaluate { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
                 annotations(service, |map| {
                     _ = map.insert("purelb.io/re-evaluate".into(), "true".into());
                 });
             }),
-            Action::ReplaceManifest { index } => {
+            ClusterAction::ReplaceManifest { index } => {
                 self.cluster.edit_service(&numbered_key(*index), |service| {
                     annotations(service, |map| {
                         map.retain(|key, _| !INFO_ANNOTATIONS.contains(&key.as_str()));
@@ -755,7 +755,7 @@ impl Simulation {
                 });
                 return Some(numbered_key(*index));
             }
-            Action::ForgeAnnotations { index } => {
+            ClusterAction::ForgeAnnotations { index } => {
                 self.cluster.edit_service(&numbered_key(*index), |service| {
                     annotations(service, |map| {
                         map.extend(INFO_ANNOTATIONS.map(|key| (key.to_owned(), "PureLB".to_owned())));
@@ -763,7 +763,7 @@ impl Simulation {
                 });
                 return Some(numbered_key(*index));
             }
-            Action::ClearStatus { index } => {
+            ClusterAction::ClearStatus { index } => {
                 let key = numbered_key(*index);
                 if self.services().get(&key).is_some_and(is_of_another_class) {
                     return None;
@@ -771,13 +771,13 @@ impl Simulation {
                 self.cluster.edit_service(&key, clear_ingress);
                 return Some(key);
             }
-            Action::PutGroup { name, pools } => self.set_group(GROUP_NAMES[usize::from(*name)], pools),
-            Action::DeleteGroup { name } => self.cluster.delete_group(GROUP_NAMES[usize::from(*name)]),
-            Action::Restart => {
+            ClusterAction::PutGroup { name, pools } => self.set_group(GROUP_NAMES[usize::from(*name)], pools),
+            ClusterAction::DeleteGroup { name } => self.cluster.delete_group(GROUP_NAMES[usize::from(*name)]),
+            ClusterAction::Restart => {
                 self.cluster.write_fault = WriteFault::None;
                 self.cluster.restart();
             }
-            Action::LoseWrites { is_response_lost } => {
+            ClusterAction::LoseWrites { is_response_lost } => {
                 let fault = if *is_response_lost {
                     WriteFault::ResponseLost
                 } else {
@@ -785,25 +785,25 @@ impl Simulation {
                 };
                 self.cluster.write_fault = fault;
             }
-            Action::Recover => self.cluster.write_fault = WriteFault::None,
-            Action::RaceNextWrite => self.cluster.has_racing_writer = true,
+            ClusterAction::Recover => self.cluster.write_fault = WriteFault::None,
+            ClusterAction::RaceNextWrite => self.cluster.has_racing_writer = true,
         }
         None
     }
 
-    fn run_action(&mut self, action: &Action, delivery: Delivery) -> Result<(), TestCaseError> {
-        let is_restart = matches!(action, Action::Restart);
+    fn run_action(&mut self, action: &ClusterAction, delivery: WatchDelivery) -> Result<(), TestCaseError> {
+        let is_restart = matches!(action, ClusterAction::Restart);
         let had_write_fault = self.has_write_fault();
         let was_at_rest = !had_write_fault && self.undelivered == 0;
         self.cluster.advance_time(Duration::from_secs(1));
         let before = self.comparable_services();
 
-        self.cluster.is_watch_down |= delivery == Delivery::ByRelist;
+        self.cluster.is_watch_down |= delivery == WatchDelivery::ByRelist;
         let tampered = self.apply_action(action);
         self.undelivered += 1;
 
         match delivery {
-            Delivery::Immediate { is_one_per_step } => self.cluster.is_one_input_per_step = is_one_per_step,
+            WatchDelivery::Immediate { is_one_per_step } => self.cluster.is_one_input_per_step = is_one_per_step,
             _ if !is_restart => return Ok(()),
             _ => {}
         }
@@ -840,13 +840,13 @@ impl Simulation {
 
 /// One Service on an address.
 #[derive(Clone, Debug)]
-struct AddressHolder {
+struct ExpectedHolder {
     key: ServiceKey,
     sharing_key: Option<String>,
     ports: BTreeSet<i32>,
 }
 
-impl AddressHolder {
+impl ExpectedHolder {
     fn new(key: &ServiceKey, service: &Service) -> Self {
         let annotations = service.metadata.annotations.as_ref();
         let sharing_key = annotations.and_then(|map| map.get("purelb.io/allow-shared-ip").cloned());
@@ -879,25 +879,25 @@ fn expand_range(range: &str) -> Vec<IpAddr> {
 }
 
 proptest! {
-    #![proptest_config(history_config())]
+    #![proptest_config(proptest_settings())]
 
     /// No address is allocated twice or lost. No Service waits needlessly or without an event. Nothing is written
     /// twice, and no state of deleted Services remains.
     #[test]
-    fn random_history_keeps_invariants(history in actions()) {
-        const IMMEDIATE: Delivery = Delivery::Immediate { is_one_per_step: false };
-        let mut simulation = Simulation::default();
+    fn random_history_keeps_invariants(history in arbitrary_actions()) {
+        const IMMEDIATE: WatchDelivery = WatchDelivery::Immediate { is_one_per_step: false };
+        let mut simulation = ClusterSimulation::default();
         simulation.set_group("default", &GroupParams { v4: vec![(0, 2)], v6: Some((0, 1)), mode: 0 });
 
         for (action, delivery) in &history {
             simulation.run_action(action, *delivery)?;
         }
 
-        simulation.run_action(&Action::Recover, IMMEDIATE)?;
-        simulation.run_action(&Action::Restart, IMMEDIATE)?;
+        simulation.run_action(&ClusterAction::Recover, IMMEDIATE)?;
+        simulation.run_action(&ClusterAction::Restart, IMMEDIATE)?;
         // In the end all addresses are released.
         for key in simulation.services().keys().cloned().collect::<Vec<_>>() {
-            simulation.run_action(&Action::DeleteService { index: key.name[1..].parse().unwrap() }, IMMEDIATE)?;
+            simulation.run_action(&ClusterAction::DeleteService { index: key.name[1..].parse().unwrap() }, IMMEDIATE)?;
         }
 
         prop_assert!(simulation.holders_by_address().is_empty());

@@ -20,7 +20,7 @@ use crate::fixtures::{
 };
 
 /// Long enough for everything that waits for no timer.
-const NO_DELAY: Duration = Duration::from_millis(1);
+const MINIMAL_RUN_TIME: Duration = Duration::from_millis(1);
 
 fn web_key() -> ServiceKey {
     service_key("web")
@@ -63,11 +63,11 @@ fn grant_orders_write_event_group_status() {
     cluster.put_service(&web_key(), service_manifest());
 
     let mut steps = Vec::new();
-    let until = cluster.time() + MINUTE;
+    let until = cluster.uptime() + MINUTE;
     while let Some(effects) = cluster.step(until) {
         steps.push(describe_effects(&effects).join(", "));
         for effect in effects {
-            cluster.execute(effect);
+            cluster.execute_effect(effect);
         }
     }
 
@@ -88,7 +88,7 @@ fn refusal_event_precedes_status_write() {
     let manifest = manifest_in_group("none");
     cluster.put_service(&web_key(), manifest);
     assert_eq!(
-        describe_effects(&cluster.run_for(NO_DELAY)),
+        describe_effects(&cluster.run_for(MINIMAL_RUN_TIME)),
         ["event web AllocationFailed", "write default/web Status"]
     );
 }
@@ -103,7 +103,7 @@ fn startup_serves_oldest_first_then_is_ready() {
     }
 
     cluster.restart();
-    let log = describe_effects(&cluster.run_for(NO_DELAY));
+    let log = describe_effects(&cluster.run_for(MINIMAL_RUN_TIME));
 
     let position_of = |entry: &str| log.iter().position(|line| line == entry);
     assert!(
@@ -128,7 +128,7 @@ fn rejected_write_backs_off_with_one_event() {
     // Others do not wait for it.
     let other = service_key("other");
     cluster.put_service(&other, service_manifest());
-    cluster.run_for(NO_DELAY);
+    cluster.run_for(MINIMAL_RUN_TIME);
     assert_eq!(ingress(&cluster.services[&other]).len(), 1);
 
     cluster.rejected.clear();
@@ -164,7 +164,7 @@ fn write_conflict_retries_with_one_event() {
     cluster.has_racing_writer = true;
     cluster.put_service(&web_key(), service_manifest());
 
-    let log = describe_effects(&cluster.run_for(NO_DELAY));
+    let log = describe_effects(&cluster.run_for(MINIMAL_RUN_TIME));
     assert_eq!(
         log,
         [
@@ -223,7 +223,7 @@ fn deleted_service_cancels_its_timers() {
     let mut cluster = ready_cluster();
     cluster.rejected.insert(web_key(), 403);
     cluster.put_service(&web_key(), service_manifest());
-    cluster.run_for(NO_DELAY);
+    cluster.run_for(MINIMAL_RUN_TIME);
     assert!(!cluster.controller.is_idle());
 
     cluster.delete_service(&web_key());
@@ -238,7 +238,7 @@ fn run_with_provider(
     time: Duration,
     mut respond: impl FnMut(usize) -> Result<IpamResponse, IpamError>,
 ) -> Vec<String> {
-    let until = cluster.time() + time;
+    let until = cluster.uptime() + time;
     let (mut log, mut allocate_calls) = (Vec::new(), 0);
 
     while let Some(effects) = cluster.step(until) {
@@ -253,7 +253,7 @@ fn run_with_provider(
                 Effect::Release { service, group, scope } => {
                     cluster.push_input(Input::Released(service, group, scope, Ok(())));
                 }
-                other => cluster.execute(other),
+                other => cluster.execute_effect(other),
             }
         }
     }
@@ -265,7 +265,7 @@ fn run_with_provider(
 fn cluster_with_provider() -> FakeCluster {
     let mut cluster = FakeCluster::default();
     cluster.put_group("default", &provider_group_spec());
-    cluster.run_for(NO_DELAY);
+    cluster.run_for(MINIMAL_RUN_TIME);
     cluster.put_service(&web_key(), service_manifest());
     cluster
 }
@@ -327,19 +327,19 @@ fn finalizer_spans_provider_allocation() {
 fn late_allocation_for_deleted_service_is_released() {
     let mut cluster = cluster_with_provider();
     let mut pending_query = None;
-    let until = cluster.time() + MINUTE;
+    let until = cluster.uptime() + MINUTE;
     while let Some(effects) = cluster.step(until) {
         for effect in effects {
             match effect {
                 Effect::Allocate { query, .. } => pending_query = Some(query),
-                other => cluster.execute(other),
+                other => cluster.execute_effect(other),
             }
         }
     }
 
     // The finalizer is removed by force before the provider responds.
     cluster.force_delete_service(&web_key());
-    cluster.run_for(NO_DELAY);
+    cluster.run_for(MINIMAL_RUN_TIME);
 
     let pending_query = pending_query.unwrap();
     let response = provider_response("192.0.2.1");
@@ -402,7 +402,7 @@ fn out_of_scope_group_is_reported() {
     cluster.run_for(MINUTE);
 
     for n in 0..50 {
-        cluster.put_group_in("team", &format!("x{n}"), &local_group_spec("10.0.0.1-10.0.0.4"));
+        cluster.put_group_in_namespace("team", &format!("x{n}"), &local_group_spec("10.0.0.1-10.0.0.4"));
     }
 
     let log = describe_effects(&cluster.run_for(MINUTE));
@@ -737,7 +737,7 @@ fn foreign_ip_mode_is_reverted_with_one_event() {
             service.status.as_mut().unwrap().load_balancer = serde_json::from_value(ingress).unwrap();
         });
 
-        let log = describe_effects(&cluster.run_for(NO_DELAY));
+        let log = describe_effects(&cluster.run_for(MINIMAL_RUN_TIME));
         event_count += log.iter().filter(|line| *line == "event web StatusOverwritten").count();
         let status = cluster.services[&web_key()].status.clone().unwrap();
         let entry = status.load_balancer.unwrap().ingress.unwrap().remove(0);

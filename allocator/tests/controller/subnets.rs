@@ -186,7 +186,7 @@ fn prefix_change_survives_crash_at_any_write() {
         fixture.add_service("other", 80, &json!({}));
 
         fixture.report_subnets(&NODES, "-a b");
-        let (until, mut write_count) = (fixture.cluster.time() + SETTLE_TIME, 0);
+        let (until, mut write_count) = (fixture.cluster.uptime() + SETTLE_TIME, 0);
         while let Some(effects) = fixture.cluster.step(until) {
             for effect in effects {
                 write_count += usize::from(matches!(
@@ -194,7 +194,7 @@ fn prefix_change_survives_crash_at_any_write() {
                     Effect::WriteGroupStatus(..) | Effect::WriteService { .. }
                 ));
                 if write_count <= crash_after {
-                    fixture.cluster.execute(effect);
+                    fixture.cluster.execute_effect(effect);
                 }
             }
         }

@@ -17,7 +17,7 @@ pub type NodeLabels = BTreeMap<String, String>;
 
 /// Report of a node about the LBNodeAgent that it uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AgentUsage {
+pub struct AgentConfigReport {
     /// Namespace and name, `purelb/default`.
     pub configuration: Option<String>,
     /// The interfaces whose subnets it can announce.
@@ -29,11 +29,11 @@ pub struct AgentUsage {
 }
 
 /// The status of an LBNodeAgent, and a warning if it has a problem that no node reports.
-pub fn evaluate_agent(
+pub fn build_agent_status(
     agent: &LBNodeAgent,
     install_namespace: &str,
     nodes: &BTreeMap<String, NodeLabels>,
-    usages: &BTreeMap<String, AgentUsage>,
+    usages: &BTreeMap<String, AgentConfigReport>,
 ) -> (LBNodeAgentStatus, Option<Notice>) {
     let (namespace, name) = (agent.namespace().unwrap_or_default(), agent.name_any());
     if namespace != install_namespace {
@@ -51,7 +51,7 @@ pub fn evaluate_agent(
     }
 
     let full_name = format!("{namespace}/{name}");
-    let users: BTreeMap<&String, &AgentUsage> = usages
+    let users: BTreeMap<&String, &AgentConfigReport> = usages
         .iter()
         .filter(|(_, usage)| usage.configuration.as_ref() == Some(&full_name))
         .collect();
@@ -72,8 +72,8 @@ pub fn evaluate_agent(
 fn find_problem(
     agent: &LBNodeAgent,
     nodes: &BTreeMap<String, NodeLabels>,
-    usages: &BTreeMap<String, AgentUsage>,
-    users: &BTreeMap<&String, &AgentUsage>,
+    usages: &BTreeMap<String, AgentConfigReport>,
+    users: &BTreeMap<&String, &AgentConfigReport>,
 ) -> Option<(String, Option<Notice>)> {
     if agent.spec.local.is_none() && agent.spec.bgp.is_some() {
         // Nodes use it for their BGP sessions, and report its problems in their LBNodes.
@@ -91,7 +91,7 @@ fn find_problem(
         Err(error) => return Some((format!("nodeSelector could not be evaluated ({error})"), None)),
     };
 
-    if let Some(problem) = check_selector_matches(&selector, nodes, "it applies nowhere") {
+    if let Some(problem) = unmatched_selector_problem(&selector, nodes, "it applies nowhere") {
         return Some((problem.clone(), Some(Notice::warning(Reason::NoNodeSelected, problem))));
     }
 
@@ -110,7 +110,7 @@ fn find_problem(
 }
 
 /// Problem of a `nodeSelector` that selects no node, and its effect. `None` if it selects one, or there are no nodes.
-pub fn check_selector_matches(
+pub fn unmatched_selector_problem(
     selector: &Selector,
     nodes: &BTreeMap<String, NodeLabels>,
     effect: &str,
@@ -126,7 +126,7 @@ pub fn check_selector_matches(
 }
 
 /// Problem that the nodes of an LBNodeAgent report. They have emitted events about it.
-fn problem_from_nodes(users: &BTreeMap<&String, &AgentUsage>) -> Option<(String, Option<Notice>)> {
+fn problem_from_nodes(users: &BTreeMap<&String, &AgentConfigReport>) -> Option<(String, Option<Notice>)> {
     let problems: Vec<&str> = users.values().filter_map(|usage| usage.problem.as_deref()).collect();
     let problem = (*problems.first()?).to_owned();
     let node_count = users.len();

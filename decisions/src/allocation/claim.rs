@@ -76,7 +76,7 @@ impl AddressClaim {
     /// Whether two Services have the same key, and each may share with the namespace of the other.
     pub(crate) fn is_sharing_partner(&self, key: &ServiceKey, other: &Self, other_key: &ServiceKey) -> bool {
         match (&self.sharing, &other.sharing) {
-            (Some(rules), Some(other_rules)) => rules.obstacle(key, other_rules, other_key).is_none(),
+            (Some(rules), Some(other_rules)) => rules.key_or_namespace_obstacle(key, other_rules, other_key).is_none(),
             _ => false,
         }
     }
@@ -94,10 +94,10 @@ impl AddressClaim {
             return Some(SharingObstacle::Key);
         };
 
-        if let Some(obstacle) = rules.obstacle(key, other_rules, other_key) {
+        if let Some(obstacle) = rules.key_or_namespace_obstacle(key, other_rules, other_key) {
             return Some(obstacle);
         }
-        if let Some(port) = other.ports.first_common(&self.ports) {
+        if let Some(port) = other.ports.first_common_port(&self.ports) {
             return Some(SharingObstacle::Port(port.clone()));
         }
 
@@ -151,7 +151,12 @@ enum ConflictSeverity {
 
 impl SharingRules {
     /// Compares the sharing keys and namespaces of two Services.
-    fn obstacle(&self, key: &ServiceKey, other: &Self, other_key: &ServiceKey) -> Option<SharingObstacle> {
+    fn key_or_namespace_obstacle(
+        &self,
+        key: &ServiceKey,
+        other: &Self,
+        other_key: &ServiceKey,
+    ) -> Option<SharingObstacle> {
         if self.key != other.key {
             return Some(SharingObstacle::Key);
         }
@@ -181,13 +186,13 @@ pub struct PortSet(Box<[ServicePort]>);
 
 impl PortSet {
     /// The lowest port that is in both.
-    pub fn first_common(&self, other: &Self) -> Option<&ServicePort> {
+    pub fn first_common_port(&self, other: &Self) -> Option<&ServicePort> {
         self.0.iter().find(|port| other.0.binary_search(port).is_ok())
     }
 
     /// Whether no port is in both.
     pub fn is_disjoint(&self, other: &Self) -> bool {
-        self.first_common(other).is_none()
+        self.first_common_port(other).is_none()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &ServicePort> {
@@ -236,12 +241,12 @@ impl HolderList {
         self.0.is_empty()
     }
 
-    fn search(&self, service: &ServiceKey) -> Result<usize, usize> {
+    fn index_of(&self, service: &ServiceKey) -> Result<usize, usize> {
         self.0.binary_search_by(|holder| holder.service.cmp(service))
     }
 
     pub(crate) fn get(&self, service: &ServiceKey) -> Option<&AddressHolder> {
-        self.0.get(self.search(service).ok()?)
+        self.0.get(self.index_of(service).ok()?)
     }
 
     /// Adds or updates a holder, and returns its previous claim. It gets the new `sequence` if it is new, or if its
@@ -253,7 +258,7 @@ impl HolderList {
         sequence: u64,
         is_local: bool,
     ) -> Option<AddressClaim> {
-        match self.search(service) {
+        match self.index_of(service) {
             Ok(index) => {
                 let old_claim = &self.0.get(index)?.claim;
                 let severity = |claim: &AddressClaim, other| claim.conflict_severity(service, other, is_local);
@@ -287,7 +292,7 @@ impl HolderList {
     }
 
     pub(crate) fn remove(&mut self, service: &ServiceKey) -> Option<AddressClaim> {
-        let index = self.search(service).ok()?;
+        let index = self.index_of(service).ok()?;
         Some(self.0.remove(index).claim)
     }
 }
@@ -296,7 +301,7 @@ impl HolderList {
 mod tests {
     use super::*;
 
-    fn ports(numbers: &[i32]) -> PortSet {
+    fn port_set(numbers: &[i32]) -> PortSet {
         let port = |number: &i32| ServicePort {
             protocol: "TCP".into(),
             number: *number,
@@ -306,17 +311,23 @@ mod tests {
 
     #[test]
     fn port_set_is_sorted_and_unique() {
-        assert_eq!(ports(&[443, 80, 80]), ports(&[80, 443]));
-        assert_eq!(ports(&[1, 2, 3]).first_common(&ports(&[9, 3, 2])).unwrap().number, 2);
-        assert!(ports(&[1, 3]).is_disjoint(&ports(&[2, 4])));
-        assert!(ports(&[]).is_disjoint(&ports(&[2])));
+        assert_eq!(port_set(&[443, 80, 80]), port_set(&[80, 443]));
+        assert_eq!(
+            port_set(&[1, 2, 3])
+                .first_common_port(&port_set(&[9, 3, 2]))
+                .unwrap()
+                .number,
+            2
+        );
+        assert!(port_set(&[1, 3]).is_disjoint(&port_set(&[2, 4])));
+        assert!(port_set(&[]).is_disjoint(&port_set(&[2])));
     }
 
     #[test]
     fn holder_list_has_each_service_once() {
         let mut holders = HolderList::default();
         let claim = |number| AddressClaim {
-            ports: ports(&[number]),
+            ports: port_set(&[number]),
             ..AddressClaim::default()
         };
         let keys: Vec<ServiceKey> = (0..20).map(|i| ServiceKey::new("ns", format!("{i:02}"))).collect();

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::DynamicObject;
 
-use crate::allocation::reserved::{NodeAddresses, ServiceAddresses};
+use crate::allocation::reserved::{NodeAddresses, ServiceSpecAddresses};
 use crate::lists::parse_valid;
 
 /// The networks of a `ServiceCIDR`.
@@ -35,9 +35,9 @@ pub fn from_endpoint_slice(slice: &EndpointSlice) -> Vec<IpAddr> {
 }
 
 /// Addresses of a Service that the allocator did not assign.
-pub fn from_service(service: &Service) -> ServiceAddresses {
+pub fn from_service(service: &Service) -> ServiceSpecAddresses {
     let spec = service.spec.iter();
-    let mut addresses = ServiceAddresses {
+    let mut addresses = ServiceSpecAddresses {
         cluster_ips: parse_valid(spec.clone().flat_map(|spec| spec.cluster_ips.iter().flatten())).collect(),
         external_ips: parse_valid(spec.flat_map(|spec| spec.external_ips.iter().flatten())).collect(),
     };

@@ -43,7 +43,7 @@ const SERVICELB_ADVICE: &str = "K3s' servicelb does so: switch it off with --dis
 
 /// Status, reason and message of the condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConditionText {
+pub struct AllocatedCondition {
     is_true: bool,
     reason: &'static str,
     message: String,
@@ -51,7 +51,7 @@ pub struct ConditionText {
     cause: String,
 }
 
-impl ConditionText {
+impl AllocatedCondition {
     /// Truncates to the length of an event, since the message may repeat what the Service requests.
     fn new(is_true: bool, reason: &'static str, message: &str, cause: &str) -> Self {
         Self {
@@ -162,22 +162,22 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
     use super::*;
-    use crate::allocation::text::OtherServices;
+    use crate::allocation::text::RedactedServices;
     use crate::fixtures::service_key;
 
-    fn exhausted(used: u64) -> ConditionText {
-        ConditionText::refused(&Refusal::Exhausted {
+    fn exhausted_condition(used: u64) -> AllocatedCondition {
+        AllocatedCondition::refused(&Refusal::Exhausted {
             group: "g".into(),
             family: Family::V4,
             service: service_key("a"),
             used,
-            holders: OtherServices::visible_to(&service_key("a"), [&service_key("b")]).into(),
+            holders: RedactedServices::visible_to(&service_key("a"), [&service_key("b")]).into(),
             excluded: 0,
             foreign_hosts: [].into(),
         })
     }
 
-    fn service_with(text: &ConditionText) -> Service {
+    fn service_with_conditions(text: &AllocatedCondition) -> Service {
         let mut object: Service = serde_json::from_value(serde_json::json!({"status": {"conditions": [
             {"type": "Other", "status": "True", "reason": "R", "message": "m",
                 "lastTransitionTime": "2026-01-01T00:00:00Z"}
@@ -190,29 +190,32 @@ mod tests {
 
     #[test]
     fn condition_changes_only_with_its_cause() {
-        let object = service_with(&exhausted(3));
-        assert!(exhausted(3).is_set_on(&object));
-        assert!(exhausted(4).is_set_on(&object), "how many are in use is no news");
+        let object = service_with_conditions(&exhausted_condition(3));
+        assert!(exhausted_condition(3).is_set_on(&object));
+        assert!(
+            exhausted_condition(4).is_set_on(&object),
+            "how many are in use is no news"
+        );
 
         let unknown = Refusal::UnknownGroup {
             group: "h".into(),
             existing: vec![],
         };
-        assert!(!ConditionText::refused(&unknown).is_set_on(&object));
-        assert!(!ConditionText::assigned(&["g".into()]).is_set_on(&object));
-        assert!(!exhausted(3).is_set_on(&Service::default()));
+        assert!(!AllocatedCondition::refused(&unknown).is_set_on(&object));
+        assert!(!AllocatedCondition::assigned(&["g".into()]).is_set_on(&object));
+        assert!(!exhausted_condition(3).is_set_on(&Service::default()));
     }
 
     #[test]
     fn truncated_message_still_matches() {
         let refused = |group: &str| {
-            ConditionText::refused(&Refusal::UnknownGroup {
+            AllocatedCondition::refused(&Refusal::UnknownGroup {
                 group: group.into(),
                 existing: vec!["a".into()],
             })
         };
         let long = refused(&"é".repeat(60_000));
-        let object = service_with(&long);
+        let object = service_with_conditions(&long);
 
         let message = &object.status.as_ref().unwrap().conditions.as_ref().unwrap()[1].message;
         assert!((LONGEST - 4..=LONGEST).contains(&message.len()), "{}", message.len());
@@ -222,17 +225,18 @@ mod tests {
 
     #[test]
     fn merge_keeps_others_and_transition_time() {
-        let mut object = service_with(&exhausted(3));
+        let mut object = service_with_conditions(&exhausted_condition(3));
         let old = Time("2026-01-01T00:00:00Z".parse().unwrap());
         object.status.as_mut().unwrap().conditions.as_mut().unwrap()[1].last_transition_time = old.clone();
-        let merge =
-            |text: ConditionText| merge_conditions(&object, vec![text.to_condition(&object, Timestamp::now())], &[]);
+        let merge = |text: AllocatedCondition| {
+            merge_conditions(&object, vec![text.to_condition(&object, Timestamp::now())], &[])
+        };
 
-        let refused = merge(ConditionText::refused(&Refusal::MultiPoolShared)).unwrap();
+        let refused = merge(AllocatedCondition::refused(&Refusal::MultiPoolShared)).unwrap();
         assert_eq!((refused.len(), &refused[1].last_transition_time), (2, &old));
-        let assigned = merge(ConditionText::assigned(&["g".into()])).unwrap();
+        let assigned = merge(AllocatedCondition::assigned(&["g".into()])).unwrap();
         assert_ne!(assigned[1].last_transition_time, old);
-        assert_eq!(merge(exhausted(4)), None, "how many are in use is no news");
+        assert_eq!(merge(exhausted_condition(4)), None, "how many are in use is no news");
 
         let without = merge_conditions(&object, Vec::new(), &[CONDITION_TYPE]).unwrap();
         assert_eq!((without.len(), without[0].type_.as_str()), (1, "Other"));

@@ -8,15 +8,15 @@ pub const DEBOUNCE_DELAY: Duration = Duration::from_secs(10);
 
 /// Since when something is missing, for each key. Times are uptimes.
 #[derive(Debug)]
-pub struct Debouncer<K>(BTreeMap<K, Duration>);
+pub struct AbsenceDebouncer<K>(BTreeMap<K, Duration>);
 
-impl<K> Default for Debouncer<K> {
+impl<K> Default for AbsenceDebouncer<K> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<K: Ord + Clone> Debouncer<K> {
+impl<K: Ord + Clone> AbsenceDebouncer<K> {
     /// Records whether something is missing at `now`. Returns whether that is to be reported.
     ///
     /// # Errors
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn absence_counts_only_if_uninterrupted() {
-        let mut debouncer = Debouncer::default();
+        let mut debouncer = AbsenceDebouncer::default();
         let secs = Duration::from_secs;
         for (now, is_missing, expected) in [
             (0, true, Err(DEBOUNCE_DELAY)),

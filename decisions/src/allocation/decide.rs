@@ -12,7 +12,7 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::namespaces::{GroupCandidates, SelectionRule};
 use crate::allocation::refusal::{AmbiguousDefault, Refusal};
 use crate::allocation::request::AddressRequest;
-use crate::allocation::text::{self, OtherServices};
+use crate::allocation::text::{self, RedactedServices};
 use crate::lists::unique;
 
 /// Addresses of one family for a Service, or the reason why it gets none.
@@ -71,7 +71,7 @@ struct AllocationContext<'a> {
 
 /// Results of a decision beside the addresses.
 #[derive(Default)]
-struct AllocationNotes {
+struct AllocationDetails {
     selection: Option<GroupSelection>,
     shortfall: Option<Refusal>,
     /// Why some of several groups gave no address of a family.
@@ -116,7 +116,7 @@ fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr
     }
 
     let mut addresses: Vec<IpAddr> = Vec::new();
-    let mut notes = AllocationNotes::default();
+    let mut notes = AllocationDetails::default();
     let families = ctx.wanted_families(current);
     for &family in &families {
         let of_family = |ip: &&IpAddr| Family::of(**ip) == family;
@@ -256,7 +256,7 @@ impl<'a> AllocationContext<'a> {
     /// The first usable group that contains one of the addresses, or else the first usable one.
     fn group_for(&self, addresses: &[IpAddr]) -> Option<&CandidateGroup<'a>> {
         let mut groups = self.usable_groups();
-        let containing = groups.find(|candidate| addresses.iter().any(|ip| self.contains(candidate, *ip)));
+        let containing = groups.find(|candidate| addresses.iter().any(|ip| self.group_contains(candidate, *ip)));
         containing.or_else(|| self.usable_groups().next())
     }
 
@@ -264,7 +264,8 @@ impl<'a> AllocationContext<'a> {
     fn serves_other_family(&self, refusal: &Refusal, addresses: &[IpAddr]) -> bool {
         refusal.condition_reason() == "NoPoolOfFamily"
             && self.usable_groups().any(|candidate| {
-                refusal.group() == Some(candidate.name) && addresses.iter().any(|ip| self.contains(candidate, *ip))
+                refusal.group() == Some(candidate.name)
+                    && addresses.iter().any(|ip| self.group_contains(candidate, *ip))
             })
     }
 
@@ -286,7 +287,7 @@ impl<'a> AllocationContext<'a> {
     }
 
     /// Whether an address belongs to a group, by its ranges or by an offer of its provider.
-    fn contains(&self, candidate: &CandidateGroup, ip: IpAddr) -> bool {
+    fn group_contains(&self, candidate: &CandidateGroup, ip: IpAddr) -> bool {
         let is_offered = self.ledger.offers().group_of(&self.request.service, ip) == Some(candidate.name);
         is_offered || candidate.group.pools().iter().any(|pool| pool.range.contains(ip))
     }
@@ -307,13 +308,13 @@ impl<'a> AllocationContext<'a> {
             return vec![Family::of(*ip)];
         }
 
-        let has_ipv6 = |candidate| self.take_new(candidate, Family::V6, &mut None).is_ok();
+        let has_ipv6 = |candidate| self.take_new_addresses(candidate, Family::V6, &mut None).is_ok();
         let can_use_ipv6 = self.usable_groups().any(has_ipv6);
         vec![if can_use_ipv6 { Family::V6 } else { Family::V4 }]
     }
 
     /// Takes the pinned addresses. While one of several is unavailable, the Service also keeps its other addresses.
-    fn take_pinned(&self, pins: &[IpAddr], held: Vec<IpAddr>, notes: &mut AllocationNotes) -> AddressResult {
+    fn take_pinned(&self, pins: &[IpAddr], held: Vec<IpAddr>, notes: &mut AllocationDetails) -> AddressResult {
         let (mut taken, mut missing) = (Vec::new(), None);
         for pin in pins {
             if held.contains(pin) {
@@ -361,7 +362,7 @@ impl<'a> AllocationContext<'a> {
 
         ledger.check_claim(ip, &request.service, &request.claim)?;
         let config = ledger.group(group);
-        config.map_or(Ok(()), |config| check_enabled(group, config))
+        config.map_or(Ok(()), |config| check_group_enabled(group, config))
     }
 
     /// Only an external provider can assign an address that no pool contains.
@@ -376,23 +377,23 @@ impl<'a> AllocationContext<'a> {
             return Err(Refusal::NotInAnyGroup { ip, pools });
         };
 
-        check_enabled(candidate.name, candidate.group)?;
+        check_group_enabled(candidate.name, candidate.group)?;
         offered::take_offered(ledger, request, candidate.name, Family::of(ip), Some(ip)).map(drop)
     }
 
     /// Takes an address of every group. Addresses of groups that the Service does not name come last, and stay until it
     /// is re-evaluated.
-    fn take_from_each_group(&self, family: Family, held: Vec<IpAddr>, notes: &mut AllocationNotes) -> AddressResult {
+    fn take_from_each_group(&self, family: Family, held: Vec<IpAddr>, notes: &mut AllocationDetails) -> AddressResult {
         let (mut taken, mut refusals): (Vec<IpAddr>, Vec<Refusal>) = (Vec::new(), Vec::new());
         for candidate in &self.candidates {
             let result = candidate.as_ref().map_err(Clone::clone).and_then(|candidate| {
                 let mut held_in_group = held.clone();
-                held_in_group.retain(|ip| self.contains(candidate, *ip));
+                held_in_group.retain(|ip| self.group_contains(candidate, *ip));
                 if self.request.re_evaluate && !candidate.is_multi_pool {
                     held_in_group.truncate(1);
                 }
                 if held_in_group.is_empty() {
-                    self.take_new(candidate, family, &mut notes.shortfall)
+                    self.take_new_addresses(candidate, family, &mut notes.shortfall)
                 } else {
                     self.take_missing_ranges(candidate, family, held_in_group, &mut notes.shortfall)
                 }
@@ -425,7 +426,7 @@ impl<'a> AllocationContext<'a> {
         &self,
         family: Family,
         mut held: Vec<IpAddr>,
-        notes: &mut AllocationNotes,
+        notes: &mut AllocationDetails,
     ) -> AddressResult {
         if self.request.re_evaluate {
             held = self.kept_on_reevaluation(family, &held);
@@ -441,7 +442,12 @@ impl<'a> AllocationContext<'a> {
         let mut refusals: Vec<Refusal> = Vec::new();
         for candidate in &self.candidates {
             let result = candidate.as_ref().map_err(Clone::clone);
-            let result = result.and_then(|group| Ok((group.rule, self.take_new(group, family, &mut notes.shortfall)?)));
+            let result = result.and_then(|group| {
+                Ok((
+                    group.rule,
+                    self.take_new_addresses(group, family, &mut notes.shortfall)?,
+                ))
+            });
             match result {
                 Ok((rule, addresses)) => {
                     if let (Some(rule), None) = (rule, &notes.selection) {
@@ -467,11 +473,12 @@ impl<'a> AllocationContext<'a> {
         let Self { ledger, request, .. } = self;
         for candidate in self.usable_groups().filter(|candidate| !candidate.group.is_disabled) {
             let stays = |ip: &IpAddr| {
-                self.contains(candidate, *ip) || ledger.has_sharing_partners(*ip, &request.service, &request.claim)
+                self.group_contains(candidate, *ip)
+                    || ledger.has_sharing_partners(*ip, &request.service, &request.claim)
             };
             let limit = if candidate.is_multi_pool { usize::MAX } else { 1 };
             let remaining: Vec<IpAddr> = held.iter().copied().filter(stays).take(limit).collect();
-            let result = self.take_new(candidate, family, &mut None);
+            let result = self.take_new_addresses(candidate, family, &mut None);
             if !remaining.is_empty() || matches!(result, Ok(_) | Err(Refusal::Awaited { .. })) {
                 return remaining;
             }
@@ -492,35 +499,40 @@ impl<'a> AllocationContext<'a> {
     }
 
     /// New addresses of a group: one, or one of every range.
-    fn take_new(&self, candidate: &CandidateGroup, family: Family, shortfall: &mut Option<Refusal>) -> AddressResult {
-        check_enabled(candidate.name, candidate.group)?;
+    fn take_new_addresses(
+        &self,
+        candidate: &CandidateGroup,
+        family: Family,
+        shortfall: &mut Option<Refusal>,
+    ) -> AddressResult {
+        check_group_enabled(candidate.name, candidate.group)?;
         if candidate.is_multi_pool {
             self.take_missing_ranges(candidate, family, Vec::new(), shortfall)
         } else {
-            self.take_one(candidate, family)
+            self.take_one_address(candidate, family)
         }
     }
 
-    fn take_one(&self, candidate: &CandidateGroup, family: Family) -> AddressResult {
+    fn take_one_address(&self, candidate: &CandidateGroup, family: Family) -> AddressResult {
         let Self { ledger, request, .. } = self;
         let shared = || ledger.shared_addresses(&request.service, &request.claim, family);
-        let shared_in_group = shared().find(|ip| self.contains(candidate, *ip));
+        let shared_in_group = shared().find(|ip| self.group_contains(candidate, *ip));
         // With several groups there is an address of each to share.
         if let Some(ip) = shared_in_group.or_else(|| shared().next().filter(|_| !self.wants_each_group)) {
-            return self.take_shared(ip);
+            return self.take_shared_address(ip);
         }
 
         if candidate.group.is_elsewhere() {
             return offered::take_offered(ledger, request, candidate.name, family, None);
         }
 
-        let free = ledger.lowest_free(candidate.name, family);
-        let free = free.ok_or_else(|| self.no_free_address(candidate, family))?;
+        let free = ledger.lowest_free_address(candidate.name, family);
+        let free = free.ok_or_else(|| self.exhaustion_refusal(candidate, family))?;
         Ok(vec![free])
     }
 
     /// Takes the address that the Service's sharing key is bound to.
-    fn take_shared(&self, ip: IpAddr) -> AddressResult {
+    fn take_shared_address(&self, ip: IpAddr) -> AddressResult {
         let Self { ledger, request, .. } = self;
         if let Some((group, _)) = ledger.pool_of(ip) {
             let namespaces = ledger.namespaces();
@@ -530,7 +542,7 @@ impl<'a> AllocationContext<'a> {
 
         let origin = ledger.source_group(ip);
         if let Some((name, group)) = origin.and_then(|name| Some((name, ledger.group(name)?))) {
-            check_enabled(name, group)?;
+            check_group_enabled(name, group)?;
             if group.is_elsewhere() {
                 // The provider must record each Service that shares the address. The query names the shared address.
                 return offered::take_offered(ledger, request, name, Family::of(ip), None);
@@ -568,7 +580,7 @@ impl<'a> AllocationContext<'a> {
         taken.extend(held.into_iter().filter(|ip| !is_in_range(*ip)));
 
         if taken.is_empty() {
-            return Err(self.no_free_address(candidate, family));
+            return Err(self.exhaustion_refusal(candidate, family));
         }
         if !full_ranges.is_empty() {
             *shortfall = Some(Refusal::RangesFull {
@@ -580,7 +592,7 @@ impl<'a> AllocationContext<'a> {
         Ok(taken)
     }
 
-    fn no_free_address(&self, candidate: &CandidateGroup, family: Family) -> Refusal {
+    fn exhaustion_refusal(&self, candidate: &CandidateGroup, family: Family) -> Refusal {
         let Self { ledger, request, .. } = self;
         let (group, service) = (candidate.name.to_owned(), request.service.clone());
         if candidate.group.pools().iter().all(|pool| pool.range.family() != family) {
@@ -591,12 +603,12 @@ impl<'a> AllocationContext<'a> {
         }
 
         let usage = ledger.usage(candidate.name, family);
-        let holders = ledger.holders_in(candidate.name, family, text::MAX_LISTED + 1);
+        let holders = ledger.holders_in_group(candidate.name, family, text::MAX_LISTED + 1);
         let foreign_hosts = ledger.foreign_hosts_in(candidate.name, family, text::MAX_LISTED + 1);
         Refusal::Exhausted {
             family,
             used: usage.used,
-            holders: OtherServices::visible_to(&service, &holders).into(),
+            holders: RedactedServices::visible_to(&service, &holders).into(),
             excluded: usage.excluded,
             foreign_hosts: foreign_hosts.into(),
             group,
@@ -606,7 +618,7 @@ impl<'a> AllocationContext<'a> {
 }
 
 /// Checks that a group assigns addresses.
-fn check_enabled(name: &str, group: &Group) -> Result<(), Refusal> {
+fn check_group_enabled(name: &str, group: &Group) -> Result<(), Refusal> {
     if group.is_disabled {
         return Err(Refusal::Disabled(name.to_owned()));
     }

@@ -37,7 +37,7 @@ pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &A
         let total = grant.addresses.len();
         let message = if !grant.is_multi_pool {
             let entries: Vec<String> = grant.addresses.iter().map(go_ingress_entry).collect();
-            let suffix = selection.map(selection_suffix).unwrap_or_default();
+            let suffix = selection.map(group_selection_suffix).unwrap_or_default();
             format!("Assigned {{Ingress:[{}]}} from pool {pool}{suffix}", entries.join(" "))
         } else if before.is_empty() {
             format!("Multi-pool: assigned {added} IPs from pool {pool}")
@@ -73,7 +73,7 @@ fn go_ingress_entry(ip: &IpAddr) -> String {
 }
 
 /// Suffix of the message that explains how the group was selected. Empty for the usual group.
-fn selection_suffix(selection: &GroupSelection) -> String {
+fn group_selection_suffix(selection: &GroupSelection) -> String {
     let rule = match selection.rule {
         SelectionRule::Selector => ", whose serviceSelector selects this Service".to_owned(),
         SelectionRule::Order(order) => format!(", of order {order}"),
@@ -82,7 +82,7 @@ fn selection_suffix(selection: &GroupSelection) -> String {
     if selection.skipped.is_empty() {
         return rule;
     }
-    format!("{rule}, because {}", refusal::summarize(&selection.skipped))
+    format!("{rule}, because {}", refusal::summarize_refusals(&selection.skipped))
 }
 
 /// A Service gets no address.
@@ -195,7 +195,7 @@ pub fn ip_mode_changed(addresses: &[IpAddr]) -> Notice {
 }
 
 /// The status has addresses of another controller, though the class is served.
-pub fn foreign_status(service: &Service, entries: &[String]) -> Notice {
+pub fn status_has_foreign_entries(service: &Service, entries: &[String]) -> Notice {
     let without_class = "Switch that controller off (K3s: --disable=servicelb), create the Service again with \
         spec.loadBalancerClass purelb.io/purelb, or empty status.loadBalancer";
     let advice = class::of(service).map_or(without_class.to_owned(), condition::class_conflict_advice);

@@ -2,8 +2,8 @@
 //!
 //! A node probes an address before it announces it, and any host on the link may answer. The Service then gets another
 //! address, and the old one is quarantined for [`QUARANTINE_PERIOD`]. There are limits: a Service moves at most
-//! [`MAX_MOVES`] times in that period. One host (by its MAC address), and all hosts of one subnet together, block at
-//! most [`max_blocked_addresses`] of a pool. Beyond the limits the Service keeps its address, which is not announced
+//! [`MAX_MOVES_PER_SERVICE`] times in that period. One host (by its MAC address), and all hosts of one subnet together, block at
+//! most [`quarantine_limit`] of a pool. Beyond the limits the Service keeps its address, which is not announced
 //! while the host has it, and the ServiceGroup names the host.
 
 use std::collections::{BTreeMap, HashMap};
@@ -20,14 +20,14 @@ use k8s_openapi::jiff::Timestamp;
 /// How long an address is withheld after a foreign host was found with it, and how long a move counts.
 pub const QUARANTINE_PERIOD: Duration = Duration::from_mins(10);
 /// How often a Service gets another address because of foreign hosts within [`QUARANTINE_PERIOD`].
-pub(crate) const MAX_MOVES: usize = 2;
+pub(crate) const MAX_MOVES_PER_SERVICE: usize = 2;
 
-const BASE_BLOCK_LIMIT: u64 = 4;
+const BASE_QUARANTINE_LIMIT: u64 = 4;
 
 /// How many of a pool's addresses one host, or all hosts of a subnet, may block: four or a twentieth, whichever is
 /// more. The result is at most a quarter, and at least one.
-pub fn max_blocked_addresses(size: u64) -> u64 {
-    (size / 20).max(BASE_BLOCK_LIMIT).min(size / 4).max(1)
+pub fn quarantine_limit(size: u64) -> u64 {
+    (size / 20).max(BASE_QUARANTINE_LIMIT).min(size / 4).max(1)
 }
 
 /// A host outside the cluster that has an address.
@@ -90,12 +90,16 @@ impl ForeignHosts {
             times.retain(is_recent);
             !times.is_empty()
         });
-        if self.moves.get(service).is_some_and(|times| times.len() >= MAX_MOVES) {
+        if self
+            .moves
+            .get(service)
+            .is_some_and(|times| times.len() >= MAX_MOVES_PER_SERVICE)
+        {
             return Err(QuarantineLimit::ServiceMoves);
         }
 
         // The size of a provider's pool is unknown, so the base limit applies.
-        let max_blocked = pool.map_or(BASE_BLOCK_LIMIT, |pool| max_blocked_addresses(pool.range.size()));
+        let max_blocked = pool.map_or(BASE_QUARANTINE_LIMIT, |pool| quarantine_limit(pool.range.size()));
         let host_count = self.quarantined.values().filter(|host| host.mac == mac).count();
         let default_subnet = IpNet::new(ip, if ip.is_ipv4() { 24 } else { 64 }).ok();
         let subnet = pool.map(|pool| pool.subnet).or(default_subnet);

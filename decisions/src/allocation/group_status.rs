@@ -12,12 +12,12 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::text;
 
 /// Type of the condition while some addresses of a group are never assigned.
-pub const ADDRESSES_LEFT_OUT: &str = "AddressesLeftOut";
+pub const EXCLUDED_CONDITION: &str = "AddressesLeftOut";
 /// Type of the condition while foreign hosts have more of a group's addresses than can be quarantined.
-pub const FOREIGN_HOSTS: &str = "ForeignHosts";
+pub const FOREIGN_HOSTS_CONDITION: &str = "ForeignHosts";
 
 /// Type of the condition while Services keep addresses outside of a group's ranges.
-pub const ADDRESSES_OUTSIDE: &str = "AddressesOutside";
+pub const OUT_OF_RANGE_CONDITION: &str = "AddressesOutside";
 
 /// Type of the condition while a remote group has addresses of the nodes' own subnets.
 pub const REMOTE_IN_SUBNET: &str = "RemoteInSubnet";
@@ -86,9 +86,9 @@ fn build_conditions(
 ) -> Vec<Condition> {
     let excluded = excluded_addresses_message(name, ledger);
     let messages = [
-        (ADDRESSES_LEFT_OUT, "NotForServices", excluded.as_deref()),
-        (FOREIGN_HOSTS, "BudgetSpent", warnings.foreign_hosts),
-        (ADDRESSES_OUTSIDE, "GroupEdited", warnings.out_of_range),
+        (EXCLUDED_CONDITION, "NotForServices", excluded.as_deref()),
+        (FOREIGN_HOSTS_CONDITION, "BudgetSpent", warnings.foreign_hosts),
+        (OUT_OF_RANGE_CONDITION, "GroupEdited", warnings.out_of_range),
         (NO_ROUTING_DAEMON, "NoneKnown", warnings.no_routing_daemon),
         (REMOTE_IN_SUBNET, "NodesHaveIt", warnings.remote_in_subnet),
         (NO_NODE_SELECTED, "NoSuchLabels", warnings.no_node_selected),

@@ -32,7 +32,7 @@ pub const ENTRIES_KEY: &str = "entries";
 /// The key of the sequence number in an object's data. The object with the highest one is written.
 pub const SEQUENCE_KEY: &str = "number";
 /// Limit in bytes for the cause that a node reports.
-const MAX_CAUSE_LEN: usize = 32;
+const MAX_MOVE_CAUSE_LEN: usize = 32;
 const MAX_NODE_NAME_LEN: usize = 253;
 
 /// A change of an address, with its time.
@@ -83,7 +83,7 @@ pub enum HistoryEvent {
 
 /// A move, as the new owner reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MoveReport {
+pub struct VipMoveReport {
     pub time: Timestamp,
     pub ip: IpAddr,
     /// The node that had it.
@@ -123,7 +123,7 @@ pub struct StoredSegment {
 
 impl HistoryEntry {
     /// The namespace or node whose share the entry counts against.
-    fn owner(&self) -> &str {
+    fn quota_owner(&self) -> &str {
         match &self.what {
             HistoryEvent::Given { service, .. } | HistoryEvent::Taken { service, .. } => {
                 service.split_once('/').map_or(service, |(namespace, _)| namespace)
@@ -226,7 +226,7 @@ impl HistoryRing {
             entries.extend(segment.entries.drain(..).map(|entry| (entry.encoded_len(), entry)));
             (segment.bytes, segment.is_unsaved) = (0, true);
         }
-        retain_fair_shares(&mut entries);
+        evict_over_quota(&mut entries);
 
         let mut index = 0;
         for (length, entry) in entries {
@@ -261,12 +261,12 @@ impl HistoryRing {
 
 /// Drops the oldest entries of the owners that have the most, until the rest fits into all segments but one. Each entry
 /// comes with its encoded length.
-fn retain_fair_shares(entries: &mut Vec<(usize, HistoryEntry)>) {
+fn evict_over_quota(entries: &mut Vec<(usize, HistoryEntry)>) {
     // An entry counts against both limits of a segment: bytes and entries.
     let size = |length: usize| length.max(MAX_SEGMENT_BYTES / MAX_SEGMENT_ENTRIES);
     let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
     for (length, entry) in entries.iter() {
-        *sizes.entry(entry.owner().to_owned()).or_default() += size(*length);
+        *sizes.entry(entry.quota_owner().to_owned()).or_default() += size(*length);
     }
 
     let capacity = (SEGMENTS_PER_RING - 1) * MAX_SEGMENT_BYTES;
@@ -276,7 +276,7 @@ fn retain_fair_shares(entries: &mut Vec<(usize, HistoryEntry)>) {
     }
 
     entries.retain(|(length, entry)| {
-        let Some(remaining) = sizes.get_mut(entry.owner()) else {
+        let Some(remaining) = sizes.get_mut(entry.quota_owner()) else {
             return true;
         };
         let is_in_share = *remaining <= share;
@@ -286,12 +286,12 @@ fn retain_fair_shares(entries: &mut Vec<(usize, HistoryEntry)>) {
 }
 
 /// Index of a ring, and of a segment in it.
-pub type RingSlot = (usize, usize);
+pub type SegmentIndex = (usize, usize);
 
 /// An object to be written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentWrite {
-    pub slot: RingSlot,
+    pub slot: SegmentIndex,
     /// New contents, with the version that they replace, or none for a new object.
     pub contents: StoredSegment,
 }
@@ -372,13 +372,13 @@ impl AddressHistory {
     }
 
     /// Records the moves that a node reports. Returns whether there is something to write.
-    pub fn record_moves(&mut self, node: &str, moves: &[MoveReport], now: Timestamp) -> bool {
+    pub fn record_moves(&mut self, node: &str, moves: &[VipMoveReport], now: Timestamp) -> bool {
         if !self.is_loaded {
             return false;
         }
 
         // Evicted moves are older than all others of the same node.
-        let node_entries = || self.moves.entries().filter(|entry| entry.owner() == node);
+        let node_entries = || self.moves.entries().filter(|entry| entry.quota_owner() == node);
         let oldest = if self.moves.has_evicted() {
             let oldest = node_entries().map(|entry| entry.time).min();
             oldest.or_else(|| self.moves.entries().map(|entry| entry.time).min())
@@ -386,7 +386,7 @@ impl AddressHistory {
             None
         };
 
-        let mut reports: Vec<&MoveReport> = moves
+        let mut reports: Vec<&VipMoveReport> = moves
             .iter()
             .filter(|report| oldest.is_none_or(|oldest| report.time > oldest))
             // Ignore moves that are dated more than a minute ahead: the node's clock is wrong.
@@ -406,7 +406,7 @@ impl AddressHistory {
                 what: HistoryEvent::Moved {
                     from: report.from.as_deref().map(|from| cut(from, MAX_NODE_NAME_LEN)),
                     to: cut(node, MAX_NODE_NAME_LEN),
-                    cause: cut(&report.cause, MAX_CAUSE_LEN),
+                    cause: cut(&report.cause, MAX_MOVE_CAUSE_LEN),
                     milliseconds: report.milliseconds,
                 },
             };
@@ -497,7 +497,7 @@ impl AddressHistory {
     }
 
     /// Records the result of a write: the new resourceVersion, or `None` if it failed and must be retried.
-    pub fn finish_write(&mut self, (ring, index): RingSlot, version: Option<String>) {
+    pub fn finish_write(&mut self, (ring, index): SegmentIndex, version: Option<String>) {
         let ring = match ring {
             0 => &mut self.assignments,
             _ => &mut self.moves,

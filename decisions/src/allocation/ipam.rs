@@ -11,7 +11,7 @@ use crds::servicegroup::Source;
 use crds::{Family, ServiceKey};
 
 use crate::allocation::foreign_hosts::ForeignHost;
-use crate::allocation::text::OtherServices;
+use crate::allocation::text::RedactedServices;
 
 /// How long a provider may take for one answer.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -146,7 +146,7 @@ pub enum IpamError {
     MissingFamily(Family),
     /// An address another Service has.
     #[error("gave {0}, which is in use by {1}; correct its records")]
-    UsedByService(IpAddr, OtherServices),
+    UsedByService(IpAddr, RedactedServices),
     /// An address that a host outside the cluster has.
     #[error("gave {0}, which is in use by {1}; take it off that host, or correct its records")]
     UsedByForeignHost(IpAddr, ForeignHost),
@@ -194,9 +194,11 @@ impl IpamQuery {
 
         let mut addresses: Vec<IpAddr> = Vec::new();
         for text in texts {
-            let ip: IpAddr = text.parse().map_err(|_| IpamError::InvalidAddress(sanitize(text)))?;
+            let ip: IpAddr = text
+                .parse()
+                .map_err(|_| IpamError::InvalidAddress(sanitize_provider_text(text)))?;
             if ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() {
-                return Err(IpamError::InvalidAddress(sanitize(text)));
+                return Err(IpamError::InvalidAddress(sanitize_provider_text(text)));
             }
             if addresses.contains(&ip) {
                 return Err(IpamError::DuplicateAddress(ip));
@@ -231,7 +233,7 @@ impl IpamQuery {
 }
 
 /// Shortens a provider's text for a message, and removes control characters.
-pub fn sanitize(text: &str) -> String {
+pub fn sanitize_provider_text(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(64).collect()
 }
 
@@ -262,7 +264,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{ip, service_key};
 
-    fn query(requested: RequestedAddresses) -> IpamQuery {
+    fn query_for(requested: RequestedAddresses) -> IpamQuery {
         IpamQuery {
             pool: "ext".into(),
             service: service_key("a"),
@@ -275,7 +277,7 @@ mod tests {
         }
     }
 
-    fn validate(query: &IpamQuery, texts: &[&str]) -> Result<Vec<String>, String> {
+    fn validate_addresses(query: &IpamQuery, texts: &[&str]) -> Result<Vec<String>, String> {
         let texts: Vec<String> = texts.iter().map(ToString::to_string).collect();
         let response = query.validate_response(&texts).map_err(|error| error.to_string())?;
         Ok(response.addresses.iter().map(ToString::to_string).collect())
@@ -343,7 +345,7 @@ mod tests {
                 Err("answered with 10.0.0.2, which is not one of the requested addresses"),
             ),
         ] {
-            let result = validate(&query(requested.clone()), texts).map(|ips| ips.len());
+            let result = validate_addresses(&query_for(requested.clone()), texts).map(|ips| ips.len());
             assert_eq!(result, expected.map_err(str::to_owned), "{name}");
         }
     }
@@ -352,7 +354,7 @@ mod tests {
     fn partial_response_is_accepted_if_allowed() {
         let query = IpamQuery {
             may_degrade: true,
-            ..query(RequestedAddresses::Families(vec![V4, V6]))
+            ..query_for(RequestedAddresses::Families(vec![V4, V6]))
         };
         let response = query.validate_response(&["fd00::1".into()]).unwrap();
         assert_eq!(

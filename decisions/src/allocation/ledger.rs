@@ -23,10 +23,10 @@ use crate::allocation::foreign_hosts::{ForeignHost, ForeignHosts, QuarantineLimi
 use crate::allocation::ipam;
 use crate::allocation::namespaces::NamespaceRules;
 use crate::allocation::offers::IpamOffers;
-use crate::allocation::pool::PoolSpace;
+use crate::allocation::pool::PoolAllocator;
 use crate::allocation::refusal::Refusal;
-use crate::allocation::reserved::{ReservedAddresses, ReservedReason, ServiceAddresses};
-use crate::allocation::text::OtherServices;
+use crate::allocation::reserved::{ReservedAddresses, ReservedReason, ServiceSpecAddresses};
+use crate::allocation::text::RedactedServices;
 use crate::allocation::usage::PoolUsage;
 
 /// The state of a valid group's pools.
@@ -34,7 +34,7 @@ use crate::allocation::usage::PoolUsage;
 struct GroupPools {
     group: Group,
     /// One per pool of the group, in the same order.
-    spaces: Vec<PoolSpace>,
+    spaces: Vec<PoolAllocator>,
     /// Reserved addresses of each pool with the reason, in the same order.
     excluded: Vec<Vec<(AddressRange, ReservedReason)>>,
 }
@@ -50,7 +50,7 @@ pub struct HolderConflict {
 
 /// An address of a prefix that its group has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RetiredAddress<'a> {
+pub struct OldPrefixAddress<'a> {
     pub group: &'a str,
     /// The old prefix.
     pub prefix: Ipv6Net,
@@ -109,11 +109,11 @@ impl Ledger {
         for pool in group.pools() {
             let reserved = self.reserved.in_range(&pool.range).into_iter();
             let reserved: Vec<_> = reserved.map(|(range, reason)| (range, reason.clone())).collect();
-            let mut space = PoolSpace::new(pool.range, reserved.iter().map(|(range, _)| *range));
-            for (ip, _) in self.foreign_hosts.by_address().range(bounds(&pool.range)) {
+            let mut space = PoolAllocator::new(pool.range, reserved.iter().map(|(range, _)| *range));
+            for (ip, _) in self.foreign_hosts.by_address().range(address_bounds(&pool.range)) {
                 space.exclude(*ip);
             }
-            for (ip, _) in self.holders.range(bounds(&pool.range)) {
+            for (ip, _) in self.holders.range(address_bounds(&pool.range)) {
                 space.mark_used(*ip);
             }
             spaces.push(space);
@@ -132,7 +132,7 @@ impl Ledger {
     }
 
     /// The pools of a group in a family, in order, each with its free space.
-    fn pool_spaces(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, &PoolSpace)> {
+    fn pool_spaces(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, &PoolAllocator)> {
         let entry = self.groups.get(group).into_iter();
         let pools = entry.flat_map(|entry| entry.group.pools().iter().zip(&entry.spaces));
         pools.filter(move |(_, space)| space.family() == family)
@@ -140,8 +140,8 @@ impl Ledger {
 
     /// Marks an address as used or free in its pool. An address of an old prefix occupies its successor.
     fn update_usage(&mut self, ip: IpAddr) {
-        let ip = self.retired_address(ip).map_or(ip, |retired| retired.successor);
-        let is_used = self.holders.contains_key(&ip) || self.predecessors(ip).next().is_some();
+        let ip = self.old_prefix_address(ip).map_or(ip, |retired| retired.successor);
+        let is_used = self.holders.contains_key(&ip) || self.old_prefix_aliases(ip).next().is_some();
         for space in self.groups.values_mut().flat_map(|pools| &mut pools.spaces) {
             if is_used {
                 space.mark_used(ip);
@@ -152,13 +152,13 @@ impl Ledger {
     }
 
     /// The group and the successor of an address of an old prefix; `None` for other addresses.
-    pub fn retired_address(&self, ip: IpAddr) -> Option<RetiredAddress<'_>> {
+    pub fn old_prefix_address(&self, ip: IpAddr) -> Option<OldPrefixAddress<'_>> {
         let IpAddr::V6(v6) = ip else { return None };
         let found = self.groups.iter().find_map(|(group, entry)| {
             let following = &entry.group.following;
             let &(prefix, keeps_old) = following.old.iter().find(|(prefix, _)| prefix.contains(&v6))?;
             let successor = following.current(ip)?;
-            Some(RetiredAddress {
+            Some(OldPrefixAddress {
                 group,
                 prefix,
                 successor,
@@ -169,7 +169,7 @@ impl Ledger {
     }
 
     /// The held addresses whose successor is `ip`.
-    fn predecessors(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
+    fn old_prefix_aliases(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
         let following = self.groups.values().map(|entry| &entry.group.following);
         let following = following.filter(move |following| following.current(ip) == Some(ip));
         let old = following.flat_map(|following| &following.old);
@@ -197,7 +197,7 @@ impl Ledger {
     /// The group whose pool contains an address, in the current prefix or an old one.
     pub fn group_of(&self, ip: IpAddr) -> Option<&str> {
         let current = self.pool_of(ip).map(|(group, _)| group);
-        current.or_else(|| Some(self.retired_address(ip)?.group))
+        current.or_else(|| Some(self.old_prefix_address(ip)?.group))
     }
 
     /// Reserved addresses, to change them. [`Ledger::apply_reservations`] applies the changes.
@@ -215,7 +215,7 @@ impl Ledger {
     }
 
     /// Reserves the cluster IPs and external IPs of a Service. Returns whether a pool's free addresses changed.
-    pub fn reserve_service_addresses(&mut self, service: &ServiceKey, addresses: ServiceAddresses) -> bool {
+    pub fn reserve_service_addresses(&mut self, service: &ServiceKey, addresses: ServiceSpecAddresses) -> bool {
         let changed = self.reserved.set_service(service, addresses);
         changed.iter().any(|ip| self.pool_of(*ip).is_some()) && self.refresh_exclusions()
     }
@@ -266,7 +266,7 @@ impl Ledger {
     /// Reserved addresses of a group's pools that their current holders keep; at most `limit`.
     pub fn held_reserved_addresses(&self, group: &str, limit: usize) -> Vec<IpAddr> {
         let held = self.excluded_ranges(group);
-        let held = held.flat_map(|(range, _)| self.holders.range(bounds(range)));
+        let held = held.flat_map(|(range, _)| self.holders.range(address_bounds(range)));
         let is_retained = |(ip, holders): &(&IpAddr, &HolderList)| {
             let mut holders = holders.iter();
             holders.any(|holder| self.reserved.reason_to_revoke(**ip, &holder.service).is_none())
@@ -275,7 +275,7 @@ impl Ledger {
     }
 
     /// Replaces the invalid groups: their names and reasons.
-    pub fn set_rejected(&mut self, rejected: BTreeMap<String, String>) {
+    pub fn set_rejected_groups(&mut self, rejected: BTreeMap<String, String>) {
         self.rejected = rejected;
     }
 
@@ -334,10 +334,10 @@ impl Ledger {
     }
 
     /// Services on a group's addresses of a family, in the addresses' order, each once; at most `limit`.
-    pub(crate) fn holders_in(&self, group: &str, family: Family, limit: usize) -> Vec<ServiceKey> {
+    pub(crate) fn holders_in_group(&self, group: &str, family: Family, limit: usize) -> Vec<ServiceKey> {
         let mut found: Vec<ServiceKey> = Vec::new();
         for (pool, _) in self.pool_spaces(group, family) {
-            let held = self.holders.range(bounds(&pool.range));
+            let held = self.holders.range(address_bounds(&pool.range));
             for holder in held.flat_map(|(_, holders)| holders.iter().map(|holder| &holder.service)) {
                 if found.len() == limit {
                     return found;
@@ -364,14 +364,14 @@ impl Ledger {
     }
 
     /// The address that first-fit assigns next from a group in a family.
-    pub(crate) fn lowest_free(&self, group: &str, family: Family) -> Option<IpAddr> {
+    pub(crate) fn lowest_free_address(&self, group: &str, family: Family) -> Option<IpAddr> {
         let mut spaces = self.pool_spaces(group, family).map(|(_, space)| space);
         if self.group(group)?.balance_pools {
             // min_by_key keeps the first of equals: ties go by order.
             let with_room = spaces.filter(|space| space.free_count() > 0);
             with_room.min_by_key(|space| space.used_count())?.lowest_free()
         } else {
-            spaces.find_map(PoolSpace::lowest_free)
+            spaces.find_map(PoolAllocator::lowest_free)
         }
     }
 
@@ -400,9 +400,13 @@ impl Ledger {
         let bound = bound.filter(|ip| self.has_sharing_partners(*ip, service, claim));
 
         // The others may not have followed a new prefix yet.
-        let successors = bound.clone().filter_map(|ip| Some(self.retired_address(ip)?.successor));
+        let successors = bound
+            .clone()
+            .filter_map(|ip| Some(self.old_prefix_address(ip)?.successor));
         let successors = successors.filter(|ip| self.is_available(*ip, service, claim));
-        bound.filter(|ip| self.retired_address(*ip).is_none()).chain(successors)
+        bound
+            .filter(|ip| self.old_prefix_address(*ip).is_none())
+            .chain(successors)
     }
 
     /// Whether an address has another holder that shares with `service`.
@@ -428,7 +432,7 @@ impl Ledger {
         let holder = self.holders.get(&ip).and_then(|holders| holders.get(service));
         let held_at_startup =
             holder.is_some_and(|holder| holder.held_at_startup && holder.claim.has_same_sharing(claim));
-        let is_local = self.is_local(ip);
+        let is_local = self.is_in_local_group(ip);
 
         self.holders_of(ip).filter_map(move |other| {
             let keeps_sharing = held_at_startup && other.held_at_startup && claim.may_keep_sharing(&other.claim);
@@ -451,7 +455,7 @@ impl Ledger {
     }
 
     /// Whether an address is announced on one node's interface for certain.
-    fn is_local(&self, ip: IpAddr) -> bool {
+    fn is_in_local_group(&self, ip: IpAddr) -> bool {
         let group = self.source_group(ip).and_then(|group| self.group(group));
         group.is_some_and(|group| group.announce == Announce::Local)
     }
@@ -466,7 +470,7 @@ impl Ledger {
             return Err(Refusal::Reserved { ip, reason });
         }
 
-        for occupied in std::iter::once(ip).chain(self.predecessors(ip)) {
+        for occupied in std::iter::once(ip).chain(self.old_prefix_aliases(ip)) {
             let obstacles: Vec<_> = self.sharing_obstacles(occupied, service, claim).collect();
             if let Some(refusal) = self.refusal_for_obstacles(occupied, service, &obstacles) {
                 return Err(refusal);
@@ -484,7 +488,7 @@ impl Ledger {
     ) -> Option<Refusal> {
         if obstacles.iter().any(|(_, obstacle)| *obstacle == SharingObstacle::Key) {
             let others = self.services_holding(ip).filter(|holder| *holder != service);
-            let holders = OtherServices::visible_to(service, others);
+            let holders = RedactedServices::visible_to(service, others);
             return Some(Refusal::NotShared {
                 service: service.clone(),
                 ip,
@@ -494,7 +498,7 @@ impl Ledger {
 
         let is_namespace = |(_, obstacle): &&(&AddressHolder, SharingObstacle)| *obstacle == SharingObstacle::Namespace;
         let (holder, obstacle) = obstacles.iter().find(is_namespace).or_else(|| obstacles.first())?;
-        let holder = OtherServices::visible_to(service, [&holder.service]);
+        let holder = RedactedServices::visible_to(service, [&holder.service]);
 
         Some(match obstacle {
             SharingObstacle::Namespace | SharingObstacle::Key => Refusal::OtherNamespace {
@@ -560,7 +564,7 @@ impl Ledger {
 
     /// Makes `service` hold exactly `addresses`, in this order, and releases its others. Returns whether a waiting
     /// Service may fit now: an address became free, its ports changed, or it got a sharing key.
-    pub fn hold(&mut self, service: &ServiceKey, addresses: &[IpAddr], claim: &AddressClaim) -> bool {
+    pub fn hold_addresses(&mut self, service: &ServiceKey, addresses: &[IpAddr], claim: &AddressClaim) -> bool {
         let before = self.by_service.remove(service).unwrap_or_default();
         let mut made_room = false;
         for ip in before.iter().filter(|ip| !addresses.contains(ip)) {
@@ -578,7 +582,7 @@ impl Ledger {
                 self.reserved.mark_foreign_vip(ip);
             }
 
-            let is_local = claim.sharing.is_some() && self.is_local(ip);
+            let is_local = claim.sharing.is_some() && self.is_in_local_group(ip);
             let holders = self.holders.entry(ip).or_default();
             let old = holders.insert(service, claim.clone(), self.sequence, is_local);
             if let Some(old) = old.filter(|old| old != claim) {
@@ -627,7 +631,7 @@ impl Ledger {
         for entry in self.groups.values_mut() {
             for (space, excluded) in entry.spaces.iter_mut().zip(&entry.excluded) {
                 if !excluded.iter().any(|(range, _)| range.contains(ip)) {
-                    space.include(ip);
+                    space.clear_exclusion(ip);
                 }
             }
         }
@@ -642,13 +646,13 @@ impl Ledger {
     /// Quarantined addresses of a group in a family, at most `limit`.
     pub(crate) fn foreign_hosts_in(&self, group: &str, family: Family, limit: usize) -> Vec<(IpAddr, ForeignHost)> {
         let (pools, hosts) = (self.pool_spaces(group, family), self.foreign_hosts.by_address());
-        let in_pools = pools.flat_map(|(pool, _)| hosts.range(bounds(&pool.range)));
+        let in_pools = pools.flat_map(|(pool, _)| hosts.range(address_bounds(&pool.range)));
         in_pools.take(limit).map(|(ip, host)| (*ip, host.clone())).collect()
     }
 
     /// Releases all addresses of a Service. Returns whether it held any.
     pub fn release(&mut self, service: &ServiceKey) -> bool {
-        self.hold(service, &[], &AddressClaim::default())
+        self.hold_addresses(service, &[], &AddressClaim::default())
     }
 
     fn remove_holder(&mut self, ip: IpAddr, service: &ServiceKey) {
@@ -686,7 +690,7 @@ impl Ledger {
     }
 }
 
-fn bounds(range: &AddressRange) -> RangeInclusive<IpAddr> {
+fn address_bounds(range: &AddressRange) -> RangeInclusive<IpAddr> {
     range.first()..=range.last()
 }
 

@@ -13,7 +13,7 @@ use crate::allocation::request::has_too_many_ports;
 use crate::allocation::text::join_limited;
 
 /// An event has at most this many remarks, and quotes this many bytes of a key or value.
-const MAX_REMARKS: usize = 5;
+const MAX_WARNINGS_PER_EVENT: usize = 5;
 const MAX_QUOTED_LEN: usize = 80;
 
 /// Event about annotations that have no effect; `None` if there are none.
@@ -26,8 +26,8 @@ pub fn lint_annotations(service: &Service) -> Option<Notice> {
             // Left over from another load balancer, and the Service has the equivalent annotation too.
             Some(Unread::Foreign { ours: equivalent, .. }) if is_set(equivalent) => None,
             Some(Unread::Misspelt { meant: Some(meant) }) if !key.contains('/') && is_set(meant) => None,
-            Some(unread) => Some(unknown_key_remark(key, unread)),
-            None => value_remark(key, value, is_set(keys::ALLOW_SHARED_IP)),
+            Some(unread) => Some(unknown_key_warning(key, unread)),
+            None => value_warning(key, value, is_set(keys::ALLOW_SHARED_IP)),
         });
     }
 
@@ -38,8 +38,8 @@ pub fn lint_annotations(service: &Service) -> Option<Notice> {
         ));
     }
 
-    let more = remarks.len().saturating_sub(MAX_REMARKS);
-    remarks.truncate(MAX_REMARKS);
+    let more = remarks.len().saturating_sub(MAX_WARNINGS_PER_EVENT);
+    remarks.truncate(MAX_WARNINGS_PER_EVENT);
     if more > 0 {
         remarks.push(format!("and {more} more"));
     }
@@ -56,7 +56,7 @@ pub fn lint_class(service: &Service, classes: &Classes) -> Option<Notice> {
         let message = format!(
             "spec.loadBalancerClass {:?} is not served, so this Service gets no address. Served classes: {}. A class \
              cannot be changed: delete the Service and create it again",
-            truncate(class),
+            truncate_quoted(class),
             join_limited(classes.names(), " and ")
         );
         Notice::warning(Reason::AnnotationIgnored, message)
@@ -67,9 +67,9 @@ fn resembles_served_class(class: &str, classes: &Classes) -> bool {
     let class = normalize_class(class);
     // Short names resemble too many others.
     let is_similar =
-        |served: &str| served.len() >= "purelb".len() && strsim::osa_distance(truncate(&class), served) <= 2;
+        |served: &str| served.len() >= "purelb".len() && strsim::osa_distance(truncate_quoted(&class), served) <= 2;
     let mut served = classes.names().iter().map(|name| normalize_class(name));
-    class.contains("purelb") || is_similar("purelb") || served.any(|name| is_similar(truncate(&name)))
+    class.contains("purelb") || is_similar("purelb") || served.any(|name| is_similar(truncate_quoted(&name)))
 }
 
 /// The letters and digits of a class, in lower case.
@@ -78,8 +78,8 @@ fn normalize_class(name: &str) -> String {
     letters.map(|letter| letter.to_ascii_lowercase()).collect()
 }
 
-fn unknown_key_remark(key: &str, unread: Unread) -> String {
-    let key = truncate(key);
+fn unknown_key_warning(key: &str, unread: Unread) -> String {
+    let key = truncate_quoted(key);
     match unread {
         Unread::Foreign { whose, ours } => format!("{key} is {whose}'s and is not read here: use {ours}"),
         Unread::Misspelt { meant: Some(meant) } => format!("unknown annotation {key}: did you mean {meant}?"),
@@ -88,7 +88,7 @@ fn unknown_key_remark(key: &str, unread: Unread) -> String {
 }
 
 /// Remark on a value of a known key that has no effect, or an unexpected one.
-fn value_remark(key: &str, value: &str, has_sharing_key: bool) -> Option<String> {
+fn value_warning(key: &str, value: &str, has_sharing_key: bool) -> Option<String> {
     if WRITTEN_BY_AUTHORS.contains(&key) && keys::is_too_long(value) {
         return Some(format!(
             "{key} is longer than {} bytes: the rest is ignored",
@@ -108,27 +108,27 @@ fn value_remark(key: &str, value: &str, has_sharing_key: bool) -> Option<String>
         }
         keys::SERVICE_GROUP => is_empty_list.then_some("names of ServiceGroups, separated by commas"),
         keys::ADDRESSES => is_empty_list.then_some("IP addresses, separated by commas"),
-        keys::ALLOW_SHARED_IP if !value.is_empty() => return sharing_key_remark(key, value),
+        keys::ALLOW_SHARED_IP if !value.is_empty() => return sharing_key_warning(key, value),
         keys::ALLOW_SHARED_IP => Some("a sharing key, the same for all Services that share the address"),
         keys::ALLOW_SHARED_IP_NAMESPACES if is_blank => Some("names of namespaces, separated by commas, or \"*\""),
-        keys::ALLOW_SHARED_IP_NAMESPACES => return namespaces_remark(key, value, has_sharing_key),
+        keys::ALLOW_SHARED_IP_NAMESPACES => return namespaces_warning(key, value, has_sharing_key),
         _ => None,
     }?;
 
-    let value = truncate(value);
+    let value = truncate_quoted(value);
     Some(format!("{key} is {value:?} and has no effect: it has to be {expected}"))
 }
 
 /// Remark on a sharing key that is valid, but probably not meant as it is.
-fn sharing_key_remark(key: &str, value: &str) -> Option<String> {
-    if means_no(value) {
+fn sharing_key_warning(key: &str, value: &str) -> Option<String> {
+    if is_falsy(value) {
         Some(format!(
             "{key} is a sharing key, so {value:?} does not turn sharing off: remove the annotation"
         ))
     } else if value.trim() != value {
         Some(format!(
             "{key} is {:?}, with spaces at its ends: only Services with the same spaces can share the address",
-            truncate(value)
+            truncate_quoted(value)
         ))
     } else {
         None
@@ -136,7 +136,7 @@ fn sharing_key_remark(key: &str, value: &str) -> Option<String> {
 }
 
 /// Remark on a list of namespaces that is invalid or has no effect.
-fn namespaces_remark(key: &str, value: &str, has_sharing_key: bool) -> Option<String> {
+fn namespaces_warning(key: &str, value: &str, has_sharing_key: bool) -> Option<String> {
     if !has_sharing_key {
         return Some(format!("{key} has no effect without {}", keys::ALLOW_SHARED_IP));
     }
@@ -144,9 +144,12 @@ fn namespaces_remark(key: &str, value: &str, has_sharing_key: bool) -> Option<St
     let mut items = value.split(',').flat_map(|item| item.trim_matches(' ').split(' '));
     let invalid = items.find(|item| item.is_empty() || !is_namespace_pattern(item))?;
     Some(if invalid.is_empty() {
-        format!("{key} is {:?}: is a name missing between the commas?", truncate(value))
+        format!(
+            "{key} is {:?}: is a name missing between the commas?",
+            truncate_quoted(value)
+        )
     } else {
-        let invalid = truncate(invalid);
+        let invalid = truncate_quoted(invalid);
         format!("{key} has {invalid:?}, which is not a valid name for a namespace")
     })
 }
@@ -157,12 +160,12 @@ fn is_namespace_pattern(name: &str) -> bool {
 }
 
 /// Whether a value means no to its author.
-fn means_no(value: &str) -> bool {
+fn is_falsy(value: &str) -> bool {
     let negatives = ["false", "no", "off", "0", "f", "n", "never", "none", "disabled"];
     negatives.contains(&value.trim().to_lowercase().as_str())
 }
 
-fn truncate(text: &str) -> &str {
+fn truncate_quoted(text: &str) -> &str {
     text.get(..text.floor_char_boundary(MAX_QUOTED_LEN)).unwrap_or_default()
 }
 

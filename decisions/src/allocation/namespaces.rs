@@ -221,7 +221,7 @@ impl NamespaceRules {
     }
 
     /// Explains in a few words which groups a Service uses, and why.
-    pub fn explain(&self, request: &AddressRequest) -> String {
+    pub fn explain_selection(&self, request: &AddressRequest) -> String {
         if !request.pinned.is_empty() {
             return format!("for {}", join_limited(&request.pinned, ", "));
         }

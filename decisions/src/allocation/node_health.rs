@@ -28,7 +28,7 @@ impl HealthReport {
             members: status.members,
             is_withdrawn: status.withdrawn,
             problem: status.problem.as_deref().map(|problem| cut(problem, MOST_PROBLEM)),
-            daemon: status.routing_daemon.as_ref().map(truncate_daemon),
+            daemon: status.routing_daemon.as_ref().map(truncate_daemon_status),
             forwarding: status.forwarding.as_ref().map(|forwarding| ForwardingStatus {
                 active: forwarding.active,
                 reason: truncate_node_text(&forwarding.reason),
@@ -40,7 +40,7 @@ impl HealthReport {
 
 const MAX_SESSIONS: usize = 256;
 
-fn truncate_daemon(daemon: &RoutingDaemon) -> RoutingDaemon {
+fn truncate_daemon_status(daemon: &RoutingDaemon) -> RoutingDaemon {
     let sessions = daemon.sessions.iter().take(MAX_SESSIONS).map(|session| Session {
         neighbor: truncate_node_text(&session.neighbor),
         state: truncate_node_text(&session.state),

@@ -22,8 +22,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 use smol_str::SmolStr;
 
-use crate::allocation::agent_status::AgentUsage;
-use crate::allocation::history::MoveReport;
+use crate::allocation::agent_status::AgentConfigReport;
+use crate::allocation::history::VipMoveReport;
 use crate::allocation::node_health::HealthReport;
 use crate::allocation::text::{self, truncate_node_text};
 use crate::lists::parse_valid;
@@ -58,9 +58,9 @@ pub struct NodeReport {
     addresses: Vec<IpAddr>,
     reports: Vec<(IpAddr, AddressReport)>,
     uid: Option<String>,
-    agent_usage: AgentUsage,
+    config_report: AgentConfigReport,
     health: HealthReport,
-    moves: Vec<MoveReport>,
+    moves: Vec<VipMoveReport>,
     dead_nodes: Vec<String>,
 }
 
@@ -83,7 +83,7 @@ impl NodeReport {
             addresses: parse_addresses(status),
             reports: parse_reports(status),
             uid: object.metadata.uid.clone(),
-            agent_usage: AgentUsage {
+            config_report: AgentConfigReport {
                 configuration: status.configuration.as_deref().map(truncate_node_text),
                 interfaces: parse_interfaces(status),
                 problem: problem.map(truncate_node_text),
@@ -114,7 +114,7 @@ impl NodeReport {
     }
 
     /// The latest moves to this node.
-    pub fn moves(&self) -> &[MoveReport] {
+    pub fn moves(&self) -> &[VipMoveReport] {
         &self.moves
     }
 
@@ -123,8 +123,8 @@ impl NodeReport {
     }
 
     /// Report about the LBNodeAgent that the node uses.
-    pub const fn agent_usage(&self) -> &AgentUsage {
-        &self.agent_usage
+    pub const fn config_report(&self) -> &AgentConfigReport {
+        &self.config_report
     }
 
     /// Report about the node itself.
@@ -139,9 +139,9 @@ pub fn parse_addresses(status: &LBNodeStatus) -> Vec<IpAddr> {
 }
 
 /// The latest moves to a node. Malformed ones are skipped.
-fn parse_moves(status: &LBNodeStatus) -> Vec<MoveReport> {
+fn parse_moves(status: &LBNodeStatus) -> Vec<VipMoveReport> {
     let moves = status.moves.iter().take(MOST_MOVES).filter_map(|moved| {
-        Some(MoveReport {
+        Some(VipMoveReport {
             time: moved.time.as_ref()?.0,
             ip: moved.ip.parse().ok()?,
             from: moved.from.clone(),
@@ -199,18 +199,18 @@ fn configuration_problem(problem: &str) -> Option<&str> {
 /// Reports of all nodes.
 #[derive(Debug, Default)]
 pub struct NodeReports {
-    nodes: BTreeMap<String, NodeState>,
+    nodes: BTreeMap<String, ReportedNodeState>,
     /// LBNodes that were read during the initial sync.
     pending: BTreeMap<String, NodeReport>,
     is_synced: bool,
     /// Sequence number of the latest report about an address.
     sequence: u64,
-    summary: ClusterSummary,
+    summary: NodeReportSummary,
 }
 
 /// Properties of all nodes together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct ClusterSummary {
+struct NodeReportSummary {
     /// Whether some node is not withdrawn.
     has_agent: bool,
     /// The subnets of those nodes.
@@ -220,7 +220,7 @@ struct ClusterSummary {
 }
 
 #[derive(Debug, Default)]
-struct NodeState {
+struct ReportedNodeState {
     is_withdrawn: bool,
     is_routing: bool,
     has_routing_daemon: bool,
@@ -296,7 +296,7 @@ impl NodeReports {
         }
 
         ips.extend(previous.into_keys());
-        node.has_routing_daemon = lbnode.agent_usage.has_routing_daemon;
+        node.has_routing_daemon = lbnode.config_report.has_routing_daemon;
         (node.is_withdrawn, node.is_routing, node.subnets) = (lbnode.is_withdrawn, lbnode.is_routing, lbnode.subnets);
         self.update_summary(ips)
     }
@@ -321,7 +321,7 @@ impl NodeReports {
     /// Updates the summary after the reports about `ips` have changed, and returns all affected addresses.
     fn update_summary(&mut self, mut ips: BTreeSet<IpAddr>) -> AffectedAddresses {
         let active_nodes = || self.nodes.values().filter(|node| !node.is_withdrawn);
-        let summary = ClusterSummary {
+        let summary = NodeReportSummary {
             has_agent: active_nodes().next().is_some(),
             subnets: active_nodes()
                 .flat_map(|node| &node.subnets)
@@ -354,7 +354,8 @@ impl NodeReports {
         let mut reports = ServiceReports::default();
         for (ip, _) in &granted.addresses {
             let before = (owners.get(ip), conflicts.get(ip));
-            if let Some(announced_by) = self.announced_by(*ip, granted.announce, before, &mut reports.conflicts) {
+            if let Some(announced_by) = self.announcement_status(*ip, granted.announce, before, &mut reports.conflicts)
+            {
                 reports.announced.0.insert(*ip, announced_by);
             }
         }
@@ -377,7 +378,7 @@ impl NodeReports {
         addresses.iter().filter_map(conflict).collect()
     }
 
-    fn announced_by(
+    fn announcement_status(
         &self,
         ip: IpAddr,
         announce: Announce,
@@ -462,7 +463,7 @@ impl NodeReports {
 
     /// A warning if a group's addresses are routed, and no agent has found a routing daemon.
     pub fn no_routing_daemon_warning(&self, group: &Group) -> Option<String> {
-        let ClusterSummary { has_agent, subnets, .. } = &self.summary;
+        let NodeReportSummary { has_agent, subnets, .. } = &self.summary;
         if !has_agent || self.nodes.values().any(|node| node.has_routing_daemon) {
             return None;
         }
@@ -584,17 +585,17 @@ impl ServiceReports {
         [
             (
                 annotations::ANNOUNCING_IPV4,
-                self.announcing_value(Family::V4, is_short),
+                self.announcing_annotation(Family::V4, is_short),
             ),
             (
                 annotations::ANNOUNCING_IPV6,
-                self.announcing_value(Family::V6, is_short),
+                self.announcing_annotation(Family::V6, is_short),
             ),
             (annotations::ADDRESS_CONFLICT, conflict::write(&self.conflicts)),
         ]
     }
 
-    fn announcing_value(&self, family: Family, is_short: bool) -> Option<String> {
+    fn announcing_annotation(&self, family: Family, is_short: bool) -> Option<String> {
         let local = self.announced.0.iter().filter_map(|(ip, report)| match report {
             Voice::Local { node, interface } if Family::of(*ip) == family => Some((format!("{node},{interface}"), ip)),
             _ => None,

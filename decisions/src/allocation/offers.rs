@@ -16,7 +16,7 @@ use crate::allocation::usage::PoolUsage;
 
 /// Addresses that one provider reserves for one Service.
 #[derive(Debug, Default)]
-pub struct IpamAccount {
+pub struct IpamReservation {
     /// The reserved addresses, in the provider's order.
     pub addresses: Vec<IpAddr>,
     /// Addresses whose release the provider has not confirmed. It may have assigned them to another client by now, so
@@ -33,49 +33,49 @@ pub struct IpamAccount {
 /// Accounts of all Services with all providers.
 #[derive(Debug, Default)]
 pub struct IpamOffers {
-    accounts: HashMap<ServiceKey, BTreeMap<String, IpamAccount>>,
+    reservations: HashMap<ServiceKey, BTreeMap<String, IpamReservation>>,
     /// Last statistics of each group's provider.
     stats: BTreeMap<String, IpamStats>,
 }
 
 impl IpamOffers {
     /// Account of a Service with a group's provider.
-    pub fn account(&self, service: &ServiceKey, group: &str) -> Option<&IpamAccount> {
-        self.accounts.get(service)?.get(group)
+    pub fn reservation(&self, service: &ServiceKey, group: &str) -> Option<&IpamReservation> {
+        self.reservations.get(service)?.get(group)
     }
 
     /// The account, created if it does not exist.
-    pub fn account_mut(&mut self, service: &ServiceKey, group: &str) -> &mut IpamAccount {
-        let accounts = self.accounts.entry(service.clone()).or_default();
-        accounts.entry(group.to_owned()).or_default()
+    pub fn reservation_mut(&mut self, service: &ServiceKey, group: &str) -> &mut IpamReservation {
+        let reservations = self.reservations.entry(service.clone()).or_default();
+        reservations.entry(group.to_owned()).or_default()
     }
 
     /// Forgets what a group's provider has for a Service.
-    pub fn close_account(&mut self, service: &ServiceKey, group: &str) {
-        if let Some(accounts) = self.accounts.get_mut(service) {
-            accounts.remove(group);
-            if accounts.is_empty() {
-                self.accounts.remove(service);
+    pub fn remove_reservation(&mut self, service: &ServiceKey, group: &str) {
+        if let Some(reservations) = self.reservations.get_mut(service) {
+            reservations.remove(group);
+            if reservations.is_empty() {
+                self.reservations.remove(service);
             }
         }
     }
 
     /// The groups whose providers have, or had, something for a Service.
     pub fn groups(&self, service: &ServiceKey) -> impl Iterator<Item = &str> {
-        let accounts = self.accounts.get(service).into_iter().flatten();
-        accounts.map(|(group, _)| group.as_str())
+        let reservations = self.reservations.get(service).into_iter().flatten();
+        reservations.map(|(group, _)| group.as_str())
     }
 
     /// The group whose provider reserves this address for a Service.
     pub fn group_of(&self, service: &ServiceKey, ip: IpAddr) -> Option<&str> {
-        let mut accounts = self.accounts.get(service)?.iter();
-        accounts.find_map(|(group, account)| account.addresses.contains(&ip).then_some(group.as_str()))
+        let mut reservations = self.reservations.get(service)?.iter();
+        reservations.find_map(|(group, reservation)| reservation.addresses.contains(&ip).then_some(group.as_str()))
     }
 
     /// Addresses that a group's provider reserves for a Service.
     pub fn offered_addresses(&self, service: &ServiceKey, group: &str) -> &[IpAddr] {
-        self.account(service, group)
-            .map_or(&[], |account| account.addresses.as_slice())
+        self.reservation(service, group)
+            .map_or(&[], |reservation| reservation.addresses.as_slice())
     }
 
     /// How full a group is in a family: by its provider's statistics, or else by its reservations for Services.
@@ -92,9 +92,12 @@ impl IpamOffers {
     }
 
     fn reserved_count(&self, group: &str, family: Family) -> u64 {
-        let accounts = self.accounts.values().filter_map(|accounts| accounts.get(group));
-        let addresses: BTreeSet<IpAddr> = accounts
-            .flat_map(|account| account.addresses.iter().chain(&account.releasing).copied())
+        let reservations = self
+            .reservations
+            .values()
+            .filter_map(|reservations| reservations.get(group));
+        let addresses: BTreeSet<IpAddr> = reservations
+            .flat_map(|reservation| reservation.addresses.iter().chain(&reservation.releasing).copied())
             .filter(|ip| Family::of(*ip) == family)
             .collect();
         addresses.len().try_into().unwrap_or(u64::MAX)

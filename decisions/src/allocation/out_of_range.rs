@@ -25,7 +25,7 @@ impl OutOfRangeTracker {
         for (ip, group) in granted.into_iter().flat_map(|granted| &granted.addresses) {
             let Some(name) = group else { continue };
             let has_ranges = ledger.group(name).is_some_and(|group| !group.is_elsewhere());
-            let keeps_old = ledger.retired_address(*ip).is_some_and(|retired| retired.keeps_old);
+            let keeps_old = ledger.old_prefix_address(*ip).is_some_and(|retired| retired.keeps_old);
             // One that has moved to the range of another group is that group's.
             if has_ranges && !keeps_old && ledger.pool_of(*ip).is_none() {
                 current.entry(name.clone()).or_default().insert(*ip);
@@ -83,12 +83,12 @@ mod tests {
     use crds::Announce;
 
     use super::*;
-    use crate::fixtures::{groups, ip};
+    use crate::fixtures::{ip, parse_groups};
 
-    fn ledger(pool: &str) -> Ledger {
+    fn ledger_with_pool(pool: &str) -> Ledger {
         let mut ledger = Ledger::default();
         let spec = format!("local: {{v4pool: {{pool: {pool}, subnet: 10.0.0.0/16}}}}");
-        ledger.set_groups(groups(&[
+        ledger.set_groups(parse_groups(&[
             ("g", &spec),
             ("h", "local: {v4pool: {pool: 10.0.1.0/24, subnet: 10.0.0.0/16}}"),
             ("e", "external: {announce: remote, provider: p}"),
@@ -96,7 +96,7 @@ mod tests {
         ledger
     }
 
-    fn granted(addresses: &[(&str, Option<&str>)]) -> Granted {
+    fn granted_record(addresses: &[(&str, Option<&str>)]) -> Granted {
         let addresses = addresses.iter();
         Granted {
             announce: Announce::Local,
@@ -106,13 +106,13 @@ mod tests {
         }
     }
 
-    fn key(name: &str) -> ServiceKey {
+    fn service_key(name: &str) -> ServiceKey {
         ServiceKey::new("default", name)
     }
 
     #[test]
     fn only_addresses_outside_own_group_count() {
-        let ledger = ledger("10.0.0.0/28");
+        let ledger = ledger_with_pool("10.0.0.0/28");
         for (name, address, group, expected) in [
             ("in it", "10.0.0.1", Some("g"), false),
             ("outside", "10.0.0.99", Some("g"), true),
@@ -122,15 +122,15 @@ mod tests {
             ("of a provider", "10.9.0.1", Some("e"), false),
         ] {
             let mut tracker = OutOfRangeTracker::default();
-            let record = granted(&[(address, group)]);
+            let record = granted_record(&[(address, group)]);
             assert_eq!(
-                tracker.update_service(&key("a"), Some(&record), &ledger),
+                tracker.update_service(&service_key("a"), Some(&record), &ledger),
                 expected,
                 "{name}"
             );
             assert_eq!(tracker.warning("g").is_some(), expected, "{name}");
             assert!(
-                !tracker.update_service(&key("a"), Some(&record), &ledger),
+                !tracker.update_service(&service_key("a"), Some(&record), &ledger),
                 "{name}: the same again"
             );
         }
@@ -138,14 +138,14 @@ mod tests {
 
     #[test]
     fn group_edit_is_reported_once() {
-        let (wide, narrow) = (ledger("10.0.0.0/24"), ledger("10.0.0.0/30"));
+        let (wide, narrow) = (ledger_with_pool("10.0.0.0/24"), ledger_with_pool("10.0.0.0/30"));
         let mut tracker = OutOfRangeTracker::default();
         let records: Vec<(String, Granted)> = (8..20)
-            .map(|n| (format!("s{n}"), granted(&[(&format!("10.0.0.{n}"), Some("g"))])))
+            .map(|n| (format!("s{n}"), granted_record(&[(&format!("10.0.0.{n}"), Some("g"))])))
             .collect();
         let update = |tracker: &mut OutOfRangeTracker, ledger: &Ledger, range: std::ops::Range<usize>| {
             for (name, granted) in records.get(range).unwrap_or_default() {
-                tracker.update_service(&key(name), Some(granted), ledger);
+                tracker.update_service(&service_key(name), Some(granted), ledger);
             }
         };
 
@@ -163,7 +163,7 @@ mod tests {
         assert!(tracker.mark_reported("g", false));
         assert!(!tracker.mark_reported("g", false), "the same");
 
-        assert!(tracker.update_service(&key("s8"), None, &narrow), "one leaves");
+        assert!(tracker.update_service(&service_key("s8"), None, &narrow), "one leaves");
         assert!(tracker.warning("g").unwrap().starts_with("11 Services keep"));
         assert!(!tracker.mark_reported("g", false));
         update(&mut tracker, &narrow, 0..1);
@@ -179,11 +179,19 @@ mod tests {
 
     #[test]
     fn existing_condition_suppresses_event() {
-        let narrow = ledger("10.0.0.0/30");
+        let narrow = ledger_with_pool("10.0.0.0/30");
         let mut tracker = OutOfRangeTracker::default();
-        tracker.update_service(&key("a"), Some(&granted(&[("10.0.0.9", Some("g"))])), &narrow);
+        tracker.update_service(
+            &service_key("a"),
+            Some(&granted_record(&[("10.0.0.9", Some("g"))])),
+            &narrow,
+        );
         assert!(!tracker.mark_reported("g", true));
-        tracker.update_service(&key("b"), Some(&granted(&[("10.0.0.10", Some("g"))])), &narrow);
+        tracker.update_service(
+            &service_key("b"),
+            Some(&granted_record(&[("10.0.0.10", Some("g"))])),
+            &narrow,
+        );
         assert!(tracker.mark_reported("g", true));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Only the status counts ([`crds::record`]), since a Service's author can write everything else. A Service from
 //! another release, from PureLB or from a migration has no record. Its addresses are *adopted* once, by the rules of
-//! [`Ownership::for_service`], and then recorded. After a rollback and another upgrade the record may be older than the
+//! [`AddressOwnership::for_service`], and then recorded. After a rollback and another upgrade the record may be older than the
 //! status: see [`stale_record_time`].
 
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ use crate::lists::parse_valid;
 
 /// Ownership of a Service's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ownership {
+pub enum AddressOwnership {
     /// The Service has no address.
     NoAddress,
     /// The addresses of the record. The status has the same ones, or has lost some.
@@ -39,7 +39,7 @@ pub enum Ownership {
     Foreign(Vec<String>),
 }
 
-impl Ownership {
+impl AddressOwnership {
     /// Ownership of a Service's addresses. `may_adopt` is whether its class is served. Addresses without a record are
     /// adopted if all of these are true:
     ///
@@ -57,7 +57,7 @@ impl Ownership {
     /// installation serves it, or this one did, those of its record are in use as well.
     pub fn for_service(service: &Service, ledger: &Ledger, classes: &Classes, may_adopt: bool) -> Self {
         if classes.is_another(service) {
-            let mut entries: Vec<String> = ingress_entries(service).map(entry_text).collect();
+            let mut entries: Vec<String> = ingress_entries(service).map(ingress_entry_text).collect();
             let recorded = Granted::read(service).filter(|_| class::served_from(service).is_some());
             let recorded = recorded.into_iter().flat_map(|granted| granted.addresses);
             for ip in recorded.map(|(ip, _)| ip.to_string()) {
@@ -74,7 +74,7 @@ impl Ownership {
         }
 
         let ingress_ips = ingress(service);
-        let foreign: Vec<String> = foreign_entries(service).iter().map(entry_text).collect();
+        let foreign: Vec<String> = foreign_entries(service).iter().map(ingress_entry_text).collect();
         if let Some(granted) = Granted::read(service) {
             let managed = granted.addresses.iter().map(|(ip, _)| *ip).collect();
             return if foreign.is_empty() {
@@ -192,7 +192,7 @@ pub fn foreign_entries(service: &Service) -> Vec<LoadBalancerIngress> {
     foreign.cloned().collect()
 }
 
-fn entry_text(entry: &LoadBalancerIngress) -> String {
+fn ingress_entry_text(entry: &LoadBalancerIngress) -> String {
     let address = entry.ip.as_ref().or(entry.hostname.as_ref());
     address.map_or_else(|| "an empty entry".to_owned(), |text| text.chars().take(253).collect())
 }

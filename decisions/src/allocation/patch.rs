@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::allocation::condition::{self, ConditionText};
+use crate::allocation::condition::{self, AllocatedCondition};
 use crate::allocation::decide::AddressGrant;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::node_reports::NodeReports;
@@ -51,8 +51,8 @@ pub fn assignment_patch(
     ctx: PatchContext<'_>,
 ) -> Option<Value> {
     let text = match &grant.shortfall {
-        Some(refusal) => ConditionText::incomplete(refusal),
-        None => ConditionText::assigned(&grant.groups),
+        Some(refusal) => AllocatedCondition::incomplete(refusal),
+        None => AllocatedCondition::assigned(&grant.groups),
     };
     status_patch(service, grant, &text, re_evaluated, ctx)
 }
@@ -62,7 +62,7 @@ pub fn assignment_patch(
 pub fn status_patch(
     service: &Service,
     grant: &AddressGrant,
-    text: &ConditionText,
+    text: &AllocatedCondition,
     re_evaluated: bool,
     ctx: PatchContext<'_>,
 ) -> Option<Value> {

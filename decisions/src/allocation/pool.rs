@@ -63,7 +63,7 @@ impl IntervalSet {
 
 /// The unavailable addresses of one range: used ones and excluded ones.
 #[derive(Clone, Debug)]
-pub struct PoolSpace {
+pub struct PoolAllocator {
     range: AddressRange,
     /// Used and excluded addresses.
     unavailable: IntervalSet,
@@ -76,7 +76,7 @@ pub struct PoolSpace {
     used: u64,
 }
 
-impl PoolSpace {
+impl PoolAllocator {
     /// A range in which all addresses are free, except those in `excluded`.
     pub fn new(range: AddressRange, excluded: impl IntoIterator<Item = AddressRange>) -> Self {
         let mut space = Self {
@@ -175,8 +175,8 @@ impl PoolSpace {
         }
     }
 
-    /// Undoes [`PoolSpace::exclude`].
-    pub fn include(&mut self, ip: IpAddr) {
+    /// Undoes [`PoolAllocator::exclude`].
+    pub fn clear_exclusion(&mut self, ip: IpAddr) {
         let n = number(ip);
         if self.range.contains(ip) && self.excluded.remove(n) && !self.used_excluded.remove(&n) {
             self.make_available(n);
@@ -202,13 +202,13 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn space(range: &str) -> PoolSpace {
-        PoolSpace::new(range.parse().unwrap(), [])
+    fn empty_pool(range: &str) -> PoolAllocator {
+        PoolAllocator::new(range.parse().unwrap(), [])
     }
 
     #[test]
     fn lowest_free_address_is_assigned_first() {
-        let mut space = space("10.189.0.0-10.189.0.2");
+        let mut space = empty_pool("10.189.0.0-10.189.0.2");
         let mut take = || {
             let ip = space.lowest_free()?;
             assert!(space.mark_used(ip));
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn end_of_address_space_does_not_overflow() {
-        let mut space = space("ffff:ffff:ffff:ffff:ffff:ffff:ffff:fffe/127");
+        let mut space = empty_pool("ffff:ffff:ffff:ffff:ffff:ffff:ffff:fffe/127");
         for _ in 0..2 {
             let ip = space.lowest_free().unwrap();
             assert!(space.mark_used(ip));
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn excluded_network_is_skipped_and_not_free() {
         let service_network = "10.96.0.0/12".parse().unwrap();
-        let mut space = PoolSpace::new("10.95.255.254-10.255.255.255".parse().unwrap(), [service_network]);
+        let mut space = PoolAllocator::new("10.95.255.254-10.255.255.255".parse().unwrap(), [service_network]);
         let free = space.free_count();
         assert_eq!(space.excluded_count(), 1 << 20);
         let assigned: Vec<String> = std::iter::from_fn(|| {
@@ -256,14 +256,14 @@ mod tests {
     proptest! {
         /// The model is a set of used addresses and a set of excluded ones.
         #[test]
-        fn pool_space_matches_set_model(
+        fn pool_allocator_matches_set_model(
             ranges in prop::collection::vec((0u8..40, 0u8..6), 0..4),
             steps in prop::collection::vec((0u8..6, 0u8..40), 0..200),
         ) {
             let ip = |last: u8| IpAddr::from([10, 0, 0, last]);
             let is_inside = |last: &u8| (4..=35).contains(last);
             let range = |(first, more): &(u8, u8)| format!("{}-{}", ip(*first), ip(first + more)).parse().unwrap();
-            let mut space = PoolSpace::new("10.0.0.4-10.0.0.35".parse().unwrap(), ranges.iter().map(range));
+            let mut space = PoolAllocator::new("10.0.0.4-10.0.0.35".parse().unwrap(), ranges.iter().map(range));
             let mut excluded: BTreeSet<u8> = ranges.iter().flat_map(|(first, more)| *first..=first + more).collect();
             excluded.retain(is_inside);
             let mut used = BTreeSet::new();
@@ -277,7 +277,7 @@ mod tests {
                         excluded.extend(Some(last).filter(is_inside));
                     }
                     _ => {
-                        space.include(ip(last));
+                        space.clear_exclusion(ip(last));
                         excluded.remove(&last);
                     }
                 }

@@ -1,6 +1,6 @@
 //! Why a Service gets no address, with messages for its author.
 //!
-//! An author may see only the Services of one namespace, so those of others are never named: see [`OtherServices`].
+//! An author may see only the Services of one namespace, so those of others are never named: see [`RedactedServices`].
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ use crds::{Family, ServiceKey};
 use crate::allocation::claim::ServicePort;
 use crate::allocation::foreign_hosts::ForeignHost;
 use crate::allocation::ipam::IpamError;
-use crate::allocation::text::{OtherServices, join_limited};
+use crate::allocation::text::{RedactedServices, join_limited};
 
 /// A reason to refuse. Its message names the object and, if there is one, the fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,7 +48,7 @@ pub enum Refusal {
         /// How many are in use.
         used: u64,
         /// Holders of the first of them.
-        holders: Box<OtherServices>,
+        holders: Box<RedactedServices>,
         /// How many are reserved or quarantined.
         excluded: u64,
         /// The first quarantined addresses: as many as are listed, and one more if there are more.
@@ -80,7 +80,7 @@ pub enum Refusal {
     #[error(
         "no ServiceGroup can serve {service}: {}; name another one in purelb.io/service-group, or add a range to one \
          of these",
-        summarize(refusals)
+        summarize_refusals(refusals)
     )]
     AllGroupsFailed {
         service: ServiceKey,
@@ -115,7 +115,7 @@ pub enum Refusal {
     NotShared {
         service: ServiceKey,
         ip: IpAddr,
-        holders: OtherServices,
+        holders: RedactedServices,
     },
     /// A host outside the cluster has the address.
     #[error("{ip} is in use by {host}: remove it from that host, or request another address")]
@@ -138,7 +138,7 @@ pub enum Refusal {
         "{ip} cannot be shared with {holder}: if one Service has externalTrafficPolicy Local, all must have it and \
          select the same Pods. Use Cluster, or another key in purelb.io/allow-shared-ip"
     )]
-    OtherEndpoints { ip: IpAddr, holder: OtherServices },
+    OtherEndpoints { ip: IpAddr, holder: RedactedServices },
     /// The address is shared, but the port is not free.
     #[error(
         "port {port} on \"{ip}\" is already in use by {holder}: use another port, or another key in \
@@ -148,7 +148,7 @@ pub enum Refusal {
         port: ServicePort,
         ip: IpAddr,
         /// The Service with this port.
-        holder: OtherServices,
+        holder: RedactedServices,
     },
     /// A sharing key already has another address.
     #[error("sharing key \"{key}\" is bound to {bound}, cannot use {requested}: request {bound}, or use another key")]
@@ -162,7 +162,7 @@ pub enum Refusal {
     #[error(
         "{}namespace denied: ServiceGroup \"{group}\" serves a confined namespace and does not serve \"{namespace}\": \
          add it to the group's spec.namespaces, or use another group",
-        pinned_prefix(*pinned)
+        pinned_address_label(*pinned)
     )]
     GroupClosed {
         group: String,
@@ -173,7 +173,7 @@ pub enum Refusal {
     /// The Service's namespace is confined to other groups.
     #[error(
         "{}namespace denied: namespace \"{namespace}\" may only use [{}], not ServiceGroup \"{group}\"",
-        pinned_prefix(*pinned), allowed_groups.join(" ")
+        pinned_address_label(*pinned), allowed_groups.join(" ")
     )]
     NamespaceConfined {
         namespace: String,
@@ -390,7 +390,7 @@ impl Refusal {
 const MAX_SUMMARY_LEN: usize = 160;
 
 /// The reasons of several groups.
-pub fn summarize(refusals: &[Refusal]) -> String {
+pub fn summarize_refusals(refusals: &[Refusal]) -> String {
     let summaries: Vec<String> = refusals.iter().map(Refusal::summary).collect();
     join_limited(&summaries, ", ")
 }
@@ -402,7 +402,7 @@ fn existing_groups_hint(existing: &[String]) -> String {
     format!(": the ServiceGroups are {}", join_limited(existing, ", "))
 }
 
-fn pinned_prefix(ip: Option<IpAddr>) -> String {
+fn pinned_address_label(ip: Option<IpAddr>) -> String {
     ip.map(|ip| format!("{ip}: ")).unwrap_or_default()
 }
 
@@ -411,7 +411,7 @@ fn describe_usage(
     group: &str,
     family: Family,
     used: u64,
-    holders: &OtherServices,
+    holders: &RedactedServices,
     excluded: u64,
     foreign_hosts: &[(IpAddr, ForeignHost)],
 ) -> String {

@@ -111,14 +111,14 @@ impl ReservedReason {
 }
 
 /// Networks that hosts should not use, but can use on Linux.
-const UNUSUAL_NETWORKS: [(IpNet, &str); 3] = [
+const DISCOURAGED_NETWORKS: [(IpNet, &str); 3] = [
     (ipv4_net([0, 0, 0, 0], 8), "an address of \"this network\" (RFC 1122)"),
     (ipv4_net([169, 254, 0, 0], 16), "a link-local address (RFC 3927)"),
     (ipv4_net([240, 0, 0, 0], 4), "an address of class E (RFC 1112)"),
 ];
 
 /// Networks that no host can use (RFC 6890 and those named).
-const SPECIAL_NETWORKS: [(IpNet, &str); 9] = [
+const UNUSABLE_NETWORKS: [(IpNet, &str); 9] = [
     (
         ipv4_net([0, 0, 0, 0], 32),
         "the unspecified address (RFC 1122), \"this network\"",
@@ -171,7 +171,7 @@ pub struct ReservedAddresses {
     initial_addresses: BTreeMap<String, Vec<IpAddr>>,
     api_server: BTreeMap<String, Vec<IpAddr>>,
     service_networks: BTreeMap<String, Vec<IpNet>>,
-    services: BTreeMap<ServiceKey, ServiceAddresses>,
+    services: BTreeMap<ServiceKey, ServiceSpecAddresses>,
     /// Addresses on each node's interfaces that its agent did not add.
     interfaces: BTreeMap<String, Vec<IpAddr>>,
     /// Addresses that were removed from interfaces, with the node and the end of the grace period.
@@ -218,13 +218,13 @@ impl Default for ReservedAddresses {
 
 /// Addresses of a Service that the allocator did not assign.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServiceAddresses {
+pub struct ServiceSpecAddresses {
     pub cluster_ips: Vec<IpAddr>,
     /// Its `spec.externalIPs`.
     pub external_ips: Vec<IpAddr>,
 }
 
-impl ServiceAddresses {
+impl ServiceSpecAddresses {
     fn with_reasons(&self, service: &ServiceKey) -> Vec<(IpAddr, ReservedReason)> {
         let (cluster, external) = (self.cluster_ips.iter(), self.external_ips.iter());
         let cluster = cluster.map(|ip| (*ip, ReservedReason::ClusterIp(service.clone())));
@@ -261,7 +261,7 @@ impl ReservedAddresses {
 
     /// Lets Services keep their recorded addresses even if a Node lists them. At startup it is unknown which of the two
     /// was first.
-    pub fn exempt_recorded(&mut self, recorded: &BTreeSet<IpAddr>) {
+    pub fn exempt_assigned_vips(&mut self, recorded: &BTreeSet<IpAddr>) {
         for addresses in self.initial_addresses.values_mut() {
             let count = addresses.len();
             addresses.retain(|ip| !recorded.contains(ip));
@@ -326,7 +326,7 @@ impl ReservedAddresses {
     }
 
     /// Updates a Service's cluster IPs and external IPs. Returns those that changed.
-    pub fn set_service(&mut self, service: &ServiceKey, addresses: ServiceAddresses) -> Vec<IpAddr> {
+    pub fn set_service(&mut self, service: &ServiceKey, addresses: ServiceSpecAddresses) -> Vec<IpAddr> {
         let cached = self.services.get(service).cloned().unwrap_or_default();
         if cached == addresses {
             return Vec::new();
@@ -362,8 +362,8 @@ impl ReservedAddresses {
             return false;
         }
 
-        self.single_addresses = lowest_reasons(self.list_single_addresses());
-        self.networks = lowest_reasons(self.list_networks());
+        self.single_addresses = index_by_priority(self.list_single_addresses());
+        self.networks = index_by_priority(self.list_networks());
         let networks = self.networks.keys();
         self.prefix_lengths = networks.map(|net| (Family::of(net.addr()), net.prefix_len())).collect();
 
@@ -380,7 +380,7 @@ impl ReservedAddresses {
     fn list_single_addresses(&self) -> Vec<(IpAddr, ReservedReason)> {
         let api_server = self.api_server.values().flatten();
         let mut addresses: Vec<_> = api_server.map(|ip| (*ip, ReservedReason::ApiServer)).collect();
-        addresses.extend(self.subnets.iter().filter_map(|net| special_address(net.trunc())));
+        addresses.extend(self.subnets.iter().filter_map(|net| broadcast_or_anycast(net.trunc())));
 
         for (name, node) in &self.nodes {
             for ip in node.addresses.iter().take(MAX_NODE_ADDRESSES) {
@@ -396,8 +396,8 @@ impl ReservedAddresses {
 
     fn list_networks(&self) -> Vec<(IpNet, ReservedReason)> {
         let mut networks = Vec::new();
-        networks.extend(SPECIAL_NETWORKS.map(|(net, description)| (net, ReservedReason::Special(description))));
-        networks.extend(UNUSUAL_NETWORKS.map(|(net, description)| (net, ReservedReason::Unusual(description))));
+        networks.extend(UNUSABLE_NETWORKS.map(|(net, description)| (net, ReservedReason::Special(description))));
+        networks.extend(DISCOURAGED_NETWORKS.map(|(net, description)| (net, ReservedReason::Unusual(description))));
         networks.extend(self.subnets.iter().filter_map(|net| anycast_network(net.trunc())));
 
         let service_networks = self.service_networks.values().flatten();
@@ -434,11 +434,11 @@ impl ReservedAddresses {
     }
 
     /// Reserved parts of a range, by address, each with its reason. The `spec.externalIPs` of one namespace, and the
-    /// interface addresses of one node, count only up to [`crate::allocation::foreign_hosts::max_blocked_addresses`].
+    /// interface addresses of one node, count only up to [`crate::allocation::foreign_hosts::quarantine_limit`].
     /// So nobody can empty a pool by listing its addresses.
     pub(crate) fn in_range(&self, range: &AddressRange) -> Vec<(AddressRange, &ReservedReason)> {
         let mut claimed: BTreeMap<(bool, &str), u64> = BTreeMap::new();
-        let limit = crate::allocation::foreign_hosts::max_blocked_addresses(range.size());
+        let limit = crate::allocation::foreign_hosts::quarantine_limit(range.size());
         let bounds = range.first()..=range.last();
         let single = self.single_addresses.range(bounds.clone());
         let mut reserved: Vec<(AddressRange, _)> = single.map(|(ip, reason)| ((*ip).into(), reason)).collect();
@@ -472,13 +472,13 @@ impl ReservedAddresses {
 }
 
 /// Indexes reasons by address or network. Of several for one key, the lowest wins.
-fn lowest_reasons<K: Ord>(mut reasons: Vec<(K, ReservedReason)>) -> BTreeMap<K, ReservedReason> {
+fn index_by_priority<K: Ord>(mut reasons: Vec<(K, ReservedReason)>) -> BTreeMap<K, ReservedReason> {
     reasons.sort_by(|left, right| right.cmp(left));
     reasons.into_iter().collect()
 }
 
 /// The broadcast or router address of a subnet. Links between two routers have none (RFC 6164).
-fn special_address(subnet: IpNet) -> Option<(IpAddr, ReservedReason)> {
+fn broadcast_or_anycast(subnet: IpNet) -> Option<(IpAddr, ReservedReason)> {
     match subnet {
         IpNet::V4(_) if subnet.prefix_len() <= 30 => Some((subnet.broadcast(), ReservedReason::Broadcast(subnet))),
         IpNet::V6(_) if subnet.prefix_len() <= 126 => {

@@ -24,7 +24,7 @@ pub type NodeSubnets = BTreeMap<IpNet, bool>;
 
 /// The subnets of all nodes.
 #[derive(Debug, Default)]
-pub struct SubnetVotes {
+pub struct NodeSubnetReports {
     /// Each with the time of its report.
     nodes: BTreeMap<String, (NodeSubnets, Duration)>,
     /// Time of the last report of any node.
@@ -33,7 +33,7 @@ pub struct SubnetVotes {
     resumed_at: Duration,
 }
 
-impl SubnetVotes {
+impl NodeSubnetReports {
     /// Records the subnets of a node, and forgets silent nodes. Returns whether anything has changed.
     pub fn record_report(&mut self, now: Duration, node: &str, subnets: NodeSubnets) -> bool {
         if now.saturating_sub(self.last_report_at) > REPORT_TTL / 2 {
@@ -53,7 +53,7 @@ impl SubnetVotes {
     }
 
     /// The votes of the selected nodes.
-    pub fn selected_votes(&self, is_selected: impl Fn(&str) -> bool) -> Vec<&NodeSubnets> {
+    pub fn subnets_of_selected(&self, is_selected: impl Fn(&str) -> bool) -> Vec<&NodeSubnets> {
         let selected = self.nodes.iter().filter(|(node, _)| is_selected(node));
         selected.map(|(_, (subnets, _))| subnets).collect()
     }

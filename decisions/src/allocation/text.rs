@@ -30,13 +30,13 @@ pub(crate) fn truncate_node_text(text: &str) -> String {
 
 /// Other Services in a message about one Service: those of its namespace by name, all others as a count.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OtherServices {
+pub struct RedactedServices {
     named: Box<[ServiceKey]>,
     hidden_count: usize,
     has_more: bool,
 }
 
-impl OtherServices {
+impl RedactedServices {
     /// Services that the author of `service` may see: at most the first [`MAX_LISTED`].
     pub fn visible_to<'a>(service: &ServiceKey, services: impl IntoIterator<Item = &'a ServiceKey>) -> Self {
         let mut services = services.into_iter();
@@ -74,7 +74,7 @@ impl OtherServices {
     }
 }
 
-impl fmt::Display for OtherServices {
+impl fmt::Display for RedactedServices {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.join(", "))
     }

@@ -19,13 +19,13 @@ use kube::runtime::watcher;
 use kube::{Resource, ResourceExt};
 use smol_str::SmolStr;
 
-use self::node::{CachedNode, WireNode};
+use self::node::{CachedNode, SlimNode};
 use crate::lists::parse_valid;
 use crate::placement::config;
 use crate::placement::endpoint_slice::{
-    CachedSlice, NamedPort, NodeId, SliceEndpoints, WireSlice, is_api_server_slice, protocol_number,
+    CachedSlice, NamedPort, NodeNameHash, SliceEndpoints, SlimEndpointSlice, is_api_server_slice, protocol_number,
 };
-use crate::placement::plan::{self, AddressUser, GroupIndex, ManagedService, ServiceIndex};
+use crate::placement::plan::{self, GroupIndex, ManagedService, ReservedBy, ServiceIndex};
 use crate::placement::scope::ReconcileScope;
 
 /// A watch event of one of the kinds that an agent caches.
@@ -37,8 +37,8 @@ pub enum WatchEvent {
     Group(watcher::Event<ServiceGroup>),
     /// An LBNodeAgent of the install namespace.
     Agent(watcher::Event<LBNodeAgent>),
-    Node(watcher::Event<WireNode>),
-    Slice(watcher::Event<WireSlice>),
+    Node(watcher::Event<SlimNode>),
+    Slice(watcher::Event<SlimEndpointSlice>),
 }
 
 /// Addresses of the peers by node name.
@@ -102,14 +102,14 @@ pub struct ApiCache {
     services: Store<crds::SlimService, CachedService>,
     groups: Store<ServiceGroup>,
     agents: Store<LBNodeAgent>,
-    nodes: Store<WireNode, Arc<CachedNode>>,
-    slices: Store<WireSlice, Arc<CachedSlice>>,
+    nodes: Store<SlimNode, Arc<CachedNode>>,
+    slices: Store<SlimEndpointSlice, Arc<CachedSlice>>,
     managed: ServiceIndex,
     valid_groups: GroupIndex,
     /// This node's labels.
     local_labels: BTreeMap<String, String>,
     /// The nodes that exist, as slices name them.
-    node_names: BTreeMap<NodeId, SmolStr>,
+    node_names: BTreeMap<NodeNameHash, SmolStr>,
     /// Slices with usable endpoints, by Service and name.
     endpoints: BTreeMap<ServiceKey, BTreeMap<SmolStr, Arc<CachedSlice>>>,
     /// What [`Self::take_removed`] returns next.
@@ -164,7 +164,7 @@ impl ApiCache {
     }
 
     /// Whether everything has been listed once.
-    pub const fn is_ready(&self) -> bool {
+    pub const fn is_synced(&self) -> bool {
         self.services.is_synced()
             && self.groups.is_synced()
             && self.agents.is_synced()
@@ -179,7 +179,7 @@ impl ApiCache {
 
     /// How many Services have addresses from an earlier release or from `PureLB`, according to their annotations, that
     /// the allocator has not reconciled yet.
-    pub fn unrecorded_count(&self) -> usize {
+    pub fn pending_adoption_count(&self) -> usize {
         let services = self.services.objects().values();
         let pools: Vec<_> = self.valid_groups.values().flat_map(Group::pools).collect();
         let is_pooled = |ip: IpAddr| pools.iter().any(|pool| pool.range.contains(ip));
@@ -221,10 +221,10 @@ impl ApiCache {
     ///
     /// A kubelet without `--node-ip` may list an address of a Service, so these do not count. Only the allocator knows
     /// which of the two had an address first. If the Node had, the allocator takes the address from the Service.
-    pub fn reserved_addresses(&self) -> BTreeMap<IpAddr, AddressUser> {
-        let listed = self.listed_node_addresses().map(|(_, ip)| (ip, AddressUser::Node));
+    pub fn reserved_addresses(&self) -> BTreeMap<IpAddr, ReservedBy> {
+        let listed = self.listed_node_addresses().map(|(_, ip)| (ip, ReservedBy::Node));
         let listed = listed.filter(|(ip, _)| !self.managed.has_vip(*ip));
-        let api_servers = self.api_server_addresses().map(|ip| (ip, AddressUser::ApiServer));
+        let api_servers = self.api_server_addresses().map(|ip| (ip, ReservedBy::ApiServer));
         listed.chain(api_servers).collect()
     }
 
@@ -238,7 +238,7 @@ impl ApiCache {
     pub fn api_server_addresses(&self) -> impl Iterator<Item = IpAddr> {
         // Only API servers write this slice.
         let slice = self.slices.get(&("default".into(), "kubernetes".into()));
-        let ips = slice.into_iter().flat_map(|slice| slice.usable.addresses.iter());
+        let ips = slice.into_iter().flat_map(|slice| slice.endpoints.addresses.iter());
         ips.copied().filter(|ip| !self.is_announced(*ip))
     }
 
@@ -323,7 +323,7 @@ impl ApiCache {
     /// Where the endpoints of a Service are, slice by slice.
     pub fn endpoints(&self, key: &ServiceKey) -> impl Iterator<Item = &SliceEndpoints> {
         let slices = self.endpoints.get(key).into_iter().flat_map(BTreeMap::values);
-        slices.map(|slice| &slice.usable)
+        slices.map(|slice| &slice.endpoints)
     }
 
     pub fn apply_event(&mut self, watch_event: WatchEvent) {
@@ -389,7 +389,7 @@ impl ApiCache {
         }
     }
 
-    fn apply_node_event(&mut self, event: watcher::Event<WireNode>) {
+    fn apply_node_event(&mut self, event: watcher::Event<SlimNode>) {
         let applied = applied_object(&event);
         let local_node = applied.filter(|node| node.name_any() == self.local_node);
         let labels = local_node.map(|node| node.labels().clone());
@@ -420,13 +420,13 @@ impl ApiCache {
                     if let Some(labels) = labels.as_ref().filter(|_| name == self.local_node) {
                         self.local_labels.clone_from(labels);
                     }
-                    same_nodes &= self.node_names.insert(NodeId::from_name(&name), name).is_some();
+                    same_nodes &= self.node_names.insert(NodeNameHash::from_name(&name), name).is_some();
                 }
                 StoreChange::Deleted((_, name), _) => {
                     if name == self.local_node {
                         self.local_labels.clear();
                     }
-                    self.node_names.remove(&NodeId::from_name(&name));
+                    self.node_names.remove(&NodeNameHash::from_name(&name));
                     self.removed.nodes.push(name);
                     same_nodes = false;
                 }
@@ -443,7 +443,7 @@ impl ApiCache {
     }
 
     /// A slice may belong to another Service than before.
-    fn apply_slice_event(&mut self, event: watcher::Event<WireSlice>) {
+    fn apply_slice_event(&mut self, event: watcher::Event<SlimEndpointSlice>) {
         let before = applied_object(&event).and_then(|slice| {
             let key = (slice.namespace().unwrap_or_default().into(), slice.name_any().into());
             self.slices.get(&key)?.service.clone()
@@ -464,7 +464,7 @@ impl ApiCache {
                     let Some(service) = slice.service.clone() else { continue };
                     let key = ServiceKey::new(namespace, service);
 
-                    if slice.usable.has_usable || !slice.usable.draining.is_empty() {
+                    if slice.endpoints.has_usable || !slice.endpoints.draining.is_empty() {
                         self.endpoints.entry(key.clone()).or_default().insert(name, slice);
                         self.refresh_endpoints(&key);
                     } else {

@@ -23,11 +23,11 @@ const FIRST_PROBE_DELAY: Duration = Duration::from_secs(5);
 const RECHECK_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Time between probes of an address that a Service may get next.
-const UPCOMING_PROBE_INTERVAL: Duration = Duration::from_mins(2);
+const PREPROBE_INTERVAL: Duration = Duration::from_mins(2);
 /// How long a claim of a foreign host counts though the host does not answer probes.
-const CLAIM_TTL: Duration = Duration::from_mins(1);
+const FOREIGN_CLAIM_TTL: Duration = Duration::from_mins(1);
 /// How long the result for an address that no Service has is valid.
-const UPCOMING_RESULT_TTL: Duration = Duration::from_mins(3);
+const PREPROBE_RESULT_TTL: Duration = Duration::from_mins(3);
 
 /// Least time between two batches of probes, so that a thousand new Services cause a few batches.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -58,7 +58,7 @@ struct ProbeState {
     result: Option<ProbeResult>,
     probed_at: Duration,
     is_probing: bool,
-    confidence: Confidence,
+    confidence: ProbeConfidence,
     /// When a host last claimed it unsolicited, and when that last caused a probe.
     claimed_at: Option<Duration>,
     claim_checked_at: Option<Duration>,
@@ -66,7 +66,7 @@ struct ProbeState {
 
 /// Reliability of a probe result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Confidence {
+enum ProbeConfidence {
     /// Probed when this node was about to announce it.
     #[default]
     Confirmed,
@@ -84,9 +84,12 @@ impl ConflictDetector {
     }
 
     /// The host that has an address which was announced because an earlier probe found it free.
-    pub(crate) fn refuting_host(&self, link: u32, ip: IpAddr) -> Option<Mac> {
+    pub(crate) fn late_conflict_mac(&self, link: u32, ip: IpAddr) -> Option<Mac> {
         let state = self.owned.get(&(ip, link));
-        match state.filter(|state| state.confidence == Confidence::Refuted)?.result? {
+        match state
+            .filter(|state| state.confidence == ProbeConfidence::Refuted)?
+            .result?
+        {
             ProbeResult::Taken(mac) => Some(mac),
             ProbeResult::Free => None,
         }
@@ -95,14 +98,14 @@ impl ConflictDetector {
     /// Drops outdated results for addresses that no Service has.
     pub fn expire(&mut self, now: Duration) {
         for state in self.upcoming.values_mut() {
-            if now.saturating_sub(state.probed_at) >= UPCOMING_RESULT_TTL {
+            if now.saturating_sub(state.probed_at) >= PREPROBE_RESULT_TTL {
                 state.result = None;
             }
         }
     }
 
     /// Returns the upcoming addresses that must be probed now, and the time until the next are due.
-    pub fn due_upcoming_probes(
+    pub fn due_preprobes(
         &mut self,
         now: Duration,
         upcoming: &BTreeSet<LinkAddress>,
@@ -124,7 +127,7 @@ impl ConflictDetector {
             }
 
             let remaining = match state.result {
-                Some(_) => (state.probed_at + UPCOMING_PROBE_INTERVAL).saturating_sub(now),
+                Some(_) => (state.probed_at + PREPROBE_INTERVAL).saturating_sub(now),
                 None => Duration::ZERO,
             };
 
@@ -169,7 +172,9 @@ impl ConflictDetector {
             let key = (address.1, address.0);
             let state = self.owned.entry(key).or_insert_with(|| {
                 let early = self.upcoming.remove(&key).unwrap_or_default();
-                let confidence = early.result.map_or(Confidence::Confirmed, |_| Confidence::Provisional);
+                let confidence = early
+                    .result
+                    .map_or(ProbeConfidence::Confirmed, |_| ProbeConfidence::Provisional);
                 ProbeState {
                     probed_at: now,
                     confidence,
@@ -178,7 +183,7 @@ impl ConflictDetector {
             });
 
             let wait = match state.result {
-                Some(ProbeResult::Free) if state.confidence == Confidence::Provisional => Duration::ZERO,
+                Some(ProbeResult::Free) if state.confidence == ProbeConfidence::Provisional => Duration::ZERO,
                 Some(ProbeResult::Free) if is_announced => RECHECK_INTERVAL,
                 None if is_announced => FIRST_PROBE_DELAY,
                 Some(_) => DEFEND_INTERVAL,
@@ -221,7 +226,7 @@ impl ConflictDetector {
     /// Records that a host claims an address that this node announces. Returns whether to check now if that host is a
     /// node. An address is checked and defended at most once in [`DEFEND_INTERVAL`] (RFC 5227 section 2.4 (c)), so that
     /// two hosts do not flood the link.
-    pub fn record_claim(&mut self, now: Duration, (link, ip): LinkAddress) -> bool {
+    pub fn record_foreign_claim(&mut self, now: Duration, (link, ip): LinkAddress) -> bool {
         let Some(state) = self.owned.get_mut(&(ip, link)) else {
             return false;
         };
@@ -251,7 +256,7 @@ impl ConflictDetector {
             let before = self.owned.get(&key).copied().unwrap_or_default();
             let is_still_claimed = before
                 .claimed_at
-                .is_some_and(|time| now.saturating_sub(time) < CLAIM_TTL);
+                .is_some_and(|time| now.saturating_sub(time) < FOREIGN_CLAIM_TTL);
             let result = match (taken.get(&address.1), before.result) {
                 (Some(mac), _) => ProbeResult::Taken(*mac),
                 // The host still claims the address, and answers no probe.
@@ -264,8 +269,10 @@ impl ConflictDetector {
                 probed_at: now,
                 is_probing: false,
                 confidence: match (before.confidence, result) {
-                    (Confidence::Provisional | Confidence::Refuted, ProbeResult::Taken(_)) => Confidence::Refuted,
-                    _ => Confidence::Confirmed,
+                    (ProbeConfidence::Provisional | ProbeConfidence::Refuted, ProbeResult::Taken(_)) => {
+                        ProbeConfidence::Refuted
+                    }
+                    _ => ProbeConfidence::Confirmed,
                 },
                 ..before
             };

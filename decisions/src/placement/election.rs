@@ -22,7 +22,7 @@ pub fn rank_nodes<'a>(candidates: impl IntoIterator<Item = &'a str>, ip: IpAddr)
 pub fn sort_by_rank<T>(candidates: &mut [T], name: impl Fn(&T) -> &str, ip: IpAddr) {
     let key = ip.to_string();
     // No two digests are equal.
-    candidates.sort_by_cached_key(|candidate| digest(name(candidate), &key));
+    candidates.sort_by_cached_key(|candidate| node_vip_digest(name(candidate), &key));
 }
 
 /// How many nodes of each ranking are cached. The others matter only if none of these is eligible.
@@ -55,14 +55,14 @@ impl ElectionCache {
 
     /// The nodes in their order for a VIP. Reading beyond the cached ones computes all digests.
     pub fn ranked_nodes(&self, ip: IpAddr) -> impl Iterator<Item = &str> {
-        let top = self.cached_top(ip).into_iter();
+        let top = self.cached_top_ranks(ip).into_iter();
         let top = top.filter_map(|index| self.nodes.get(usize::from(index)));
         let rest = (self.nodes.len() > CACHED_RANKS).then_some(ip).into_iter();
         let rest = rest.flat_map(|ip| rank_nodes(self.nodes.iter().map(String::as_str), ip));
         top.map(String::as_str).chain(rest.skip(CACHED_RANKS))
     }
 
-    fn cached_top(&self, ip: IpAddr) -> [u16; CACHED_RANKS] {
+    fn cached_top_ranks(&self, ip: IpAddr) -> [u16; CACHED_RANKS] {
         let mut cache = self.top_ranks.borrow_mut();
         if cache.len() >= MAX_CACHED_VIPS && !cache.contains_key(&ip) {
             cache.clear();
@@ -83,10 +83,12 @@ impl ElectionCache {
 /// The first of [`rank_nodes`].
 pub fn elect_owner<'a>(candidates: impl IntoIterator<Item = &'a str>, ip: IpAddr) -> Option<&'a str> {
     let key = ip.to_string();
-    candidates.into_iter().min_by_key(|node| (digest(node, &key), *node))
+    candidates
+        .into_iter()
+        .min_by_key(|node| (node_vip_digest(node, &key), *node))
 }
 
-fn digest(node: &str, key: &str) -> [u8; 32] {
+fn node_vip_digest(node: &str, key: &str) -> [u8; 32] {
     let mut hash = Sha256::new();
     hash.update(node.as_bytes());
     hash.update(b"#");
@@ -100,18 +102,22 @@ mod tests {
     use proptest::prelude::*;
 
     const MASTER: &str = "tiny-cilium-master-188-1.k8s.tcinternal";
-    const W11: &str = "tiny-cilium-worker-188-11.k8s.tcinternal";
-    const W12: &str = "tiny-cilium-worker-188-12.k8s.tcinternal";
+    const WORKER_11: &str = "tiny-cilium-worker-188-11.k8s.tcinternal";
+    const WORKER_12: &str = "tiny-cilium-worker-188-12.k8s.tcinternal";
 
     #[test]
     fn ranking_matches_known_cluster() {
         for (ip, expected) in [
-            ("10.31.188.64", [W11, W12, MASTER]),
-            ("10.31.188.65", [MASTER, W12, W11]),
-            ("10.31.188.66", [W11, MASTER, W12]),
-            ("10.31.188.100", [W12, W11, MASTER]),
+            ("10.31.188.64", [WORKER_11, WORKER_12, MASTER]),
+            ("10.31.188.65", [MASTER, WORKER_12, WORKER_11]),
+            ("10.31.188.66", [WORKER_11, MASTER, WORKER_12]),
+            ("10.31.188.100", [WORKER_12, WORKER_11, MASTER]),
         ] {
-            assert_eq!(rank_nodes([MASTER, W11, W12], ip.parse().unwrap()), expected, "{ip}");
+            assert_eq!(
+                rank_nodes([MASTER, WORKER_11, WORKER_12], ip.parse().unwrap()),
+                expected,
+                "{ip}"
+            );
         }
     }
 
@@ -123,7 +129,7 @@ mod tests {
             ("test-key-nodeXX", "test-node1"),
             ("test-key-foo", "test-node2"),
         ] {
-            let first = nodes.into_iter().min_by_key(|node| digest(node, key));
+            let first = nodes.into_iter().min_by_key(|node| node_vip_digest(node, key));
             assert_eq!(first, Some(winner), "{key}");
         }
     }

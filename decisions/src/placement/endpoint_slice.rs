@@ -22,9 +22,9 @@ use crate::lists::parse_valid;
 
 /// A hash of a node's name. The author of a slice controls the names, which may be long or name no node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NodeId(NonZeroU64);
+pub struct NodeNameHash(NonZeroU64);
 
-impl NodeId {
+impl NodeNameHash {
     /// The hash is stable within this process, and its seed is secret.
     pub fn from_name(name: &str) -> Self {
         static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
@@ -32,7 +32,7 @@ impl NodeId {
     }
 }
 
-impl<'de> Deserialize<'de> for NodeId {
+impl<'de> Deserialize<'de> for NodeNameHash {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer).map(|name| Self::from_name(&name))
     }
@@ -42,7 +42,7 @@ impl<'de> Deserialize<'de> for NodeId {
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = EndpointSlice)]
 #[serde(from = "RawSlice")]
-pub struct WireSlice {
+pub struct SlimEndpointSlice {
     metadata: ObjectMeta,
     service: Option<SmolStr>,
     usable: SliceEndpoints,
@@ -51,7 +51,7 @@ pub struct WireSlice {
 #[derive(Deserialize)]
 struct RawSlice {
     #[serde(default)]
-    metadata: RawMetadata,
+    metadata: RawSliceMetadata,
     #[serde(default, deserialize_with = "deserialize_endpoints")]
     endpoints: SliceEndpoints,
     #[serde(default)]
@@ -78,7 +78,7 @@ impl RawPort {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct RawMetadata {
+struct RawSliceMetadata {
     name: Option<String>,
     namespace: Option<String>,
     resource_version: Option<String>,
@@ -92,7 +92,7 @@ struct RawLabels {
     service: Option<String>,
 }
 
-impl From<RawSlice> for WireSlice {
+impl From<RawSlice> for SlimEndpointSlice {
     fn from(raw: RawSlice) -> Self {
         let mut usable = raw.endpoints;
         let ports = raw.ports.unwrap_or_default();
@@ -145,11 +145,11 @@ pub struct CachedSlice {
     /// The Service it belongs to, in the slice's namespace.
     pub service: Option<SmolStr>,
     /// Where its endpoints are.
-    pub usable: SliceEndpoints,
+    pub endpoints: SliceEndpoints,
 }
 
-impl From<WireSlice> for Arc<CachedSlice> {
-    fn from(mut wire: WireSlice) -> Self {
+impl From<SlimEndpointSlice> for Arc<CachedSlice> {
+    fn from(mut wire: SlimEndpointSlice) -> Self {
         let name = |text: &Option<String>| text.as_deref().unwrap_or_default().to_owned();
         if !is_api_server_slice(&name(&wire.metadata.namespace), &name(&wire.metadata.name)) {
             wire.usable.addresses = Box::default();
@@ -162,12 +162,12 @@ impl From<WireSlice> for Arc<CachedSlice> {
         Self::new(CachedSlice {
             version: crds::store::resource_version(&wire),
             service: wire.service,
-            usable: wire.usable,
+            endpoints: wire.usable,
         })
     }
 }
 
-impl StoredObject<WireSlice> for Arc<CachedSlice> {
+impl StoredObject<SlimEndpointSlice> for Arc<CachedSlice> {
     fn resource_version(&self) -> u64 {
         self.version
     }
@@ -177,11 +177,11 @@ impl StoredObject<WireSlice> for Arc<CachedSlice> {
 #[derive(Clone, Debug, Default)]
 pub struct SliceEndpoints {
     /// Nodes with an endpoint that is ready.
-    pub ready: Box<[NodeId]>,
+    pub ready: Box<[NodeNameHash]>,
     /// Nodes with one that serves while it terminates (KEP-1672).
-    pub serving: Box<[NodeId]>,
+    pub serving: Box<[NodeNameHash]>,
     /// Nodes with one that takes no new connections, and may have open ones.
-    pub draining: Box<[NodeId]>,
+    pub draining: Box<[NodeNameHash]>,
     /// Whether there is any endpoint that traffic may go to.
     pub has_usable: bool,
     /// The first addresses of its endpoints, usable or not. Kept of the API servers' slice only.
@@ -201,7 +201,7 @@ pub struct SliceEndpoints {
 pub struct Endpoint {
     pub address: IpAddr,
     /// Its node; `None` if it is outside the cluster.
-    pub node: Option<NodeId>,
+    pub node: Option<NodeNameHash>,
     /// Ready, and not only serving while it terminates.
     pub is_ready: bool,
 }
@@ -235,7 +235,7 @@ impl NamedPort {
 struct RawEndpoint {
     #[serde(default)]
     conditions: Option<RawConditions>,
-    node_name: Option<NodeId>,
+    node_name: Option<NodeNameHash>,
     #[serde(default)]
     addresses: Option<Vec<String>>,
     hints: Option<IgnoredAny>,

@@ -16,7 +16,7 @@ mod vip;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-pub use candidate::{Candidate, DepartureAge, MemberState};
+pub use candidate::{CandidateNode, DepartureAge, MemberState};
 use crds::servicegroup::Group;
 use crds::{Announce, Family, Pool};
 use forwarding::ClusterForwarding;
@@ -43,13 +43,13 @@ pub use crate::placement::scope::{LinkAddress, ReconcileScope};
 /// Everything the decision is made on.
 #[derive(Debug)]
 pub struct PlanInput<'a> {
-    pub node: &'a str,
+    pub local_node: &'a str,
     /// Services with managed addresses.
     pub services: &'a ServiceIndex,
     /// Valid groups.
     pub groups: &'a GroupIndex,
     /// Nodes, this one included once it takes part.
-    pub candidates: &'a BTreeMap<String, Candidate>,
+    pub candidates: &'a BTreeMap<String, CandidateNode>,
     /// Rankings that include at least all candidates.
     pub election: &'a ElectionCache,
     /// Results of the failure detector.
@@ -64,15 +64,15 @@ pub struct PlanInput<'a> {
     /// Results of conflict checks for addresses that were never announced.
     pub conflicts: &'a ConflictDetector,
     /// Addresses that must not be announced, from the API server and the gossip.
-    pub reserved: &'a BTreeMap<IpAddr, AddressUser>,
+    pub reserved: &'a BTreeMap<IpAddr, ReservedBy>,
 }
 
 impl PlanInput<'_> {
     /// Whether a node may announce a VIP on an interface of its subnet.
-    fn can_announce_locally(&self, name: &str, candidate: &Candidate, vip: IpAddr) -> bool {
+    fn can_announce_locally(&self, name: &str, candidate: &CandidateNode, vip: IpAddr) -> bool {
         !candidate.is_withdrawn
             && candidate.address_in_subnet_of(vip).is_some()
-            && candidate.is_present(name, self.peer_states)
+            && candidate.counts_as_alive(name, self.peer_states)
     }
 
     /// Whether all agents apply the selectors of ServiceGroups and Services. An agent of an older release elects
@@ -87,8 +87,8 @@ impl PlanInput<'_> {
     }
 
     /// The other nodes that may have VIPs.
-    fn active_peers(&self) -> impl Iterator<Item = &Candidate> + Clone {
-        let peers = self.candidates.iter().filter(|(name, _)| *name != self.node);
+    fn active_peers(&self) -> impl Iterator<Item = &CandidateNode> + Clone {
+        let peers = self.candidates.iter().filter(|(name, _)| *name != self.local_node);
         peers.map(|(_, candidate)| candidate).filter(|candidate| {
             !candidate.is_withdrawn
                 && !candidate.addresses.is_empty()
@@ -97,22 +97,22 @@ impl PlanInput<'_> {
     }
 
     /// The candidates' own and broadcast addresses, which must not be announced.
-    fn candidate_addresses(&self) -> BTreeMap<IpAddr, AddressUser> {
+    fn candidate_addresses(&self) -> BTreeMap<IpAddr, ReservedBy> {
         let mut in_use = BTreeMap::new();
         for net in self.candidates.values().flat_map(|candidate| &candidate.addresses) {
             // A subnet of two addresses has none (RFC 3021); the first one, `.0`, is one like any other.
             if let IpNet::V4(v4) = net
                 && v4.prefix_len() < 31
             {
-                in_use.insert(v4.broadcast().into(), AddressUser::Broadcast);
+                in_use.insert(v4.broadcast().into(), ReservedBy::Broadcast);
             }
-            in_use.insert(net.addr(), AddressUser::Node);
+            in_use.insert(net.addr(), ReservedBy::Node);
         }
         in_use
     }
 
     /// The addresses of a range that no Service has and any may get, in order.
-    fn free_addresses(&self, pool: &Pool, in_use: &BTreeMap<IpAddr, AddressUser>) -> impl Iterator<Item = IpAddr> {
+    fn free_addresses(&self, pool: &Pool, in_use: &BTreeMap<IpAddr, ReservedBy>) -> impl Iterator<Item = IpAddr> {
         let range = pool.range;
         let mut taken = self.services.vips_from(range.first()).peekable();
         let addresses = std::iter::successors(Some(range.first()), move |ip| {
@@ -131,7 +131,7 @@ impl PlanInput<'_> {
 }
 
 /// How many free addresses of each range are probed before a Service has them.
-const UPCOMING_PER_POOL: usize = 8;
+const PREPROBES_PER_POOL: usize = 8;
 
 /// Owner and interface of a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -183,7 +183,7 @@ pub enum UnannouncedReason {
     /// The VIP is local, and this node's interface there is down.
     LinkDown,
     /// The address is in use in the cluster.
-    InUse(AddressUser),
+    InUse(ReservedBy),
 }
 
 impl UnannouncedReason {
@@ -205,7 +205,7 @@ impl UnannouncedReason {
 
 /// Present user of an address that no node may announce, even if a Service has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum AddressUser {
+pub enum ReservedBy {
     /// A node lists it in its status or in its gossip metadata.
     Node,
     ApiServer,
@@ -287,13 +287,13 @@ pub fn plan_vips(input: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) 
     let subnets = LocalSubnets::new(input.kernel, input.config);
     let in_use = input.candidate_addresses();
     let (uses_selectors, forwarding) = (input.all_support_selectors(), input.forwarding());
-    let cluster_ip = AddressUser::ClusterIp;
+    let cluster_ip = ReservedBy::ClusterIp;
 
     let mut plan = VipPlan::default();
     for ip in vips {
         let vip = SharedVip {
             ip,
-            services: input.services.sharers_of(ip),
+            services: input.services.services_sharing(ip),
             uses_selectors,
             forwarding,
         };
@@ -317,7 +317,7 @@ pub fn plan_vips(input: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) 
 
 /// The addresses that Services will get next and this node would announce on its own links: the lowest free ones of
 /// each range, as the allocator assigns them.
-pub fn upcoming_addresses(input: &PlanInput<'_>) -> BTreeSet<LinkAddress> {
+pub fn addresses_to_preprobe(input: &PlanInput<'_>) -> BTreeSet<LinkAddress> {
     let subnets = LocalSubnets::new(input.kernel, input.config);
     let in_use = input.candidate_addresses();
     let (uses_selectors, forwarding) = (input.all_support_selectors(), input.forwarding());
@@ -334,7 +334,7 @@ pub fn upcoming_addresses(input: &PlanInput<'_>) -> BTreeSet<LinkAddress> {
             groups: [name.as_str().into()].into(),
             ..ManagedService::default()
         };
-        for ip in input.free_addresses(pool, &in_use).take(UPCOMING_PER_POOL) {
+        for ip in input.free_addresses(pool, &in_use).take(PREPROBES_PER_POOL) {
             let vip = SharedVip {
                 ip,
                 services: vec![&service],
@@ -381,11 +381,11 @@ pub fn vips_without_successor(input: &PlanInput<'_>, held: &[KernelAddress]) -> 
 fn is_routed_by_peer(input: &PlanInput<'_>, ip: IpAddr) -> bool {
     let vip = SharedVip {
         ip,
-        services: input.services.sharers_of(ip),
+        services: input.services.services_sharing(ip),
         uses_selectors: true,
         forwarding: ClusterForwarding::Incomplete,
     };
-    let is_selected = selection_filter(input, &vip);
+    let is_selected = node_selector_filter(input, &vip);
     input.candidates.iter().any(|(name, other)| {
         let is_running = other.state == MemberState::Member && !other.is_withdrawn && !other.addresses.is_empty();
         is_running && is_selected(name) && vip.is_routed_by(name)
@@ -456,13 +456,16 @@ pub fn unreachable_services(
             node.is_some_and(|node| !node.addresses.is_empty() && node.address_in_subnet_of(*ip).is_none())
         };
 
-        let sharers = input.services.sharers_of(*ip);
+        let sharers = input.services.services_sharing(*ip);
         let is_shared = sharers.len() > 1;
         let is_forwarded =
             |service| fits_forwarding_table(&sharers) && input.forwarding().forwards(input.groups, service);
 
         for (key, service) in input.services.services_with_vip(*ip) {
-            if !service.is_traffic_local || service.endpoint_nodes.is_empty() || service.has_endpoint_on(input.node) {
+            if !service.is_traffic_local
+                || service.endpoint_nodes.is_empty()
+                || service.has_endpoint_on(input.local_node)
+            {
                 continue;
             }
             if matches!(placement, Placement::Local(_)) && service.endpoint_nodes.iter().all(is_in_other_subnet) {
@@ -498,7 +501,7 @@ fn recorded_selector<'a>(input: &PlanInput<'a>, shared: &SharedVip<'_>) -> Optio
 }
 
 /// Returns whether a node may route a VIP, by the `nodeSelector` of its group.
-fn selection_filter<'a>(input: &PlanInput<'a>, shared: &SharedVip<'_>) -> impl Fn(&str) -> bool + use<'a> {
+fn node_selector_filter<'a>(input: &PlanInput<'a>, shared: &SharedVip<'_>) -> impl Fn(&str) -> bool + use<'a> {
     let groups = input.groups;
     let (ranking, recorded) = (group_ranking(input, shared), recorded_selector(input, shared));
     move |name| {
@@ -514,7 +517,7 @@ pub fn fallback_selector<'a>(groups: &GroupIndex, service: &'a ManagedService, v
 }
 
 /// The name of the group that selects the nodes for a VIP of a Service.
-pub fn group_of<'a>(groups: &'a GroupIndex, service: &'a ManagedService, vip: IpAddr) -> Option<&'a str> {
+pub fn selecting_group<'a>(groups: &'a GroupIndex, service: &'a ManagedService, vip: IpAddr) -> Option<&'a str> {
     let pooled = find_pool(groups, service, vip).map(|(name, ..)| name);
     pooled.or_else(|| service.groups.first().map(SmolStr::as_str))
 }
@@ -536,12 +539,16 @@ fn skips_dad(group: &Group, family: Family) -> bool {
 
 fn place_routed(input: &PlanInput<'_>, shared: &SharedVip<'_>, prefix_len: u8) -> Placement {
     let vip = shared.ip;
-    if input.candidates.get(input.node).is_none_or(|local| local.is_withdrawn) {
+    if input
+        .candidates
+        .get(input.local_node)
+        .is_none_or(|local| local.is_withdrawn)
+    {
         return Placement::Unannounced(UnannouncedReason::Withdrawn);
     }
 
-    let is_selected = selection_filter(input, shared);
-    if !is_selected(input.node) || !shared.is_routed_by(input.node) {
+    let is_selected = node_selector_filter(input, shared);
+    if !is_selected(input.local_node) || !shared.is_routed_by(input.local_node) {
         let others = input.candidates.iter().filter(|(_, other)| !other.is_withdrawn);
         let mut selected = others.filter(|(name, _)| is_selected(name)).peekable();
         return Placement::Unannounced(if selected.peek().is_none() {

@@ -27,7 +27,8 @@ struct Permission {
 
 /// Account, verb and resource of rights that no test uses. The allocator reads a Service anew only after a race with
 /// another writer, and only allocators before 0.2 list Leases.
-const ALLOWED_UNUSED: [(&str, &str, &str); 2] = [("allocator", "get", "services"), ("allocator", "list", "leases")];
+const ALLOWED_UNUSED_PERMISSIONS: [(&str, &str, &str); 2] =
+    [("allocator", "get", "services"), ("allocator", "list", "leases")];
 
 fn main() -> Result<ExitCode> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -42,7 +43,9 @@ fn main() -> Result<ExitCode> {
     let unused: Vec<_> = permissions
         .iter()
         .filter(|permission| !requests.iter().any(|request| permission.covers(request)))
-        .filter(|permission| !ALLOWED_UNUSED.contains(&(&permission.account, &permission.verb, &permission.resource)))
+        .filter(|permission| {
+            !ALLOWED_UNUSED_PERMISSIONS.contains(&(&permission.account, &permission.verb, &permission.resource))
+        })
         .collect();
 
     for permission in &unused {

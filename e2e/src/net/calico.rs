@@ -37,7 +37,7 @@ pub const POD_POOLS: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/48"];
 const ETHERNET_MTU: u16 = 1500;
 
 /// The number of `Felix` for `ip route`'s `proto`.
-const FELIX_PROTO: u8 = 80;
+const CALICO_ROUTE_PROTO: u8 = 80;
 /// The device of IP-in-IP. Some kernels make a `tunl0` of their own.
 const IPIP_DEVICE: &str = "tunl1";
 /// Calico's VXLAN network identifier and port.
@@ -105,19 +105,19 @@ pub(super) fn build(
                         Encapsulation::IpIp.mtu()
                     ),
                     format!("addr add {local_ip}/32 dev {IPIP_DEVICE}"),
-                    format!("route add blackhole {block} proto {FELIX_PROTO}"),
+                    format!("route add blackhole {block} proto {CALICO_ROUTE_PROTO}"),
                 ];
 
                 for peer in peers {
                     let ([block, _], via) = (peer.pod_blocks(), peer.ipv4);
                     commands.push(format!(
-                        "route add {block} via {via} dev {IPIP_DEVICE} onlink proto {FELIX_PROTO}"
+                        "route add {block} via {via} dev {IPIP_DEVICE} onlink proto {CALICO_ROUTE_PROTO}"
                     ));
                     commands.push(direct_route(peer, 1));
                 }
 
                 let [_, block] = node.pod_blocks();
-                commands.push(format!("route add blackhole {block} proto {FELIX_PROTO}"));
+                commands.push(format!("route add blackhole {block} proto {CALICO_ROUTE_PROTO}"));
                 run_ip_batch(sandbox, &node.ns, commands)?;
             }
         }
@@ -129,7 +129,10 @@ pub(super) fn build(
 fn direct_route(peer: &LabNode, family: usize) -> String {
     let block = &peer.pod_blocks()[family];
     let via = [peer.ipv4.to_string(), peer.ipv6.to_string()];
-    format!("route add {block} via {} dev eth0 proto {FELIX_PROTO}", via[family])
+    format!(
+        "route add {block} via {} dev eth0 proto {CALICO_ROUTE_PROTO}",
+        via[family]
+    )
 }
 
 /// `natOutgoing`, as Calico's pools of IPv4 have it: what Pods send elsewhere carries their node's address.
@@ -167,7 +170,10 @@ fn create_vxlan_devices(sandbox: &Sandbox, node: &LabNode, other_subnets: &[&Lab
                 overlay(node),
                 ["", " nodad"][family]
             ),
-            format!("route add blackhole {} proto {FELIX_PROTO}", node.pod_blocks()[family]),
+            format!(
+                "route add blackhole {} proto {CALICO_ROUTE_PROTO}",
+                node.pod_blocks()[family]
+            ),
         ]);
 
         for peer in other_subnets {
@@ -175,7 +181,7 @@ fn create_vxlan_devices(sandbox: &Sandbox, node: &LabNode, other_subnets: &[&Lab
             commands.push(format!("neigh add {via} lladdr {mac} dev {device} nud permanent"));
             let block = &peer.pod_blocks()[family];
             commands.push(format!(
-                "route add {block} via {via} dev {device} onlink proto {FELIX_PROTO}"
+                "route add {block} via {via} dev {device} onlink proto {CALICO_ROUTE_PROTO}"
             ));
             fdb_commands.push(format!(
                 "fdb add {mac} dev {device} dst {} self permanent\n",
@@ -244,8 +250,8 @@ pub(crate) fn connect_pod(
         &node.ns,
         [
             format!("link set dev {device} up"),
-            format!("route add {ipv4}/32 dev {device} scope link proto {FELIX_PROTO}"),
-            format!("route add {ipv6}/128 dev {device} proto {FELIX_PROTO}"),
+            format!("route add {ipv4}/32 dev {device} scope link proto {CALICO_ROUTE_PROTO}"),
+            format!("route add {ipv6}/128 dev {device} proto {CALICO_ROUTE_PROTO}"),
         ],
     )?;
 

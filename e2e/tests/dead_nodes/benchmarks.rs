@@ -14,7 +14,7 @@ use super::{OutageStats, deploy_web_service, open_connections, start_agents, wai
 use crate::fixtures::open_sessions;
 
 const ROUNDS: usize = 10;
-const CUT_DURATION: Duration = Duration::from_secs(12);
+const UNPLUG_DURATION: Duration = Duration::from_secs(12);
 const CONNECT_INTERVAL: Duration = Duration::from_millis(10);
 const SESSION_COUNT: usize = 30;
 /// Long, because TCP backs off its retransmissions while the node is cut off.
@@ -43,13 +43,13 @@ async fn run_round(lab: &Lab) -> Result<(OutageStats, BrokenConnections)> {
         session.send_request()?;
     }
     let requests = tokio::task::spawn_blocking(move || {
-        for _ in 0..CUT_DURATION.as_secs() {
+        for _ in 0..UNPLUG_DURATION.as_secs() {
             std::thread::sleep(Duration::from_secs(1));
             to_live.retain_mut(|session| session.round_trip().is_ok());
         }
         to_live
     });
-    let stats = open_connections(lab, CUT_DURATION, CONNECT_INTERVAL).await?;
+    let stats = open_connections(lab, UNPLUG_DURATION, CONNECT_INTERVAL).await?;
     broken.to_live_pods.0 = broken.to_live_pods.1 - requests.await?.len();
 
     lab.plug_in("w12").await?;

@@ -17,7 +17,7 @@ use crate::fixtures::{LONG_TIMEOUT, get_field, get_ok, merge_patch, open_session
 const ROUNDS: usize = 10;
 const SESSION_COUNT: usize = 300;
 /// Long enough for the address to move and for clients to retransmit.
-const CUT_DURATION: Duration = Duration::from_secs(6);
+const UNPLUG_DURATION: Duration = Duration::from_secs(6);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections that are answered one after the other before a measurement begins.
 const WARMUP_CONNECTIONS: usize = 50;
@@ -86,7 +86,7 @@ async fn run_round(lab: &Lab) -> Result<(usize, usize)> {
     lab.unplug("w11").await?;
     let living = tokio::task::spawn_blocking(move || {
         let sent: Vec<_> = sessions.iter_mut().map(HttpSession::send_request).collect();
-        std::thread::sleep(CUT_DURATION);
+        std::thread::sleep(UNPLUG_DURATION);
         let answers = sessions
             .iter_mut()
             .zip(sent)

@@ -14,7 +14,7 @@ use super::{delete_and_wait, wait_until_pending};
 use crate::fixtures::{ServiceClient, WAIT_TIMEOUT, in_group};
 
 /// Waits until these addresses are active, with these descriptions.
-async fn wait_for_active(netbox: &FakeNetbox, expected: &[(&str, &str)]) -> Result<()> {
+async fn wait_for_active_ips(netbox: &FakeNetbox, expected: &[(&str, &str)]) -> Result<()> {
     wait_until(&format!("Netbox says {expected:?}"), WAIT_TIMEOUT, async || {
         let entries = netbox.entries().into_iter();
         let active: Vec<NetboxAddress> = entries.filter(|entry| entry.status == "active").collect();
@@ -29,7 +29,7 @@ async fn wait_for_active(netbox: &FakeNetbox, expected: &[(&str, &str)]) -> Resu
 }
 
 /// A socket for a fake Netbox, on the first node.
-fn listen(lab: &Lab) -> Result<TcpListener> {
+fn bind_listener(lab: &Lab) -> Result<TcpListener> {
     Ok(lab.in_netns("m", || TcpListener::bind("10.31.188.1:0"))??)
 }
 
@@ -52,8 +52,8 @@ fn private_ca_is_trusted_when_configured() -> Result<()> {
             NetboxAddress::reserved("10.230.0.1/24", "k8s", ""),
             NetboxAddress::reserved("10.230.0.2/24", "k8s", ""),
         ];
-        let netbox = FakeNetbox::start_tls(listen(&lab)?, "0123456789abcdef", entries)?;
-        let other_netbox = FakeNetbox::start_tls(listen(&lab)?, "", Vec::new())?;
+        let netbox = FakeNetbox::start_tls(bind_listener(&lab)?, "0123456789abcdef", entries)?;
+        let other_netbox = FakeNetbox::start_tls(bind_listener(&lab)?, "", Vec::new())?;
         let url = netbox.url();
         apply_netbox_group(&lab, &netbox).await?;
 
@@ -122,7 +122,7 @@ fn addresses_are_activated_and_released() -> Result<()> {
             // Of another VRF.
             NetboxAddress::reserved("10.230.0.1/24", "k8s", "another network"),
         ];
-        let netbox = FakeNetbox::start(listen(&lab)?, TOKEN[0].1, entries.clone())?;
+        let netbox = FakeNetbox::start(bind_listener(&lab)?, TOKEN[0].1, entries.clone())?;
         apply_netbox_group(&lab, &netbox).await?;
 
         // Without a token the group is rejected with a message.
@@ -166,7 +166,7 @@ fn addresses_are_activated_and_released() -> Result<()> {
         services.wait_for_ingress("c", &["10.230.0.3"]).await?;
         services.create("d", &key, json!({"ports": [{"port": 81}]})).await?;
         services.wait_for_ingress("d", &["10.230.0.3"]).await?;
-        wait_for_active(
+        wait_for_active_ips(
             &netbox,
             &[
                 ("10.230.0.1/24", "rack 7 [default/a]"),
@@ -206,7 +206,7 @@ fn addresses_are_activated_and_released() -> Result<()> {
         for name in ["both", "d", "f"] {
             delete_and_wait(&services, name).await?;
         }
-        wait_for_active(&netbox, &[]).await?;
+        wait_for_active_ips(&netbox, &[]).await?;
         ensure!(netbox.entries() == entries, "{:?}", netbox.entries());
         Ok(())
     })
@@ -222,7 +222,7 @@ fn conflicting_netbox_address_is_replaced() -> Result<()> {
             NetboxAddress::reserved("10.230.0.1/24", "k8s", ""),
             NetboxAddress::reserved("10.230.0.2/24", "k8s", ""),
         ];
-        let netbox = FakeNetbox::start(listen(&lab)?, "t", entries.clone())?;
+        let netbox = FakeNetbox::start(bind_listener(&lab)?, "t", entries.clone())?;
         apply_netbox_group(&lab, &netbox).await?;
         lab.start_allocator_replica("allocator", &[("NETBOX_USER_TOKEN", "t")])
             .await?;
@@ -240,7 +240,7 @@ fn conflicting_netbox_address_is_replaced() -> Result<()> {
         lab.report_conflict("a", Some(mac), &node).await?;
         services.wait_for_ingress("a", &["10.230.0.2"]).await?;
         services.wait_for_event("a", &message).await?;
-        wait_for_active(&netbox, &[("10.230.0.2/24", "[default/a]")]).await?;
+        wait_for_active_ips(&netbox, &[("10.230.0.2/24", "[default/a]")]).await?;
 
         // No other Service gets the conflicting address.
         services.create("b", &in_group("netbox"), json!({})).await?;
@@ -265,7 +265,7 @@ fn purelb_addresses_are_adopted_and_released() -> Result<()> {
             status: "active".to_owned(),
             ..NetboxAddress::reserved("10.230.0.2/24", "k8s", "rack 7")
         };
-        let netbox = FakeNetbox::start(listen(&lab)?, "t", vec![free, taken_by_purelb])?;
+        let netbox = FakeNetbox::start(bind_listener(&lab)?, "t", vec![free, taken_by_purelb])?;
         apply_netbox_group(&lab, &netbox).await?;
 
         let purelb_annotations = [
@@ -279,12 +279,12 @@ fn purelb_addresses_are_adopted_and_released() -> Result<()> {
 
         lab.start_allocator_replica("allocator", &[("NETBOX_USER_TOKEN", "t")])
             .await?;
-        wait_for_active(&netbox, &[("10.230.0.2/24", "rack 7 [default/a]")]).await?;
+        wait_for_active_ips(&netbox, &[("10.230.0.2/24", "rack 7 [default/a]")]).await?;
         services.wait_for_ingress("a", &["10.230.0.2"]).await?;
 
         services.create("b", &in_group("netbox"), json!({})).await?;
         services.wait_for_ingress("b", &["10.230.0.1"]).await?;
         delete_and_wait(&services, "a").await?;
-        wait_for_active(&netbox, &[("10.230.0.1/24", "[default/b]")]).await
+        wait_for_active_ips(&netbox, &[("10.230.0.1/24", "[default/b]")]).await
     })
 }

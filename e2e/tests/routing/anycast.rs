@@ -31,9 +31,9 @@ async fn start_site(lab: &Lab, site: &AnycastSite) -> Result<BTreeSet<String>> {
     apply_services(lab).await?;
 
     let config = SpeakerConfig::from_file("anycast/site.conf")?
-        .with("ROUTER_ID", site.router[0])
-        .with("CORE_IPV4", site.core[0])
-        .with("CORE_IPV6", site.core[1]);
+        .with_value("ROUTER_ID", site.router[0])
+        .with_value("CORE_IPV4", site.core[0])
+        .with_value("CORE_IPV6", site.core[1]);
     lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;
     for ns in ["w11", "w12"] {
         let config = SpeakerConfig::from_file("ebgp/node-bird.conf")?.for_node(lab.node(ns)?);

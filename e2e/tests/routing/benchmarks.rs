@@ -58,7 +58,7 @@ fn measure_node_death(daemon: SpeakerKind, node_file: &str, router_file: &str) -
         let neighbors = lab.nodes().iter().filter(|node| node.ns != "m");
         let config = SpeakerConfig::from_file(router_file)?
             .with_nodes(neighbors)
-            .with("IPV4", "10.31.254.251");
+            .with_value("IPV4", "10.31.254.251");
         lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;
         for ns in ["w11", "w12"] {
             let config = SpeakerConfig::from_file(node_file)?.for_node(lab.node(ns)?);

@@ -79,9 +79,9 @@ impl FakeConfd {
         let others = self.lab.nodes().iter().filter(|other| other.ns != node.ns);
         let others = others.map(|other| (other.ns.as_str(), other.ipv4, other.ipv6));
         Ok(match self.peering {
-            Peering::Mesh => config.with("PEER_AS", "64515").with_peers(others.chain([router])),
-            Peering::Reflectors => config.with("PEER_AS", "64515").with_peers(REFLECTORS),
-            Peering::Router => config.with("PEER_AS", "64512").with_peers([router]),
+            Peering::Mesh => config.with_value("PEER_AS", "64515").with_peers(others.chain([router])),
+            Peering::Reflectors => config.with_value("PEER_AS", "64515").with_peers(REFLECTORS),
+            Peering::Router => config.with_value("PEER_AS", "64512").with_peers([router]),
         })
     }
 

@@ -47,10 +47,10 @@ fn bird_config(node: &LabNode, encapsulation: Encapsulation, peers: &BirdPeers<'
     let tunnels = (encapsulation != Encapsulation::Direct).then_some("tunnels");
     Ok(SpeakerConfig::from_file("calico/pods.conf")?
         .for_node(node)
-        .with("BLOCK_IPV4", &block_ipv4)
-        .with("BLOCK_IPV6", &block_ipv6)
-        .with("AS", &peers.autonomous_system.to_string())
-        .with("UP", &peers.upstream_autonomous_system.to_string())
+        .with_value("BLOCK_IPV4", &block_ipv4)
+        .with_value("BLOCK_IPV6", &block_ipv6)
+        .with_value("AS", &peers.autonomous_system.to_string())
+        .with_value("UP", &peers.upstream_autonomous_system.to_string())
         .with_each("TUNNELS", tunnels)
         .with_peers(peers.mesh.iter().copied())
         .with_hosts("ROUTER", peers.upstream.iter().copied()))
@@ -679,7 +679,7 @@ async fn resolve_by_arp(lab: &Lab, address: &str) -> Result<BTreeSet<String>> {
     Ok(words.filter(|word| word.len() == 17).map(ToOwned::to_owned).collect())
 }
 
-fn direct_options() -> LabOptions {
+fn no_overlay_options() -> LabOptions {
     LabOptions {
         pods: PodNetwork::Calico(Encapsulation::Direct),
         ..LabOptions::default()
@@ -696,7 +696,7 @@ async fn start_on_one_segment(lab: &Lab, encapsulation: Encapsulation) -> Result
 
 #[test]
 fn vips_coexist_on_one_segment() -> Result<()> {
-    Lab::run(direct_options(), async |lab| {
+    Lab::run(no_overlay_options(), async |lab| {
         let (_, fixture) = start_on_one_segment(&lab, Encapsulation::Direct).await?;
         fixture.check_coexistence().await
     })
@@ -705,7 +705,7 @@ fn vips_coexist_on_one_segment() -> Result<()> {
 #[test]
 #[ignore = "make calico: it takes minutes, and measures"]
 fn moves_and_failures_on_one_segment() -> Result<()> {
-    Lab::run(direct_options(), async |lab| {
+    Lab::run(no_overlay_options(), async |lab| {
         let (frr, mut fixture) = start_on_one_segment(&lab, Encapsulation::Direct).await?;
         let entries = [("outside", fixture.cluster.all_nodes())];
         fixture.check_moves_and_failures(&entries).await?;

@@ -123,7 +123,7 @@ impl OpenFlows {
         }
 
         for flow in &self.datagrams {
-            match exchange_datagram(&flow.socket, SHORT_HEADER) {
+            match exchange_datagram(&flow.socket, QUIC_SHORT_HEADER) {
                 Ok(pod) if pod == flow.pod => outcome.alive += 1,
                 Ok(_) => outcome.moved += 1,
                 Err(error) if is_timeout(&error) => outcome.silent += 1,
@@ -155,8 +155,8 @@ fn is_timeout(error: &io::Error) -> bool {
 }
 
 /// First bytes of QUIC's datagrams, with a long and a short header.
-const LONG_HEADER: u8 = 0xc3;
-const SHORT_HEADER: u8 = 0x43;
+const QUIC_LONG_HEADER: u8 = 0xc3;
+const QUIC_SHORT_HEADER: u8 = 0x43;
 
 fn open_udp_flow(server: SocketAddr) -> Result<UdpFlow> {
     let unspecified: SocketAddr = if server.is_ipv4() {
@@ -166,7 +166,7 @@ fn open_udp_flow(server: SocketAddr) -> Result<UdpFlow> {
     };
     let socket = UdpSocket::bind(unspecified)?;
     socket.connect(server)?;
-    let pod = exchange_datagram(&socket, LONG_HEADER)?;
+    let pod = exchange_datagram(&socket, QUIC_LONG_HEADER)?;
     Ok(UdpFlow { socket, pod })
 }
 
@@ -301,7 +301,7 @@ impl EcmpFixture {
                 let other_hash = MULTIPATH_HASH_SCRIPT.replace("0x37", "0x36");
                 lab.exec("router2", ["sh", "-c", &other_hash]).await?;
                 for (ns, address) in [("router", "10.31.254.251"), ("router2", "10.31.254.252")] {
-                    let config = config_without_bfd("frr-bfd/router.conf")?.with("IPV4", address);
+                    let config = config_without_bfd("frr-bfd/router.conf")?.with_value("IPV4", address);
                     lab.start_speaker(SpeakerKind::Frr, ns, &config).await?;
                 }
                 let routers = vec![adjacent_router("router"), adjacent_router("router2")];

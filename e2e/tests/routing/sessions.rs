@@ -303,7 +303,10 @@ async fn crash_daemon(lab: &Lab, node: &str, processes: &BTreeMap<String, Proces
 /// The configuration of a router that takes any node for a neighbor of this kind.
 fn open_router_config(file: &str, asn: &str, ipv4: &str, kind: &str) -> Result<SpeakerConfig> {
     let config = SpeakerConfig::from_file(&format!("sessions/{file}"))?;
-    Ok(config.with("AS", asn).with("IPV4", ipv4).with("KIND", kind))
+    Ok(config
+        .with_value("AS", asn)
+        .with_value("IPV4", ipv4)
+        .with_value("KIND", kind))
 }
 
 /// A router of another AS, and a switch of the nodes' own.

@@ -88,7 +88,7 @@ impl CheckReport {
 
 pub fn check_cluster(view: &ClusterView<'_>) -> CheckReport {
     let findings = finding::collect_findings(view);
-    let passed = passed_checks(view, &findings);
+    let passed = passed_area_summaries(view, &findings);
     CheckReport::new(findings, passed, view.cluster)
 }
 
@@ -129,7 +129,7 @@ pub fn check_manifests(before: &ClusterView<'_>, manifests: &CheckedManifests, n
     }
 }
 
-fn passed_checks(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(FindingArea, String)> {
+fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(FindingArea, String)> {
     let cluster = view.cluster;
     let mut passed = Vec::new();
     if !cluster.has_crds {

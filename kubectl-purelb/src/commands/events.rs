@@ -137,7 +137,7 @@ fn release_rows(view: &ClusterView<'_>) -> impl Iterator<Item = EventRow> {
         })
 }
 
-fn all_rows(view: &ClusterView<'_>) -> Vec<EventRow> {
+fn all_event_rows(view: &ClusterView<'_>) -> Vec<EventRow> {
     let events = view.cluster.events.iter().map(event_row);
     let mut rows: Vec<EventRow> = events.chain(move_rows(view)).chain(release_rows(view)).collect();
     rows.sort_by_key(|row| row.time);
@@ -148,7 +148,7 @@ fn all_rows(view: &ClusterView<'_>) -> Vec<EventRow> {
 pub(super) fn service_events(view: &ClusterView<'_>, key: &ServiceKey) -> Vec<EventRow> {
     let object = format!("Service {key}");
     let ips: Vec<IpAddr> = view.ledger.addresses_of(key).to_vec();
-    let mut rows = all_rows(view);
+    let mut rows = all_event_rows(view);
     rows.retain(|row| row.object == object || row.address.is_some_and(|ip| ips.contains(&ip)));
     rows
 }
@@ -161,10 +161,10 @@ pub fn list_events(
     max_age_seconds: Option<i64>,
 ) -> Result<EventsReport> {
     let mut rows = match target.map(|target| (target, target.parse::<IpAddr>())) {
-        None => all_rows(view),
+        None => all_event_rows(view),
         Some((_, Ok(ip))) => {
             let text = ip.to_string();
-            let mut rows = all_rows(view);
+            let mut rows = all_event_rows(view);
             rows.retain(|row| row.address == Some(ip) || contains_term(&row.message, &text));
             rows
         }

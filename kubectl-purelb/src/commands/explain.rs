@@ -9,7 +9,7 @@ use crds::servicegroup::Group;
 use crds::state::Interface;
 use crds::{Announce, Family, ServiceKey, annotations};
 use decisions::allocation::decide::decide_addresses;
-use decisions::allocation::ownership::Ownership;
+use decisions::allocation::ownership::AddressOwnership;
 use decisions::allocation::request::ParsedService;
 use decisions::placement::endpoint_slice::UDP;
 use decisions::placement::plan::{ForwardingMode, ManagedService};
@@ -26,7 +26,7 @@ use crate::render::{
 use crate::view::{Announcement, AssignedVip, ClusterView, ElectionResult, NodeAgent, PendingReason, ServiceView};
 
 /// Ports of a Service that are listed as not forwarded.
-const MAX_PLAIN_PORTS: usize = 4;
+const MAX_LISTED_PORTS: usize = 4;
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -179,7 +179,7 @@ fn path_steps(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_
 
 /// Findings about a Service, its groups and its owners; for a Service that is not announced, also about the cluster.
 fn related_findings(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<Finding> {
-    const CLUSTER_CODES: [&str; 7] = ["PLB102", "PLB104", "PLB202", "PLB203", "PLB205", "PLB206", "PLB208"];
+    const CLUSTER_WIDE_CODES: [&str; 7] = ["PLB102", "PLB104", "PLB202", "PLB203", "PLB205", "PLB206", "PLB208"];
 
     let mut groups: Vec<String> = managed.vips.iter().filter_map(|vip| vip.group.clone()).collect();
     if let Some(request) = managed.request().filter(|_| groups.is_empty()) {
@@ -197,7 +197,7 @@ fn related_findings(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceV
         let group = group.and_then(|key| Some(key.split_once('/')?.1.to_owned()));
         finding.code == "PLB214" && node.is_some_and(|node| owners.contains(&node))
             || finding.severity != Severity::Note && group.is_some_and(|name| groups.contains(&name))
-            || is_unserved && CLUSTER_CODES.contains(&finding.code)
+            || is_unserved && CLUSTER_WIDE_CODES.contains(&finding.code)
     });
 
     findings.extend(finding::check_service(view, key, managed));
@@ -217,7 +217,7 @@ fn build_headline(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
             format!("{key} keeps {ips}, but not what it asks for{since}: {message}.")
         };
     }
-    if let Ownership::Foreign(foreign_ips) = &managed.ownership {
+    if let AddressOwnership::Foreign(foreign_ips) = &managed.ownership {
         return format!("{key} has {}, from another controller.", foreign_ips.join(", "));
     }
     if managed.vips.is_empty() {
@@ -272,7 +272,7 @@ fn add_request_facts(facts: &mut FactList, view: &ClusterView<'_>, managed: &Ser
     }
     let Some(request) = managed.request() else { return };
 
-    let group = view.ledger.namespaces().explain(request);
+    let group = view.ledger.namespaces().explain_selection(request);
     let families = join_all(&request.families, " and ");
     let families = if families.is_empty() { "one address" } else { &families };
     let fallback = text_if(request.may_degrade, ", or one of them");
@@ -308,7 +308,7 @@ fn describe_origin(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
             let free = format_count(usage.free);
             format!("from {} of group {name} ({} used, {free} free)", pool.text, usage.used)
         }
-        None if view.ledger.retired_address(vip.ip).is_some() => format!("from an old prefix of group {name}"),
+        None if view.ledger.old_prefix_address(vip.ip).is_some() => format!("from an old prefix of group {name}"),
         None => format!("from group {name}, which no longer contains it"),
     };
 
@@ -483,7 +483,7 @@ fn add_forwarding_facts(
 
     let plain_ports = service.ports.iter().filter(|port| !mode.is_safe_for(port));
     for port in plain_ports
-        .take(MAX_PLAIN_PORTS)
+        .take(MAX_LISTED_PORTS)
         .filter(|_| mode != ForwardingMode::Never)
     {
         let cause = match port.protocol {
@@ -522,7 +522,7 @@ fn suggested_commands(view: &ClusterView<'_>, key: &ServiceKey, managed: &Servic
     let mut group_names = view.valid_groups().map(|(name, _)| name);
     if managed.pending.iter().any(|pending| pending.reason == "UnknownPool")
         && let Some(requested) = managed.request().and_then(|request| request.groups.first())
-        && let Some(similar) = group_names.find(|name| is_similar(name, requested))
+        && let Some(similar) = group_names.find(|name| is_similar_name(name, requested))
     {
         commands.push(annotate(&[&format!("{}={similar}", annotations::SERVICE_GROUP)]));
     }
@@ -530,7 +530,7 @@ fn suggested_commands(view: &ClusterView<'_>, key: &ServiceKey, managed: &Servic
 }
 
 /// Whether two names differ in at most two letters, in any order.
-fn is_similar(a: &str, b: &str) -> bool {
+fn is_similar_name(a: &str, b: &str) -> bool {
     let sorted = |text: &str| {
         let mut letters: Vec<char> = text.to_lowercase().chars().collect();
         letters.sort_unstable();

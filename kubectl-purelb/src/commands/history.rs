@@ -253,7 +253,7 @@ impl Report for HistoryReport {
 
 /// The cells WHAT, SERVICE and HOW.
 fn describe_row(row: &HistoryRow) -> (&'static str, String, String) {
-    const NOTICED_AT_START: &str = "noticed when the allocator started";
+    const STARTUP_NOTE: &str = "noticed when the allocator started";
     match &row.entry.what {
         HistoryEvent::Given {
             service,
@@ -261,10 +261,10 @@ fn describe_row(row: &HistoryRow) -> (&'static str, String, String) {
             noticed,
         } => {
             let origin = group.iter().map(|group| format!("from {group}"));
-            let parts = origin.chain(noticed.then(|| NOTICED_AT_START.to_owned()));
+            let parts = origin.chain(noticed.then(|| STARTUP_NOTE.to_owned()));
             ("given", service.clone(), join_all(parts, ", "))
         }
-        HistoryEvent::Taken { service, noticed } => ("taken", service.clone(), text_if(*noticed, NOTICED_AT_START)),
+        HistoryEvent::Taken { service, noticed } => ("taken", service.clone(), text_if(*noticed, STARTUP_NOTE)),
         HistoryEvent::Moved {
             from,
             to,

@@ -51,7 +51,7 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ad
     for (name, agent) in &view.agents {
         for (interface, net) in agent.subnets() {
             if is_selected(name, net.addr()) {
-                rows.push(new_row(name, interface, Some(net.to_string())));
+                rows.push(interface_row(name, interface, Some(net.to_string())));
             }
         }
     }
@@ -64,13 +64,13 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ad
             }) if is_selected(node, address) => rows.push(AddressRow {
                 services,
                 seconds: since.map(|since| view.seconds_since(since)),
-                ..new_row(node, interface, Some(address.to_string()))
+                ..interface_row(node, interface, Some(address.to_string()))
             }),
             // A node reports only the number of its routed addresses. Assume that each node with any has this one.
             Some(Announcement::Routed { .. }) if ip == Some(address) => {
                 rows.extend(view.routing_agents().map(|(name, agent)| AddressRow {
                     services: services.clone(),
-                    ..new_row(name, &dummy_interface(agent), Some(address.to_string()))
+                    ..interface_row(name, &dummy_interface(agent), Some(address.to_string()))
                 }));
             }
             _ => {}
@@ -82,7 +82,7 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ad
         let routing = routing.filter(|(name, _)| node.is_none_or(|node| node == *name));
         rows.extend(routing.map(|(name, agent)| AddressRow {
             count: agent.status.map_or(0, |status| status.routed),
-            ..new_row(name, &dummy_interface(agent), None)
+            ..interface_row(name, &dummy_interface(agent), None)
         }));
     }
 
@@ -94,7 +94,7 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ad
     })
 }
 
-fn new_row(node: &str, interface: &str, address: Option<String>) -> AddressRow {
+fn interface_row(node: &str, interface: &str, address: Option<String>) -> AddressRow {
     AddressRow {
         node: node.to_owned(),
         interface: interface.to_owned(),

@@ -101,7 +101,7 @@ pub fn list_nodes(view: &ClusterView<'_>, node_prefix: Option<&str>, drained: Op
 pub(crate) fn node_rows(view: &ClusterView<'_>, standby_of: &BTreeMap<String, usize>) -> Vec<NodeRow> {
     let mut rows = Vec::new();
     for (name, agent) in &view.agents {
-        let mut row = build_row(name, agent, standby_of.get(name).copied().unwrap_or_default());
+        let mut row = build_node_row(name, agent, standby_of.get(name).copied().unwrap_or_default());
         if let Some(state) = view.cluster.program_states.agents.get(name) {
             row.apply_agent_state(state);
         }
@@ -154,7 +154,7 @@ impl NodeRow {
     }
 }
 
-fn build_row(name: &str, agent: &NodeAgent<'_>, standby_of: usize) -> NodeRow {
+fn build_node_row(name: &str, agent: &NodeAgent<'_>, standby_of: usize) -> NodeRow {
     let status = agent.status.cloned().unwrap_or_default();
     let conditions = agent.node.and_then(|node| node.status.as_ref()?.conditions.as_ref());
     let mut conditions = conditions.into_iter().flatten();

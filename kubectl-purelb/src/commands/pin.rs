@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crds::annotations;
 use crds::prefix::host_part;
-use decisions::allocation::ownership::Ownership;
+use decisions::allocation::ownership::AddressOwnership;
 use serde::Serialize;
 
 use crate::render::{Annotations, Report, TextStyle, add_line, annotate_command, join_all};
@@ -37,7 +37,7 @@ fn pin_value(view: &ClusterView<'_>, managed: &ServiceView<'_>, ip: IpAddr) -> O
         return Some(ip.to_string());
     }
     let is_current = |ip| view.ledger.complete_host_part(host_part(ip)) == Some(ip);
-    let is_retired = view.ledger.retired_address(ip).is_some();
+    let is_retired = view.ledger.old_prefix_address(ip).is_some();
     if is_retired && managed.vips.iter().any(|vip| is_current(vip.ip)) {
         return None;
     }
@@ -52,7 +52,10 @@ pub fn pin_addresses(view: &ClusterView<'_>, namespace: Option<&str>) -> PinRepo
         let ips = managed.vips.iter().filter_map(|vip| pin_value(view, managed, vip.ip));
         let ips = join_all(ips, ",");
         if namespace.is_some_and(|namespace| namespace != key.namespace)
-            || !matches!(managed.ownership, Ownership::Managed(_) | Ownership::Adopted(_))
+            || !matches!(
+                managed.ownership,
+                AddressOwnership::Managed(_) | AddressOwnership::Adopted(_)
+            )
             || ips.is_empty()
         {
             continue;

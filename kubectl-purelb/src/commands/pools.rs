@@ -204,7 +204,8 @@ impl GroupRow {
                 self.free.extend(next_free_addresses(view, &self.name, &pool.range));
             }
             if options.map {
-                self.maps.push(build_map(view, &self.name, &pool.range, &pool.text));
+                self.maps
+                    .push(build_address_map(view, &self.name, &pool.range, &pool.text));
             }
         }
     }
@@ -283,7 +284,7 @@ fn next_free_addresses(view: &ClusterView<'_>, group: &str, range: &AddressRange
         .collect()
 }
 
-fn build_map(view: &ClusterView<'_>, group: &str, range: &AddressRange, text: &str) -> AddressMap {
+fn build_address_map(view: &ClusterView<'_>, group: &str, range: &AddressRange, text: &str) -> AddressMap {
     let (first, last) = (number(range.first()), number(range.last()));
     let mut rows = Vec::new();
     for row in 0..MAX_MAP_ROWS {
@@ -311,7 +312,7 @@ fn build_map(view: &ClusterView<'_>, group: &str, range: &AddressRange, text: &s
 /// A range as cells, each of them an address, or several of a large range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct RangeCells {
+pub struct UsageCells {
     /// The range, as its group has it.
     pub range: String,
     /// The first address.
@@ -329,12 +330,12 @@ pub(crate) const MAX_RANGE_CELLS: usize = 1024;
 /// If a range needs more, only its beginning is shown.
 const MAX_ADDRESSES_PER_CELL: u128 = 1024;
 
-pub(crate) fn build_cells(
+pub(crate) fn build_usage_cells(
     view: &ClusterView<'_>,
     group: &str,
     pool: &crds::Pool,
     by_address: &ServicesByAddress<'_>,
-) -> RangeCells {
+) -> UsageCells {
     let (family, range) = (pool.range.family(), &pool.range);
     let (first, last) = (number(range.first()), number(range.last()));
     let max_cells = MAX_RANGE_CELLS as u128;
@@ -365,7 +366,7 @@ pub(crate) fn build_cells(
         });
     }
 
-    RangeCells {
+    UsageCells {
         range: pool.text.clone(),
         first: range.first(),
         addresses_per_cell: u64::try_from(each).unwrap_or(u64::MAX),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::lbnode::ForwardingStatus;
-use decisions::allocation::ownership::Ownership;
+use decisions::allocation::ownership::AddressOwnership;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 
@@ -191,7 +191,10 @@ pub fn summarize_cluster(view: &ClusterView<'_>) -> StatusReport {
 fn summarize_allocator(cluster: &ClusterSnapshot) -> AllocatorSummary {
     let lease = cluster.leader_lease();
     AllocatorSummary {
-        ready: cluster.component_pods("allocator").filter(|pod| is_ready(pod)).count(),
+        ready: cluster
+            .component_pods("allocator")
+            .filter(|pod| is_pod_ready(pod))
+            .count(),
         pods: cluster.component_pods("allocator").count(),
         leader: lease.map(|lease| lease.holder.to_owned()),
         renewed_seconds: lease.map(|lease| lease.age_seconds),
@@ -209,7 +212,7 @@ fn summarize_agents(view: &ClusterView<'_>) -> AgentSummary {
     }
 }
 
-fn is_ready(pod: &Pod) -> bool {
+fn is_pod_ready(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
@@ -219,7 +222,9 @@ fn summarize_addresses(view: &ClusterView<'_>) -> AddressSummary {
     let vips = || by_address.values().filter_map(|holders| Some(holders.first()?.1));
     let unannounced = vips().filter(|vip| matches!(vip.announcement, Announcement::Nobody { .. }));
     let undecided = view.services_without_address().filter(|(_, managed)| {
-        managed.pending.is_none() && managed.request().is_some() && !matches!(managed.ownership, Ownership::Foreign(_))
+        managed.pending.is_none()
+            && managed.request().is_some()
+            && !matches!(managed.ownership, AddressOwnership::Foreign(_))
     });
 
     AddressSummary {

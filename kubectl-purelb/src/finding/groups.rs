@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::servicegroup::Group;
 use crds::{Announce, Family, Pool};
-use decisions::allocation::group_status::FOREIGN_HOSTS;
+use decisions::allocation::group_status::FOREIGN_HOSTS_CONDITION;
 use decisions::allocation::groups::GroupValidity;
 use decisions::allocation::reserved::ReservedReason;
 use ipnet::IpNet;
@@ -38,7 +38,7 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
                 findings.extend(check_subnets(view, name, group, &object));
                 findings.extend(check_ranges(view, name, &object));
                 findings.extend(check_exhaustion(view, name, group, &object));
-                findings.extend(check_status(view, namespace, name, &object));
+                findings.extend(check_group_status(view, namespace, name, &object));
             }
             GroupValidity::OutOfScope { .. } => {}
             GroupValidity::Invalid(_) | GroupValidity::Overlaps { .. } => {
@@ -48,13 +48,13 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
         }
     }
 
-    findings.extend(check_out_of_scope(view));
+    findings.extend(check_ignored_groups(view));
     findings.extend(check_namespace_defaults(view));
     findings
 }
 
 /// `ServiceGroup`s that the allocator does not read.
-pub(super) fn check_out_of_scope(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
+pub(super) fn check_ignored_groups(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
     let groups = view.group_validity.iter();
     let out_of_scope = groups.filter(|(_, validity)| matches!(validity, GroupValidity::OutOfScope { .. }));
     out_of_scope.map(|(key, validity)| {
@@ -184,7 +184,7 @@ fn check_exhaustion(view: &ClusterView<'_>, name: &str, group: &Group, object: &
 }
 
 /// Findings from a group's status, which only the allocator can detect.
-fn check_status(view: &ClusterView<'_>, namespace: &str, name: &str, object: &str) -> Vec<Finding> {
+fn check_group_status(view: &ClusterView<'_>, namespace: &str, name: &str, object: &str) -> Vec<Finding> {
     let stored = view
         .cluster
         .groups
@@ -206,7 +206,9 @@ fn check_status(view: &ClusterView<'_>, namespace: &str, name: &str, object: &st
     findings.extend(no_prefix.map(|problem| PLB301.finding(object, problem)));
 
     let conditions = status.conditions.iter().flatten();
-    for condition in conditions.filter(|condition| condition.type_ == FOREIGN_HOSTS && condition.status == "True") {
+    for condition in
+        conditions.filter(|condition| condition.type_ == FOREIGN_HOSTS_CONDITION && condition.status == "True")
+    {
         findings.push(PLB309.finding(object, &condition.message));
     }
     findings

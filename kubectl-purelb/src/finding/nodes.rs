@@ -78,7 +78,7 @@ fn check_agent_configs(view: &ClusterView<'_>) -> Vec<Finding> {
 
     let (mut findings, mut installed) = (Vec::new(), Vec::new());
     for config in &cluster.agent_configs {
-        if !cluster.is_installed(config) {
+        if !cluster.in_install_namespace(config) {
             let actual = config.namespace().unwrap_or_default();
             let message =
                 format!("it is in namespace {actual}, and only LBNodeAgents in {namespace} are read: create it there");

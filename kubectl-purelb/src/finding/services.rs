@@ -5,7 +5,7 @@ use crds::service::{annotation, is_load_balancer};
 use crds::servicegroup::Group;
 use crds::{ServiceKey, conflict};
 use decisions::allocation::lint;
-use decisions::allocation::ownership::Ownership;
+use decisions::allocation::ownership::AddressOwnership;
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
 
@@ -25,7 +25,7 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
             findings.extend(check_service(view, &key, managed));
         } else {
             let warning = lint::lint_class(service, &view.classes);
-            findings.extend(warning.map(|warning| PLB404.finding(object_title(&key), warning.message)));
+            findings.extend(warning.map(|warning| PLB404.finding(service_title(&key), warning.message)));
         }
     }
     findings
@@ -34,7 +34,7 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Finds Services with an address from `PureLB` that the allocator does not take over.
 pub(super) fn check_purelb_takeover(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
     view.services.iter().filter_map(|(key, managed)| {
-        let Ownership::Foreign(foreign_ips) = &managed.ownership else {
+        let AddressOwnership::Foreign(foreign_ips) = &managed.ownership else {
             return None;
         };
         if annotation(managed.service, annotations::ALLOCATED_BY) != Some(BRAND) {
@@ -54,11 +54,11 @@ pub(super) fn check_purelb_takeover(view: &ClusterView<'_>) -> impl Iterator<Ite
             foreign_ips.join(", "),
             origin.unwrap_or_default()
         );
-        Some(PLB109.finding(object_title(key), message))
+        Some(PLB109.finding(service_title(key), message))
     })
 }
 
-fn object_title(key: &ServiceKey) -> String {
+fn service_title(key: &ServiceKey) -> String {
     format!("Service {key}")
 }
 
@@ -66,28 +66,28 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
     let mut findings = Vec::new();
     if let Some(warning) = lint::lint_annotations(managed.service) {
         let code = annotation_error_code(managed.service);
-        findings.push(code.finding(object_title(key), warning.message));
+        findings.push(code.finding(service_title(key), warning.message));
     }
     findings.extend(check_pending(view, key, managed));
 
     match &managed.ownership {
-        Ownership::Foreign(foreign_ips) => {
+        AddressOwnership::Foreign(foreign_ips) => {
             let message = format!(
                 "another controller gave it {}, so it gets no address here. To have it handled here: kubectl purelb \
                  move {key}. To leave it to the other controller, create it again with that controller's \
                  loadBalancerClass",
                 foreign_ips.join(", ")
             );
-            findings.push(PLB421.finding(object_title(key), message));
+            findings.push(PLB421.finding(service_title(key), message));
         }
-        Ownership::Overwritten { foreign, managed: ips } if managed.pending.is_none() => {
+        AddressOwnership::Overwritten { foreign, managed: ips } if managed.pending.is_none() => {
             let message = format!(
                 "another controller wrote {} into its status, where {} was. Stop that controller, or keep it from \
                  this Service",
                 foreign.join(", "),
                 join_all(ips, " and ")
             );
-            findings.push(PLB419.finding(object_title(key), message));
+            findings.push(PLB419.finding(service_title(key), message));
         }
         _ => {}
     }
@@ -99,7 +99,7 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
         && !managed.vips.is_empty()
     {
         let message = "it has no ready endpoint, so connections are refused. Check the Pods that it selects";
-        findings.push(PLB435.finding(object_title(key), message));
+        findings.push(PLB435.finding(service_title(key), message));
     }
     findings
 }
@@ -139,13 +139,13 @@ fn code_for_reason(reason: &str) -> &'static FindingCode {
 
 fn check_pending(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Option<Finding> {
     let Some(pending) = &managed.pending else {
-        let is_unassigned = managed.vips.is_empty() && matches!(managed.ownership, Ownership::NoAddress);
+        let is_unassigned = managed.vips.is_empty() && matches!(managed.ownership, AddressOwnership::NoAddress);
         // Every new Service is without an address for a moment.
         let is_old = view.seconds_since(managed.service.creation_timestamp()?.0) > 10;
         let message = "there is a free address for it, but the allocator has not assigned it. Check whether an \
                        allocator is active (kubectl purelb status), and read its log (kubectl purelb logs)";
         let is_overdue = is_unassigned && is_old && managed.request().is_some();
-        return is_overdue.then(|| PLB420.finding(object_title(key), message));
+        return is_overdue.then(|| PLB420.finding(service_title(key), message));
     };
 
     let since = pending.since.map(|since| format!(" for {}", view.age_text(since)));
@@ -157,7 +157,7 @@ fn check_pending(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView
         "does not have what it asks for"
     };
     let message = format!("it {state}{}: {}", since.unwrap_or_default(), pending.message);
-    Some(code_for_reason(&pending.reason).finding(object_title(key), message))
+    Some(code_for_reason(&pending.reason).finding(service_title(key), message))
 }
 
 fn check_announcement(key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
@@ -181,5 +181,5 @@ fn check_announcement(key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
             _ => (&PLB430, format!("no node announces {ip}: {message}")),
         },
     };
-    Some(code.finding(object_title(key), message))
+    Some(code.finding(service_title(key), message))
 }

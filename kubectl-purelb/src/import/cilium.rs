@@ -18,7 +18,7 @@ const API_GROUP: &str = "cilium.io";
 /// The label that stands for a Service's namespace in selectors.
 const NAMESPACE_LABEL: &str = "io.kubernetes.service.namespace";
 /// The key of the `ConfigMap` `bgp-config`, which Cilium's first BGP speaker read. Its format is MetalLB's.
-const CONFIG_KEY: &str = "config.yaml";
+const BGP_CONFIG_MAP_KEY: &str = "config.yaml";
 
 /// Routes that Cilium announces of some Services.
 #[derive(Clone, Debug)]
@@ -43,9 +43,9 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     let configs = input
         .objects
         .iter()
-        .filter(|object| metallb::legacy_config_entry(object, CONFIG_KEY).is_some());
+        .filter(|object| metallb::legacy_config_entry(object, BGP_CONFIG_MAP_KEY).is_some());
     for object in ControllerNamespaces::for_balancer(input, SourceBalancer::Cilium).select_trusted(configs, draft) {
-        metallb::read_config_map(object, CONFIG_KEY, draft);
+        metallb::read_config_map(object, BGP_CONFIG_MAP_KEY, draft);
     }
 
     let objects_of_kind = |kind| filter_by_kind(&input.objects, API_GROUP, kind);

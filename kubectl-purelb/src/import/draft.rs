@@ -186,7 +186,7 @@ impl fmt::Display for ImportRemark {
 }
 
 /// A hint for a value that contains a variable of Flux, envsubst, Ansible or Helm; empty for other values.
-pub(super) fn variable_hint(value: &str) -> &'static str {
+pub(super) fn template_hint(value: &str) -> &'static str {
     if value.contains('$') || value.contains("{{") {
         " (fill in variables first, for example with envsubst)"
     } else {

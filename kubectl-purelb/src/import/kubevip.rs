@@ -115,7 +115,7 @@ fn find_config_maps<'a>(
                 .unwrap_or(DEFAULT_CONFIG_MAP)
                 .to_owned(),
         );
-        unread::report_fields(&provider.title(), "kube-vip", &settings, draft);
+        unread::report_unread_fields(&provider.title(), "kube-vip", &settings, draft);
         provider.mark_read();
     }
     if names.is_empty() {
@@ -233,7 +233,7 @@ fn read_speaker(workload: &InputField, draft: &mut ImportDraft) -> Option<Speake
     }
 
     let mode = read_announce_mode(&origin, &settings, read_node_selectors(workload, draft), draft);
-    unread::report_fields(&origin, "kube-vip", &settings, draft);
+    unread::report_unread_fields(&origin, "kube-vip", &settings, draft);
     Some(mode)
 }
 
@@ -335,7 +335,7 @@ fn read_node_selectors(workload: &InputField, draft: &mut ImportDraft) -> Vec<La
         .map(|affinity| affinity.selectors("nodeSelectorTerms"))
         .unwrap_or_default();
     if let Some(affinity) = affinity {
-        unread::report_fields(&workload.title(), "affinity", affinity, draft);
+        unread::report_unread_fields(&workload.title(), "affinity", affinity, draft);
     }
 
     if selectors.is_empty() {
@@ -373,7 +373,7 @@ fn read_sessions(origin: &str, settings: &InputField, selectors: &[LabelSelector
         {
             bgp::add_session(draft, &origin, session);
         }
-        unread::report_fields(&origin, "bgp_peers", &fields, draft);
+        unread::report_unread_fields(&origin, "bgp_peers", &fields, draft);
     }
 
     let secret = settings.get_path("bgp_peerpass.secretKeyRef").and_then(|reference| {

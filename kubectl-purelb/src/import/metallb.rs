@@ -46,7 +46,7 @@ const CONFIG_MAP_FIELD_NAMES: FieldNames = FieldNames {
 };
 
 /// Names that advertisements refer to.
-struct ReferencedNames<'a> {
+struct CommunitiesAndPeers<'a> {
     /// Communities, with their values.
     communities: BTreeMap<&'a str, &'a str>,
     /// Neighbors of the nodes.
@@ -64,7 +64,7 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
         .into_iter()
         .flat_map(|object| object.list("spec.communities"));
     let communities = communities.filter_map(|community| Some((community.text("name")?, community.text("value")?)));
-    let names = ReferencedNames {
+    let names = CommunitiesAndPeers {
         communities: communities.collect(),
         neighbors: objects_of_kind("BGPPeer")
             .into_iter()
@@ -118,7 +118,7 @@ fn read_address_pool(
     object: &InputField,
     l2: &[&InputField],
     bgp: &[&InputField],
-    names: &ReferencedNames<'_>,
+    names: &CommunitiesAndPeers<'_>,
     draft: &mut ImportDraft,
 ) -> ForeignPool {
     let spec = object.get_path("spec").unwrap_or(object);
@@ -172,7 +172,7 @@ fn read_legacy_pool(
     name: &str,
     spec: &InputField,
     field_names: &FieldNames,
-    names: &ReferencedNames<'_>,
+    names: &CommunitiesAndPeers<'_>,
     draft: &mut ImportDraft,
 ) -> ForeignPool {
     let mut pool = read_common_pool_fields(origin, name, spec, field_names, draft);
@@ -210,7 +210,7 @@ fn make_routed(
     pool: &mut ForeignPool,
     advertisements: &[&InputField],
     field_names: &FieldNames,
-    names: &ReferencedNames<'_>,
+    names: &CommunitiesAndPeers<'_>,
     draft: &mut ImportDraft,
 ) {
     let lengths = advertisements
@@ -228,7 +228,7 @@ fn read_route_attributes(
     origin: &str,
     advertisements: &[&InputField],
     field_names: &FieldNames,
-    names: &ReferencedNames<'_>,
+    names: &CommunitiesAndPeers<'_>,
     draft: &mut ImportDraft,
 ) -> Option<Vec<RouteAttributes>> {
     let mut parsed: Vec<(Vec<&str>, RouteAttributes)> = Vec::new();
@@ -506,7 +506,7 @@ pub(super) fn read_config_map(object: &InputField, key: &str, draft: &mut Import
 
 fn read_legacy_config(origin: &str, config: &InputField, draft: &mut ImportDraft) {
     let communities = config.entries("bgp-communities").into_iter();
-    let names = ReferencedNames {
+    let names = CommunitiesAndPeers {
         communities: communities
             .filter_map(|(name, value)| Some((name, value.text("")?)))
             .collect(),
@@ -532,5 +532,5 @@ fn read_legacy_config(origin: &str, config: &InputField, draft: &mut ImportDraft
         let session = read_legacy_peer(&origin, peer, config.list("bfd-profiles"), draft);
         bgp::add_session(draft, &origin, session);
     }
-    unread::report_fields(origin, "config", config, draft);
+    unread::report_unread_fields(origin, "config", config, draft);
 }

@@ -6,7 +6,7 @@ use crds::Family;
 use crds::pool::{address, number};
 use ipnet::IpNet;
 
-use super::draft::{ImportDraft, MAX_RANGES_PER_FAMILY, PoolMode, RangeWithText, variable_hint};
+use super::draft::{ImportDraft, MAX_RANGES_PER_FAMILY, PoolMode, RangeWithText, template_hint};
 use crate::render::join_all;
 
 /// Parses `from-to`, CIDRs and single addresses, separated by commas. Invalid parts become failures.
@@ -22,7 +22,7 @@ pub(super) fn parse_ranges(
         match net.or_else(|_| text.parse().map(RangeWithText::from_range)) {
             Ok(range) => ranges.push(range),
             Err(error) => {
-                let message = format!("its range {text} is left out: {error}{}", variable_hint(text));
+                let message = format!("its range {text} is left out: {error}{}", template_hint(text));
                 draft.add_failure(origin, message);
             }
         }

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Service;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::draft::{DEFAULT_GROUP, ForeignPool, ImportDraft, PoolMode, variable_hint};
+use super::draft::{DEFAULT_GROUP, ForeignPool, ImportDraft, PoolMode, template_hint};
 use super::field::InputField;
 use super::input::{ExistingObjects, ImportOptions, SourceBalancer};
 use crate::render::{Annotations, join_all};
@@ -206,7 +206,7 @@ fn convert_annotations(
 
     if all_in_pools {
         desired.insert(annotations::ALLOCATED_BY, BRAND.to_owned());
-        if let Some(names) = explicit_groups(&groups, &key, &draft.pools) {
+        if let Some(names) = group_annotation_value(&groups, &key, &draft.pools) {
             desired.entry(annotations::SERVICE_GROUP).or_insert(names);
         }
 
@@ -233,14 +233,14 @@ fn convert_annotations(
         current.get(*key) != Some(value) && (*key == annotations::ALLOCATED_BY || !current.contains_key(*key))
     });
 
-    if let Some(message) = lint_result(service, &desired) {
+    if let Some(message) = validate_annotations(service, &desired) {
         draft.add_remark(&object, message);
     }
     desired
 }
 
 /// The value of the annotation that names these groups; `None` if the Service gets its group without one.
-fn explicit_groups(groups: &[(String, PoolMode)], key: &ServiceKey, pools: &[ForeignPool]) -> Option<String> {
+fn group_annotation_value(groups: &[(String, PoolMode)], key: &ServiceKey, pools: &[ForeignPool]) -> Option<String> {
     let is_implicit = |group: &str| {
         let mut group_pools = pools.iter().filter(|pool| pool.group == group);
         group == DEFAULT_GROUP || group_pools.any(|pool| pool.namespaces.contains(key.namespace.as_str()))
@@ -251,7 +251,7 @@ fn explicit_groups(groups: &[(String, PoolMode)], key: &ServiceKey, pools: &[For
 }
 
 /// Checks the resulting annotations with the allocator's parser.
-fn lint_result(service: &Service, added: &Annotations) -> Option<String> {
+fn validate_annotations(service: &Service, added: &Annotations) -> Option<String> {
     let mut after = service.clone();
     let annotations = after.metadata.annotations.get_or_insert_default();
     annotations.retain(|key, _| key.starts_with(OURS));
@@ -303,7 +303,7 @@ fn convert_requests(
                 } else if ips.iter().all(|ip| ip.parse::<IpAddr>().is_ok()) {
                     desired.insert(*native_key, ips.join(","));
                 } else {
-                    let message = format!("{key} is not a list of addresses: {value}{}", variable_hint(value));
+                    let message = format!("{key} is not a list of addresses: {value}{}", template_hint(value));
                     draft.add_remark(object, message);
                 }
             }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::annotations::FOREIGN;
 
-use super::draft::{ImportDraft, variable_hint};
+use super::draft::{ImportDraft, template_hint};
 use super::field::{FieldContent, InputField, ReadState};
 use super::input::{CUSTOM_KINDS, SourceBalancer};
 
@@ -161,7 +161,7 @@ impl UnconvertedFields {
             ReadState::Unread => {}
             ReadState::Read => return true,
             ReadState::Invalid(expected) => {
-                let hint = variable_hint(field.peek_text("").unwrap_or_default());
+                let hint = template_hint(field.peek_text("").unwrap_or_default());
                 self.invalid.push(format!("{display_path} must be {expected}{hint}"));
                 return true;
             }
@@ -170,7 +170,11 @@ impl UnconvertedFields {
         let (before, mut is_touched) = (self.unread.len(), false);
         match field.content() {
             FieldContent::Scalar(value) => {
-                if !value.is_empty() && !without_effect.iter().any(|entry| entry_matches(entry, keys, value)) {
+                if !value.is_empty()
+                    && !without_effect
+                        .iter()
+                        .any(|entry| matches_ignored_field(entry, keys, value))
+                {
                     self.unread.push(display_path.to_owned());
                 }
             }
@@ -200,13 +204,13 @@ impl UnconvertedFields {
 }
 
 /// Whether an entry of [`FIELDS_WITHOUT_EFFECT`] matches a field.
-fn entry_matches(entry: &str, keys: &str, value: &str) -> bool {
+fn matches_ignored_field(entry: &str, keys: &str, value: &str) -> bool {
     let (path, only) = entry.split_once('=').unwrap_or((entry, value));
     only.eq_ignore_ascii_case(value) && (path == "*" || keys.contains(&format!(".{path}.")))
 }
 
 /// Reports the fields of `settings` that are unread or invalid. `kind` selects the list of fields without effect.
-pub(super) fn report_fields(origin: &str, kind: &str, settings: &InputField, draft: &mut ImportDraft) {
+pub(super) fn report_unread_fields(origin: &str, kind: &str, settings: &InputField, draft: &mut ImportDraft) {
     let without_effect = FIELDS_WITHOUT_EFFECT.iter().find(|(entry_kind, _)| *entry_kind == kind);
     let mut unconverted = UnconvertedFields::default();
     unconverted.collect(settings, "", ".", without_effect.map_or(&[], |(_, entries)| entries));
@@ -229,7 +233,7 @@ pub(super) fn report_object(object: &InputField, draft: &mut ImportDraft) {
     {
         field.mark_read();
     }
-    report_fields(&object.title(), object.kind(), object, draft);
+    report_unread_fields(&object.title(), object.kind(), object, draft);
 }
 
 /// Reports what is left of the custom resources of these load balancers.
@@ -270,7 +274,7 @@ pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBa
             continue;
         }
 
-        let found = annotations.iter().filter(|(key, _)| mentions(object, key));
+        let found = annotations.iter().filter(|(key, _)| contains_word(object, key));
         let found: BTreeSet<String> = found
             .map(|(key, native_key)| format!("{native_key} for {key}"))
             .collect();
@@ -281,7 +285,7 @@ pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBa
             draft.add_remark(object.title(), message);
         }
 
-        if let Some(setting) = settings.iter().find(|setting| mentions(object, setting)) {
+        if let Some(setting) = settings.iter().find(|setting| contains_word(object, setting)) {
             let message = format!(
                 "it contains settings of a load balancer ({setting}) that are not converted. Import from the cluster, \
                  or pass the output of helm template"
@@ -330,13 +334,16 @@ fn explain_wrong_type(object: &InputField, balancers: &[SourceBalancer]) -> Opti
 }
 
 /// Whether a key or a value contains `word`. `kind: X` also matches an embedded object of that kind.
-fn mentions(field: &InputField, word: &str) -> bool {
+fn contains_word(field: &InputField, word: &str) -> bool {
     match field.content() {
         FieldContent::Scalar(text) => text.contains(word),
-        FieldContent::List(items) => items.iter().any(|item| mentions(item, word)),
+        FieldContent::List(items) => items.iter().any(|item| contains_word(item, word)),
         FieldContent::Map(fields) => {
             let is_embedded = word.strip_prefix("kind: ") == Some(field.kind()) && fields.contains_key("spec");
-            is_embedded || fields.iter().any(|(key, part)| key == word || mentions(part, word))
+            is_embedded
+                || fields
+                    .iter()
+                    .any(|(key, part)| key == word || contains_word(part, word))
         }
     }
 }

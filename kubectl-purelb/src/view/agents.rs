@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use kube::ResourceExt;
 
-use crate::cluster::{ClusterSnapshot, node_of};
+use crate::cluster::{ClusterSnapshot, pod_node};
 
 /// An agent without a report for this long counts as gone. It writes its LBNode once a minute.
 const AGENT_TIMEOUT_SECONDS: u64 = 2 * crds::lbnode::RENEW_SECONDS + 30;
@@ -91,7 +91,7 @@ pub(super) fn collect_agents<'a>(cluster: &'a ClusterSnapshot, cache: &ApiCache)
     // If a node has several Pods, use the newest.
     let mut pods: Vec<&Pod> = cluster.component_pods("lbnodeagent").collect();
     pods.sort_by_key(|pod| Reverse(pod.creation_timestamp().map(|time| time.0)));
-    let pods: BTreeMap<Option<&str>, &Pod> = pods.into_iter().rev().map(|pod| (node_of(pod), pod)).collect();
+    let pods: BTreeMap<Option<&str>, &Pod> = pods.into_iter().rev().map(|pod| (pod_node(pod), pod)).collect();
 
     let mut agents = BTreeMap::new();
     for (name, (node, status)) in by_name {
@@ -118,7 +118,7 @@ fn select_config<'a>(
     node: &Node,
 ) -> (Option<&'a LBNodeAgent>, Vec<(&'a LBNodeAgent, ConfigError)>) {
     let configs = cluster.agent_configs.iter();
-    let installed = configs.filter(|config| cluster.is_installed(*config));
+    let installed = configs.filter(|config| cluster.in_install_namespace(*config));
     let (config, mut errors) = config::select_agent(installed, node.labels());
     if let Some(chosen) = config
         && let Some(Err(error)) = chosen.spec.local.as_ref().map(NodeConfig::from_spec)

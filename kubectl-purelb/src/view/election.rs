@@ -10,7 +10,7 @@ use decisions::placement::conflict::ConflictDetector;
 use decisions::placement::election::{self, ElectionCache};
 use decisions::placement::kernel::{KernelAddress, KernelSnapshot, Link};
 use decisions::placement::peer_state::PeerStates;
-use decisions::placement::plan::{self, Candidate, Placement, PlanInput, UnannouncedReason};
+use decisions::placement::plan::{self, CandidateNode, Placement, PlanInput, UnannouncedReason};
 
 use super::{ClusterView, ElectionResult, NodeAgent};
 
@@ -35,7 +35,7 @@ impl ClusterView<'_> {
     ) -> BTreeMap<IpAddr, ElectionResult> {
         let remaining = self.active_agents().filter(|(name, _)| without != Some(name));
         let candidates = remaining.map(|(name, agent)| (name.to_owned(), to_candidate(agent)));
-        let candidates: BTreeMap<String, Candidate> = candidates.collect();
+        let candidates: BTreeMap<String, CandidateNode> = candidates.collect();
         let services = self.api_cache.managed_services();
         let vips: Vec<IpAddr> = match only {
             Some(only) => only.iter().copied().filter(|ip| services.has_vip(*ip)).collect(),
@@ -49,12 +49,12 @@ impl ClusterView<'_> {
         let Ok(mut config) = NodeConfig::from_spec(&LocalConfig::default()) else {
             return BTreeMap::new();
         };
-        let (kernel, interfaces) = kernel_from_status(self.agents.get(first), &config.dummy_interface);
+        let (kernel, interfaces) = kernel_state_from_lbnode(self.agents.get(first), &config.dummy_interface);
         (config.extra_interfaces, config.detects_conflicts) = (interfaces, false);
         let election = ElectionCache::for_nodes(candidates.keys());
         let place = |node: &str, vips: Vec<IpAddr>| {
             let input = PlanInput {
-                node,
+                local_node: node,
                 services,
                 groups: self.api_cache.groups(),
                 candidates: &candidates,
@@ -88,13 +88,13 @@ impl ClusterView<'_> {
     /// For each address, the node that takes over if its owner fails.
     pub(crate) fn standby_nodes(&self) -> BTreeMap<IpAddr, String> {
         let mut vips_by_owner: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-        for (ip, owner) in winners(self.run_elections(None, None)) {
+        for (ip, owner) in elected_owners(self.run_elections(None, None)) {
             vips_by_owner.entry(owner).or_default().push(ip);
         }
 
         let mut standbys = BTreeMap::new();
         for (owner, ips) in vips_by_owner {
-            standbys.extend(winners(self.run_elections(Some(&owner), Some(&ips))));
+            standbys.extend(elected_owners(self.run_elections(Some(&owner), Some(&ips))));
         }
 
         // The announcing node has the better list of members.
@@ -105,12 +105,12 @@ impl ClusterView<'_> {
     }
 }
 
-fn to_candidate(agent: &NodeAgent<'_>) -> Candidate {
+fn to_candidate(agent: &NodeAgent<'_>) -> CandidateNode {
     let forwarding = agent.status.and_then(|status| status.forwarding.as_ref());
-    Candidate {
+    CandidateNode {
         addresses: agent.subnets().iter().map(|(_, net)| *net).collect(),
         lacks_evidence: forwarding.is_some_and(ForwardingStatus::is_fault),
-        ..Candidate::default()
+        ..CandidateNode::default()
     }
 }
 
@@ -125,7 +125,7 @@ fn election_result(placement: Placement, node: &str) -> ElectionResult {
 }
 
 /// The addresses that one node wins, each with that node.
-fn winners(results: BTreeMap<IpAddr, ElectionResult>) -> impl Iterator<Item = (IpAddr, String)> {
+fn elected_owners(results: BTreeMap<IpAddr, ElectionResult>) -> impl Iterator<Item = (IpAddr, String)> {
     results.into_iter().filter_map(|(ip, result)| match result {
         ElectionResult::Node(node) => Some((ip, node)),
         _ => None,
@@ -133,7 +133,7 @@ fn winners(results: BTreeMap<IpAddr, ElectionResult>) -> impl Iterator<Item = (I
 }
 
 /// A node's kernel state as far as its LBNode shows it, and the names of its interfaces.
-fn kernel_from_status(agent: Option<&NodeAgent<'_>>, dummy: &str) -> (KernelSnapshot, Vec<String>) {
+fn kernel_state_from_lbnode(agent: Option<&NodeAgent<'_>>, dummy: &str) -> (KernelSnapshot, Vec<String>) {
     let mut kernel = KernelSnapshot::default();
     let mut names: Vec<String> = Vec::new();
     for (name, net) in agent.map(NodeAgent::subnets).unwrap_or_default() {

@@ -10,7 +10,7 @@ use crds::{Announce, Classes, ServiceKey};
 use decisions::allocation::decide::{decide_addresses, keep_addresses};
 use decisions::allocation::ledger::{AddressClaim, Ledger};
 use decisions::allocation::node_reports::{NodeReport, NodeReports};
-use decisions::allocation::ownership::{Ownership, startup_priority};
+use decisions::allocation::ownership::{AddressOwnership, startup_priority};
 use decisions::allocation::refusal::Refusal;
 use decisions::allocation::request::{self, AddressRequest, ParsedService};
 use k8s_openapi::api::core::v1::Service;
@@ -27,7 +27,7 @@ pub struct ServiceView<'a> {
     pub service: &'a Service,
     pub request_result: ParsedService,
     /// Controller that assigned its addresses.
-    pub ownership: Ownership,
+    pub ownership: AddressOwnership,
     pub vips: Vec<AssignedVip>,
     /// Reason why the request is not met.
     pub pending: Option<PendingReason>,
@@ -147,7 +147,7 @@ pub(super) fn adopt_services<'a>(
         let key = ServiceKey::of(service);
         let request_result = request::parse_service(service, classes);
         let is_served = !matches!(request_result, ParsedService::Unmanaged);
-        let ownership = Ownership::for_service(service, ledger, classes, is_served);
+        let ownership = AddressOwnership::for_service(service, ledger, classes, is_served);
 
         let held = ownership.addresses_in_use();
         if !held.is_empty() {
@@ -155,7 +155,7 @@ pub(super) fn adopt_services<'a>(
                 is_foreign: ownership.has_foreign_entries(),
                 ..request::parse_claim(service)
             };
-            ledger.hold(&key, &held, &claim);
+            ledger.hold_addresses(&key, &held, &claim);
         }
 
         if is_served {
@@ -231,8 +231,8 @@ pub(super) fn pending_reason(key: &ServiceKey, managed: &ServiceView<'_>, ledger
     let condition = record::condition(managed.service, record::ALLOCATED);
     let failed = condition.filter(|condition| condition.status == "False");
     let request = match (&managed.ownership, &managed.request_result) {
-        (Ownership::Overwritten { .. }, _) => return failed.map(pending_from_condition),
-        (Ownership::Foreign(_), _) | (_, ParsedService::Unmanaged | ParsedService::OtherType(_)) => return None,
+        (AddressOwnership::Overwritten { .. }, _) => return failed.map(pending_from_condition),
+        (AddressOwnership::Foreign(_), _) | (_, ParsedService::Unmanaged | ParsedService::OtherType(_)) => return None,
         (_, ParsedService::Invalid(_, refusal)) => return Some(pending_from_refusal(refusal, failed)),
         (_, ParsedService::Request(request)) => request,
     };
@@ -261,7 +261,7 @@ fn granted_addresses(managed: &ServiceView<'_>, ledger: &Ledger, key: &ServiceKe
     }
 
     let ips = match &managed.ownership {
-        Ownership::Managed(ips) | Ownership::Adopted(ips) => ips.clone(),
+        AddressOwnership::Managed(ips) | AddressOwnership::Adopted(ips) => ips.clone(),
         _ => Vec::new(),
     };
     let retained = keep_addresses(ledger, key, ips);

@@ -253,7 +253,7 @@ fn dashboard_of_huge_cluster_is_truncated() {
     );
     assert_eq!(dashboard.timelines.len(), dashboard::MAX_TIMELINES);
     let spans: usize = dashboard.timelines.iter().map(|track| track.spans.len()).sum();
-    assert!(spans <= dashboard::MAX_SPANS && dashboard.recent_events.len() == dashboard::MAX_RECENT_EVENTS);
+    assert!(spans <= dashboard::MAX_OWNER_SPANS && dashboard.recent_events.len() == dashboard::MAX_RECENT_EVENTS);
     assert!(dashboard.left_out.timelines > 0);
     let length = serde_json::to_string(&dashboard).unwrap().len();
     assert!(length < 4_000_000, "{length}");

@@ -272,7 +272,7 @@ async fn event_stream_sends_data_only_on_change() {
     let first = read_until(&mut stream, "event: page").await;
     assert!(first.contains("text/event-stream"), "{first}");
     // The open stream keeps the refresh loop running.
-    timeout(Duration::from_mins(1), cache.wait_for_demand()).await.unwrap();
+    timeout(Duration::from_mins(1), cache.wait_for_request()).await.unwrap();
 
     let mut later = healthy_cluster();
     later.now = "2026-01-01T12:00:02Z".parse().unwrap();

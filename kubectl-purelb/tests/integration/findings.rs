@@ -39,9 +39,9 @@ fn agent_config(name: &str, namespace: &str, spec: &str) -> String {
 }
 
 /// A name, objects to add to a healthy cluster, all expected codes, and a part of the first one's message.
-type ObjectCase<'a> = (&'a str, Vec<String>, Vec<&'a str>, &'a str);
+type ExactFindingsCase<'a> = (&'a str, Vec<String>, Vec<&'a str>, &'a str);
 
-fn assert_exact_findings<'a>(cases: impl IntoIterator<Item = ObjectCase<'a>>) {
+fn assert_exact_findings<'a>(cases: impl IntoIterator<Item = ExactFindingsCase<'a>>) {
     for (name, objects, expected, part) in cases {
         let objects: Vec<&str> = objects.iter().map(String::as_str).collect();
         let cluster = cluster_with(&objects);
@@ -383,7 +383,7 @@ fn assigned_status(ip: &str, group: &str, strategy: &str) -> String {
     )
 }
 
-fn old_group(name: &str, version: &str, spec: &str) -> String {
+fn legacy_service_group(name: &str, version: &str, spec: &str) -> String {
     format!(
         "{{apiVersion: purelb.io/{version}, kind: ServiceGroup, metadata: {{name: {name}, namespace: purelb, \
              creationTimestamp: '2026-01-01T10:00:00Z'}}, spec: {spec}}}"
@@ -392,7 +392,7 @@ fn old_group(name: &str, version: &str, spec: &str) -> String {
 
 const REMOTE_SPEC: &str = "{remote: {v4pool: {pool: 10.9.0.1-10.9.0.4, subnet: 10.9.0.0/24, aggregation: /32}}}";
 
-const UNCHANGED: ClusterEdit = |_| {};
+const NO_EDIT: ClusterEdit = |_| {};
 
 fn stop_advertising(cluster: &mut ClusterSnapshot) {
     for index in 0..3 {
@@ -407,9 +407,9 @@ fn stop_advertising(cluster: &mut ClusterSnapshot) {
 
 /// A name, objects that differ from a healthy cluster's, a change of the agents' reports, the expected code, and a part
 /// of its message.
-type CauseCase<'a> = (&'a str, Vec<String>, ClusterEdit, &'a str, &'a str);
+type RootCauseCase<'a> = (&'a str, Vec<String>, ClusterEdit, &'a str, &'a str);
 
-fn assert_cause_findings<const N: usize>(cases: [CauseCase<'_>; N]) {
+fn assert_cause_findings<const N: usize>(cases: [RootCauseCase<'_>; N]) {
     for (name, objects, change, code, part) in cases {
         let objects: Vec<&str> = objects.iter().map(String::as_str).collect();
         let mut cluster = cluster_with(&objects);
@@ -433,7 +433,7 @@ fn unusable_nodes_and_pods_get_findings() {
                     state: {waiting: {reason: ImagePullBackOff, message: no such image}}}]}}"
                     .to_owned(),
             ],
-            UNCHANGED,
+            NO_EDIT,
             "PLB103",
             "ImagePullBackOff: no such image",
         ),
@@ -444,7 +444,7 @@ fn unusable_nodes_and_pods_get_findings() {
                  nodeSelector: {matchLabels: {rack: x}}}}"
                     .to_owned(),
             ],
-            UNCHANGED,
+            NO_EDIT,
             "PLB203",
             "no LBNodeAgent applies to this node",
         ),
@@ -486,25 +486,25 @@ fn group_problems_get_findings() {
     assert_cause_findings([
         (
             "a full group",
-            vec![old_group("default", "v2", &local_pool_spec("10.0.0.1"))],
-            UNCHANGED,
+            vec![legacy_service_group("default", "v2", &local_pool_spec("10.0.0.1"))],
+            NO_EDIT,
             "PLB304",
             "the next Service will wait",
         ),
         (
             "one that waits for a full group",
             vec![
-                old_group("default", "v2", &local_pool_spec("10.0.0.1")),
+                legacy_service_group("default", "v2", &local_pool_spec("10.0.0.1")),
                 service_with_status("s", "", "", ""),
             ],
-            UNCHANGED,
+            NO_EDIT,
             "PLB412",
             "default/web",
         ),
         (
             "a routed address and no routing daemon",
             vec![
-                old_group("far", "v2", REMOTE_SPEC),
+                legacy_service_group("far", "v2", REMOTE_SPEC),
                 service_with_status(
                     "s",
                     "",
@@ -512,14 +512,18 @@ fn group_problems_get_findings() {
                     &assigned_status("10.9.0.1", "far", "Remote"),
                 ),
             ],
-            UNCHANGED,
+            NO_EDIT,
             "PLB306",
             "no agent finds a routing daemon on its node",
         ),
         (
             "a group that was edited while Services had its addresses",
-            vec![old_group("default", "v2", &local_pool_spec("10.0.0.5-10.0.0.9"))],
-            UNCHANGED,
+            vec![legacy_service_group(
+                "default",
+                "v2",
+                &local_pool_spec("10.0.0.5-10.0.0.9"),
+            )],
+            NO_EDIT,
             "PLB307",
             "1 Service keeps an address outside of its ranges (10.0.0.1 default/web)",
         ),
@@ -533,25 +537,25 @@ fn group_problems_get_findings() {
                     lastTransitionTime: '2026-01-01T11:00:00Z'}]}}"
                     .to_owned(),
             ],
-            UNCHANGED,
+            NO_EDIT,
             "PLB309",
             "02:00:00:00:00:01 has 10.0.0.7",
         ),
         (
             "a namespace with two groups of its own",
             vec![
-                old_group(
+                legacy_service_group(
                     "one",
                     "v2",
                     "{namespaces: [default], local: {v4pool: {pool: 10.0.1.1, subnet: 10.0.0.0/16}}}",
                 ),
-                old_group(
+                legacy_service_group(
                     "two",
                     "v2",
                     "{namespaces: [default], local: {v4pool: {pool: 10.0.1.2, subnet: 10.0.0.0/16}}}",
                 ),
             ],
-            UNCHANGED,
+            NO_EDIT,
             "PLB310",
             "use \"default\"",
         ),
@@ -569,7 +573,7 @@ fn unmet_requests_get_findings() {
                 "",
                 "",
             )],
-            UNCHANGED,
+            NO_EDIT,
             "PLB413",
             "IPv6",
         ),
@@ -581,14 +585,14 @@ fn unmet_requests_get_findings() {
                 "",
                 &assigned_status("10.0.0.1", "default", "Local").replace("reason: Assigned", "reason: Incomplete"),
             )],
-            UNCHANGED,
+            NO_EDIT,
             "PLB422",
             "has only some of the addresses that it asks for",
         ),
         (
             "a group that is for other namespaces",
             vec![
-                old_group(
+                legacy_service_group(
                     "shops",
                     "v2",
                     "{namespaces: [shop], enforceNamespaces: true, local: {v4pool: {pool: 10.0.1.1, \
@@ -596,14 +600,14 @@ fn unmet_requests_get_findings() {
                 ),
                 service_with_status("s", "", "purelb.io/service-group: shops", ""),
             ],
-            UNCHANGED,
+            NO_EDIT,
             "PLB416",
             "shops",
         ),
         (
             "a provider that does not answer",
             vec![
-                old_group("elsewhere", "v2", "{external: {announce: local, provider: ipam}}"),
+                legacy_service_group("elsewhere", "v2", "{external: {announce: local, provider: ipam}}"),
                 service_with_status(
                     "s",
                     "",
@@ -612,7 +616,7 @@ fn unmet_requests_get_findings() {
                      message: ipam does not answer, lastTransitionTime: '2026-01-01T11:00:00Z'}]",
                 ),
             ],
-            UNCHANGED,
+            NO_EDIT,
             "PLB417",
             "ipam does not answer",
         ),
@@ -624,7 +628,7 @@ fn unmet_requests_get_findings() {
                 "purelb.io/multi-pool: 'true', purelb.io/allow-shared-ip: x",
                 "",
             )],
-            UNCHANGED,
+            NO_EDIT,
             "PLB418",
             "multi-pool",
         ),
@@ -637,7 +641,7 @@ fn unreachable_vips_get_findings() {
         (
             "an address that no router hears of",
             vec![
-                old_group("far", "v2", REMOTE_SPEC),
+                legacy_service_group("far", "v2", REMOTE_SPEC),
                 service_with_status(
                     "s",
                     "",
@@ -652,7 +656,7 @@ fn unreachable_vips_get_findings() {
         (
             "one that some nodes do not advertise",
             vec![
-                old_group("far", "v2", REMOTE_SPEC),
+                legacy_service_group("far", "v2", REMOTE_SPEC),
                 service_with_status(
                     "s",
                     "",

@@ -1,7 +1,7 @@
 //! `top` on a test terminal: its screen and its keys.
 
 use kubectl_purelb::dashboard::build_dashboard;
-use kubectl_purelb::top::{KeyAction, TopScreen, run_action};
+use kubectl_purelb::top::{KeyAction, TopScreen, run_key_action};
 use kubectl_purelb::view::ClusterView;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -123,7 +123,7 @@ fn popup_stays_until_key_closes_it() {
     let mut top = TopScreen::default();
     top.set_data(build_dashboard(&view, "prod-7"));
 
-    let (title, text) = run_action(&view, &KeyAction::Explain("10.0.0.1".to_owned()), "default");
+    let (title, text) = run_key_action(&view, &KeyAction::Explain("10.0.0.1".to_owned()), "default");
     top.show_popup(&title, text);
     let output = draw_screen(&mut top, 120, 24);
     assert!(
@@ -137,12 +137,12 @@ fn popup_stays_until_key_closes_it() {
     assert_eq!(press_key(&mut top, KeyCode::Char('q')), None);
     assert!(!draw_screen(&mut top, 120, 24).contains("explain 10.0.0.1"));
 
-    let (_, text) = run_action(&view, &KeyAction::SimulateDrain("a".to_owned()), "default");
+    let (_, text) = run_key_action(&view, &KeyAction::SimulateDrain("a".to_owned()), "default");
     assert!(
         text.contains("if a fails:") && text.contains("all its addresses remain announced"),
         "{text}"
     );
-    let (_, text) = run_action(&view, &KeyAction::Explain("nothing".to_owned()), "default");
+    let (_, text) = run_key_action(&view, &KeyAction::Explain("nothing".to_owned()), "default");
     assert!(text.contains("there is no Service"), "{text}");
 }
 

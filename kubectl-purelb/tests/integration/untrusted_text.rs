@@ -13,11 +13,11 @@ use crate::fixtures::{cluster_from, is_sanitized, objects_with};
 
 /// JSON pointers to the strings of an object that ordinary users or a compromised node can write.
 fn string_pointers(object: &Value) -> Vec<String> {
-    fn walk(pointer: &str, value: &Value, pointers: &mut Vec<String>) {
+    fn collect_pointers(pointer: &str, value: &Value, pointers: &mut Vec<String>) {
         match value {
             Value::Object(fields) => {
                 for (key, value) in fields {
-                    walk(
+                    collect_pointers(
                         &format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1")),
                         value,
                         pointers,
@@ -26,7 +26,7 @@ fn string_pointers(object: &Value) -> Vec<String> {
             }
             Value::Array(items) => {
                 for (index, value) in items.iter().enumerate() {
-                    walk(&format!("{pointer}/{index}"), value, pointers);
+                    collect_pointers(&format!("{pointer}/{index}"), value, pointers);
                 }
             }
             Value::String(_) => pointers.push(pointer.to_owned()),
@@ -45,7 +45,7 @@ fn string_pointers(object: &Value) -> Vec<String> {
         "/endpoints",
     ] {
         if let Some(value) = object.pointer(part) {
-            walk(part, value, &mut pointers);
+            collect_pointers(part, value, &mut pointers);
         }
     }
 

@@ -91,7 +91,7 @@ impl ConflictProber {
     ) {
         self.upcoming_probe_at = None;
         if last_sync.config.detects_conflicts {
-            let (due, recheck_in) = self.detector.due_upcoming_probes(ctx.now.uptime, upcoming);
+            let (due, recheck_in) = self.detector.due_preprobes(ctx.now.uptime, upcoming);
             self.upcoming_probe_at = recheck_in.map(|wait| ctx.now.uptime + wait);
             start_probe(ctx, due, BTreeMap::new(), last_sync, effects);
         }
@@ -115,7 +115,10 @@ impl ConflictProber {
         let mut macs = last_sync.nodes.candidates.values().flat_map(|node| node.macs.values());
         let is_foreign = is_local_vip && macs.all(|node_mac| *node_mac != mac);
 
-        if last_sync.config.detects_conflicts && is_foreign && self.detector.record_claim(ctx.now.uptime, address) {
+        if last_sync.config.detects_conflicts
+            && is_foreign
+            && self.detector.record_foreign_claim(ctx.now.uptime, address)
+        {
             start_probe(ctx, vec![address], BTreeMap::from([(ip, mac)]), last_sync, effects);
         }
     }

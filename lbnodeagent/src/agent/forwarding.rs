@@ -8,7 +8,7 @@ use std::time::Duration;
 use crds::lbnode::{ForwardingReason, ForwardingStatus};
 use crds::{Family, ServiceKey};
 use decisions::placement::config::NodeConfig;
-use decisions::placement::endpoint_slice::{NodeId, SliceEndpoints};
+use decisions::placement::endpoint_slice::{NodeNameHash, SliceEndpoints};
 use decisions::placement::plan::{self, ForwardingMode, ManagedService, Placement};
 use decisions::placement::scope::ReconcileScope;
 use ipnet::IpNet;
@@ -50,13 +50,13 @@ impl ForwardingController {
             forwarder.has_table() && ctx.job_results.has_proxy_rules == Some(true) && !self.is_proxy_replaced;
         ForwardingFlags {
             has_table: forwarder.has_table(),
-            reaches_pods: sees_packets && forwarder.has_room() && !forwarder.is_helper_hold_active(),
+            reaches_pods: sees_packets && forwarder.has_room() && !forwarder.has_recent_ct_helper(),
             has_forwarding_failed: forwarder.has_recent_failure(),
         }
     }
 
     /// Whether this node forwards new connections in mode Auto.
-    fn has_evidence(&self, ctx: &Context) -> bool {
+    fn is_auto_mode_active(&self, ctx: &Context) -> bool {
         !self.lacks_kube_proxy(ctx) && self.forwarder.failure().is_none()
     }
 
@@ -135,9 +135,9 @@ impl ForwardingController {
     }
 
     fn update_vips(&mut self, ctx: &Context, scope: &ReconcileScope, placements: &BTreeMap<IpAddr, Placement>) {
-        let mut finder = PortFinder {
+        let mut finder = ServedPortFinder {
             ctx,
-            has_evidence: self.has_evidence(ctx),
+            is_auto_mode_active: self.is_auto_mode_active(ctx),
             subnets: None,
             eligible: BTreeMap::new(),
         };
@@ -293,22 +293,22 @@ fn dead_timeout(ctx: &Context) -> Duration {
 }
 
 /// Finds the ports of VIPs. The nodes that could announce an address are found once for all VIPs of a group and subnet.
-struct PortFinder<'a> {
+struct ServedPortFinder<'a> {
     ctx: &'a Context,
-    has_evidence: bool,
+    is_auto_mode_active: bool,
     /// The subnets of this node and its peers.
     subnets: Option<BTreeSet<IpNet>>,
-    eligible: BTreeMap<EligibilityKey<'a>, BTreeSet<NodeId>>,
+    eligible: BTreeMap<EligibilityKey<'a>, BTreeSet<NodeNameHash>>,
 }
 
 /// The subnets that contain a VIP, its group, and the VIP itself if it has outlasted its group with a selector.
 type EligibilityKey<'a> = (Vec<IpNet>, Option<&'a str>, Option<IpAddr>);
 
-impl<'a> PortFinder<'a> {
+impl<'a> ServedPortFinder<'a> {
     /// The ports of a VIP, each with the nodes that serve it.
     fn served_ports(&mut self, peers: &PeerList, vip: IpAddr) -> Vec<ServedPort<'a>> {
-        let (cluster, has_evidence) = (&self.ctx.cluster, self.has_evidence);
-        let local_node = NodeId::from_name(self.ctx.node_name());
+        let (cluster, is_auto_mode_active) = (&self.ctx.cluster, self.is_auto_mode_active);
+        let local_node = NodeNameHash::from_name(self.ctx.node_name());
 
         let mut served = Vec::new();
         for (key, service) in cluster.managed_services().services_with_vip(vip) {
@@ -317,7 +317,7 @@ impl<'a> PortFinder<'a> {
                 local_node,
                 mode: ForwardingMode::for_service(cluster.groups(), service),
                 eligible: self.eligible_nodes(peers, service, vip),
-                has_evidence,
+                is_auto_mode_active,
             };
             let slices: Vec<&SliceEndpoints> = cluster.endpoints(key).collect();
             served.extend(ports::served_ports(service, &slices, &context));
@@ -331,9 +331,14 @@ impl<'a> PortFinder<'a> {
     }
 
     /// The nodes that the group selects: those with the VIP's subnet, or all if it is routed.
-    fn eligible_nodes(&mut self, peers: &PeerList, service: &'a ManagedService, vip: IpAddr) -> &BTreeSet<NodeId> {
+    fn eligible_nodes(
+        &mut self,
+        peers: &PeerList,
+        service: &'a ManagedService,
+        vip: IpAddr,
+    ) -> &BTreeSet<NodeNameHash> {
         let groups = self.ctx.cluster.groups();
-        let group = plan::group_of(groups, service, vip);
+        let group = plan::selecting_group(groups, service, vip);
         let selector = plan::fallback_selector(groups, service, vip);
         let local_subnets = || peers.local().subnets.keys();
         let subnets = self.subnets.get_or_insert_with(|| {

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use decisions::placement::plan::{Candidate, Placement, VipPlan};
+use decisions::placement::plan::{CandidateNode, Placement, VipPlan};
 
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
@@ -18,7 +18,7 @@ use crate::vips::neighbor::frame::Mac;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Added for each VIP, which limits the probes to 100 frames a second on average.
-const INTERVAL_PER_VIP: Duration = Duration::from_millis(30);
+const PROBE_INTERVAL_PER_VIP: Duration = Duration::from_millis(30);
 
 /// Hosts that answer for the VIPs of an isolated node.
 #[derive(Debug, Default)]
@@ -45,11 +45,11 @@ impl IsolatedVips {
     }
 
     /// Updates the families in which this node is isolated. It keeps the VIPs of `plan` until a probe is answered.
-    pub(super) fn set_families(
+    pub(super) fn set_isolated_families(
         &mut self,
         families: &BTreeSet<Family>,
         plan: &VipPlan,
-        nodes: &BTreeMap<String, Candidate>,
+        nodes: &BTreeMap<String, CandidateNode>,
     ) {
         if families.is_empty() {
             self.node_macs.clear();
@@ -107,7 +107,7 @@ impl IsolatedVips {
     ) {
         let mut targets = self.pending_targets.take().unwrap_or_default();
         let count = u32::try_from(targets.len()).unwrap_or(u32::MAX);
-        self.next_probe_at = now + PROBE_INTERVAL + INTERVAL_PER_VIP.saturating_mul(count);
+        self.next_probe_at = now + PROBE_INTERVAL + PROBE_INTERVAL_PER_VIP.saturating_mul(count);
         targets.retain(|target| self.families.contains(&Family::of(target.ip)));
 
         let contested_before = std::mem::take(&mut self.contested);
@@ -160,9 +160,9 @@ mod tests {
         let mut plan = VipPlan::default();
         plan.placements
             .extend(is_owner.then_some((VIP, Placement::Local(placed))));
-        let other = Candidate {
+        let other = CandidateNode {
             macs: [([192, 0, 2, 2].into(), HIGHER_MAC)].into(),
-            ..Candidate::default()
+            ..CandidateNode::default()
         };
         let target = AnnounceTarget {
             link: 2,
@@ -171,7 +171,7 @@ mod tests {
             is_router: false,
         };
         let mut isolated = IsolatedVips::default();
-        isolated.set_families(&[Family::V4].into(), &plan, &[("other".to_owned(), other)].into());
+        isolated.set_isolated_families(&[Family::V4].into(), &plan, &[("other".to_owned(), other)].into());
 
         let mut history = vec![isolated.uncontested().contains(&VIP)];
         for answer in answers {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use decisions::placement::config::NodeConfig;
-use decisions::placement::plan::AddressUser;
+use decisions::placement::plan::ReservedBy;
 use decisions::placement::scope::LinkAddress;
 
 use super::peers::CandidateSet;
@@ -19,7 +19,7 @@ pub(super) struct LastFullSync {
     pub(super) kernel: KernelSnapshot,
     pub(super) nodes: CandidateSet,
     /// Addresses that no Service may have.
-    pub(super) reserved: BTreeMap<IpAddr, AddressUser>,
+    pub(super) reserved: BTreeMap<IpAddr, ReservedBy>,
 }
 
 impl LastFullSync {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use decisions::placement::plan::{Candidate, MemberState, Placement, VipPlan};
+use decisions::placement::plan::{CandidateNode, MemberState, Placement, VipPlan};
 use decisions::placement::scope::{LinkAddress, ReconcileScope};
 use k8s_openapi::jiff::SignedDuration;
 
@@ -30,7 +30,7 @@ pub(super) struct Takeover {
 
 impl Takeover {
     /// `candidate` is the previous owner, if it still is one.
-    fn new(ctx: &Context, previous_owner: &str, candidate: Option<&Candidate>, (link, ip): LinkAddress) -> Self {
+    fn new(ctx: &Context, previous_owner: &str, candidate: Option<&CandidateNode>, (link, ip): LinkAddress) -> Self {
         let address = candidate.and_then(|candidate| candidate.address_in_subnet_of(ip));
         let node = previous_owner.to_owned();
         let target = address.map(|address| ProbeTarget { node, link, address });
@@ -50,7 +50,7 @@ impl Takeover {
     }
 
     /// How long the previous owner has been silent, if that is the cause.
-    pub(super) fn silence(&self, ctx: &Context) -> Option<Duration> {
+    pub(super) fn owner_silent_for(&self, ctx: &Context) -> Option<Duration> {
         let target = self.target.as_ref().filter(|_| self.cause == TakeoverCause::Silent)?;
         Some(ctx.now.uptime.saturating_sub(*ctx.peer_view.last_seen.get(target)?))
     }
@@ -82,7 +82,7 @@ impl OwnerTracker {
         &mut self,
         ctx: &Context,
         plan: &VipPlan,
-        candidates: &BTreeMap<String, Candidate>,
+        candidates: &BTreeMap<String, CandidateNode>,
         scope: &ReconcileScope,
         history: &AnnouncementHistory,
         effects: &mut EffectQueue,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use decisions::placement::config::NodeConfig;
-use decisions::placement::plan::{self, Candidate};
+use decisions::placement::plan::{self, CandidateNode};
 use decisions::placement::problem::NodeProblem;
 use ipnet::IpNet;
 
@@ -95,7 +95,7 @@ pub(super) struct ElectionParticipation {
 pub(super) struct LocalMember {
     /// The metadata for the members. They get it once this node holds its addresses.
     pub(super) meta: NodeMeta,
-    pub(super) candidate: Candidate,
+    pub(super) candidate: CandidateNode,
     /// The subnets of this node, also while it does not take part.
     pub(super) subnets: BTreeSet<IpNet>,
     /// Whether this node has just begun to take part, as others may have.
@@ -127,7 +127,7 @@ impl ElectionParticipation {
 
         let uptime = ctx.now.uptime;
         let (members, refusal) = (ctx.peer_view.live_members.len(), ctx.peer_view.join_refusal);
-        let unadopted = ctx.cluster.unrecorded_count();
+        let unadopted = ctx.cluster.pending_adoption_count();
         if !self.has_joined {
             let has_active_peer = || {
                 let mut peers = ctx.other_members().map(|peer| &peer.meta);
@@ -196,7 +196,8 @@ impl ElectionParticipation {
             subnets: offered,
             generation: self.generation,
             is_drained: ctx.cluster.is_excluded(ctx.node_name()),
-            has_proxy_rules: ctx.job_results.has_proxy_rules == Some(true) && !kube_proxy::is_replaced(answer, kernel),
+            has_proxy_rules: ctx.job_results.has_proxy_rules == Some(true)
+                && !kube_proxy::has_leftover_rules(answer, kernel),
             is_proxy_healthy: answer.is_some_and(ProxyProbeResult::is_healthy),
             reads_selectors: true,
             answers_probes: true,
@@ -211,10 +212,10 @@ impl ElectionParticipation {
             false
         };
 
-        let candidate = Candidate {
+        let candidate = CandidateNode {
             addresses: meta.subnets.clone(),
             is_withdrawn: meta.is_drained || !can_serve,
-            ..Candidate::default()
+            ..CandidateNode::default()
         };
         Some(LocalMember {
             meta,

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crds::Family;
 use decisions::placement::config::NodeConfig;
-use decisions::placement::plan::{self, Candidate, VipPlan};
+use decisions::placement::plan::{self, CandidateNode, VipPlan};
 use decisions::placement::scope::ReconcileScope;
 use ipnet::IpNet;
 
@@ -18,7 +18,7 @@ use crate::liveness::candidates::DepartedMembers;
 use crate::liveness::detector::{PeerState, ProbeAssignment, ProbeMode, ProbeTarget, ProbeTargets};
 use crate::liveness::isolation::{ContactEvidence, GossipRxMonitor, IsolationAction, IsolationTracker};
 use crate::liveness::link_damping::{LinkDamper, PeerPresence};
-use crate::liveness::members::NodeAddresses;
+use crate::liveness::members::KnownAddresses;
 use crate::liveness::probe_assignment;
 use crate::report::metrics::gauge_value;
 use crate::vips::kernel::KernelSnapshot;
@@ -26,7 +26,7 @@ use crate::vips::kernel::KernelSnapshot;
 /// Evaluates the other nodes from gossip, the failure detector and the API server.
 #[derive(Debug, Default)]
 pub(super) struct PeerTracker {
-    node_addresses: NodeAddresses,
+    node_addresses: KnownAddresses,
     departed: DepartedMembers,
     link_damper: LinkDamper,
     /// Members that answer gossip but not the failure detector.
@@ -49,7 +49,7 @@ pub(super) struct PeerTracker {
 #[derive(Debug)]
 pub(super) struct CandidateSet {
     /// All nodes that may announce VIPs, this one included.
-    pub(super) candidates: BTreeMap<String, Candidate>,
+    pub(super) candidates: BTreeMap<String, CandidateNode>,
     /// Families in which this node is isolated and yields its local VIPs to other hosts.
     pub(super) isolated_families: BTreeSet<Family>,
     /// Families in which nodes probe each other continuously.
@@ -101,7 +101,7 @@ impl PeerTracker {
     }
 
     /// The other nodes that may announce VIPs. `is_newcomer` says whether this node has just joined the elections.
-    pub(super) fn peer_candidates(&mut self, ctx: &Context, is_newcomer: bool) -> BTreeMap<String, Candidate> {
+    pub(super) fn peer_candidates(&mut self, ctx: &Context, is_newcomer: bool) -> BTreeMap<String, CandidateNode> {
         let (members, states) = (&ctx.peer_view.live_members, &ctx.peer_view.peer_states);
         self.departed
             .update_candidates(ctx.now.uptime, ctx.node_name(), is_newcomer, members, states)
@@ -166,7 +166,7 @@ impl PeerTracker {
         let (members, states) = (&ctx.peer_view.live_members, &mut ctx.peer_view.peer_states);
         let review = self
             .blocked_peers
-            .review_states(ctx.now.uptime, members, states, is_continuous);
+            .review_peer_states(ctx.now.uptime, members, states, is_continuous);
 
         if let Some(wait) = review.recheck_in {
             effects.requeue_all(ctx.now.uptime + wait);
@@ -223,7 +223,12 @@ impl PeerTracker {
         }
     }
 
-    fn update_metrics(&self, ctx: &Context, local_subnets: &BTreeSet<IpNet>, candidates: &BTreeMap<String, Candidate>) {
+    fn update_metrics(
+        &self,
+        ctx: &Context,
+        local_subnets: &BTreeSet<IpNet>,
+        candidates: &BTreeMap<String, CandidateNode>,
+    ) {
         let all_subnets = candidates.values().flat_map(|candidate| &candidate.addresses);
         let configs = self.assignment.values();
         let continuous = configs.filter(|config| config.mode == ProbeMode::Continuous);

@@ -39,14 +39,14 @@ impl PortFilterController {
     }
 
     /// Reads the `externalIPs` of a Service of another type.
-    pub(super) fn apply_other_event(
+    pub(super) fn apply_non_lb_event(
         &mut self,
         ctx: &Context,
         event: &Event<ExternalIpService>,
         effects: &mut EffectQueue,
     ) {
         let was_synced = self.other_services.is_synced();
-        requeue_vips(ctx, self.other_services.apply_other_event(event), effects);
+        requeue_vips(ctx, self.other_services.apply_non_lb_event(event), effects);
         if self.other_services.is_synced() != was_synced {
             effects.requeue_all(ctx.now.uptime);
         }

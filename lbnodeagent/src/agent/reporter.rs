@@ -154,7 +154,7 @@ impl NodeReporter {
         }
 
         for ((ip, key), cause) in &decision.unreachable_pods {
-            let warning = notices::pods_out_of_reach(ctx.node_name(), *ip, *cause);
+            let warning = notices::pods_unreachable(ctx.node_name(), *ip, *cause);
             self.warn_service_once(ctx, key, *ip, warning, effects);
         }
 
@@ -292,7 +292,7 @@ impl NodeReporter {
         started_at: Duration,
     ) {
         for (ip, takeover) in takeovers {
-            let silence = takeover.silence(ctx);
+            let silence = takeover.owner_silent_for(ctx);
             let time = silence.unwrap_or(ctx.now.uptime.saturating_sub(started_at));
             let (from, cause) = (&takeover.previous_owner, takeover.cause.name());
             let milliseconds = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -370,7 +370,7 @@ fn emit_announcing_events(
 
     let reason = takeover.map(|takeover| TakeoverReason {
         cause: takeover.cause,
-        silence: takeover.silence(ctx),
+        silence: takeover.owner_silent_for(ctx),
     });
     for notice in notices::announcing_local(node, ip, interface, previous_owner.map(|owner| (owner, reason))) {
         effects.emit_event(&service, notice);

@@ -111,7 +111,7 @@ impl Agent {
         has_peers: bool,
     ) -> Vec<KernelAddress> {
         // An agent that stops before its first election has the addresses that the previous agent left.
-        if !self.ctx.cluster.is_ready() {
+        if !self.ctx.cluster.is_synced() {
             return if has_peers { Vec::new() } else { managed.to_vec() };
         }
 

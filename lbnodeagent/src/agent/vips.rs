@@ -10,7 +10,7 @@ use crds::servicegroup::Group;
 use crds::{Family, ServiceKey};
 use decisions::placement::config::NodeConfig;
 use decisions::placement::election::ElectionCache;
-use decisions::placement::plan::{self, AddressUser, Candidate, Placement, PlanInput, UnreachableReason, VipPlan};
+use decisions::placement::plan::{self, CandidateNode, Placement, PlanInput, ReservedBy, UnreachableReason, VipPlan};
 use decisions::placement::scope::{LinkAddress, ReconcileScope};
 use smol_str::SmolStr;
 
@@ -31,7 +31,7 @@ use crate::vips::neighbor::frame::Mac;
 
 /// Time that an address stays after another node has won it. The winner adds and announces it first, so that a planned
 /// move loses no packets.
-const LINGER_TIME: Duration = Duration::from_millis(500);
+const LOST_VIP_REMOVAL_DELAY: Duration = Duration::from_millis(500);
 /// Limit of the backoff for changes that the kernel refuses.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -177,7 +177,7 @@ impl VipPlanner {
             !is_primary && services.has_vip(address.ip)
         };
 
-        kernel.adopt(is_leftover);
+        kernel.adopt_unmarked(is_leftover);
         for address in kernel.managed_addresses().filter(|address| address.is_adopted) {
             let interface = link_names.get(&address.link);
             tracing::info!(address = %address.ip, interface, "found an address of another load balancer: taken over");
@@ -190,7 +190,7 @@ impl VipPlanner {
         ctx: &Context,
         kernel: &KernelSnapshot,
         config: &NodeConfig,
-        peers: &BTreeMap<String, Candidate>,
+        peers: &BTreeMap<String, CandidateNode>,
     ) {
         let reserved = ctx.cluster.reserved_addresses();
         let plan = self.plan_among_peers(ctx, (kernel, config), peers, &reserved, plan::plan_all);
@@ -203,12 +203,12 @@ impl VipPlanner {
         &self,
         ctx: &Context,
         (kernel, config): (&KernelSnapshot, &NodeConfig),
-        peers: &BTreeMap<String, Candidate>,
-        reserved: &BTreeMap<IpAddr, AddressUser>,
+        peers: &BTreeMap<String, CandidateNode>,
+        reserved: &BTreeMap<IpAddr, ReservedBy>,
         planner: impl FnOnce(&PlanInput<'_>) -> T,
     ) -> T {
         planner(&PlanInput {
-            node: ctx.node_name(),
+            local_node: ctx.node_name(),
             services: ctx.cluster.managed_services(),
             groups: ctx.cluster.groups(),
             candidates: peers,
@@ -233,21 +233,21 @@ impl VipPlanner {
         ctx: &Context,
         kernel: &KernelSnapshot,
         nodes: &CandidateSet,
-    ) -> BTreeMap<IpAddr, AddressUser> {
+    ) -> BTreeMap<IpAddr, ReservedBy> {
         self.election.set_nodes(nodes.candidates.keys());
         self.isolated
-            .set_families(&nodes.isolated_families, &self.plan, &nodes.candidates);
+            .set_isolated_families(&nodes.isolated_families, &self.plan, &nodes.candidates);
 
         let cluster = &ctx.cluster;
         let local_addresses = kernel.foreign_addresses();
         let members = ctx.peer_view.live_members.values().map(|member| member.addr.ip());
         let node_ips = cluster.listed_node_addresses().map(|(_, ip)| ip).chain(members);
         let node_ips = node_ips.filter(|ip| !cluster.managed_services().has_vip(*ip) || local_addresses.contains(ip));
-        let mut reserved: BTreeMap<IpAddr, AddressUser> = node_ips.map(|ip| (ip, AddressUser::Node)).collect();
+        let mut reserved: BTreeMap<IpAddr, ReservedBy> = node_ips.map(|ip| (ip, ReservedBy::Node)).collect();
 
         let configured = ctx.settings.api_server.filter(|ip| !cluster.is_announced(*ip));
         let api_servers = cluster.api_server_addresses().chain(configured);
-        reserved.extend(api_servers.map(|ip| (ip, AddressUser::ApiServer)));
+        reserved.extend(api_servers.map(|ip| (ip, ReservedBy::ApiServer)));
         reserved
     }
 
@@ -255,7 +255,7 @@ impl VipPlanner {
 
     pub(super) fn plan_input<'a>(&'a self, ctx: &'a Context, last_sync: &'a LastFullSync) -> PlanInput<'a> {
         PlanInput {
-            node: ctx.node_name(),
+            local_node: ctx.node_name(),
             services: ctx.cluster.managed_services(),
             groups: ctx.cluster.groups(),
             candidates: &last_sync.nodes.candidates,
@@ -301,7 +301,7 @@ impl VipPlanner {
 
         let mut desired = plan.addresses();
         let lingered = self.lingering.keys().copied().collect();
-        self.keep_lingering(now, &plan, &last_sync.kernel, &mut desired, &scope, effects);
+        self.delay_lost_vip_removal(now, &plan, &last_sync.kernel, &mut desired, &scope, effects);
         let existing = last_sync.kernel.managed_addresses().filter(|_| !self.has_planned);
         let adopted = existing.map(|address| (address.link, address.ip)).collect();
         self.has_planned = true;
@@ -327,8 +327,8 @@ impl VipPlanner {
         (decision, changes)
     }
 
-    /// Keeps addresses that another node has won for [`LINGER_TIME`], until that node has announced them.
-    fn keep_lingering(
+    /// Keeps addresses that another node has won for [`LOST_VIP_REMOVAL_DELAY`], until that node has announced them.
+    fn delay_lost_vip_removal(
         &mut self,
         now: Duration,
         plan: &VipPlan,
@@ -349,7 +349,10 @@ impl VipPlanner {
             if wanted.contains(&link_address) {
                 continue;
             }
-            let until = *self.lingering.get(&link_address).unwrap_or(&(now + LINGER_TIME));
+            let until = *self
+                .lingering
+                .get(&link_address)
+                .unwrap_or(&(now + LOST_VIP_REMOVAL_DELAY));
             lingering.insert(link_address, until);
             if until > now {
                 desired.insert(VipAddress::from_kernel(address));
@@ -496,7 +499,7 @@ impl VipPlanner {
                 (AddressChange::Add(_), Ok(Some(AddOutcome::New | AddOutcome::Replaced))) => {
                     metrics.additions.inc();
                     if was_announced {
-                        metrics.record_correction("restored");
+                        metrics.count_kernel_repair("restored");
                     }
                 }
                 (AddressChange::Refresh(_), Ok(_)) => _ = metrics.renewals.inc(),
@@ -504,7 +507,7 @@ impl VipPlanner {
                 (AddressChange::Remove { .. }, Ok(_)) => {
                     metrics.withdrawals.inc();
                     if !was_announced && !self.owners.has_owner(ip) {
-                        metrics.record_correction("leftover");
+                        metrics.count_kernel_repair("leftover");
                     }
                 }
                 _ => {}
@@ -549,7 +552,7 @@ impl VipPlanner {
     pub(super) fn probe_upcoming_if_due(&mut self, ctx: &Context, last_sync: &LastFullSync, effects: &mut EffectQueue) {
         if self.conflicts.next_deadline().is_some_and(|at| at <= ctx.now.uptime) {
             let is_enabled = last_sync.config.detects_conflicts;
-            let upcoming = is_enabled.then(|| plan::upcoming_addresses(&self.plan_input(ctx, last_sync)));
+            let upcoming = is_enabled.then(|| plan::addresses_to_preprobe(&self.plan_input(ctx, last_sync)));
             let upcoming = upcoming.unwrap_or_default();
             self.conflicts.probe_upcoming(ctx, &upcoming, last_sync, effects);
         }
@@ -585,7 +588,7 @@ impl VipPlanner {
         &self,
         ctx: &Context,
         (kernel, config): (&KernelSnapshot, &NodeConfig),
-        peers: &BTreeMap<String, Candidate>,
+        peers: &BTreeMap<String, CandidateNode>,
         addresses: &[KernelAddress],
     ) -> Vec<KernelAddress> {
         let find_orphans = |input: &PlanInput<'_>| plan::vips_without_successor(input, addresses);

@@ -37,8 +37,8 @@ const MIN_LIVE_PODS: usize = 4;
 const MAX_BYPASSED_PORTS: usize = 1_000;
 /// Entries of all Services in the kernel, and of one Service. Each live or dead Pod of a port is one entry. The kernel
 /// charges the agent about 130 bytes for each, and twice that while the table is replaced.
-const MAX_ENTRIES: usize = 1 << 17;
-const MAX_ENTRIES_PER_SERVICE: usize = MAX_ENTRIES / 8;
+const MAX_POD_ENTRIES: usize = 1 << 17;
+const MAX_ENTRIES_PER_SERVICE: usize = MAX_POD_ENTRIES / 8;
 
 pub type PodAddress = (IpAddr, u16);
 
@@ -203,7 +203,12 @@ impl PodBypass {
         let desired = match service {
             Some(service) if !self.dead.nodes.is_empty() => {
                 let slices: Vec<&SliceEndpoints> = slices.collect();
-                ports_to_bypass(service, &slices, &self.dead, MAX_ENTRIES.saturating_sub(other_entries))
+                ports_to_bypass(
+                    service,
+                    &slices,
+                    &self.dead,
+                    MAX_POD_ENTRIES.saturating_sub(other_entries),
+                )
             }
             _ => BypassedPorts::new(),
         };

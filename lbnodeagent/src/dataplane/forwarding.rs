@@ -48,13 +48,13 @@ const RENEW_INTERVAL_AFTER_REPAIR: Duration = Duration::from_secs(40);
 /// Pause after the kernel has rejected an update.
 const RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// Pause after an update that could not be made yet.
-const DEFER_INTERVAL: Duration = Duration::from_secs(1);
+const DEFERRED_UPDATE_DELAY: Duration = Duration::from_secs(1);
 /// Time between checks of the table, its counters and the hops.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which probes use the next VIP.
 const PROBE_TARGET_INTERVAL: Duration = Duration::from_secs(3);
 /// How long addresses with the policy Local follow their Pods after a connection had a conntrack helper.
-const HELPER_HOLD_DOWN: Duration = Duration::from_hours(24);
+const CT_HELPER_HOLD_DOWN: Duration = Duration::from_hours(24);
 
 /// A change of the kernel's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -195,7 +195,7 @@ impl Forwarder {
     }
 
     /// Whether a connection with a conntrack helper has recently needed its address on a node with a Pod.
-    pub(crate) const fn is_helper_hold_active(&self) -> bool {
+    pub(crate) const fn has_recent_ct_helper(&self) -> bool {
         self.helper_hold_until.is_some()
     }
 
@@ -277,12 +277,13 @@ impl Forwarder {
 
         self.helper_hold_until.take_if(|until| *until <= now);
         if counts.get(FlowCounter::WithHelper) > 0 {
-            self.helper_hold_until = Some(now + HELPER_HOLD_DOWN);
+            self.helper_hold_until = Some(now + CT_HELPER_HOLD_DOWN);
         }
 
         // New UDP flows must not wait for answers that a firewall drops.
         let are_searches_lost = counts.get(FlowCounter::Resolved) < counts.get(FlowCounter::Searched) / 2;
-        self.vips.end_moves(if are_searches_lost { Duration::MAX } else { now });
+        self.vips
+            .expire_moves(if are_searches_lost { Duration::MAX } else { now });
         counts
     }
 
@@ -315,7 +316,7 @@ impl Forwarder {
             self.vips.record_next_hop_change(now);
         }
         if nodes.peers.iter().any(|peer| peer.node.is_leaving && !peer.seems_dead) {
-            self.vips.shorten_moves(now);
+            self.vips.shorten_move_timeouts(now);
         }
         if have_peers_changed {
             let is_known = |number| nodes.peers.iter().any(|peer| peer.number == number);
@@ -375,7 +376,7 @@ impl Forwarder {
     /// Records that the last update could not be made yet. A later step retries it.
     pub(crate) fn record_deferred(&mut self, now: Duration) {
         (self.last_applied, self.has_table) = (None, false);
-        self.paused_until = Some(now + DEFER_INTERVAL);
+        self.paused_until = Some(now + DEFERRED_UPDATE_DELAY);
     }
 
     /// Records that the kernel has rejected the last update. Returns whether it had accepted the one before.

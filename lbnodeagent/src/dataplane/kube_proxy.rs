@@ -155,7 +155,7 @@ impl ProxyRulesTracker {
 }
 
 /// Whether kube-proxy's rules are leftovers, because another proxy has replaced it. `result` is that of the last probe.
-pub fn is_replaced(result: Option<ProxyProbeResult>, kernel: &KernelSnapshot) -> bool {
+pub fn has_leftover_rules(result: Option<ProxyProbeResult>, kernel: &KernelSnapshot) -> bool {
     match result {
         Some(ProxyProbeResult::Replacement) => true,
         Some(ProxyProbeResult::Healthy | ProxyProbeResult::Unhealthy) => false,

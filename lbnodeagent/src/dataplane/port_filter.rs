@@ -250,12 +250,12 @@ impl PortFilter {
         FilterElements {
             addresses: self.vips.keys().copied().collect(),
             ports: ports.collect(),
-            nodes: self.in_table_families(self.nodes.iter()),
+            nodes: self.filter_by_family(self.nodes.iter()),
         }
     }
 
     /// The addresses of those families that have a table.
-    fn in_table_families<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) -> Vec<IpAddr> {
+    fn filter_by_family<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) -> Vec<IpAddr> {
         let families = vip_families(&self.vips);
         let addresses = addresses.copied();
         addresses.filter(|ip| families.contains(&Family::of(*ip))).collect()
@@ -274,8 +274,8 @@ impl PortFilter {
         }
 
         if let Some(previous) = stale_nodes {
-            removed.nodes = self.in_table_families(previous.difference(&self.nodes));
-            added.nodes = self.in_table_families(self.nodes.difference(&previous));
+            removed.nodes = self.filter_by_family(previous.difference(&self.nodes));
+            added.nodes = self.filter_by_family(self.nodes.difference(&previous));
         }
 
         // Both lists are empty if they are equal.

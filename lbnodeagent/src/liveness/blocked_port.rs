@@ -38,7 +38,7 @@ struct BlockedTarget {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct StateReview {
+pub struct PeerStateReview {
     /// Targets whose state the failure detector has to reset. Each silence is overruled once.
     pub overruled: Vec<ProbeTarget>,
     pub recheck_in: Option<Duration>,
@@ -47,25 +47,25 @@ pub struct StateReview {
 impl BlockedPortDetector {
     /// Overrules the states that gossip disproves. Only continuous targets are reported, so that only a few nodes
     /// report the same peer.
-    pub fn review_states(
+    pub fn review_peer_states(
         &mut self,
         now: Duration,
         members: &LiveMembers,
         states: &mut PeerStates,
         is_continuous: impl Fn(&ProbeTarget) -> bool,
-    ) -> StateReview {
-        let mut review = StateReview::default();
+    ) -> PeerStateReview {
+        let mut review = PeerStateReview::default();
         self.update_blocked(now, members, states, is_continuous, &mut review);
-        self.overrule_silences(now, members, states, &mut review);
+        self.overrule_by_gossip(now, members, states, &mut review);
         review
     }
 
-    fn overrule_silences(
+    fn overrule_by_gossip(
         &mut self,
         now: Duration,
         members: &LiveMembers,
         states: &mut PeerStates,
-        review: &mut StateReview,
+        review: &mut PeerStateReview,
     ) {
         let is_silent = |target: &ProbeTarget| states.get(target) == Some(&PeerState::Silent);
         self.silent.retain(|target, _| is_silent(target));
@@ -98,7 +98,7 @@ impl BlockedPortDetector {
         members: &LiveMembers,
         states: &PeerStates,
         is_continuous: impl Fn(&ProbeTarget) -> bool,
-        review: &mut StateReview,
+        review: &mut PeerStateReview,
     ) {
         let is_running = |node: &str| {
             let member = members.get(node);
@@ -122,7 +122,7 @@ impl BlockedPortDetector {
         }
     }
 
-    fn record_answer(&mut self, now: Duration, target: &ProbeTarget, review: &mut StateReview) {
+    fn record_answer(&mut self, now: Duration, target: &ProbeTarget, review: &mut PeerStateReview) {
         let Some(entry) = self.blocked.get_mut(target) else {
             return;
         };
@@ -139,7 +139,7 @@ impl BlockedPortDetector {
         now: Duration,
         target: &ProbeTarget,
         has_kernel_answer: bool,
-        review: &mut StateReview,
+        review: &mut PeerStateReview,
     ) {
         let entry = self.blocked.entry(target.clone()).or_insert(BlockedTarget {
             since: now,
@@ -196,7 +196,7 @@ impl BlockedPortDetector {
     }
 }
 
-impl StateReview {
+impl PeerStateReview {
     fn schedule_recheck(&mut self, wait: Duration) {
         self.recheck_in = Some(self.recheck_in.map_or(wait, |earlier| earlier.min(wait)));
     }
@@ -257,7 +257,7 @@ mod tests {
 
             let mut states: PeerStates = state.map(|state| (target("a"), state)).into_iter().collect();
             deadline = detector
-                .review_states(secs(now), members, &mut states, |_| true)
+                .review_peer_states(secs(now), members, &mut states, |_| true)
                 .recheck_in
                 .map(|wait| secs(now) + wait);
 
@@ -349,7 +349,7 @@ mod tests {
         let mut detector = BlockedPortDetector::default();
         let mut review_at = |now, state| {
             let mut states = PeerStates::from([(target("a"), state)]);
-            let review = detector.review_states(secs(now), &live_members(), &mut states, |_| true);
+            let review = detector.review_peer_states(secs(now), &live_members(), &mut states, |_| true);
             (review.overruled.len(), states[&target("a")])
         };
         let silent = PeerState::Silent;
@@ -367,10 +367,10 @@ mod tests {
 
         let members = LiveMembers::new();
         let mut states = PeerStates::from([(target("a"), silent)]);
-        let review = BlockedPortDetector::default().review_states(secs(99), &members, &mut states, |_| true);
+        let review = BlockedPortDetector::default().review_peer_states(secs(99), &members, &mut states, |_| true);
         assert_eq!(
             (review, states[&target("a")]),
-            (StateReview::default(), silent),
+            (PeerStateReview::default(), silent),
             "gossip has given it up"
         );
     }
@@ -379,7 +379,7 @@ mod tests {
     fn problem_names_peers_impact_and_remedy() {
         let mut detector = BlockedPortDetector::default();
         for now in [0, 10] {
-            detector.review_states(
+            detector.review_peer_states(
                 secs(now),
                 &live_members(),
                 &mut PeerStates::from([(target("a"), PeerState::Node)]),
@@ -397,7 +397,7 @@ mod tests {
 
         let both = [(target("a"), PeerState::Node), (target("b"), PeerState::Unheard)];
         for now in [20, 30] {
-            detector.review_states(secs(now), &live_members(), &mut PeerStates::from(both.clone()), |_| {
+            detector.review_peer_states(secs(now), &live_members(), &mut PeerStates::from(both.clone()), |_| {
                 true
             });
         }

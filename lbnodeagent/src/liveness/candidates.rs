@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use decisions::placement::plan::{Candidate, DepartureAge, MemberState};
+use decisions::placement::plan::{CandidateNode, DepartureAge, MemberState};
 
 use crate::liveness::detector::{PeerState, PeerStates};
 use crate::liveness::members::{LiveMembers, NodeMeta};
@@ -46,7 +46,7 @@ impl DepartedMembers {
         is_newcomer: bool,
         live_members: &LiveMembers,
         peer_states: &PeerStates,
-    ) -> BTreeMap<String, Candidate> {
+    ) -> BTreeMap<String, CandidateNode> {
         for record in self.members.values_mut() {
             record.departed_at.get_or_insert(now);
         }
@@ -80,7 +80,7 @@ impl DepartedMembers {
         let local_forwards = local.is_none_or(can_forward);
         let local_forwarding_failed = local.is_some_and(|meta| meta.has_forwarding_failed);
         let candidates = self.members.iter().map(|(name, record)| {
-            let candidate = Candidate {
+            let candidate = CandidateNode {
                 addresses: record.meta.subnets.clone(),
                 macs: record.meta.macs.clone(),
                 is_withdrawn: record.meta.is_leaving || record.meta.is_drained,
@@ -149,7 +149,7 @@ mod tests {
         now: Duration,
         is_newcomer: bool,
         metas: &[(&str, u64, bool)],
-    ) -> BTreeMap<String, Candidate> {
+    ) -> BTreeMap<String, CandidateNode> {
         departed.update_candidates(now, "me", is_newcomer, &live_members(metas), &PeerStates::new())
     }
 

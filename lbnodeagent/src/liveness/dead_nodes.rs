@@ -16,11 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use decisions::placement::endpoint_slice::NodeId;
+use decisions::placement::endpoint_slice::NodeNameHash;
 
 use crate::liveness::detector::{PeerState, PeerStates};
 use crate::liveness::members::LiveMembers;
-use crate::liveness::probe_assignment::ROUTED_LINK;
+use crate::liveness::probe_assignment::OFF_LINK_INDEX;
 
 /// How long a dead node must answer probes before it counts as alive without its agent.
 const RECOVERY_DELAY: Duration = Duration::from_secs(30);
@@ -28,9 +28,9 @@ const MIN_RECHECK_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeadNodes {
-    pub(crate) nodes: BTreeSet<NodeId>,
+    pub(crate) nodes: BTreeSet<NodeNameHash>,
     /// Nodes that have been dead for so long that their connections are reset.
-    pub(crate) resetting: BTreeSet<NodeId>,
+    pub(crate) resetting: BTreeSet<NodeNameHash>,
 }
 
 /// A node that may be dead.
@@ -82,7 +82,7 @@ impl DeadNodeDetector {
                 missing.insert(target.node.as_str());
                 // Kernels are not probed over routers.
                 self.silent
-                    .extend((target.link != ROUTED_LINK).then(|| target.node.clone()));
+                    .extend((target.link != OFF_LINK_INDEX).then(|| target.node.clone()));
             }
         }
 
@@ -115,7 +115,7 @@ impl DeadNodeDetector {
         let mut waits = Vec::new();
 
         for (name, suspect) in &self.suspects {
-            let id = NodeId::from_name(name);
+            let id = NodeNameHash::from_name(name);
             let has_answered = probe_result(results, name, suspect);
             if has_answered == Some(false) {
                 self.recovering.insert(name.clone(), None);
@@ -153,7 +153,7 @@ impl DeadNodeDetector {
 
     pub fn dead_names<'a>(&'a self, dead: &'a DeadNodes) -> impl Iterator<Item = &'a str> {
         let names = self.suspects.keys().map(String::as_str);
-        names.filter(|name| dead.nodes.contains(&NodeId::from_name(name)))
+        names.filter(|name| dead.nodes.contains(&NodeNameHash::from_name(name)))
     }
 }
 

@@ -19,7 +19,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-pub use addresses::NodeAddresses;
+pub use addresses::KnownAddresses;
 use admission::StreamLimiter;
 pub use counters::GossipMetrics;
 pub use decisions::placement::api_cache::PeerAddresses;
@@ -55,11 +55,19 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long [`Membership::set_meta`] waits for the change to be sent out.
 const UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 
-type GossipList = Memberlist<GossipTransport, GossipDelegate>;
+type GossipMemberlist = Memberlist<GossipTransport, GossipDelegate>;
 /// For the delegates of memberlist that the agent does not implement.
-type NoHook = VoidDelegate<SmolStr, SocketAddr>;
-type GossipDelegate =
-    CompositeDelegate<SmolStr, SocketAddr, NoHook, NoHook, ChangeNotifier, NoHook, LocalDelegate, NoHook>;
+type NoopDelegate = VoidDelegate<SmolStr, SocketAddr>;
+type GossipDelegate = CompositeDelegate<
+    SmolStr,
+    SocketAddr,
+    NoopDelegate,
+    NoopDelegate,
+    ChangeNotifier,
+    NoopDelegate,
+    LocalDelegate,
+    NoopDelegate,
+>;
 
 #[derive(Clone, Debug)]
 pub struct GossipConfig {
@@ -138,7 +146,7 @@ pub enum JoinRefusal {
 
 /// This node's part in the gossip. Dropping it without [`Membership::leave`] looks to the others like a crash.
 pub struct Membership {
-    list: GossipList,
+    list: GossipMemberlist,
     local: LocalDelegate,
     address_book: AddressBook,
     live_members: watch::Receiver<LiveMembers>,
@@ -209,7 +217,7 @@ impl Membership {
             key: keys.primary,
         };
 
-        let list = GossipList::with_delegate(delegate, transport, memberlist_options(&keys))
+        let list = GossipMemberlist::with_delegate(delegate, transport, memberlist_options(&keys))
             .await
             .map_err(|error| GossipError::Start {
                 address,
@@ -362,7 +370,7 @@ fn memberlist_options(keys: &GossipKeys) -> Options {
 }
 
 /// Has memberlist send this node's current metadata.
-async fn broadcast_meta(list: &GossipList) -> Result<(), GossipError> {
+async fn broadcast_meta(list: &GossipMemberlist) -> Result<(), GossipError> {
     // Memberlist counts its time from when it has its locks.
     match timeout(UPDATE_TIMEOUT * 2, list.update_node(UPDATE_TIMEOUT)).await {
         Ok(Err(Error::NotRunning)) => return Err(GossipError::Left),
@@ -374,7 +382,7 @@ async fn broadcast_meta(list: &GossipList) -> Result<(), GossipError> {
 }
 
 /// Also updates the addresses at which the members are reached.
-async fn read_live_members(list: &GossipList, address_book: &AddressBook) -> LiveMembers {
+async fn read_live_members(list: &GossipMemberlist, address_book: &AddressBook) -> LiveMembers {
     let members = list.online_members().await;
     let live_members = members.iter().map(|node| {
         let name = node.id().to_string();
@@ -397,7 +405,7 @@ async fn read_live_members(list: &GossipList, address_book: &AddressBook) -> Liv
 
 /// Publishes the live members whenever memberlist reports a change.
 async fn publish_members(
-    list: GossipList,
+    list: GossipMemberlist,
     local: LocalDelegate,
     address_book: AddressBook,
     notifier: ChangeNotifier,

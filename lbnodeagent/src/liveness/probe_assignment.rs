@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use decisions::placement::plan::{Candidate, DepartureAge, MemberState};
+use decisions::placement::plan::{CandidateNode, DepartureAge, MemberState};
 use ipnet::IpNet;
 
 use crate::liveness::detector::packet::node_id;
@@ -26,7 +26,7 @@ pub const PROBERS_PER_TARGET: usize = 2;
 /// thousand simultaneous probes to a dead node would go to every port of a switch, and delay the takeover.
 const ALERT_STAGGER: Duration = Duration::from_millis(5);
 /// Link number of nodes in no subnet of this node.
-pub(crate) const ROUTED_LINK: u32 = 0;
+pub(crate) const OFF_LINK_INDEX: u32 = 0;
 
 #[derive(Clone, Copy, Debug)]
 pub struct AssignmentInput<'a> {
@@ -36,7 +36,7 @@ pub struct AssignmentInput<'a> {
     /// Families in which neighbours are probed all the time, not only after an alert.
     pub families: &'a BTreeSet<Family>,
     /// All nodes, this one included.
-    pub candidates: &'a BTreeMap<String, Candidate>,
+    pub candidates: &'a BTreeMap<String, CandidateNode>,
     /// Members of the gossip, with their addresses.
     pub live_members: &'a LiveMembers,
     pub peer_states: &'a PeerStates,
@@ -59,7 +59,7 @@ pub fn assign_ring_targets(input: &AssignmentInput<'_>) -> ProbeAssignment {
 
     let on_link: BTreeSet<String> = assignment.keys().map(|target| target.node.clone()).collect();
     let sparse_nodes = input.nodes_in_sparse_subnets();
-    let routed = input.build_ring(ROUTED_LINK, |name, _| Some(input.live_members.get(name)?.addr.ip()));
+    let routed = input.build_ring(OFF_LINK_INDEX, |name, _| Some(input.live_members.get(name)?.addr.ip()));
     let routed = input.configure_ring(routed, |name| sparse_nodes.contains(name));
     assignment.extend(routed.filter(|(target, _)| !on_link.contains(&target.node)));
     assignment
@@ -82,7 +82,7 @@ pub fn add_owner_targets(ring_assignment: &ProbeAssignment, owner_targets: &Prob
 }
 
 /// A node that gossip considers dead causes no alert while it answers, so it is probed slowly.
-const fn probe_mode(candidate: &Candidate, is_next: bool) -> ProbeMode {
+const fn probe_mode(candidate: &CandidateNode, is_next: bool) -> ProbeMode {
     match candidate.state {
         _ if is_next => ProbeMode::Continuous,
         MemberState::Member => ProbeMode::OnAlert,
@@ -91,7 +91,7 @@ const fn probe_mode(candidate: &Candidate, is_next: bool) -> ProbeMode {
 }
 
 impl<'a> AssignmentInput<'a> {
-    fn peers(&self) -> impl Iterator<Item = (&'a str, &'a Candidate)> {
+    fn peers(&self) -> impl Iterator<Item = (&'a str, &'a CandidateNode)> {
         let peers = self.candidates.iter().filter(|(name, _)| *name != self.local_node);
         peers.map(|(name, candidate)| (name.as_str(), candidate))
     }
@@ -100,7 +100,7 @@ impl<'a> AssignmentInput<'a> {
     fn build_ring(
         &self,
         link: u32,
-        address: impl Fn(&str, &Candidate) -> Option<IpAddr>,
+        address: impl Fn(&str, &CandidateNode) -> Option<IpAddr>,
     ) -> BTreeMap<&'a str, ProbeTarget> {
         let peers = self.peers();
         let ring = peers.filter_map(|(name, candidate)| {
@@ -181,7 +181,7 @@ mod tests {
 
     /// Nodes n000, n001, … with these addresses. The first address is the one for gossip.
     struct TestCluster {
-        candidates: BTreeMap<String, Candidate>,
+        candidates: BTreeMap<String, CandidateNode>,
         live_members: LiveMembers,
         peer_states: PeerStates,
         families: BTreeSet<Family>,
@@ -203,9 +203,9 @@ mod tests {
                 let host = addresses.first().map_or(IpAddr::from([192, 0, 2, 1]), IpNet::addr);
                 let member = Member::for_test(&node_name(index), &host.to_string(), NodeMeta::default());
                 cluster.live_members.insert(node_name(index), member);
-                let candidate = Candidate {
+                let candidate = CandidateNode {
                     addresses: addresses.into_iter().collect(),
-                    ..Candidate::default()
+                    ..CandidateNode::default()
                 };
                 cluster.candidates.insert(node_name(index), candidate);
             }
@@ -384,7 +384,7 @@ mod tests {
 
         let routed: Vec<ProbeTarget> = cluster.assignment_of(&node_name(10)).into_keys().collect();
         assert_eq!(routed.len(), 13, "all others");
-        assert!(routed.iter().all(|target| target.link == ROUTED_LINK));
+        assert!(routed.iter().all(|target| target.link == OFF_LINK_INDEX));
     }
 
     #[test]

@@ -27,7 +27,7 @@ struct AnnouncedLabels {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StealLabels {
+struct FromToLabels {
     from: String,
     to: String,
 }
@@ -140,7 +140,7 @@ pub struct AgentMetrics {
     /// Addresses of nodes that are probed continuously.
     pub probe_targets: Gauge,
     announced: Family<AnnouncedLabels, Gauge>,
-    steals: Family<StealLabels, Counter>,
+    steals: Family<FromToLabels, Counter>,
     winner_changes: Family<ServiceLabel, Counter>,
     selector: Family<StateLabel, Gauge>,
     configuration_problem: Gauge,
@@ -255,13 +255,13 @@ impl AgentMetrics {
     /// Counts an address that another node announced according to its Service.
     pub(crate) fn record_steal(&self, from: &str, to: &str) {
         let (from, to) = (from.to_owned(), to.to_owned());
-        self.steals.get_or_create(&StealLabels { from, to }).inc();
+        self.steals.get_or_create(&FromToLabels { from, to }).inc();
     }
 
     /// Removes the series that name a deleted node.
     pub(crate) fn remove_node_series(&self, node: &str, local_node: &str) {
         let (from, to) = (node.to_owned(), local_node.to_owned());
-        self.steals.remove(&StealLabels { from, to });
+        self.steals.remove(&FromToLabels { from, to });
     }
 
     /// Removes the series of a Service that has no managed address.
@@ -288,7 +288,7 @@ impl AgentMetrics {
     }
 
     /// Counts an address that the kernel had lost (`restored`), or should not have had (`leftover`).
-    pub fn record_correction(&self, kind: &'static str) {
+    pub fn count_kernel_repair(&self, kind: &'static str) {
         self.corrections.get_or_create(&KindLabel { kind }).inc();
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crds::event::{Notice, Reason};
 use decisions::placement::config::ConfigError;
-use decisions::placement::plan::{AddressUser, UnreachableReason};
+use decisions::placement::plan::{ReservedBy, UnreachableReason};
 
 use crate::report::metrics::TakeoverCause;
 
@@ -69,12 +69,12 @@ pub fn address_conflict(node: &str, ip: IpAddr, interface: &str, mac: &str) -> N
 }
 
 /// An address of a Service is in use in the cluster, so no node announces it.
-pub fn address_in_use(ip: IpAddr, user: AddressUser) -> Notice {
+pub fn address_in_use(ip: IpAddr, user: ReservedBy) -> Notice {
     let user = match user {
-        AddressUser::Node => "it is an address of a node",
-        AddressUser::ApiServer => "it is the API server's",
-        AddressUser::ClusterIp => "it is the cluster address of a Service",
-        AddressUser::Broadcast => "it is the broadcast address of a node's subnet",
+        ReservedBy::Node => "it is an address of a node",
+        ReservedBy::ApiServer => "it is the API server's",
+        ReservedBy::ClusterIp => "it is the cluster address of a Service",
+        ReservedBy::Broadcast => "it is the broadcast address of a node's subnet",
     };
     let message = format!(
         "{ip} is announced by no node: {user}. Remove it from the ServiceGroup's pool, or request another one with \
@@ -84,7 +84,7 @@ pub fn address_in_use(ip: IpAddr, user: AddressUser) -> Notice {
 }
 
 /// Packets that this node receives reach no Pod of a Service.
-pub fn pods_out_of_reach(node: &str, ip: IpAddr, cause: UnreachableReason) -> Notice {
+pub fn pods_unreachable(node: &str, ip: IpAddr, cause: UnreachableReason) -> Notice {
     let cause = match cause {
         UnreachableReason::NoCommonNode => {
             "the Services that share the address have no node in common, and nodes do not forward its packets. Run \

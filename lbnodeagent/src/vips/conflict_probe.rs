@@ -23,7 +23,7 @@ const PROBE_WAITS: [Duration; 3] = [
     Duration::from_millis(500),
 ];
 /// The wait after each probe that tests whether an answering host is a node.
-const IDENTIFY_WAITS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(200)];
+const NODE_CHECK_WAITS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(200)];
 /// With the pause after each burst, at most 6,400 frames are sent in a second.
 const MAX_BURST_FRAMES: usize = 64;
 const BURST_PAUSE: Duration = Duration::from_millis(10);
@@ -80,7 +80,7 @@ pub async fn find_foreign_hosts(
             .iter()
             .map(|ip| AnnounceTarget { ip: *ip, ..*from });
         let nodes: Vec<AnnounceTarget> = nodes.collect();
-        let sending = send_rounds(announcer, &IDENTIFY_WAITS, &nodes, Some(host));
+        let sending = send_rounds(announcer, &NODE_CHECK_WAITS, &nodes, Some(host));
         collector.listen_during(sending).await;
     }
 

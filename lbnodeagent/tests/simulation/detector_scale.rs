@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use decisions::placement::plan::Candidate;
+use decisions::placement::plan::CandidateNode;
 use lbnodeagent::liveness::detector::packet::node_id;
 use lbnodeagent::liveness::detector::{
     DETECTOR_PORT, FailureDetector, IncomingProbe, OutgoingMessage, PeerState, PeerStates, ProbeAssignment, ProbeMode,
@@ -30,7 +30,7 @@ const WARMUP_TIME: Duration = Duration::from_secs(6);
 /// A segment on which one node dies. Only its probers and some successors are simulated, since the other nodes do not
 /// affect them.
 struct LargeSegment {
-    candidates: BTreeMap<String, Candidate>,
+    candidates: BTreeMap<String, CandidateNode>,
     live_members: LiveMembers,
 }
 
@@ -40,10 +40,10 @@ impl LargeSegment {
         for index in 0..size {
             let [high, low] = u16::try_from(index + 1).unwrap().to_be_bytes();
             let (name, ip) = (format!("node{index}"), IpAddr::from([10, 31, high, low]));
-            let candidate = Candidate {
+            let candidate = CandidateNode {
                 addresses: [ipnet::IpNet::new(ip, 16).unwrap()].into(),
                 macs: [(ip, [2, 0, 0, 0, high, low])].into(),
-                ..Candidate::default()
+                ..CandidateNode::default()
             };
             let member = Member {
                 name: name.clone(),

@@ -6,7 +6,7 @@ use crds::record::Granted;
 use crds::service::{allocated_from, has_made_up_finalizers, ingress, reserved_in};
 use crds::servicegroup::Group;
 use decisions::allocation::ledger::Ledger;
-use decisions::allocation::offers::IpamAccount;
+use decisions::allocation::offers::IpamReservation;
 
 use crate::controller::service_cache::KeyedService;
 use crate::ipam::ReleaseTarget;
@@ -24,7 +24,7 @@ pub(super) enum AccountAction<'a> {
 
 /// `in_use` are the addresses of the Service in the ledger and in its status. `is_awaited`: it waits for this group.
 pub(super) fn next_account_action<'a>(
-    account: &IpamAccount,
+    account: &IpamReservation,
     group: &str,
     service: Option<&'a KeyedService>,
     in_use: &[IpAddr],
@@ -71,7 +71,7 @@ pub(super) fn adopt_into_accounts(ledger: &mut Ledger, service: &KeyedService, i
     for ip in addresses {
         let is_from_pool = ledger.pool_of(ip).is_some_and(|(group, _)| groups.contains(&group));
         if !is_from_pool && ledger.offers().group_of(&service.key, ip).is_none() {
-            let account = ledger.offers_mut().account_mut(&service.key, group);
+            let account = ledger.offers_mut().reservation_mut(&service.key, group);
             account.addresses.push(ip);
             account.releasing.retain(|releasing| *releasing != ip);
             account.is_clear = false;

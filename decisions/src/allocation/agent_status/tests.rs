@@ -2,7 +2,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn agent(namespace: &str, spec: &Value) -> LBNodeAgent {
+fn lbnodeagent(namespace: &str, spec: &Value) -> LBNodeAgent {
     let object = json!({
         "apiVersion": "purelb.io/v2", "kind": "LBNodeAgent",
         "metadata": {"namespace": namespace, "name": "a"}, "spec": spec,
@@ -10,8 +10,8 @@ fn agent(namespace: &str, spec: &Value) -> LBNodeAgent {
     serde_json::from_value(object).unwrap()
 }
 
-fn usage(configuration: &str, problem: Option<&str>) -> AgentUsage {
-    AgentUsage {
+fn config_report(configuration: &str, problem: Option<&str>) -> AgentConfigReport {
+    AgentConfigReport {
         configuration: Some(configuration.into()),
         interfaces: vec!["eth0".into()],
         problem: problem.map(Into::into),
@@ -19,7 +19,7 @@ fn usage(configuration: &str, problem: Option<&str>) -> AgentUsage {
     }
 }
 
-fn nodes() -> BTreeMap<String, NodeLabels> {
+fn labels_by_node() -> BTreeMap<String, NodeLabels> {
     let labels = |node: &str| NodeLabels::from([("name".into(), node.into())]);
     ["n1", "n2", "n3"].map(|node| (node.to_owned(), labels(node))).into()
 }
@@ -28,7 +28,7 @@ fn spec_for_node(node: &str) -> Value {
     json!({"nodeSelector": {"matchLabels": {"name": node}}, "local": {}})
 }
 
-fn usages(entries: &[(&str, AgentUsage)]) -> BTreeMap<String, AgentUsage> {
+fn reports_by_node(entries: &[(&str, AgentConfigReport)]) -> BTreeMap<String, AgentConfigReport> {
     entries
         .iter()
         .map(|(node, usage)| ((*node).to_owned(), usage.clone()))
@@ -37,16 +37,16 @@ fn usages(entries: &[(&str, AgentUsage)]) -> BTreeMap<String, AgentUsage> {
 
 #[test]
 fn status_counts_nodes_and_names_problem() {
-    let nodes = nodes();
-    let healthy = || usage("purelb/a", None);
-    let failing = |problem| usage("purelb/a", Some(problem));
+    let nodes = labels_by_node();
+    let healthy = || config_report("purelb/a", None);
+    let failing = |problem| config_report("purelb/a", Some(problem));
 
     for (name, namespace, spec, usages, expected, count, reason) in [
         (
             "well",
             "purelb",
             json!({"local": {}}),
-            usages(&[("n1", healthy()), ("n2", healthy())]),
+            reports_by_node(&[("n1", healthy()), ("n2", healthy())]),
             "",
             2,
             None,
@@ -55,7 +55,7 @@ fn status_counts_nodes_and_names_problem() {
             "in another namespace",
             "default",
             json!({"local": {}}),
-            usages(&[("n1", healthy())]),
+            reports_by_node(&[("n1", healthy())]),
             "it is in namespace \"default\", and only those in \"purelb\" count",
             0,
             Some("LBNodeAgentOutOfScope"),
@@ -64,7 +64,7 @@ fn status_counts_nodes_and_names_problem() {
             "selects no node",
             "purelb",
             spec_for_node("n9"),
-            usages(&[]),
+            reports_by_node(&[]),
             "its nodeSelector matches none of the 3 nodes, so it applies nowhere: no node has name=n9. List their \
              labels with kubectl get nodes --show-labels",
             0,
@@ -74,7 +74,7 @@ fn status_counts_nodes_and_names_problem() {
             "selects one",
             "purelb",
             spec_for_node("n1"),
-            usages(&[("n1", healthy()), ("n2", usage("purelb/b", None))]),
+            reports_by_node(&[("n1", healthy()), ("n2", config_report("purelb/b", None))]),
             "",
             1,
             None,
@@ -83,7 +83,7 @@ fn status_counts_nodes_and_names_problem() {
             "another comes first",
             "purelb",
             spec_for_node("n1"),
-            usages(&[("n1", usage("purelb/0", None))]),
+            reports_by_node(&[("n1", config_report("purelb/0", None))]),
             "the nodes that it selects use another: purelb/0, which takes precedence",
             0,
             None,
@@ -92,7 +92,7 @@ fn status_counts_nodes_and_names_problem() {
             "for what no other selects",
             "purelb",
             json!({"local": {}}),
-            usages(&[("n1", usage("purelb/0", None))]),
+            reports_by_node(&[("n1", config_report("purelb/0", None))]),
             "",
             0,
             None,
@@ -101,7 +101,7 @@ fn status_counts_nodes_and_names_problem() {
             "no agent runs yet",
             "purelb",
             spec_for_node("n1"),
-            usages(&[]),
+            reports_by_node(&[]),
             "",
             0,
             None,
@@ -110,7 +110,7 @@ fn status_counts_nodes_and_names_problem() {
             "no interface on two nodes",
             "purelb",
             json!({"local": {}}),
-            usages(&[
+            reports_by_node(&[
                 ("n1", failing("matches no interface of n1")),
                 ("n2", failing("of n2")),
                 ("n3", healthy()),
@@ -120,7 +120,7 @@ fn status_counts_nodes_and_names_problem() {
             None,
         ),
     ] {
-        let (status, warning) = evaluate_agent(&agent(namespace, &spec), "purelb", &nodes, &usages);
+        let (status, warning) = build_agent_status(&lbnodeagent(namespace, &spec), "purelb", &nodes, &usages);
 
         let problem = status.problem.unwrap_or_default();
         assert_eq!(problem, expected, "{name}");
@@ -141,7 +141,12 @@ fn invalid_or_empty_spec_applies_nowhere() {
             "it has neither spec.local nor spec.bgp, so it applies to no node: add local: {}",
         ),
     ] {
-        let (status, warning) = evaluate_agent(&agent("purelb", &spec), "purelb", &nodes(), &usages(&[]));
+        let (status, warning) = build_agent_status(
+            &lbnodeagent("purelb", &spec),
+            "purelb",
+            &labels_by_node(),
+            &reports_by_node(&[]),
+        );
 
         let problem = status.problem.unwrap_or_default();
         assert!(problem.starts_with(expected), "{problem}");
@@ -155,8 +160,8 @@ fn invalid_or_empty_spec_applies_nowhere() {
 
 #[test]
 fn wrong_namespace_event_has_move_command() {
-    let (_, warning) = evaluate_agent(
-        &agent("web", &json!({"local": {}})),
+    let (_, warning) = build_agent_status(
+        &lbnodeagent("web", &json!({"local": {}})),
         "purelb",
         &BTreeMap::new(),
         &BTreeMap::new(),

@@ -31,7 +31,7 @@ pub fn take_offered(
     let offered: Vec<IpAddr> = offered.filter(is_wanted).collect();
 
     if offered.is_empty() {
-        let account = ledger.offers().account(service, group);
+        let account = ledger.offers().reservation(service, group);
         let error = account.and_then(|account| account.error.clone());
         return Err(error.unwrap_or_else(|| Refusal::Awaited { group: group.into() }));
     }

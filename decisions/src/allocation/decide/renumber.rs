@@ -23,7 +23,7 @@ impl RenumberedRequest {
     /// Translates a request; `None` if no prefix concerns it.
     pub(super) fn new(ledger: &Ledger, request: &AddressRequest, held: &[IpAddr]) -> Option<Self> {
         // A Service that requests a whole address does not follow.
-        let retired = |ip: &IpAddr| ledger.retired_address(*ip).filter(|_| !request.pinned.contains(ip));
+        let retired = |ip: &IpAddr| ledger.old_prefix_address(*ip).filter(|_| !request.pinned.contains(ip));
         if !request.pinned.iter().any(|ip| is_host_part(*ip)) && held.iter().all(|ip| retired(ip).is_none()) {
             return None;
         }

@@ -1,13 +1,13 @@
 use super::*;
-use crate::fixtures::{claim, groups, ip, ips, request, service_key};
+use crate::fixtures::{claim, ip, ips, parse_groups, request, service_key};
 
 const DUAL_STACK_SPEC: &str = "{announce: Auto, local: {v4pool: {pool: 10.0.0.1-10.0.0.3, subnet: 10.0.0.0/24}, \
     v6pool: {pool: fd00::1-fd00::3, subnet: fd00::/64}}}";
 const IPV4_SPEC: &str = "remote: {v4pool: {pool: 10.1.0.1-10.1.0.1, subnet: 10.1.0.0/24}}";
 
-fn ledger() -> Ledger {
+fn ledger_with_groups() -> Ledger {
     let mut ledger = Ledger::default();
-    ledger.set_groups(groups(&[("default", DUAL_STACK_SPEC), ("v4", IPV4_SPEC)]));
+    ledger.set_groups(parse_groups(&[("default", DUAL_STACK_SPEC), ("v4", IPV4_SPEC)]));
     ledger
 }
 
@@ -15,7 +15,7 @@ fn ledger() -> Ledger {
 fn allocate(ledger: &mut Ledger, request: &AddressRequest) -> Result<Vec<IpAddr>, String> {
     let current = ledger.addresses_of(&request.service).to_vec();
     let grant = decide_addresses(ledger, request, &current).map_err(|refusal| refusal.to_string())?;
-    ledger.hold(&request.service, &grant.addresses, &request.claim);
+    ledger.hold_addresses(&request.service, &grant.addresses, &request.claim);
     Ok(grant.addresses)
 }
 
@@ -29,7 +29,7 @@ fn each_family_gets_one_address_in_order() {
         (vec![V6, V4], vec!["fd00::1", "10.0.0.1"]),
         (vec![], vec!["fd00::1"]),
     ] {
-        let result = decide_addresses(&ledger(), &request("a", "default", &families), &[]).unwrap();
+        let result = decide_addresses(&ledger_with_groups(), &request("a", "default", &families), &[]).unwrap();
         assert_eq!(result.addresses, ips(&expected), "{families:?}");
         assert_eq!(result.groups, ["default"]);
         assert_eq!(result.announce, Some(Announce::Auto));
@@ -39,7 +39,7 @@ fn each_family_gets_one_address_in_order() {
 #[test]
 fn family_change_keeps_other_address() {
     use Family::{V4, V6};
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     allocate(&mut ledger, &request("other", "default", &[V4, V6])).unwrap();
 
     assert_eq!(
@@ -54,20 +54,20 @@ fn family_change_keeps_other_address() {
         allocate(&mut ledger, &request("a", "default", &[V6])).unwrap(),
         ips(&["fd00::2"])
     );
-    assert_eq!(ledger.lowest_free("default", V4), Some(ip("10.0.0.2")));
+    assert_eq!(ledger.lowest_free_address("default", V4), Some(ip("10.0.0.2")));
 }
 
 #[test]
 fn prefer_dual_stack_reports_missing_family() {
     let mut req = request("a", "v4", &[Family::V4, Family::V6]);
-    assert!(decide_addresses(&ledger(), &req, &[]).is_err());
+    assert!(decide_addresses(&ledger_with_groups(), &req, &[]).is_err());
 
     req.may_degrade = true;
-    let grant = decide_addresses(&ledger(), &req, &[]).unwrap();
+    let grant = decide_addresses(&ledger_with_groups(), &req, &[]).unwrap();
     assert_eq!(grant.addresses, ips(&["10.1.0.1"]));
     assert!(grant.shortfall.unwrap().to_string().contains("no IPv6 range"));
 
-    let mut full = ledger();
+    let mut full = ledger_with_groups();
     allocate(&mut full, &request("b", "v4", &[Family::V4])).unwrap();
     assert!(
         decide_addresses(&full, &req, &[]).is_err(),
@@ -79,7 +79,7 @@ fn prefer_dual_stack_reports_missing_family() {
 fn pinned_address_selects_its_group() {
     let mut req = request("a", "default", &[Family::V4]);
     req.pinned = ips(&["10.1.0.1"]);
-    let grant = decide_addresses(&ledger(), &req, &[]).unwrap();
+    let grant = decide_addresses(&ledger_with_groups(), &req, &[]).unwrap();
     assert_eq!(
         (grant.addresses, grant.groups),
         (ips(&["10.1.0.1"]), vec!["v4".to_owned()])
@@ -88,7 +88,7 @@ fn pinned_address_selects_its_group() {
 
 #[test]
 fn dual_stack_may_pin_one_or_both_families() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     let mut pair = request("pair", "default", &[Family::V4, Family::V6]);
     pair.pinned = ips(&["fd00::3", "10.0.0.3"]);
     assert_eq!(allocate(&mut ledger, &pair).unwrap(), ips(&["10.0.0.3", "fd00::3"]));
@@ -105,7 +105,7 @@ fn dual_stack_may_pin_one_or_both_families() {
 
 #[test]
 fn changed_pin_moves_service_only_if_valid() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     let mut req = request("a", "default", &[Family::V4]);
     assert_eq!(allocate(&mut ledger, &req).unwrap(), ips(&["10.0.0.1"]));
 
@@ -122,22 +122,22 @@ fn changed_pin_moves_service_only_if_valid() {
 
 #[test]
 fn deleted_group_releases_no_address() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     let req = request("a", "v4", &[Family::V4]);
     allocate(&mut ledger, &req).unwrap();
-    ledger.set_groups(groups(&[]));
+    ledger.set_groups(parse_groups(&[]));
     let grant = decide_addresses(&ledger, &req, &ips(&["10.1.0.1"])).unwrap();
     assert_eq!((grant.addresses, grant.groups.len()), (ips(&["10.1.0.1"]), 0));
 }
 
 #[test]
 fn reevaluation_replaces_out_of_range_address() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     let mut req = request("a", "v4", &[Family::V4]);
     allocate(&mut ledger, &req).unwrap();
 
     let other = [("v4", "remote: {v4pool: {pool: 10.2.0.5-10.2.0.9, subnet: 10.2.0.0/24}}")];
-    ledger.set_groups(groups(&other));
+    ledger.set_groups(parse_groups(&other));
     assert_eq!(
         allocate(&mut ledger, &req).unwrap(),
         ips(&["10.1.0.1"]),
@@ -152,7 +152,7 @@ fn reevaluation_replaces_out_of_range_address() {
         "once there it stays"
     );
 
-    ledger.set_groups(groups(&[]));
+    ledger.set_groups(parse_groups(&[]));
     assert!(allocate(&mut ledger, &req).is_err());
     assert_eq!(
         ledger.addresses_of(&req.service),
@@ -163,7 +163,7 @@ fn reevaluation_replaces_out_of_range_address() {
 
 #[test]
 fn reevaluation_moves_to_named_group() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     let mut req = request("a", "default", &[Family::V4]);
     allocate(&mut ledger, &req).unwrap();
 
@@ -181,7 +181,7 @@ fn reevaluation_moves_to_named_group() {
 
 #[test]
 fn confinement_applies_only_to_new_addresses() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     let req = request("a", "v4", &[Family::V4]);
     allocate(&mut ledger, &req).unwrap();
 
@@ -190,7 +190,7 @@ fn confinement_applies_only_to_new_addresses() {
         "namespaces: [default], enforceNamespaces: true, announce",
         1,
     );
-    ledger.set_groups(groups(&[("own", &enforced), ("v4", IPV4_SPEC)]));
+    ledger.set_groups(parse_groups(&[("own", &enforced), ("v4", IPV4_SPEC)]));
 
     assert_eq!(allocate(&mut ledger, &req).unwrap(), ips(&["10.1.0.1"]));
     let denied = "namespace denied: namespace \"default\" may only use [own], not ServiceGroup \"v4\"";
@@ -214,8 +214,8 @@ const MULTI_POOL_SPEC: &str = "remote: {multiPool: true, v4pools: [{pool: 10.3.0
 
 #[test]
 fn multi_pool_assigns_one_address_per_range() {
-    let mut ledger = ledger();
-    ledger.set_groups(groups(&[("many", MULTI_POOL_SPEC)]));
+    let mut ledger = ledger_with_groups();
+    ledger.set_groups(parse_groups(&[("many", MULTI_POOL_SPEC)]));
 
     let both = [Family::V4, Family::V6];
     let expected = ips(&["10.3.0.1", "10.4.0.1", "fd03::1"]);
@@ -240,7 +240,10 @@ fn multi_pool_assigns_one_address_per_range() {
         "it gets what came free"
     );
 
-    ledger.set_groups(groups(&[("many", &MULTI_POOL_SPEC.replace("multiPool: true, ", ""))]));
+    ledger.set_groups(parse_groups(&[(
+        "many",
+        &MULTI_POOL_SPEC.replace("multiPool: true, ", ""),
+    )]));
     assert_eq!(
         allocate(&mut ledger, &second).unwrap().len(),
         2,
@@ -260,7 +263,7 @@ fn multi_pool_assigns_one_address_per_range() {
 
 #[test]
 fn reevaluation_moves_to_shared_address() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     let mut first = request("one", "default", &[Family::V4]);
     assert_eq!(allocate(&mut ledger, &first).unwrap(), ips(&["10.0.0.1"]));
     let second = AddressRequest {
@@ -287,7 +290,7 @@ fn reevaluation_moves_to_shared_address() {
 
 #[test]
 fn multi_pool_annotation_overrides_or_is_refused() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     let balanced = MULTI_POOL_SPEC.replace("multiPool", "balancePools");
     let plain = MULTI_POOL_SPEC.replace("multiPool: true, ", "");
     for (name, group, switch, key, expected) in [
@@ -315,7 +318,7 @@ fn multi_pool_annotation_overrides_or_is_refused() {
             ),
         ),
     ] {
-        ledger.set_groups(groups(&[("many", group)]));
+        ledger.set_groups(parse_groups(&[("many", group)]));
         let req = AddressRequest {
             multi_pool: switch,
             claim: claim(key, 80),
@@ -333,7 +336,7 @@ fn multi_pool_annotation_overrides_or_is_refused() {
 
 #[test]
 fn sharing_key_binds_services_to_one_address() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     let shared = |name: &str, port| AddressRequest {
         claim: claim("k", port),
         ..request(name, "default", &[Family::V4])
@@ -365,7 +368,7 @@ fn ledger_with_rules(rules: [&str; 4]) -> Ledger {
     let names = ["a", "b", "c", "default"];
     let specs: Vec<(&str, &str)> = names.into_iter().zip(specs.iter().map(String::as_str)).collect();
     let mut ledger = Ledger::default();
-    ledger.set_groups(groups(&specs));
+    ledger.set_groups(parse_groups(&specs));
     ledger
 }
 
@@ -381,7 +384,10 @@ fn full_group_falls_back_to_next_in_order() {
         let grant = decide_addresses(&ledger, &req, &[]).unwrap();
         let selection = grant.selection.unwrap();
         assert_eq!((grant.addresses, selection.ambiguity), (ips(&[expected]), None));
-        assert_eq!(crate::allocation::refusal::summarize(&selection.skipped), skipped);
+        assert_eq!(
+            crate::allocation::refusal::summarize_refusals(&selection.skipped),
+            skipped
+        );
         allocate(&mut ledger, &req).unwrap();
     }
 
@@ -411,7 +417,7 @@ fn full_group_falls_back_to_next_in_order() {
 fn each_family_uses_first_group_that_has_it() {
     let mut ledger = Ledger::default();
     let v6 = "{order: 1, remote: {v6pool: {pool: fd01::1, subnet: fd01::/64}}}";
-    ledger.set_groups(groups(&[("default", DUAL_STACK_SPEC), ("v6", v6)]));
+    ledger.set_groups(parse_groups(&[("default", DUAL_STACK_SPEC), ("v6", v6)]));
     let both = request("a", "", &[Family::V4, Family::V6]);
     assert_eq!(allocate(&mut ledger, &both).unwrap(), ips(&["10.0.0.1", "fd01::1"]));
     let both = request("b", "", &[Family::V4, Family::V6]);
@@ -438,7 +444,7 @@ fn disabled_group_neither_assigns_nor_releases() {
         (name, format!("{{disabled: {disabled}, local: {{v4pool: {pool}}}}}"))
     });
     let specs: Vec<(&str, &str)> = specs.iter().map(|(name, spec)| (*name, spec.as_str())).collect();
-    ledger.set_groups(groups(&specs));
+    ledger.set_groups(parse_groups(&specs));
 
     for (mut req, address) in held {
         assert_eq!(allocate(&mut ledger, &req).unwrap(), ips(&[address]));
@@ -484,7 +490,7 @@ fn disabled_group_neither_assigns_nor_releases() {
         })
         .collect();
     let specs: Vec<(&str, &str)> = specs.iter().map(|(name, spec)| (*name, spec.as_str())).collect();
-    ledger.set_groups(groups(&specs));
+    ledger.set_groups(parse_groups(&specs));
 
     let reevaluated = AddressRequest {
         re_evaluate: true,
@@ -538,7 +544,7 @@ fn several_groups_assign_one_address_each() {
 fn single_family_groups_serve_dual_stack() {
     let mut ledger = Ledger::default();
     let v6 = "remote: {v6pool: {pool: fd01::1, subnet: fd01::/64}}";
-    ledger.set_groups(groups(&[("v4", IPV4_SPEC), ("v6", v6)]));
+    ledger.set_groups(parse_groups(&[("v4", IPV4_SPEC), ("v6", v6)]));
     let req = |families: &[Family]| AddressRequest {
         groups: vec!["v4".into(), "v6".into()],
         ..request("a", "", families)
@@ -590,7 +596,7 @@ fn sharing_works_across_several_groups() {
 
 #[test]
 fn unavailable_pin_keeps_current_addresses() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     allocate(&mut ledger, &request("other", "default", &[Family::V4])).unwrap();
 
     let mut req = request("a", "", &[Family::V4]);
@@ -608,8 +614,8 @@ fn unavailable_pin_keeps_current_addresses() {
 
 #[test]
 fn rejected_group_refusal_has_the_reason() {
-    let mut ledger = ledger();
-    ledger.set_rejected(
+    let mut ledger = ledger_with_groups();
+    ledger.set_rejected_groups(
         [(
             "bad".to_owned(),
             "Pool overlaps with already defined pool \"v4\"".to_owned(),
@@ -625,7 +631,7 @@ fn rejected_group_refusal_has_the_reason() {
 
 #[test]
 fn pin_outside_groups_lists_the_ranges() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     for (pin, message) in [
         (
             "10.9.9.9",
@@ -645,7 +651,7 @@ fn pin_outside_groups_lists_the_ranges() {
 
 #[test]
 fn refusals_name_group_and_fix() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     allocate(&mut ledger, &request("first", "v4", &[Family::V4])).unwrap();
     for (group, family, message) in [
         (
@@ -677,8 +683,8 @@ const EXTERNAL_SPEC: &str = "external: {provider: Acme, announce: remote}";
 
 fn ledger_with_offers(offered: &[&str]) -> Ledger {
     let mut ledger = Ledger::default();
-    ledger.set_groups(groups(&[("default", DUAL_STACK_SPEC), ("ext", EXTERNAL_SPEC)]));
-    ledger.offers_mut().account_mut(&service_key("a"), "ext").addresses = ips(offered);
+    ledger.set_groups(parse_groups(&[("default", DUAL_STACK_SPEC), ("ext", EXTERNAL_SPEC)]));
+    ledger.offers_mut().reservation_mut(&service_key("a"), "ext").addresses = ips(offered);
     ledger
 }
 
@@ -718,7 +724,7 @@ fn external_address_is_awaited_until_offered() {
 #[test]
 fn offer_of_used_address_is_refused() {
     let mut ledger = ledger_with_offers(&["10.9.0.1"]);
-    ledger.hold(&service_key("b"), &ips(&["10.9.0.1"]), &claim("", 80));
+    ledger.hold_addresses(&service_key("b"), &ips(&["10.9.0.1"]), &claim("", 80));
     let req = request("a", "ext", &[Family::V4]);
     assert_eq!(
         allocate(&mut ledger, &req).unwrap_err(),
@@ -739,11 +745,11 @@ fn external_address_survives_group_changes() {
     let mut req = request("a", "ext", &[Family::V4]);
     allocate(&mut ledger, &req).unwrap();
 
-    ledger.set_groups(groups(&[("default", DUAL_STACK_SPEC)]));
+    ledger.set_groups(parse_groups(&[("default", DUAL_STACK_SPEC)]));
     let grant = decide_addresses(&ledger, &req, &ips(&["10.9.0.1"])).unwrap();
     assert_eq!((grant.addresses, grant.announce), (ips(&["10.9.0.1"]), None));
 
-    ledger.set_groups(groups(&[("default", DUAL_STACK_SPEC), ("ext", EXTERNAL_SPEC)]));
+    ledger.set_groups(parse_groups(&[("default", DUAL_STACK_SPEC), ("ext", EXTERNAL_SPEC)]));
     req.re_evaluate = true;
     assert_eq!(
         allocate(&mut ledger, &req).unwrap(),

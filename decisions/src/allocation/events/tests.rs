@@ -3,10 +3,10 @@ use serde_json::json;
 
 use super::*;
 use crate::allocation::refusal::AmbiguousDefault;
-use crate::allocation::text::OtherServices;
+use crate::allocation::text::RedactedServices;
 use crate::fixtures::{ip, request};
 
-fn service(addresses: &[&str]) -> Service {
+fn service_with_ingress(addresses: &[&str]) -> Service {
     let ingress: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
     serde_json::from_value(json!({
         "metadata": {"namespace": "default", "name": "web"},
@@ -15,7 +15,7 @@ fn service(addresses: &[&str]) -> Service {
     .unwrap()
 }
 
-fn grant(addresses: &[&str], is_multi_pool: bool) -> AddressGrant {
+fn grant_of(addresses: &[&str], is_multi_pool: bool) -> AddressGrant {
     AddressGrant {
         addresses: addresses.iter().map(|text| ip(text)).collect(),
         origins: Vec::new(),
@@ -29,8 +29,12 @@ fn grant(addresses: &[&str], is_multi_pool: bool) -> AddressGrant {
 }
 
 /// Events of an IPv4 Service that had the addresses `before` and gets `grant`.
-fn events_for(before: &[&str], grant: &AddressGrant) -> Vec<(Kind, &'static str, String)> {
-    let events = addresses_assigned(&service(before), &request("web", "g", &[Family::V4]), grant);
+fn assignment_events(before: &[&str], grant: &AddressGrant) -> Vec<(Kind, &'static str, String)> {
+    let events = addresses_assigned(
+        &service_with_ingress(before),
+        &request("web", "g", &[Family::V4]),
+        grant,
+    );
     let parts = events
         .into_iter()
         .map(|event| (event.kind, event.reason.name(), event.message));
@@ -85,16 +89,28 @@ fn assignment_events_have_purelb_text() {
         ),
     ] {
         let expected = vec![(Kind::Normal, reason, message.to_owned())];
-        assert_eq!(events_for(before, &grant(now, is_multi_pool)), expected, "{name}");
+        assert_eq!(
+            assignment_events(before, &grant_of(now, is_multi_pool)),
+            expected,
+            "{name}"
+        );
     }
 
-    assert_eq!(events_for(one_address, &grant(one_address, false)), [], "nothing new");
+    assert_eq!(
+        assignment_events(one_address, &grant_of(one_address, false)),
+        [],
+        "nothing new"
+    );
 
     let reevaluation = AddressRequest {
         re_evaluate: true,
         ..request("web", "g", &[Family::V4])
     };
-    let moved = addresses_assigned(&service(one_address), &reevaluation, &grant(&["10.0.1.1"], false));
+    let moved = addresses_assigned(
+        &service_with_ingress(one_address),
+        &reevaluation,
+        &grant_of(&["10.0.1.1"], false),
+    );
     let moved: Vec<_> = moved
         .into_iter()
         .map(|event| (event.reason.name(), event.message))
@@ -115,13 +131,13 @@ fn assignment_events_have_purelb_text() {
                 groups: vec!["g".into(), "h".into()],
             }),
         }),
-        ..grant(one_address, false)
+        ..grant_of(one_address, false)
     };
 
     let message = "namespace \"default\" is served by [g h] and none sets namespaceDefault; exactly one must; \
         allocated from \"default\" instead";
     let warning = (Kind::Warning, "ConfigurationWarning", message.to_owned());
-    assert_eq!(events_for(one_address, &ambiguous), [warning]);
+    assert_eq!(assignment_events(one_address, &ambiguous), [warning]);
 }
 
 #[test]
@@ -149,10 +165,10 @@ fn assignment_event_explains_group_selection() {
                 skipped,
                 ambiguity: None,
             }),
-            ..grant(&["10.0.0.1"], false)
+            ..grant_of(&["10.0.0.1"], false)
         };
 
-        let events = events_for(&[], &grant);
+        let events = assignment_events(&[], &grant);
         assert_eq!(events.len(), 1);
         let expected = format!("Assigned {{Ingress:[{{IP:10.0.0.1 Hostname: Ports:[]}}]}} {expected}");
         assert_eq!(events[0].2, expected);
@@ -172,7 +188,7 @@ fn failure_and_release_events_have_reasons() {
             number: 80,
         },
         ip: ip("10.0.0.1"),
-        holder: OtherServices::visible_to(
+        holder: RedactedServices::visible_to(
             &ServiceKey::new("default", "web"),
             [&ServiceKey::new("default", "other")],
         ),
@@ -180,14 +196,14 @@ fn failure_and_release_events_have_reasons() {
 
     for (event, kind, reason, message) in [
         (
-            allocation_failed(&service(&[]), &refusal),
+            allocation_failed(&service_with_ingress(&[]), &refusal),
             Kind::Warning,
             "AllocationFailed",
             "Failed to allocate IP for \"default/web\": multi-pool and balancePools allocation are mutually exclusive \
              for pool g: ",
         ),
         (
-            allocation_failed(&service(&["10.0.0.1"]), &refusal),
+            allocation_failed(&service_with_ingress(&["10.0.0.1"]), &refusal),
             Kind::Warning,
             "AllocationFailed",
             "Incremental multi-pool allocation refused for \"default/web\": multi-pool and balancePools ",

@@ -10,7 +10,7 @@ fn timestamp(minutes: i64) -> Timestamp {
 }
 
 /// Expired entries, which the controller removes one by one.
-fn expired(hosts: &ForeignHosts, now: Timestamp) -> Vec<IpAddr> {
+fn expired_addresses(hosts: &ForeignHosts, now: Timestamp) -> Vec<IpAddr> {
     let entries = hosts.by_address().iter().filter(|(_, host)| host.until <= now);
     entries.map(|(ip, _)| *ip).collect()
 }
@@ -34,7 +34,7 @@ fn quarantine(
 }
 
 #[test]
-fn block_limit_scales_with_pool_size() {
+fn quarantine_limit_scales_with_pool_size() {
     for (size, expected) in [
         (1, 1),
         (2, 1),
@@ -46,9 +46,9 @@ fn block_limit_scales_with_pool_size() {
         (100, 5),
         (1000, 50),
     ] {
-        assert_eq!(max_blocked_addresses(size), expected, "of {size}");
+        assert_eq!(quarantine_limit(size), expected, "of {size}");
     }
-    assert!(max_blocked_addresses(u64::MAX) > 1 << 59);
+    assert!(quarantine_limit(u64::MAX) > 1 << 59);
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn service_moves_twice_per_ten_minutes() {
         (4, 10, Err(QuarantineLimit::ServiceMoves)),
         (4, 11, Ok(())),
     ] {
-        for ip in expired(&hosts, timestamp(minutes)) {
+        for ip in expired_addresses(&hosts, timestamp(minutes)) {
             hosts.release(ip);
         }
         assert_eq!(
@@ -124,7 +124,7 @@ proptest! {
         let (mut minutes, mut moves) = (0, Vec::new());
         for (service_id, host, last, pause) in reports {
             minutes += pause;
-            for ip in expired(&hosts, timestamp(minutes)) {
+            for ip in expired_addresses(&hosts, timestamp(minutes)) {
                 hosts.release(ip);
             }
 
@@ -134,7 +134,7 @@ proptest! {
             }
 
             let recent = moves.iter().filter(|(moved, when)| *moved == service_id && minutes - when < 10).count();
-            prop_assert!(recent <= MAX_MOVES);
+            prop_assert!(recent <= MAX_MOVES_PER_SERVICE);
             prop_assert!(hosts.by_address().len() <= 4);
         }
     }

@@ -3,7 +3,7 @@ use serde_json::json;
 
 use super::*;
 
-fn objects(groups: &[(&str, &str, &str, &str)]) -> BTreeMap<GroupKey, Arc<ServiceGroup>> {
+fn service_groups(groups: &[(&str, &str, &str, &str)]) -> BTreeMap<GroupKey, Arc<ServiceGroup>> {
     groups
         .iter()
         .map(|(namespace, name, created, pool)| {
@@ -22,7 +22,7 @@ fn objects(groups: &[(&str, &str, &str, &str)]) -> BTreeMap<GroupKey, Arc<Servic
 }
 
 fn event_messages(groups: &[(&str, &str, &str, &str)]) -> Vec<String> {
-    validate_groups(&objects(groups), "purelb", |_| None)
+    validate_groups(&service_groups(groups), "purelb", |_| None)
         .iter()
         .map(|(key, validity)| format!("{}: {}", key.1, validity.to_event(key).message))
         .collect()
@@ -31,11 +31,11 @@ fn event_messages(groups: &[(&str, &str, &str, &str)]) -> Vec<String> {
 #[test]
 fn each_validity_has_its_event() {
     let events = validate_groups(
-        &objects(&[
-            ("elsewhere", "far", EARLIER, "10.1.0.0/24"),
-            ("purelb", "bad", EARLIER, "10.0.0.9-10.0.0.1"),
-            ("purelb", "good", EARLIER, "10.0.0.0/24"),
-            ("purelb", "late", LATER, "10.0.0.0/25"),
+        &service_groups(&[
+            ("elsewhere", "far", OLDER_TIMESTAMP, "10.1.0.0/24"),
+            ("purelb", "bad", OLDER_TIMESTAMP, "10.0.0.9-10.0.0.1"),
+            ("purelb", "good", OLDER_TIMESTAMP, "10.0.0.0/24"),
+            ("purelb", "late", NEWER_TIMESTAMP, "10.0.0.0/25"),
         ]),
         "purelb",
         |_| None,
@@ -72,8 +72,8 @@ fn each_validity_has_its_event() {
     assert_eq!(events, expected);
 }
 
-const EARLIER: &str = "2026-01-01T00:00:00Z";
-const LATER: &str = "2026-01-02T00:00:00Z";
+const OLDER_TIMESTAMP: &str = "2026-01-01T00:00:00Z";
+const NEWER_TIMESTAMP: &str = "2026-01-02T00:00:00Z";
 
 #[test]
 fn older_group_wins_any_overlap() {
@@ -89,8 +89,8 @@ fn older_group_wins_any_overlap() {
         );
         assert_eq!(
             event_messages(&[
-                ("purelb", "a-young", LATER, younger),
-                ("purelb", "b-old", EARLIER, older)
+                ("purelb", "a-young", NEWER_TIMESTAMP, younger),
+                ("purelb", "b-old", OLDER_TIMESTAMP, older)
             ]),
             [refused, "b-old: ServiceGroup parsed successfully".to_owned()]
         );
@@ -101,7 +101,7 @@ fn older_group_wins_any_overlap() {
 fn conflicting_route_attributes_are_reported() {
     let group = |name: &str, pool: &str, med: u32| {
         let object = json!({
-            "metadata": {"namespace": "purelb", "name": name, "creationTimestamp": EARLIER},
+            "metadata": {"namespace": "purelb", "name": name, "creationTimestamp": OLDER_TIMESTAMP},
             "spec": {"remote": {"v4pool": {"pool": pool, "subnet": "10.0.0.0/24"}}, "routes": [{"med": med}]},
         });
         let object: ServiceGroup = serde_json::from_value(object).unwrap();
@@ -126,8 +126,8 @@ fn conflicting_route_attributes_are_reported() {
 fn invalid_group_does_not_affect_others() {
     assert_eq!(
         event_messages(&[
-            ("purelb", "bad", EARLIER, "10.0.0.9-10.0.0.1"),
-            ("purelb", "good", LATER, "10.0.0.0/24")
+            ("purelb", "bad", OLDER_TIMESTAMP, "10.0.0.9-10.0.0.1"),
+            ("purelb", "good", NEWER_TIMESTAMP, "10.0.0.0/24")
         ]),
         [
             "bad: Failed to parse: invalid IP range \"10.0.0.9-10.0.0.1\": the start lies behind the end; swap them",

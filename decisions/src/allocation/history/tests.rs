@@ -12,18 +12,18 @@ fn service_key(number: u32) -> ServiceKey {
     ServiceKey::new("shop", format!("web{number}"))
 }
 
-fn addresses(number: u32) -> Vec<(IpAddr, Option<String>)> {
+fn numbered_address(number: u32) -> Vec<(IpAddr, Option<String>)> {
     vec![(ip(number), Some("default".to_owned()))]
 }
 
 /// Stores what the history writes.
 #[derive(Default)]
-struct FakeApiServer {
+struct FakeConfigMapStore {
     stored: BTreeMap<(usize, usize), StoredSegment>,
     writes: usize,
 }
 
-impl FakeApiServer {
+impl FakeConfigMapStore {
     fn save(&mut self, history: &mut AddressHistory) {
         for write in history.take_unsaved() {
             self.writes += 1;
@@ -58,14 +58,14 @@ impl FakeApiServer {
     fn start_allocator(&self, held: impl IntoIterator<Item = (ServiceKey, u32, i64)>, now: i64) -> AddressHistory {
         let mut history = AddressHistory::default();
         for (key, number, since) in held {
-            assert!(!history.record_addresses(&key, &addresses(number), Some(timestamp(since)), timestamp(now)));
+            assert!(!history.record_addresses(&key, &numbered_address(number), Some(timestamp(since)), timestamp(now)));
         }
         history.load(self.list(), timestamp(now));
         history
     }
 }
 
-fn lines_of(history: &AddressHistory) -> Vec<String> {
+fn history_lines(history: &AddressHistory) -> Vec<String> {
     let line = |entry: &HistoryEntry| {
         let seconds = entry.time.as_second() - 1_700_000_000;
         let ip = entry.ip;
@@ -80,12 +80,12 @@ fn lines_of(history: &AddressHistory) -> Vec<String> {
 
 #[test]
 fn assignments_survive_restart() {
-    let mut server = FakeApiServer::default();
+    let mut server = FakeConfigMapStore::default();
     let mut history = server.start_allocator([], 0);
 
-    assert!(history.record_addresses(&service_key(1), &addresses(1), None, timestamp(1)));
-    assert!(!history.record_addresses(&service_key(1), &addresses(1), None, timestamp(2)));
-    assert!(history.record_addresses(&service_key(1), &addresses(2), None, timestamp(3)));
+    assert!(history.record_addresses(&service_key(1), &numbered_address(1), None, timestamp(1)));
+    assert!(!history.record_addresses(&service_key(1), &numbered_address(1), None, timestamp(2)));
+    assert!(history.record_addresses(&service_key(1), &numbered_address(2), None, timestamp(3)));
     server.save(&mut history);
 
     let expected = [
@@ -93,32 +93,32 @@ fn assignments_survive_restart() {
         "3 10.0.0.1 taken shop/web1 false",
         "3 10.0.0.2 given shop/web1 false",
     ];
-    assert_eq!(lines_of(&history), expected);
+    assert_eq!(history_lines(&history), expected);
 
     // The next allocator finds no changes.
     let mut restarted = server.start_allocator([(service_key(1), 2, 1)], 10);
-    assert_eq!(lines_of(&restarted), expected);
+    assert_eq!(history_lines(&restarted), expected);
     assert_eq!(restarted.take_unsaved(), []);
     assert!(restarted.record_addresses(&service_key(1), &[], None, timestamp(11)));
     assert_eq!(
-        lines_of(&restarted).last().unwrap(),
+        history_lines(&restarted).last().unwrap(),
         "11 10.0.0.2 taken shop/web1 false"
     );
 }
 
 #[test]
-fn unwritten_changes_are_noticed_at_startup() {
-    let mut server = FakeApiServer::default();
+fn unsaved_changes_are_detected_at_startup() {
+    let mut server = FakeConfigMapStore::default();
     let mut history = server.start_allocator([(service_key(1), 1, -50)], 0);
-    assert_eq!(lines_of(&history), ["-50 10.0.0.1 given shop/web1 true"]);
+    assert_eq!(history_lines(&history), ["-50 10.0.0.1 given shop/web1 true"]);
 
-    history.record_addresses(&service_key(2), &addresses(2), None, timestamp(5));
+    history.record_addresses(&service_key(2), &numbered_address(2), None, timestamp(5));
     server.save(&mut history);
 
     // The first has lost its address meanwhile, a third has got one, and the second has another.
     let restarted = server.start_allocator([(service_key(3), 3, 20), (service_key(2), 4, 5)], 30);
     assert_eq!(
-        lines_of(&restarted)[2..],
+        history_lines(&restarted)[2..],
         [
             "20 10.0.0.3 given shop/web3 true",
             "30 10.0.0.4 given shop/web2 true",
@@ -130,11 +130,16 @@ fn unwritten_changes_are_noticed_at_startup() {
 
 #[test]
 fn full_ring_keeps_latest_entries() {
-    let mut server = FakeApiServer::default();
+    let mut server = FakeConfigMapStore::default();
     let mut history = server.start_allocator([], 0);
 
     for number in 0..20_000 {
-        history.record_addresses(&service_key(number), &addresses(number), None, timestamp(number.into()));
+        history.record_addresses(
+            &service_key(number),
+            &numbered_address(number),
+            None,
+            timestamp(number.into()),
+        );
         if number % 700 == 0 {
             server.save(&mut history);
         }
@@ -144,7 +149,7 @@ fn full_ring_keeps_latest_entries() {
     let bytes: usize = server.stored.values().map(|saved| saved.entries.len()).sum();
     assert!(bytes <= SEGMENTS_PER_RING * MAX_SEGMENT_BYTES, "{bytes}");
     assert_eq!(server.stored.len(), SEGMENTS_PER_RING);
-    let lines = lines_of(&history);
+    let lines = history_lines(&history);
     assert!(
         (3 * MAX_SEGMENT_ENTRIES..=SEGMENTS_PER_RING * MAX_SEGMENT_ENTRIES).contains(&lines.len()),
         "{}",
@@ -157,25 +162,29 @@ fn full_ring_keeps_latest_entries() {
     // Assignments that have left the history are not recorded again.
     let held = (0..20_000).map(|number| (service_key(number), number, i64::from(number)));
     let mut restarted = server.start_allocator(held, 30_000);
-    assert_eq!(lines_of(&restarted), lines);
+    assert_eq!(history_lines(&restarted), lines);
     assert_eq!(restarted.take_unsaved(), []);
 }
 
 #[test]
 fn busy_namespace_evicts_only_own_entries() {
-    let mut server = FakeApiServer::default();
+    let mut server = FakeConfigMapStore::default();
     let mut history = server.start_allocator([], 0);
 
-    history.record_addresses(&service_key(1), &addresses(1), None, timestamp(0));
+    history.record_addresses(&service_key(1), &numbered_address(1), None, timestamp(0));
     let busy = ServiceKey::new("busy", "b".repeat(60));
     for number in 1..10_000 {
-        let addresses = if number % 2 == 0 { Vec::new() } else { addresses(2) };
+        let addresses = if number % 2 == 0 {
+            Vec::new()
+        } else {
+            numbered_address(2)
+        };
         history.record_addresses(&busy, &addresses, None, timestamp(number));
     }
-    history.record_addresses(&service_key(2), &addresses(3), None, timestamp(30_000));
+    history.record_addresses(&service_key(2), &numbered_address(3), None, timestamp(30_000));
     server.save(&mut history);
 
-    let lines = lines_of(&history);
+    let lines = history_lines(&history);
     let shop_lines: Vec<&String> = lines.iter().filter(|line| line.contains("shop/")).collect();
     assert_eq!(
         shop_lines,
@@ -192,13 +201,13 @@ fn busy_namespace_evicts_only_own_entries() {
         [(service_key(1), 1, 0), (service_key(2), 3, 30_000), (busy, 2, 9_999)],
         40_000,
     );
-    assert_eq!(lines_of(&restarted), lines);
+    assert_eq!(history_lines(&restarted), lines);
     assert_eq!(restarted.take_unsaved(), []);
 }
 
 #[test]
 fn busy_node_evicts_only_own_moves() {
-    let move_report = |second: i64| MoveReport {
+    let move_report = |second: i64| VipMoveReport {
         time: timestamp(second),
         ip: ip(1),
         from: None,
@@ -206,14 +215,14 @@ fn busy_node_evicts_only_own_moves() {
         milliseconds: None,
     };
 
-    let mut history = FakeApiServer::default().start_allocator([], 0);
-    let quiet: Vec<MoveReport> = (0..50).map(move_report).collect();
+    let mut history = FakeConfigMapStore::default().start_allocator([], 0);
+    let quiet: Vec<VipMoveReport> = (0..50).map(move_report).collect();
     assert!(history.record_moves("quiet", &quiet, timestamp(100)));
     for second in 100..8_000 {
         history.record_moves("busy", &[move_report(second)], timestamp(second));
     }
 
-    let count = |history: &AddressHistory| history.entries().filter(|entry| entry.owner() == "quiet").count();
+    let count = |history: &AddressHistory| history.entries().filter(|entry| entry.quota_owner() == "quiet").count();
     assert_eq!(count(&history), 50);
     assert!(
         !history.record_moves("quiet", &quiet, timestamp(20_000)),
@@ -227,10 +236,10 @@ fn busy_node_evicts_only_own_moves() {
 
 #[test]
 fn burst_of_entries_needs_few_writes() {
-    let mut server = FakeApiServer::default();
+    let mut server = FakeConfigMapStore::default();
     let mut history = server.start_allocator([], 0);
     for number in 0..2_000 {
-        history.record_addresses(&service_key(number), &addresses(number), None, timestamp(1));
+        history.record_addresses(&service_key(number), &numbered_address(number), None, timestamp(1));
     }
     server.save(&mut history);
     assert!(server.writes <= 3, "{}", server.writes);
@@ -238,7 +247,7 @@ fn burst_of_entries_needs_few_writes() {
 
 #[test]
 fn moves_are_unique_and_evict_only_moves() {
-    let move_report = |second: i64, number: u32| MoveReport {
+    let move_report = |second: i64, number: u32| VipMoveReport {
         time: timestamp(second),
         ip: ip(number),
         from: Some("a".repeat(1_000)),
@@ -246,7 +255,7 @@ fn moves_are_unique_and_evict_only_moves() {
         milliseconds: Some(101),
     };
 
-    let mut server = FakeApiServer::default();
+    let mut server = FakeConfigMapStore::default();
     let mut history = server.start_allocator([(service_key(1), 1, 0)], 0);
     assert!(history.record_moves(
         "b",
@@ -255,7 +264,7 @@ fn moves_are_unique_and_evict_only_moves() {
     ));
     assert!(!history.record_moves("b", &[move_report(5, 2), move_report(7, 1)], timestamp(9)));
 
-    let lines = lines_of(&history);
+    let lines = history_lines(&history);
     assert!(
         lines[1].starts_with("5 10.0.0.2 ") && lines[2].starts_with("7 10.0.0.1 "),
         "{lines:?}"
@@ -278,7 +287,7 @@ fn moves_are_unique_and_evict_only_moves() {
     }
     server.save(&mut restarted);
 
-    assert_eq!(lines_of(&restarted)[0], lines[0]);
+    assert_eq!(history_lines(&restarted)[0], lines[0]);
     let bytes: usize = server.stored.values().map(|saved| saved.entries.len()).sum();
     assert!(bytes <= (SEGMENTS_PER_RING + 1) * MAX_SEGMENT_BYTES, "{bytes}");
     // An evicted move does not come back.

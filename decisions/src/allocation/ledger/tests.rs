@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::fixtures::{claim, groups, ip, service_key};
+use crate::fixtures::{claim, ip, parse_groups, service_key};
 
 const NOT_SHARED_MESSAGE: &str = "can't change sharing key for \"default/b\", address also in use by default/a \
     (request another address; to share 10.0.0.1, use the same purelb.io/allow-shared-ip and different ports)";
@@ -9,7 +9,7 @@ const NOT_SHARED_MESSAGE: &str = "can't change sharing key for \"default/b\", ad
 #[test]
 fn sharing_needs_same_key_and_distinct_ports() {
     let mut ledger = Ledger::default();
-    ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &claim("k", 80));
+    ledger.hold_addresses(&service_key("a"), &[ip("10.0.0.1")], &claim("k", 80));
 
     for (name, req, expected) in [
         ("itself again", ("a", claim("k", 80)), None),
@@ -30,7 +30,7 @@ fn sharing_needs_same_key_and_distinct_ports() {
     }
 }
 
-fn in_namespace(namespace: &str, names: &[&str]) -> (ServiceKey, AddressClaim) {
+fn claim_in_namespace(namespace: &str, names: &[&str]) -> (ServiceKey, AddressClaim) {
     let mut claim = claim("k", if namespace == "a" { 80 } else { 81 });
     claim.sharing.as_mut().unwrap().namespaces = names.iter().map(|name| (*name).into()).collect();
     (ServiceKey::new(namespace, "web"), claim)
@@ -47,9 +47,12 @@ fn cross_namespace_sharing_needs_both_sides() {
         ("one with the world", &["*"], &["x", "a"], true),
         ("a name that begins alike is another", &["bb"], &["a"], false),
     ] {
-        let ((a, claim_a), (b, claim_b)) = (in_namespace("a", allowed_by_a), in_namespace("b", allowed_by_b));
+        let ((a, claim_a), (b, claim_b)) = (
+            claim_in_namespace("a", allowed_by_a),
+            claim_in_namespace("b", allowed_by_b),
+        );
         let mut ledger = Ledger::default();
-        ledger.hold(&a, &[ip("10.0.0.1")], &claim_a);
+        ledger.hold_addresses(&a, &[ip("10.0.0.1")], &claim_a);
 
         let refusal = ledger.check_claim(ip("10.0.0.1"), &b, &claim_b).err();
         assert_eq!(refusal.is_none(), may_share, "{name}");
@@ -66,11 +69,11 @@ fn cross_namespace_sharing_needs_both_sides() {
 }
 
 #[test]
-fn sharing_at_startup_continues_without_newcomers() {
+fn legacy_sharing_stays_but_refuses_new_services() {
     let mut ledger = Ledger::default();
-    let ((a, claim_a), (b, claim_b)) = (in_namespace("a", &[]), in_namespace("b", &[]));
-    ledger.hold(&a, &[ip("10.0.0.1")], &claim_a);
-    ledger.hold(&b, &[ip("10.0.0.1")], &claim_b);
+    let ((a, claim_a), (b, claim_b)) = (claim_in_namespace("a", &[]), claim_in_namespace("b", &[]));
+    ledger.hold_addresses(&a, &[ip("10.0.0.1")], &claim_a);
+    ledger.hold_addresses(&b, &[ip("10.0.0.1")], &claim_b);
     assert_eq!(ledger.contested_addresses(&b, &claim_b).len(), 1, "before the start");
 
     ledger.finish_initial_sync();
@@ -88,11 +91,11 @@ fn sharing_at_startup_continues_without_newcomers() {
             ports: claim("k", port).ports,
             ..claim_b.clone()
         };
-        ledger.hold(&b, &[ip("10.0.0.1")], &changed);
+        ledger.hold_addresses(&b, &[ip("10.0.0.1")], &changed);
         assert_eq!(contested(&ledger, &changed), expected, "{port}");
     }
 
-    let (c, claim_c) = in_namespace("c", &[]);
+    let (c, claim_c) = claim_in_namespace("c", &[]);
     assert!(ledger.check_claim(ip("10.0.0.1"), &c, &claim_c).is_err());
     // A Service that left does not return.
     ledger.release(&b);
@@ -131,10 +134,10 @@ fn local_policy_shares_only_with_same_pods() {
         for (kind, may_share) in [("local", true), ("remote", on_remote)] {
             let mut ledger = Ledger::default();
             let spec = format!("{kind}: {{v4pool: {{pool: 10.0.0.1-10.0.0.2, subnet: 10.0.0.0/24}}}}");
-            ledger.set_groups(groups(&[("g", &spec)]));
+            ledger.set_groups(parse_groups(&[("g", &spec)]));
             let (a, claim_a) = service_with("default", 80, selector);
             let (b, claim_b) = service_with(other.0, 81, other.1);
-            ledger.hold(&a, &[ip("10.0.0.1")], &claim_a);
+            ledger.hold_addresses(&a, &[ip("10.0.0.1")], &claim_a);
 
             let refusal = ledger.check_claim(ip("10.0.0.1"), &b, &claim_b).err();
             assert_eq!(refusal.is_none(), may_share, "{name}, {kind}: {refusal:?}");
@@ -147,9 +150,9 @@ fn local_policy_shares_only_with_same_pods() {
 fn sharing_key_binds_only_while_held() {
     let mut ledger = Ledger::default();
     let (a, b) = (service_key("a"), service_key("b"));
-    ledger.hold(&a, &[ip("10.0.0.1")], &claim("k", 80));
-    ledger.hold(&b, &[ip("10.0.0.1")], &claim("k", 81));
-    ledger.hold(&a, &[ip("10.0.0.1")], &claim("", 80));
+    ledger.hold_addresses(&a, &[ip("10.0.0.1")], &claim("k", 80));
+    ledger.hold_addresses(&b, &[ip("10.0.0.1")], &claim("k", 81));
+    ledger.hold_addresses(&a, &[ip("10.0.0.1")], &claim("", 80));
 
     for (name, key, expected) in [
         ("b", "k", None),
@@ -176,9 +179,9 @@ fn changed_claim_loses_the_conflict() {
             let mut ledger = Ledger::default();
             let original_claim = |holder: &str| claim("k", if holder == "a" { 80 } else { 81 });
             for holder in [first, second] {
-                ledger.hold(&service_key(holder), &[ip("10.0.0.1")], &original_claim(holder));
+                ledger.hold_addresses(&service_key(holder), &[ip("10.0.0.1")], &original_claim(holder));
             }
-            ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &changed);
+            ledger.hold_addresses(&service_key("a"), &[ip("10.0.0.1")], &changed);
 
             let conflicts: Vec<bool> = ledger
                 .contested_addresses(&service_key("a"), &changed)
@@ -195,19 +198,19 @@ fn changed_claim_loses_the_conflict() {
 
             // The result changes only if b makes the conflict worse.
             if name == "another key" {
-                ledger.hold(&service_key("b"), &[ip("10.0.0.1")], &claim("k", 83));
+                ledger.hold_addresses(&service_key("b"), &[ip("10.0.0.1")], &claim("k", 83));
                 assert!(
                     ledger
                         .contested_addresses(&service_key("b"), &claim("k", 83))
                         .is_empty()
                 );
-                ledger.hold(&service_key("b"), &[ip("10.0.0.1")], &claim("k", 80));
+                ledger.hold_addresses(&service_key("b"), &[ip("10.0.0.1")], &claim("k", 80));
                 assert_eq!(ledger.contested_addresses(&service_key("b"), &claim("k", 80)).len(), 1);
                 assert!(ledger.contested_addresses(&service_key("a"), &changed).is_empty());
             }
 
             // The original claim ends the conflict.
-            ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &original_claim("a"));
+            ledger.hold_addresses(&service_key("a"), &[ip("10.0.0.1")], &original_claim("a"));
             assert!(
                 ledger
                     .contested_addresses(&service_key("a"), &original_claim("a"))
@@ -222,12 +225,12 @@ fn changed_claim_loses_the_conflict() {
 #[test]
 fn foreign_service_wins_the_conflict() {
     let mut ledger = Ledger::default();
-    ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &claim("", 80));
+    ledger.hold_addresses(&service_key("a"), &[ip("10.0.0.1")], &claim("", 80));
     let foreign = AddressClaim {
         is_foreign: true,
         ..claim("", 80)
     };
-    ledger.hold(&service_key("b"), &[ip("10.0.0.1")], &foreign);
+    ledger.hold_addresses(&service_key("b"), &[ip("10.0.0.1")], &foreign);
     assert_eq!(ledger.contested_addresses(&service_key("a"), &claim("", 80)).len(), 1);
 }
 
@@ -235,7 +238,7 @@ fn foreign_service_wins_the_conflict() {
 fn node_address_is_refused_and_revoked() {
     use crate::allocation::reserved::NodeAddresses;
     let mut ledger = Ledger::default();
-    ledger.set_groups(groups(&[(
+    ledger.set_groups(parse_groups(&[(
         "g",
         "local: {v4pool: {pool: 10.0.0.252/30, subnet: 10.0.0.0/24}}",
     )]));
@@ -244,7 +247,7 @@ fn node_address_is_refused_and_revoked() {
     let usage = |used, free, excluded| PoolUsage { used, free, excluded };
     assert_eq!(current_usage(&ledger), usage(0, 3, 1), "the broadcast address");
 
-    ledger.hold(&service_key("a"), &[ip("10.0.0.252")], &claim("", 80));
+    ledger.hold_addresses(&service_key("a"), &[ip("10.0.0.252")], &claim("", 80));
     ledger.reserved_mut().set_node(
         "n",
         Some(NodeAddresses {
@@ -255,7 +258,7 @@ fn node_address_is_refused_and_revoked() {
 
     assert!(ledger.apply_reservations());
     assert_eq!(current_usage(&ledger), usage(1, 1, 2));
-    assert_eq!(ledger.lowest_free("g", Family::V4), Some(ip("10.0.0.254")));
+    assert_eq!(ledger.lowest_free_address("g", Family::V4), Some(ip("10.0.0.254")));
     assert_eq!(
         ledger
             .check_claim(ip("10.0.0.253"), &service_key("b"), &claim("", 80))
@@ -278,13 +281,13 @@ fn node_address_is_refused_and_revoked() {
 #[test]
 fn quarantined_address_is_excluded_until_pinned() {
     let mut ledger = Ledger::default();
-    ledger.set_groups(groups(&[(
+    ledger.set_groups(parse_groups(&[(
         "g",
         "local: {v4pool: {pool: 10.0.0.0-10.0.0.29, subnet: 10.0.0.0/24}}",
     )]));
 
     let (a, mac) = (service_key("a"), Mac([2, 0, 0, 0, 0, 1]));
-    ledger.hold(&a, &[ip("10.0.0.0")], &claim("", 80));
+    ledger.hold_addresses(&a, &[ip("10.0.0.0")], &claim("", 80));
     assert_eq!(
         ledger.quarantine(&a, (ip("10.0.0.0"), mac, "n"), Timestamp::UNIX_EPOCH),
         Ok(())
@@ -299,10 +302,10 @@ fn quarantined_address_is_excluded_until_pinned() {
          host, or request another address"
     );
 
-    ledger.hold(&a, &[ip("10.0.0.1")], &claim("", 80));
+    ledger.hold_addresses(&a, &[ip("10.0.0.1")], &claim("", 80));
     let usage = |used, free, excluded| PoolUsage { used, free, excluded };
     assert_eq!(ledger.usage("g", Family::V4), usage(1, 28, 1));
-    assert_eq!(ledger.lowest_free("g", Family::V4), Some(ip("10.0.0.2")));
+    assert_eq!(ledger.lowest_free_address("g", Family::V4), Some(ip("10.0.0.2")));
 
     // A Service that pins the address gets it, and it is probed again.
     assert!(
@@ -310,7 +313,7 @@ fn quarantined_address_is_excluded_until_pinned() {
             .check_claim(ip("10.0.0.0"), &service_key("b"), &claim("", 80))
             .is_ok()
     );
-    ledger.hold(&service_key("b"), &[ip("10.0.0.0")], &claim("", 80));
+    ledger.hold_addresses(&service_key("b"), &[ip("10.0.0.0")], &claim("", 80));
     assert!(ledger.foreign_hosts().by_address().is_empty());
     assert!(ledger.contested_addresses(&service_key("b"), &claim("", 80)).is_empty());
     assert_eq!(ledger.usage("g", Family::V4), usage(2, 28, 0));
@@ -319,7 +322,7 @@ fn quarantined_address_is_excluded_until_pinned() {
 #[test]
 fn services_without_key_never_share() {
     let mut ledger = Ledger::default();
-    ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &claim("", 80));
+    ledger.hold_addresses(&service_key("a"), &[ip("10.0.0.1")], &claim("", 80));
     assert!(
         ledger
             .check_claim(ip("10.0.0.1"), &service_key("b"), &claim("", 81))
@@ -330,30 +333,30 @@ fn services_without_key_never_share() {
 #[test]
 fn shared_address_is_freed_by_last_holder() {
     let mut ledger = Ledger::default();
-    ledger.set_groups(groups(&[(
+    ledger.set_groups(parse_groups(&[(
         "g",
         "local: {v4pool: {pool: 10.0.0.1, subnet: 10.0.0.0/24}}",
     )]));
 
     let (a, b) = (service_key("a"), service_key("b"));
     assert!(
-        ledger.hold(&a, &[ip("10.0.0.1")], &claim("k", 80)),
+        ledger.hold_addresses(&a, &[ip("10.0.0.1")], &claim("k", 80)),
         "others may join it"
     );
     assert!(
-        !ledger.hold(&b, &[ip("10.0.0.1")], &claim("k", 81)),
+        !ledger.hold_addresses(&b, &[ip("10.0.0.1")], &claim("k", 81)),
         "as they might before"
     );
 
     assert!(ledger.release(&service_key("a")));
-    assert_eq!(ledger.lowest_free("g", Family::V4), None);
+    assert_eq!(ledger.lowest_free_address("g", Family::V4), None);
     assert_eq!(
         ledger.shared_address(&service_key("another"), &claim("k", 99), Family::V4),
         Some(ip("10.0.0.1"))
     );
 
     ledger.release(&service_key("b"));
-    assert_eq!(ledger.lowest_free("g", Family::V4), Some(ip("10.0.0.1")));
+    assert_eq!(ledger.lowest_free_address("g", Family::V4), Some(ip("10.0.0.1")));
     assert_eq!(
         ledger.shared_address(&service_key("another"), &claim("k", 99), Family::V4),
         None
@@ -364,18 +367,18 @@ fn shared_address_is_freed_by_last_holder() {
 fn group_change_releases_no_address() {
     let mut ledger = Ledger::default();
     let pool = "local: {v4pool: {pool: 10.0.0.1-10.0.0.2, subnet: 10.0.0.0/24}}";
-    ledger.set_groups(groups(&[("g", pool)]));
-    ledger.hold(&service_key("a"), &[ip("10.0.0.1")], &claim("", 80));
+    ledger.set_groups(parse_groups(&[("g", pool)]));
+    ledger.hold_addresses(&service_key("a"), &[ip("10.0.0.1")], &claim("", 80));
     ledger.set_groups(BTreeMap::new());
     assert_eq!(ledger.addresses_of(&service_key("a")), [ip("10.0.0.1")]);
-    ledger.set_groups(groups(&[("other", pool)]));
-    assert_eq!(ledger.lowest_free("other", Family::V4), Some(ip("10.0.0.2")));
+    ledger.set_groups(parse_groups(&[("other", pool)]));
+    assert_eq!(ledger.lowest_free_address("other", Family::V4), Some(ip("10.0.0.2")));
 }
 
 #[test]
 fn balancing_picks_first_least_used_pool() {
     let mut ledger = Ledger::default();
-    ledger.set_groups(groups(&[(
+    ledger.set_groups(parse_groups(&[(
         "g",
         "remote: {balancePools: true, v4pools: [{pool: 10.0.0.0/31, subnet: 10.0.0.0/24}, {pool: 10.1.0.0/24, subnet: \
          10.1.0.0/24}]}",
@@ -383,8 +386,8 @@ fn balancing_picks_first_least_used_pool() {
 
     let mut order = Vec::new();
     for n in 0..6 {
-        let ip = ledger.lowest_free("g", Family::V4).unwrap();
-        ledger.hold(&service_key(&n.to_string()), &[ip], &claim("", 80));
+        let ip = ledger.lowest_free_address("g", Family::V4).unwrap();
+        ledger.hold_addresses(&service_key(&n.to_string()), &[ip], &claim("", 80));
         order.push(ip.to_string());
     }
 
@@ -400,14 +403,14 @@ proptest! {
     fn usage_always_matches_holders(steps in prop::collection::vec((0u8..6, 0u8..8, 0u8..4), 0..120)) {
         let mut ledger = Ledger::default();
         let pool = "local: {v4pool: {pool: 10.0.0.0-10.0.0.5, subnet: 10.0.0.0/24}}";
-        ledger.set_groups(groups(&[("g", pool)]));
+        ledger.set_groups(parse_groups(&[("g", pool)]));
 
         for (name, host, action) in steps {
             let name = service_key(&name.to_string());
             match action {
                 0 => { ledger.release(&name); }
-                1 => ledger.set_groups(groups(&[("g", pool)])),
-                _ => { ledger.hold(&name, &[IpAddr::from([10, 0, 0, host])], &claim("k", 80)); }
+                1 => ledger.set_groups(parse_groups(&[("g", pool)])),
+                _ => { ledger.hold_addresses(&name, &[IpAddr::from([10, 0, 0, host])], &claim("k", 80)); }
             }
 
             let held: BTreeSet<IpAddr> = ledger.by_service.values().flatten().copied().collect();

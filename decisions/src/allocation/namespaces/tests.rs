@@ -1,8 +1,8 @@
 use super::*;
-use crate::fixtures::groups;
+use crate::fixtures::parse_groups;
 
 /// Groups by name, each with the rest of its spec.
-fn namespaces(rules: &[(&str, &str)]) -> NamespaceRules {
+fn namespace_rules(rules: &[(&str, &str)]) -> NamespaceRules {
     let specs: Vec<(&str, String)> = rules
         .iter()
         .enumerate()
@@ -12,7 +12,7 @@ fn namespaces(rules: &[(&str, &str)]) -> NamespaceRules {
         })
         .collect();
     let specs: Vec<(&str, &str)> = specs.iter().map(|(name, spec)| (*name, spec.as_str())).collect();
-    NamespaceRules::new(&groups(&specs))
+    NamespaceRules::new(&parse_groups(&specs))
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn namespace_uses_its_bound_group() {
             .iter()
             .map(|(group, rule)| (*group, rule.trim_matches(['{', '}'])))
             .collect();
-        let namespaces = namespaces(&rules);
+        let namespaces = namespace_rules(&rules);
 
         let result = namespaces.candidate_groups("ns", &BTreeMap::new());
         let result = result.map_err(|refusal| refusal.to_string()).map(|candidates| {
@@ -79,7 +79,7 @@ fn namespace_uses_its_bound_group() {
 
 /// Groups that a Service tries in the namespace `ns`, with and without the label.
 fn tried_groups(rules: &[(&str, &str)]) -> [String; 2] {
-    let namespaces = namespaces(rules);
+    let namespaces = namespace_rules(rules);
     let web = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
     [web, BTreeMap::new()].map(|labels| match namespaces.candidate_groups("ns", &labels) {
         Ok(candidates) => {
@@ -146,8 +146,8 @@ fn groups_are_tried_until_first_unordered() {
 }
 
 #[test]
-fn enforcement_confines_namespace_closes_groups() {
-    let namespaces = namespaces(&[
+fn enforced_binding_restricts_namespace_and_groups() {
+    let namespaces = namespace_rules(&[
         ("closed", "namespaces: [ns], enforceNamespaces: true"),
         ("also", "namespaces: [ns, guest]"),
         ("free", "namespaces: [guest]"),

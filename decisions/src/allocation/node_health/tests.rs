@@ -4,14 +4,14 @@ const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn with_members(members: u32) -> HealthReport {
+fn report_with_members(members: u32) -> HealthReport {
     HealthReport {
         members,
         ..HealthReport::default()
     }
 }
 
-fn with_sessions(states: &[&str]) -> HealthReport {
+fn report_with_sessions(states: &[&str]) -> HealthReport {
     let sessions = states.iter().enumerate().map(|(number, state)| Session {
         neighbor: format!("10.0.0.{number}"),
         state: (*state).to_owned(),
@@ -30,7 +30,7 @@ fn with_sessions(states: &[&str]) -> HealthReport {
 }
 
 /// Feeds reports in at their seconds, and returns second, node and reason of each event.
-fn simulate(reports: &[(u64, &str, HealthReport)], until: u64) -> Vec<(u64, String, &'static str)> {
+fn simulate_reports(reports: &[(u64, &str, HealthReport)], until: u64) -> Vec<(u64, String, &'static str)> {
     let mut monitor = NodeHealth::default();
     let mut events = Vec::new();
     let mut deadline = None;
@@ -58,53 +58,53 @@ fn simulate(reports: &[(u64, &str, HealthReport)], until: u64) -> Vec<(u64, Stri
 fn isolated_agent_is_reported_if_peers_run() {
     let all_healthy = |second| {
         vec![
-            (second, "a", with_members(3)),
-            (second, "b", with_members(3)),
-            (second, "c", with_members(3)),
+            (second, "a", report_with_members(3)),
+            (second, "b", report_with_members(3)),
+            (second, "c", report_with_members(3)),
         ]
     };
     let after_start = |more: &[(u64, &'static str, HealthReport)]| [all_healthy(0), more.to_vec()].concat();
     let withdrawn = HealthReport {
         is_withdrawn: true,
-        ..with_members(1)
+        ..report_with_members(1)
     };
 
     for (name, reports, expected) in [
         (
             "a is cut off, and comes back",
             after_start(&[
-                (10, "b", with_members(2)),
-                (10, "a", with_members(1)),
-                (11, "c", with_members(2)),
-                (30, "a", with_members(3)),
+                (10, "b", report_with_members(2)),
+                (10, "a", report_with_members(1)),
+                (11, "c", report_with_members(2)),
+                (30, "a", report_with_members(3)),
             ]),
             vec![(15, "a", "HearsNobody"), (50, "a", "HearsOthers")],
         ),
         (
             "for four seconds",
             after_start(&[
-                (10, "a", with_members(1)),
-                (11, "b", with_members(2)),
-                (14, "a", with_members(3)),
+                (10, "a", report_with_members(1)),
+                (11, "b", report_with_members(2)),
+                (14, "a", report_with_members(3)),
             ]),
             vec![],
         ),
         (
             "again and again, since only one direction is closed",
             after_start(&[
-                (10, "a", with_members(1)),
-                (11, "b", with_members(2)),
-                (17, "a", with_members(3)),
-                (18, "a", with_members(1)),
-                (24, "a", with_members(3)),
-                (25, "a", with_members(1)),
-                (26, "b", with_members(2)),
+                (10, "a", report_with_members(1)),
+                (11, "b", report_with_members(2)),
+                (17, "a", report_with_members(3)),
+                (18, "a", report_with_members(1)),
+                (24, "a", report_with_members(3)),
+                (25, "a", report_with_members(1)),
+                (26, "b", report_with_members(2)),
             ]),
             vec![(16, "a", "HearsNobody")],
         ),
         (
             "both others die",
-            after_start(&[(10, "a", with_members(1)), (60, "a", with_members(1))]),
+            after_start(&[(10, "a", report_with_members(1)), (60, "a", report_with_members(1))]),
             vec![],
         ),
         (
@@ -112,26 +112,26 @@ fn isolated_agent_is_reported_if_peers_run() {
             after_start(&[
                 (9, "b", withdrawn.clone()),
                 (10, "c", withdrawn),
-                (10, "a", with_members(1)),
+                (10, "a", report_with_members(1)),
             ]),
             vec![],
         ),
         (
             "of two each hears itself",
             vec![
-                (0, "a", with_members(2)),
-                (0, "b", with_members(2)),
-                (9, "a", with_members(1)),
-                (9, "b", with_members(1)),
+                (0, "a", report_with_members(2)),
+                (0, "b", report_with_members(2)),
+                (9, "a", report_with_members(1)),
+                (9, "b", report_with_members(1)),
             ],
             vec![(14, "a", "HearsNobody"), (14, "b", "HearsNobody")],
         ),
         (
             "of two the other dies, having written a moment before",
             vec![
-                (0, "a", with_members(2)),
-                (9, "b", with_members(2)),
-                (10, "a", with_members(1)),
+                (0, "a", report_with_members(2)),
+                (9, "b", report_with_members(2)),
+                (10, "a", report_with_members(1)),
             ],
             vec![],
         ),
@@ -140,7 +140,7 @@ fn isolated_agent_is_reported_if_peers_run() {
             .into_iter()
             .map(|(second, node, reason)| (second, node.to_owned(), reason))
             .collect();
-        assert_eq!(simulate(&reports, 80), expected, "{name}");
+        assert_eq!(simulate_reports(&reports, 80), expected, "{name}");
     }
 }
 
@@ -148,15 +148,15 @@ fn isolated_agent_is_reported_if_peers_run() {
 fn listed_lbnode_does_not_prove_liveness() {
     let mut monitor = NodeHealth::default();
     for (node, members) in [("a", 1), ("b", 2), ("c", 3)] {
-        monitor.apply_report(secs(0), node, with_members(members), true);
+        monitor.apply_report(secs(0), node, report_with_members(members), true);
     }
     monitor.finish_initial_sync(secs(0));
 
-    monitor.apply_report(secs(5), "a", with_members(1), false);
+    monitor.apply_report(secs(5), "a", report_with_members(1), false);
     assert_eq!(monitor.due_events(secs(60)), []);
     assert_eq!(monitor.next_deadline(secs(60)), Some(secs(90)));
 
-    monitor.apply_report(secs(61), "b", with_members(2), false);
+    monitor.apply_report(secs(61), "b", report_with_members(2), false);
     assert!(monitor.due_events(secs(61)).is_empty() && monitor.next_deadline(secs(61)) == Some(secs(66)));
     assert_eq!(monitor.due_events(secs(66)).len(), 1);
 }
@@ -164,9 +164,9 @@ fn listed_lbnode_does_not_prove_liveness() {
 #[test]
 fn bgp_session_is_reported_down_and_up() {
     let (up, half_down, all_down) = (
-        with_sessions(&["Established", "Established"]),
-        with_sessions(&["Established", "Active"]),
-        with_sessions(&["Idle", "Active"]),
+        report_with_sessions(&["Established", "Established"]),
+        report_with_sessions(&["Established", "Active"]),
+        report_with_sessions(&["Idle", "Active"]),
     );
     let reports = [
         (0, "a", up.clone()),
@@ -177,22 +177,22 @@ fn bgp_session_is_reported_down_and_up() {
 
     let expected = [(20, "BGPSessionDown"), (50, "BGPSessionDown"), (80, "BGPSessionsUp")];
     let expected = expected.map(|(second, reason)| (second, "a".to_owned(), reason));
-    let events = simulate(&reports, 90);
+    let events = simulate_reports(&reports, 90);
     assert_eq!(events, expected);
 
     let restarts = [
         (0, "a", up.clone()),
-        (10, "a", with_sessions(&["Idle", "Idle"])),
+        (10, "a", report_with_sessions(&["Idle", "Idle"])),
         (18, "a", up),
     ];
-    assert_eq!(simulate(&restarts, 80), []);
+    assert_eq!(simulate_reports(&restarts, 80), []);
 }
 
 #[test]
 fn resolution_is_reported_after_message_change() {
     let with_problem = |problem: Option<&str>| HealthReport {
         problem: problem.map(Into::into),
-        ..with_members(2)
+        ..report_with_members(2)
     };
     let reports = [
         (0, "a", with_problem(None)),
@@ -203,7 +203,7 @@ fn resolution_is_reported_after_message_change() {
 
     let expected = [(20, "NodeProblem"), (45, "NodeRight")];
     let expected = expected.map(|(second, reason)| (second, "a".to_owned(), reason));
-    assert_eq!(simulate(&reports, 80), expected);
+    assert_eq!(simulate_reports(&reports, 80), expected);
 }
 
 #[test]
@@ -211,34 +211,34 @@ fn silent_agent_is_reported_if_others_write() {
     let renewed = |node: &'static str, until: u64| {
         (0..until)
             .step_by(60)
-            .map(move |second| (second, node, with_members(2)))
+            .map(move |second| (second, node, report_with_members(2)))
     };
     let reports: Vec<_> = renewed("a", 400)
         .chain(renewed("b", 1))
-        .chain([(300, "b", with_members(2))])
+        .chain([(300, "b", report_with_members(2))])
         .collect();
     let expected = [(150, "b".to_owned(), "AgentSilent"), (300, "b".to_owned(), "AgentBack")];
-    assert_eq!(simulate(&reports, 380), expected);
+    assert_eq!(simulate_reports(&reports, 380), expected);
 
     let api_outage: Vec<_> = ["a", "b"]
         .into_iter()
-        .flat_map(|node| [(0, node, with_members(2)), (600, node, with_members(2))])
+        .flat_map(|node| [(0, node, report_with_members(2)), (600, node, report_with_members(2))])
         .collect();
-    assert_eq!(simulate(&api_outage, 640), [], "the API server was away");
+    assert_eq!(simulate_reports(&api_outage, 640), [], "the API server was away");
 
     let mut stops: Vec<_> = renewed("a", 400).chain(renewed("b", 1)).collect();
     let withdrawn = HealthReport {
         is_withdrawn: true,
-        ..with_members(2)
+        ..report_with_members(2)
     };
     stops.push((10, "b", withdrawn));
-    assert_eq!(simulate(&stops, 380), []);
+    assert_eq!(simulate_reports(&stops, 380), []);
 }
 
 #[test]
 fn message_names_node_fault_and_fix() {
     let mut monitor = NodeHealth::default();
-    monitor.apply_report(secs(0), "a", with_sessions(&["Established", "Active"]), false);
+    monitor.apply_report(secs(0), "a", report_with_sessions(&["Established", "Active"]), false);
     monitor.due_events(secs(0));
     let [(_, half_down)] = monitor.due_events(secs(10)).try_into().unwrap();
     assert_eq!(
@@ -247,7 +247,7 @@ fn message_names_node_fault_and_fix() {
          this node. Check that router and the link to it"
     );
 
-    let mut no_daemon = with_sessions(&[]);
+    let mut no_daemon = report_with_sessions(&[]);
     no_daemon.daemon.as_mut().unwrap().problem = Some("no program listens there".into());
     monitor.apply_report(secs(20), "a", no_daemon, false);
     monitor.due_events(secs(20));
@@ -265,7 +265,7 @@ fn message_names_node_fault_and_fix() {
 #[test]
 fn removed_node_is_forgotten() {
     let mut monitor = NodeHealth::default();
-    monitor.apply_report(secs(0), "a", with_sessions(&["Active"]), false);
+    monitor.apply_report(secs(0), "a", report_with_sessions(&["Active"]), false);
     monitor.due_events(secs(0));
     monitor.remove_node("a");
     assert!(monitor.next_deadline(secs(1)).is_none() && monitor.due_events(secs(60)).is_empty());

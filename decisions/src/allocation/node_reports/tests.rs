@@ -9,7 +9,7 @@ const LOCAL_VIP: &str = "10.0.0.1";
 const ROUTED_VIP: &str = "10.9.0.1";
 
 /// Report of an LBNode with this status, in the subnet of `LOCAL_VIP`.
-fn report(extra_fields: &Value) -> NodeReport {
+fn node_report(extra_fields: &Value) -> NodeReport {
     let mut status = json!({"interfaces": [{"name": "eth0", "subnets": ["10.0.0.250/24"]}]});
     status
         .as_object_mut()
@@ -19,26 +19,26 @@ fn report(extra_fields: &Value) -> NodeReport {
     NodeReport::from_lbnode(&serde_json::from_value(object).unwrap())
 }
 
-fn announcing(ips: &[&str]) -> NodeReport {
+fn announcing_report(ips: &[&str]) -> NodeReport {
     let held: Vec<Value> = ips.iter().map(|ip| json!({"ip": ip})).collect();
-    report(&json!({"announcing": [{"interface": "eth0", "addresses": held}]}))
+    node_report(&json!({"announcing": [{"interface": "eth0", "addresses": held}]}))
 }
 
-fn unannounced(reason: &str) -> NodeReport {
-    report(&json!({"unannounced": [{"ip": LOCAL_VIP, "reason": reason, "message": "since"}]}))
+fn unannounced_report(reason: &str) -> NodeReport {
+    node_report(&json!({"unannounced": [{"ip": LOCAL_VIP, "reason": reason, "message": "since"}]}))
 }
 
-fn conflict() -> NodeReport {
-    report(&json!({"conflicts": [{"ip": LOCAL_VIP, "mac": "02:00:00:00:00:01", "interface": "eth0"}]}))
+fn conflict_report() -> NodeReport {
+    node_report(&json!({"conflicts": [{"ip": LOCAL_VIP, "mac": "02:00:00:00:00:01", "interface": "eth0"}]}))
 }
 
-fn unadvertised() -> NodeReport {
+fn unadvertised_report() -> NodeReport {
     let no_route = json!([{"ip": ROUTED_VIP, "reason": "NoRoute", "message": "no router hears"}]);
-    report(&json!({"routed": 1, "unadvertised": no_route}))
+    node_report(&json!({"routed": 1, "unadvertised": no_route}))
 }
 
 /// State after these reports, in their order.
-fn after_reports(reports: Vec<(&str, NodeReport)>) -> NodeReports {
+fn apply_reports(reports: Vec<(&str, NodeReport)>) -> NodeReports {
     let mut nodes = NodeReports::default();
     nodes.finish_initial_sync(|_| true);
     for (node, report) in reports {
@@ -68,19 +68,19 @@ fn announced_condition(
 
 #[test]
 fn group_with_unexpected_routing_gets_warning() {
-    let with_daemon = || report(&json!({"routingDaemon": {"name": "BIRD"}}));
+    let with_daemon = || node_report(&json!({"routingDaemon": {"name": "BIRD"}}));
     for (name, spec, reports, subnet_warning, daemon_warning) in [
         (
             "local",
             "local: {v4pool: {pool: 10.0.0.0/28, subnet: 10.0.0.0/24}}",
-            vec![announcing(&[])],
+            vec![announcing_report(&[])],
             "",
             "",
         ),
         (
             "remote, in a subnet of nodes",
             "remote: {v4pool: {pool: 10.0.0.0/28, subnet: 10.0.0.0/24}}",
-            vec![announcing(&[]), with_daemon()],
+            vec![announcing_report(&[]), with_daemon()],
             "its range 10.0.0.0/28 has addresses of 10.0.0.0/24, a subnet of the nodes",
             "",
         ),
@@ -101,7 +101,7 @@ fn group_with_unexpected_routing_gets_warning() {
         (
             "remote, and no daemon",
             "remote: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}",
-            vec![announcing(&[])],
+            vec![announcing_report(&[])],
             "",
             "its addresses are routed: they are on kube-lb0 of every node, and need a routing daemon, but no agent has \
              found one.",
@@ -109,14 +109,14 @@ fn group_with_unexpected_routing_gets_warning() {
         (
             "Auto, and the nodes have it",
             "{announce: Auto, local: {v4pool: {pool: 10.0.0.0/28, subnet: 10.0.0.0/24}}}",
-            vec![announcing(&[])],
+            vec![announcing_report(&[])],
             "",
             "",
         ),
         (
             "Auto, with a digit that is wrong",
             "{announce: Auto, local: {v4pool: {pool: 10.1.0.0/28, subnet: 10.1.0.0/24}}}",
-            vec![announcing(&[])],
+            vec![announcing_report(&[])],
             "",
             "no node has an interface in the subnet of its range 10.1.0.0/28 (nodes have 10.0.0.0/24), so these \
              addresses are routed: they are on kube-lb0 of every node. Is the range mistyped? If not, they need a \
@@ -125,7 +125,7 @@ fn group_with_unexpected_routing_gets_warning() {
         (
             "Auto, and no node says a subnet",
             "{announce: Auto, local: {v4pool: {pool: 10.0.0.0/28, subnet: 10.0.0.0/24}}}",
-            vec![report(&json!({}))],
+            vec![node_report(&json!({}))],
             "",
             "",
         ),
@@ -139,7 +139,7 @@ fn group_with_unexpected_routing_gets_warning() {
     ] {
         let group = parse_group(spec);
         let names = ["a", "b"].into_iter();
-        let nodes = after_reports(names.zip(reports).collect());
+        let nodes = apply_reports(names.zip(reports).collect());
 
         for (warning, expected) in [
             (nodes.remote_in_subnet_warning(&group), subnet_warning),
@@ -160,68 +160,83 @@ fn latest_report_about_address_wins() {
     let nobody = |reason: &str| (reason.to_owned(), format!("{LOCAL_VIP} by nobody: since"));
 
     for (name, reports, expected) in [
-        ("one", vec![("a", announcing(&[LOCAL_VIP]))], announced_by("a")),
+        ("one", vec![("a", announcing_report(&[LOCAL_VIP]))], announced_by("a")),
         (
             "its successor, while it is dead",
-            vec![("b", announcing(&[LOCAL_VIP])), ("a", announcing(&[LOCAL_VIP]))],
+            vec![
+                ("b", announcing_report(&[LOCAL_VIP])),
+                ("a", announcing_report(&[LOCAL_VIP])),
+            ],
             announced_by("a"),
         ),
         (
             "one that says the same again says nothing new",
             vec![
-                ("b", announcing(&[LOCAL_VIP])),
-                ("a", announcing(&[LOCAL_VIP])),
-                ("b", announcing(&[LOCAL_VIP])),
+                ("b", announcing_report(&[LOCAL_VIP])),
+                ("a", announcing_report(&[LOCAL_VIP])),
+                ("b", announcing_report(&[LOCAL_VIP])),
             ],
             announced_by("a"),
         ),
         (
             "one that gave it up and has it again does",
             vec![
-                ("b", announcing(&[LOCAL_VIP])),
-                ("a", announcing(&[LOCAL_VIP])),
-                ("b", announcing(&[])),
-                ("b", announcing(&[LOCAL_VIP])),
+                ("b", announcing_report(&[LOCAL_VIP])),
+                ("a", announcing_report(&[LOCAL_VIP])),
+                ("b", announcing_report(&[])),
+                ("b", announcing_report(&[LOCAL_VIP])),
             ],
             announced_by("b"),
         ),
         (
             "who has given it up",
             vec![
-                ("a", announcing(&[LOCAL_VIP])),
-                ("b", announcing(&[LOCAL_VIP])),
-                ("b", announcing(&[])),
+                ("a", announcing_report(&[LOCAL_VIP])),
+                ("b", announcing_report(&[LOCAL_VIP])),
+                ("b", announcing_report(&[])),
             ],
             announced_by("a"),
         ),
         (
             "one that is so for all",
-            vec![("a", announcing(&[LOCAL_VIP])), ("b", unannounced("NoEndpoint"))],
+            vec![
+                ("a", announcing_report(&[LOCAL_VIP])),
+                ("b", unannounced_report("NoEndpoint")),
+            ],
             nobody("NoEndpoint"),
         ),
         (
             "and is over",
-            vec![("b", unannounced("NoEndpoint")), ("a", announcing(&[LOCAL_VIP]))],
+            vec![
+                ("b", unannounced_report("NoEndpoint")),
+                ("a", announcing_report(&[LOCAL_VIP])),
+            ],
             announced_by("a"),
         ),
         (
             "one node's own trouble is none",
-            vec![("a", announcing(&[LOCAL_VIP])), ("b", unannounced("LinkDown"))],
+            vec![
+                ("a", announcing_report(&[LOCAL_VIP])),
+                ("b", unannounced_report("LinkDown")),
+            ],
             announced_by("a"),
         ),
         (
             "but for nobody",
-            vec![("b", unannounced("LinkDown"))],
+            vec![("b", unannounced_report("LinkDown"))],
             nobody("LinkDown"),
         ),
         (
             "a word that is none",
-            vec![("a", announcing(&[LOCAL_VIP])), ("b", unannounced("Evil"))],
+            vec![
+                ("a", announcing_report(&[LOCAL_VIP])),
+                ("b", unannounced_report("Evil")),
+            ],
             announced_by("a"),
         ),
     ] {
         assert_eq!(
-            announced_condition(&after_reports(reports), LOCAL_VIP, Announce::Auto, &[]),
+            announced_condition(&apply_reports(reports), LOCAL_VIP, Announce::Auto, &[]),
             expected,
             "{name}"
         );
@@ -230,7 +245,7 @@ fn latest_report_about_address_wins() {
 
 #[test]
 fn conflict_is_reported_until_announced() {
-    let mut nodes = after_reports(vec![("a", announcing(&[LOCAL_VIP])), ("b", conflict())]);
+    let mut nodes = apply_reports(vec![("a", announcing_report(&[LOCAL_VIP])), ("b", conflict_report())]);
     let (reason, message) = announced_condition(&nodes, LOCAL_VIP, Announce::Local, &[]);
     assert_eq!(reason, conflict::REASON);
     assert!(
@@ -238,7 +253,7 @@ fn conflict_is_reported_until_announced() {
         "{message}"
     );
 
-    nodes.apply_report("b", announcing(&[LOCAL_VIP]), |_| true);
+    nodes.apply_report("b", announcing_report(&[LOCAL_VIP]), |_| true);
     assert_eq!(
         announced_condition(&nodes, LOCAL_VIP, Announce::Local, &[]).1,
         "10.0.0.1 by b (eth0)"
@@ -247,7 +262,7 @@ fn conflict_is_reported_until_announced() {
 
 #[test]
 fn moving_address_keeps_last_owner() {
-    let nodes = after_reports(vec![("a", announcing(&[]))]);
+    let nodes = apply_reports(vec![("a", announcing_report(&[]))]);
     assert_eq!(
         announced_condition(&nodes, LOCAL_VIP, Announce::Local, &[]),
         <(String, String)>::default()
@@ -264,7 +279,7 @@ fn moving_address_keeps_last_owner() {
     );
 
     let mut nodes = NodeReports::default();
-    nodes.apply_report("a", announcing(&[LOCAL_VIP]), |_| true);
+    nodes.apply_report("a", announcing_report(&[LOCAL_VIP]), |_| true);
     let granted = Granted {
         announce: Announce::Local,
         addresses: vec![(ip(LOCAL_VIP), None)],
@@ -278,21 +293,21 @@ fn moving_address_keeps_last_owner() {
 
 #[test]
 fn address_is_routed_unless_no_node_advertises() {
-    let routing = || report(&json!({"routed": 1}));
+    let routing = || node_report(&json!({"routed": 1}));
     for (name, reports, expected) in [
         ("one", vec![("a", routing())], "10.9.0.1 routed"),
         (
             "one of two",
-            vec![("a", routing()), ("b", unadvertised())],
+            vec![("a", routing()), ("b", unadvertised_report())],
             "10.9.0.1 routed: on node b: no router hears",
         ),
         (
             "all",
-            vec![("a", unadvertised()), ("b", unadvertised())],
+            vec![("a", unadvertised_report()), ("b", unadvertised_report())],
             "10.9.0.1 by nobody: on node a: no router hears",
         ),
     ] {
-        let nodes = after_reports(reports);
+        let nodes = apply_reports(reports);
         for announce in [Announce::Remote, Announce::Auto] {
             assert_eq!(
                 announced_condition(&nodes, ROUTED_VIP, announce, &[]).1,
@@ -302,7 +317,7 @@ fn address_is_routed_unless_no_node_advertises() {
         }
     }
 
-    let nodes = after_reports(vec![("a", announcing(&[]))]);
+    let nodes = apply_reports(vec![("a", announcing_report(&[]))]);
     assert_eq!(
         announced_condition(&nodes, LOCAL_VIP, Announce::Remote, &[]).1,
         "10.0.0.1 routed",
@@ -323,14 +338,14 @@ fn no_active_node_reports_no_agent() {
     };
 
     for (name, nodes) in [
-        ("none", after_reports(vec![])),
+        ("none", apply_reports(vec![])),
         (
             "one that is withdrawn",
-            after_reports(vec![("a", report(&json!({"withdrawn": true})))]),
+            apply_reports(vec![("a", node_report(&json!({"withdrawn": true})))]),
         ),
         (
             "one that is gone",
-            without_node(after_reports(vec![("a", announcing(&[LOCAL_VIP]))])),
+            without_node(apply_reports(vec![("a", announcing_report(&[LOCAL_VIP]))])),
         ),
     ] {
         assert_eq!(
@@ -348,7 +363,7 @@ fn owner_without_lbnode_stays_until_replaced() {
         interface: "eth0".into(),
     };
     let before = [Announced(BTreeMap::from([(ip(LOCAL_VIP), local)])).condition(&Service::default(), Timestamp::now())];
-    let elsewhere = || report(&json!({"interfaces": [{"name": "eth0", "subnets": ["10.7.0.1/24"]}]}));
+    let elsewhere = || node_report(&json!({"interfaces": [{"name": "eth0", "subnets": ["10.7.0.1/24"]}]}));
 
     for (name, reports, expected) in [
         ("nobody speaks", vec![], "10.0.0.1 by b (eth0)"),
@@ -359,19 +374,19 @@ fn owner_without_lbnode_stays_until_replaced() {
         ),
         (
             "its successor",
-            vec![("a", announcing(&[LOCAL_VIP]))],
+            vec![("a", announcing_report(&[LOCAL_VIP]))],
             "10.0.0.1 by a (eth0)",
         ),
         ("itself, of another subnet", vec![("b", elsewhere())], "10.0.0.1 routed"),
     ] {
         assert_eq!(
-            announced_condition(&after_reports(reports), LOCAL_VIP, Announce::Auto, &before).1,
+            announced_condition(&apply_reports(reports), LOCAL_VIP, Announce::Auto, &before).1,
             expected,
             "{name}"
         );
     }
 
-    let stopping = after_reports(vec![("b", report(&json!({"withdrawn": true})))]);
+    let stopping = apply_reports(vec![("b", node_report(&json!({"withdrawn": true})))]);
     assert_eq!(
         announced_condition(&stopping, LOCAL_VIP, Announce::Auto, &before).0,
         "NoAgent"
@@ -381,29 +396,32 @@ fn owner_without_lbnode_stays_until_replaced() {
 #[test]
 fn report_affects_only_changed_held_addresses() {
     let only = |ips: &[&str]| AffectedAddresses::Only(ips.iter().map(|text| ip(text)).collect());
-    let mut nodes = after_reports(vec![("a", announcing(&[LOCAL_VIP]))]);
+    let mut nodes = apply_reports(vec![("a", announcing_report(&[LOCAL_VIP]))]);
 
-    assert_eq!(nodes.apply_report("a", announcing(&[LOCAL_VIP]), |_| true), only(&[]));
     assert_eq!(
-        nodes.apply_report("a", announcing(&["10.0.0.2"]), |_| true),
+        nodes.apply_report("a", announcing_report(&[LOCAL_VIP]), |_| true),
+        only(&[])
+    );
+    assert_eq!(
+        nodes.apply_report("a", announcing_report(&["10.0.0.2"]), |_| true),
         only(&[LOCAL_VIP, "10.0.0.2"])
     );
     assert_eq!(
-        nodes.apply_report("a", announcing(&["10.0.0.2", "10.0.0.3"]), |_| false),
+        nodes.apply_report("a", announcing_report(&["10.0.0.2", "10.0.0.3"]), |_| false),
         only(&[]),
         "of no Service"
     );
 
     assert_eq!(
-        nodes.apply_report("b", report(&json!({"interfaces": []})), |_| true),
+        nodes.apply_report("b", node_report(&json!({"interfaces": []})), |_| true),
         only(&[])
     );
     assert_eq!(nodes.remove_node("b"), only(&[]));
     assert_eq!(nodes.remove_node("a"), AffectedAddresses::All, "the last one");
 
-    let mut nodes = after_reports(vec![("a", unadvertised())]);
+    let mut nodes = apply_reports(vec![("a", unadvertised_report())]);
     assert_eq!(
-        nodes.apply_report("b", report(&json!({"routed": 1})), |_| true),
+        nodes.apply_report("b", node_report(&json!({"routed": 1})), |_| true),
         only(&[ROUTED_VIP]),
         "one of two now"
     );
@@ -420,7 +438,7 @@ fn initial_sync_orders_reports_by_renewal() {
             let mut status = renewed_at(if node == first { 1 } else { 2 });
             status["announcing"] = announced.clone();
             assert_eq!(
-                nodes.apply_report(node, report(&status), |_| true),
+                nodes.apply_report(node, node_report(&status), |_| true),
                 AffectedAddresses::default()
             );
         }
@@ -467,12 +485,12 @@ fn reports_are_bounded_and_sanitized() {
     let many: Vec<Value> = (0..20_000_u32)
         .map(|n| json!({"ip": std::net::Ipv4Addr::from(n).to_string()}))
         .collect();
-    let parsed = report(&json!({"announcing": [{"interface": "eth0", "addresses": many}]}));
+    let parsed = node_report(&json!({"announcing": [{"interface": "eth0", "addresses": many}]}));
     assert_eq!(parsed.reports.len(), MOST_VIPS);
 
     let forged =
         json!([{"ip": LOCAL_VIP, "reason": "NoSubnet", "message": format!("a\n; 10.0.0.9 by evil (eth0){long}")}]);
-    let nodes = after_reports(vec![("a", report(&json!({"unannounced": forged})))]);
+    let nodes = apply_reports(vec![("a", node_report(&json!({"unannounced": forged})))]);
     let (_, message) = announced_condition(&nodes, LOCAL_VIP, Announce::Auto, &[]);
     assert!(
         message.len() < 2 * MOST_TEXT && !message.contains("; ") && !message.contains('\n'),
@@ -480,7 +498,7 @@ fn reports_are_bounded_and_sanitized() {
     );
 
     for interface in ["", "eth0; 10.0.0.9 by evil (eth0)", "a b", &long] {
-        let parsed = report(&json!({"announcing": [{"interface": interface, "addresses": [{"ip": LOCAL_VIP}]}]}));
+        let parsed = node_report(&json!({"announcing": [{"interface": interface, "addresses": [{"ip": LOCAL_VIP}]}]}));
         assert!(parsed.reports.is_empty(), "{interface}");
     }
 }

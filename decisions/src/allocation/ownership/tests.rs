@@ -1,11 +1,11 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::fixtures::{groups, ip};
+use crate::fixtures::{ip, parse_groups};
 
-fn ledger() -> Ledger {
+fn ledger_with_groups() -> Ledger {
     let mut ledger = Ledger::default();
-    ledger.set_groups(groups(&[
+    ledger.set_groups(parse_groups(&[
         ("g", "local: {v4pool: {pool: 10.0.0.0/24, subnet: 10.0.0.0/16}}"),
         ("h", "local: {v4pool: {pool: 10.0.1.0/24, subnet: 10.0.0.0/16}}"),
         ("e", "external: {announce: remote, provider: p}"),
@@ -13,7 +13,7 @@ fn ledger() -> Ledger {
     ledger
 }
 
-fn service(annotations: &Value, ingress: &Value, conditions: &Value) -> Service {
+fn service_with_status(annotations: &Value, ingress: &Value, conditions: &Value) -> Service {
     serde_json::from_value(json!({
         "metadata": {"namespace": "default", "name": "web", "annotations": annotations},
         "spec": {"type": "LoadBalancer"},
@@ -100,29 +100,29 @@ fn unrecorded_addresses_are_adopted_by_rule() {
         } else {
             "hostname"
         };
-        let mut service = service(&annotations, &json!([{key: address}]), &conditions);
+        let mut service = service_with_status(&annotations, &json!([{key: address}]), &conditions);
 
         let expected = if is_adopted {
-            Ownership::Adopted(vec![ip(address)])
+            AddressOwnership::Adopted(vec![ip(address)])
         } else {
-            Ownership::Foreign(vec![address.to_owned()])
+            AddressOwnership::Foreign(vec![address.to_owned()])
         };
         assert_eq!(
-            Ownership::for_service(&service, &ledger(), &Classes::default(), true),
+            AddressOwnership::for_service(&service, &ledger_with_groups(), &Classes::default(), true),
             expected,
             "{name}"
         );
 
-        let foreign = Ownership::Foreign(vec![address.to_owned()]);
+        let foreign = AddressOwnership::Foreign(vec![address.to_owned()]);
         assert_eq!(
-            Ownership::for_service(&service, &ledger(), &Classes::default(), false),
+            AddressOwnership::for_service(&service, &ledger_with_groups(), &Classes::default(), false),
             foreign,
             "{name}, not served"
         );
 
         service.spec.as_mut().unwrap().load_balancer_class = Some("example.org/lb".into());
         assert_eq!(
-            Ownership::for_service(&service, &ledger(), &Classes::default(), true),
+            AddressOwnership::for_service(&service, &ledger_with_groups(), &Classes::default(), true),
             foreign,
             "{name}, another class"
         );
@@ -131,38 +131,38 @@ fn unrecorded_addresses_are_adopted_by_rule() {
 
 #[test]
 fn address_reserved_by_provider_is_adopted() {
-    let mut reserved = service(
+    let mut reserved = service_with_status(
         &json!({"purelb.io/allocated-by": "PureLB"}),
         &json!([{"ip": "172.16.0.1"}]),
         &json!([]),
     );
     assert!(matches!(
-        Ownership::for_service(&reserved, &ledger(), &Classes::default(), true),
-        Ownership::Foreign(_)
+        AddressOwnership::for_service(&reserved, &ledger_with_groups(), &Classes::default(), true),
+        AddressOwnership::Foreign(_)
     ));
 
     reserved.metadata.finalizers = Some(vec!["ipam.purelb.io/e".into()]);
     assert!(matches!(
-        Ownership::for_service(&reserved, &ledger(), &Classes::default(), true),
-        Ownership::Adopted(_)
+        AddressOwnership::for_service(&reserved, &ledger_with_groups(), &Classes::default(), true),
+        AddressOwnership::Adopted(_)
     ));
 }
 
 #[test]
 fn address_of_rejected_group_is_adopted() {
-    let mut ledger = ledger();
+    let mut ledger = ledger_with_groups();
     let elsewhere = ("team".to_owned(), "it is in namespace \"apps\"".to_owned());
-    ledger.set_rejected([elsewhere].into());
+    ledger.set_rejected_groups([elsewhere].into());
 
     for (from, is_adopted) in [("e", true), ("team", true), ("gone", false), ("g", false)] {
-        let service_from_purelb = service(
+        let service_from_purelb = service_with_status(
             &json!({"purelb.io/allocated-by": "PureLB", "purelb.io/allocated-from": from}),
             &json!([{"ip": "172.16.0.1"}]),
             &json!([]),
         );
-        let ownership = Ownership::for_service(&service_from_purelb, &ledger, &Classes::default(), true);
+        let ownership = AddressOwnership::for_service(&service_from_purelb, &ledger, &Classes::default(), true);
         assert_eq!(
-            matches!(ownership, Ownership::Adopted(_)),
+            matches!(ownership, AddressOwnership::Adopted(_)),
             is_adopted,
             "{from}: {ownership:?}"
         );
@@ -174,9 +174,9 @@ fn record_separates_managed_from_foreign() {
     let granted = conditions_with("purelb.io/Granted", "True", "10.0.0.1 from g, fd00::1 from g");
     let managed = vec![ip("10.0.0.1"), ip("fd00::1")];
     let ownership_of = |ingress: Value| {
-        Ownership::for_service(
-            &service(&json!({}), &ingress, &granted),
-            &ledger(),
+        AddressOwnership::for_service(
+            &service_with_status(&json!({}), &ingress, &granted),
+            &ledger_with_groups(),
             &Classes::default(),
             false,
         )
@@ -189,14 +189,14 @@ fn record_separates_managed_from_foreign() {
     ] {
         assert_eq!(
             ownership_of(ingress.clone()),
-            Ownership::Managed(managed.clone()),
+            AddressOwnership::Managed(managed.clone()),
             "{ingress}"
         );
     }
 
     let ownership = ownership_of(json!([{"ip": "192.168.1.77"}, {"hostname": "lb.example.org"}, {"ip": "fd00::1"}]));
     let foreign = vec!["192.168.1.77".to_owned(), "lb.example.org".to_owned()];
-    assert_eq!(ownership, Ownership::Overwritten { managed, foreign });
+    assert_eq!(ownership, AddressOwnership::Overwritten { managed, foreign });
     let addresses_in_use = [ip("10.0.0.1"), ip("fd00::1"), ip("192.168.1.77")];
     assert_eq!(
         (ownership.addresses_in_use().as_slice(), ownership.has_foreign_entries()),

@@ -1,7 +1,7 @@
 use super::*;
 use crate::fixtures::ip;
 
-fn grant(addresses: &[&str]) -> AddressGrant {
+fn grant_of(addresses: &[&str]) -> AddressGrant {
     AddressGrant {
         addresses: addresses.iter().map(|text| ip(text)).collect(),
         origins: addresses.iter().map(|_| Some("g".into())).collect(),
@@ -15,7 +15,7 @@ fn grant(addresses: &[&str]) -> AddressGrant {
 }
 
 /// A merge patch (RFC 7386), as the API server applies it.
-fn merge(target: &mut Value, patch: &Value) {
+fn apply_merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *target = patch.clone();
         return;
@@ -29,14 +29,14 @@ fn merge(target: &mut Value, patch: &Value) {
         if value.is_null() {
             target.remove(key);
         } else {
-            merge(target.entry(key.clone()).or_insert(Value::Null), value);
+            apply_merge_patch(target.entry(key.clone()).or_insert(Value::Null), value);
         }
     }
 }
 
-fn patched(service: &Service, patch: &Value) -> Service {
+fn patched_service(service: &Service, patch: &Value) -> Service {
     let mut object = serde_json::to_value(service).unwrap();
-    merge(&mut object, patch);
+    apply_merge_patch(&mut object, patch);
     serde_json::from_value(object).unwrap()
 }
 
@@ -52,7 +52,7 @@ fn plain_service() -> Service {
     .unwrap()
 }
 
-fn context(nodes: &NodeReports) -> PatchContext<'_> {
+fn patch_context(nodes: &NodeReports) -> PatchContext<'_> {
     PatchContext {
         namespace: "purelb",
         nodes,
@@ -65,12 +65,12 @@ fn assigned_service() -> Service {
     let patch = assignment_patch(
         &plain_service(),
         false,
-        &grant(&["10.0.0.1", "fd00::1"]),
-        context(&NodeReports::default()),
+        &grant_of(&["10.0.0.1", "fd00::1"]),
+        patch_context(&NodeReports::default()),
     )
     .unwrap();
     assert!(patch["status"]["loadBalancer"].is_object() && patch["status"]["conditions"].is_array());
-    patched(&plain_service(), &patch)
+    patched_service(&plain_service(), &patch)
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn assignment_is_one_idempotent_patch() {
     let again = assignment_patch(
         &assigned,
         false,
-        &grant(&["10.0.0.1", "fd00::1"]),
-        context(&NodeReports::default()),
+        &grant_of(&["10.0.0.1", "fd00::1"]),
+        patch_context(&NodeReports::default()),
     );
     assert_eq!(again, None);
 }
@@ -114,16 +114,16 @@ fn removed_or_changed_fields_are_restored() {
     ]);
 
     for corruption in corruptions {
-        let corrupted = patched(&assigned, &corruption);
+        let corrupted = patched_service(&assigned, &corruption);
         let patch = assignment_patch(
             &corrupted,
             false,
-            &grant(&["10.0.0.1", "fd00::1"]),
-            context(&NodeReports::default()),
+            &grant_of(&["10.0.0.1", "fd00::1"]),
+            patch_context(&NodeReports::default()),
         )
         .unwrap();
 
-        let repaired = patched(&corrupted, &patch);
+        let repaired = patched_service(&corrupted, &patch);
         assert_eq!(ingress(&repaired), ingress(&assigned), "{corruption}");
         assert_eq!(unserved(&repaired), [] as [IpAddr; 0], "{corruption}");
         assert_eq!(Granted::read(&repaired), Granted::read(&assigned), "{corruption}");
@@ -137,39 +137,46 @@ fn removed_or_changed_fields_are_restored() {
 #[test]
 fn foreign_status_entries_are_left_alone() {
     let foreign = json!({"status": {"loadBalancer": {"ingress": [{"hostname": "lb.example.org"}]}}});
-    let overwritten = patched(
+    let overwritten = patched_service(
         &assigned_service(),
         &with_metadata(&foreign, &json!({"metadata": {"annotations": null}})),
     );
-    let grant = grant(&["10.0.0.1", "fd00::1"]);
-    let text = ConditionText::overwritten(&overwritten, &["lb.example.org".into()], &grant.addresses);
+    let grant = grant_of(&["10.0.0.1", "fd00::1"]);
+    let text = AllocatedCondition::overwritten(&overwritten, &["lb.example.org".into()], &grant.addresses);
 
-    let patch = status_patch(&overwritten, &grant, &text, false, context(&NodeReports::default())).unwrap();
+    let patch = status_patch(
+        &overwritten,
+        &grant,
+        &text,
+        false,
+        patch_context(&NodeReports::default()),
+    )
+    .unwrap();
     assert!(patch["status"]["loadBalancer"].is_null(), "{patch}");
 
-    let updated = patched(&overwritten, &patch);
+    let updated = patched_service(&overwritten, &patch);
     assert_eq!(annotation(&updated, annotations::ALLOCATED_BY), Some("PureLB"));
     assert_eq!(Granted::read(&updated), Granted::read(&assigned_service()));
     assert_eq!(
-        status_patch(&updated, &grant, &text, false, context(&NodeReports::default())),
+        status_patch(&updated, &grant, &text, false, patch_context(&NodeReports::default())),
         None
     );
 }
 
 #[test]
 fn custom_class_records_serving_installation() {
-    let grant = grant(&["10.0.0.1"]);
+    let grant = grant_of(&["10.0.0.1"]);
     let written = |service: &Service| {
-        let patch = assignment_patch(service, false, &grant, context(&NodeReports::default())).unwrap();
-        let written = patched(service, &patch);
+        let patch = assignment_patch(service, false, &grant, patch_context(&NodeReports::default())).unwrap();
+        let written = patched_service(service, &patch);
         assert_eq!(
-            assignment_patch(&written, false, &grant, context(&NodeReports::default())),
+            assignment_patch(&written, false, &grant, patch_context(&NodeReports::default())),
             None
         );
         written
     };
 
-    let with_class = patched(
+    let with_class = patched_service(
         &plain_service(),
         &json!({"spec": {"loadBalancerClass": "example.org/lb"}}),
     );
@@ -177,7 +184,10 @@ fn custom_class_records_serving_installation() {
     assert_eq!(class::served_from(&with_class), Some("purelb"));
 
     // Its type was changed twice, to get rid of the class.
-    let without = written(&patched(&with_class, &json!({"spec": {"loadBalancerClass": null}})));
+    let without = written(&patched_service(
+        &with_class,
+        &json!({"spec": {"loadBalancerClass": null}}),
+    ));
     assert_eq!(record::condition(&without, class::SERVED), None);
 }
 
@@ -204,7 +214,7 @@ fn cleanup_removes_only_managed_fields() {
     };
     conditions.extend([record::ANNOUNCED, conflict::CONDITION, class::SERVED].map(condition_of_type));
 
-    let full = patched(
+    let full = patched_service(
         &assigned_service(),
         &json!({"metadata": {"annotations": managed_annotations}, "status": {"conditions": conditions}}),
     );
@@ -214,8 +224,8 @@ fn cleanup_removes_only_managed_fields() {
         // Its status is the other controller's.
         (Some("example.org/lb"), "LoadBalancer", ingress(&full)),
     ] {
-        let full = patched(&full, &json!({"spec": {"type": type_, "loadBalancerClass": class}}));
-        let cleaned = patched(&full, &cleanup_patch(&full, &classes).unwrap());
+        let full = patched_service(&full, &json!({"spec": {"type": type_, "loadBalancerClass": class}}));
+        let cleaned = patched_service(&full, &cleanup_patch(&full, &classes).unwrap());
 
         assert_eq!(cleaned.metadata.annotations, plain_service().metadata.annotations);
         assert_eq!(
@@ -227,8 +237,8 @@ fn cleanup_removes_only_managed_fields() {
 
         // Each of them alone is taken off, too.
         for key in annotations::WRITTEN_BY_US {
-            let marked = patched(&cleaned, &json!({"metadata": {"annotations": {key: "x"}}}));
-            let cleaned = patched(&marked, &cleanup_patch(&marked, &classes).unwrap());
+            let marked = patched_service(&cleaned, &json!({"metadata": {"annotations": {key: "x"}}}));
+            let cleaned = patched_service(&marked, &cleanup_patch(&marked, &classes).unwrap());
             assert_eq!(annotation(&cleaned, key), None);
         }
     }

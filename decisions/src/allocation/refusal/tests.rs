@@ -5,26 +5,26 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::*;
 use crate::allocation::claim::{AddressClaim, EndpointPolicy};
-use crate::allocation::condition::{self, ConditionText};
+use crate::allocation::condition::{self, AllocatedCondition};
 use crate::allocation::decide::decide_addresses;
 use crate::allocation::events;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::request::AddressRequest;
-use crate::allocation::reserved::ServiceAddresses;
-use crate::fixtures::{claim, groups, ip, request};
+use crate::allocation::reserved::ServiceSpecAddresses;
+use crate::fixtures::{claim, ip, parse_groups, request};
 
-const GROUPS: [(&str, &str); 3] = [
+const GROUP_SPECS: [(&str, &str); 3] = [
     ("pool", "remote: {v4pool: {pool: 10.0.0.0/24, subnet: 10.0.0.0/24}}"),
     ("full", "remote: {v4pool: {pool: 10.1.0.0/32, subnet: 10.1.0.0/24}}"),
     ("ext", "external: {provider: Acme, announce: remote}"),
 ];
 
 /// Request, address and holders.
-type TestCase<'a> = (AddressRequest, &'a str, Vec<(&'a ServiceKey, AddressClaim)>);
+type RefusalCase<'a> = (AddressRequest, &'a str, Vec<(&'a ServiceKey, AddressClaim)>);
 
 /// The kind of a refusal that mentions other Services; `None` for all others. The match has no wildcard, so each
 /// new variant must be classified.
-const fn kind_naming_others(refusal: &Refusal) -> Option<&'static str> {
+const fn kind_if_naming_services(refusal: &Refusal) -> Option<&'static str> {
     match refusal {
         Refusal::Exhausted { .. } => Some("full"),
         Refusal::NotShared { .. } => Some("key"),
@@ -80,7 +80,7 @@ fn provoke_refusals(namespace: &str) -> Vec<Refusal> {
     };
     let pinning = |claim| request_with(Some("10.0.0.1"), "pool", claim);
 
-    let cases: Vec<TestCase> = vec![
+    let cases: Vec<RefusalCase> = vec![
         (pinning(unshared()), "10.0.0.1", vec![(other, unshared())]),
         (
             pinning(unshared()),
@@ -124,36 +124,36 @@ fn provoke_refusals(namespace: &str) -> Vec<Refusal> {
     let mut found = Vec::new();
     for (request, address, holders) in cases {
         let mut ledger = Ledger::default();
-        ledger.set_groups(groups(&GROUPS));
+        ledger.set_groups(parse_groups(&GROUP_SPECS));
         for (holder, claim) in &holders {
-            ledger.hold(holder, &[ip(address)], claim);
+            ledger.hold_addresses(holder, &[ip(address)], claim);
         }
 
         let key = &request.service;
-        ledger.offers_mut().account_mut(key, "ext").addresses = vec![ip("10.9.0.1")];
+        ledger.offers_mut().reservation_mut(key, "ext").addresses = vec![ip("10.9.0.1")];
         found.extend(decide_addresses(&ledger, &request, &[]).err());
-        ledger.hold(key, &[ip(address)], &request.claim);
+        ledger.hold_addresses(key, &[ip(address)], &request.claim);
         let contested = ledger.contested_addresses(key, &request.claim);
         found.extend(contested.into_values().map(|conflict| conflict.refusal));
     }
 
     for addresses in [
-        ServiceAddresses {
+        ServiceSpecAddresses {
             cluster_ips: vec![ip("10.0.0.1")],
-            ..ServiceAddresses::default()
+            ..ServiceSpecAddresses::default()
         },
-        ServiceAddresses {
+        ServiceSpecAddresses {
             external_ips: vec![ip("10.0.0.1")],
-            ..ServiceAddresses::default()
+            ..ServiceSpecAddresses::default()
         },
     ] {
         let mut ledger = Ledger::default();
-        ledger.set_groups(groups(&GROUPS));
+        ledger.set_groups(parse_groups(&GROUP_SPECS));
         ledger.reserve_service_addresses(other, addresses);
 
         let request = pinning(unshared());
         found.extend(decide_addresses(&ledger, &request, &[]).err());
-        ledger.hold(&request.service, &[ip("10.0.0.1")], &request.claim);
+        ledger.hold_addresses(&request.service, &[ip("10.0.0.1")], &request.claim);
         let contested = ledger.contested_addresses(&request.service, &request.claim);
         found.extend(contested.into_values().map(|conflict| conflict.refusal));
     }
@@ -172,8 +172,11 @@ fn user_messages(refusal: &Refusal) -> String {
         events::release_failed(refusal, true),
     ];
 
-    let conditions = [ConditionText::refused(refusal), ConditionText::incomplete(refusal)]
-        .map(|text| text.to_condition(&service, Timestamp::now()));
+    let conditions = [
+        AllocatedCondition::refused(refusal),
+        AllocatedCondition::incomplete(refusal),
+    ]
+    .map(|text| text.to_condition(&service, Timestamp::now()));
     assert!(
         conditions
             .iter()
@@ -200,7 +203,7 @@ fn refusals_hide_names_of_other_namespaces() {
             messages.contains("of another namespace") || messages.contains("of other namespaces"),
             "{messages}"
         );
-        seen.extend(kind_naming_others(&refusal));
+        seen.extend(kind_if_naming_services(&refusal));
     }
 
     assert_eq!(seen, BTreeSet::from(kinds), "not all were tried");
@@ -247,7 +250,7 @@ fn other_namespaces_are_counted_not_named() {
     ] {
         let others: Vec<ServiceKey> = others.iter().map(|text| key(text)).collect();
         assert_eq!(
-            OtherServices::visible_to(&key("default/web"), &others).to_string(),
+            RedactedServices::visible_to(&key("default/web"), &others).to_string(),
             expected
         );
     }

@@ -2,7 +2,7 @@ use serde_json::json;
 
 use super::*;
 
-fn service(annotations: &serde_json::Value, spec: &serde_json::Value) -> Service {
+fn load_balancer_service(annotations: &serde_json::Value, spec: &serde_json::Value) -> Service {
     let mut full_spec = json!({"type": "LoadBalancer", "clusterIP": "10.96.0.1", "ipFamilies": ["IPv4"]});
     for (key, value) in spec.as_object().unwrap() {
         full_spec[key] = value.clone();
@@ -14,12 +14,12 @@ fn service(annotations: &serde_json::Value, spec: &serde_json::Value) -> Service
     .unwrap()
 }
 
-fn parse(service: &Service, is_default: bool) -> ParsedService {
+fn parse_with_class(service: &Service, is_default: bool) -> ParsedService {
     super::parse_service(service, &Classes::default().with_default(is_default))
 }
 
 fn request_of(service: &Service) -> AddressRequest {
-    match parse(service, true) {
+    match parse_with_class(service, true) {
         ParsedService::Request(request) => request,
         other => panic!("{other:?}"),
     }
@@ -51,21 +51,21 @@ fn only_served_classes_are_managed() {
         ("headless", json!({"clusterIP": "None"}), true, false),
         ("no cluster IP yet", json!({"clusterIP": ""}), true, false),
     ] {
-        let parsed = parse(&service(&json!({}), &spec), is_default);
+        let parsed = parse_with_class(&load_balancer_service(&json!({}), &spec), is_default);
         assert_eq!(matches!(parsed, ParsedService::Request(_)), is_managed, "{name}");
     }
 }
 
 #[test]
 fn cluster_ip_service_parses_as_other_type() {
-    let parsed = parse(&service(&json!({}), &json!({"type": "ClusterIP"})), true);
+    let parsed = parse_with_class(&load_balancer_service(&json!({}), &json!({"type": "ClusterIP"})), true);
     assert_eq!(parsed, ParsedService::OtherType("ClusterIP".into()));
 }
 
 #[test]
 fn addresses_allow_spaces_and_any_order() {
     let dual_stack = json!({"ipFamilies": ["IPv4", "IPv6"]});
-    let request = request_of(&service(
+    let request = request_of(&load_balancer_service(
         &json!({"purelb.io/addresses": "fd00::1 , 10.0.0.1"}),
         &dual_stack,
     ));
@@ -77,11 +77,14 @@ fn addresses_allow_spaces_and_any_order() {
 
 #[test]
 fn annotation_overrides_load_balancer_ip() {
-    let request = request_of(&service(&json!({}), &json!({"loadBalancerIP": "10.0.0.9"})));
+    let request = request_of(&load_balancer_service(
+        &json!({}),
+        &json!({"loadBalancerIP": "10.0.0.9"}),
+    ));
     assert_eq!(request.pinned, ["10.0.0.9".parse::<IpAddr>().unwrap()]);
     assert_eq!(request.events[0].reason.name(), "DeprecationWarning");
 
-    let request = request_of(&service(
+    let request = request_of(&load_balancer_service(
         &json!({"purelb.io/addresses": "10.0.0.1", "purelb.io/service-group": "g"}),
         &json!({"loadBalancerIP": "10.0.0.9"}),
     ));
@@ -93,7 +96,7 @@ fn annotation_overrides_load_balancer_ip() {
 fn too_many_ports_disable_sharing_with_warning() {
     for (count, shares) in [(MAX_PORTS, true), (MAX_PORTS + 1, false), (20_000, false)] {
         let ports: Vec<_> = (1..=count).map(|port| json!({"port": port})).collect();
-        let full = service(&json!({"purelb.io/allow-shared-ip": "k"}), &json!({"ports": ports}));
+        let full = load_balancer_service(&json!({"purelb.io/allow-shared-ip": "k"}), &json!({"ports": ports}));
         let crds::SlimService(service) = serde_json::from_value(serde_json::to_value(full).unwrap()).unwrap();
 
         let claim = parse_claim(&service);
@@ -123,7 +126,10 @@ fn group_list_allows_any_separator() {
         (json!({"purelb.io/service-group": "g,h"}), vec!["g", "h"]),
         (json!({"purelb.io/service-group": " h , g,,\ng, "}), vec!["h", "g"]),
     ] {
-        assert_eq!(request_of(&service(&annotations, &json!({}))).groups, groups);
+        assert_eq!(
+            request_of(&load_balancer_service(&annotations, &json!({}))).groups,
+            groups
+        );
     }
 }
 
@@ -135,7 +141,10 @@ fn repeated_addresses_are_deduplicated() {
         ("10.0.0.2, 10.0.0.1,10.0.0.2", vec!["10.0.0.2", "10.0.0.1"]),
         ("10.0.0.1 10.0.0.2", vec!["10.0.0.1", "10.0.0.2"]),
     ] {
-        let request = request_of(&service(&json!({"purelb.io/addresses": text}), &json!({})));
+        let request = request_of(&load_balancer_service(
+            &json!({"purelb.io/addresses": text}),
+            &json!({}),
+        ));
         let expected: Vec<IpAddr> = expected.into_iter().map(|ip| ip.parse().unwrap()).collect();
         assert_eq!(request.pinned, expected, "{text}");
     }
@@ -150,7 +159,7 @@ fn boolean_annotations_need_exact_true() {
         (json!({"purelb.io/re-evaluate": "true"}), None, true),
         (json!({"purelb.io/re-evaluate": "1"}), None, false),
     ] {
-        let request = request_of(&service(&annotations, &json!({})));
+        let request = request_of(&load_balancer_service(&annotations, &json!({})));
         assert_eq!(
             (request.multi_pool, request.re_evaluate),
             (multi_pool, re_evaluate),
@@ -178,7 +187,10 @@ fn invalid_addresses_are_refused_with_reason() {
              family",
         ),
     ] {
-        let parsed = parse(&service(&json!({"purelb.io/addresses": addresses}), &json!({})), true);
+        let parsed = parse_with_class(
+            &load_balancer_service(&json!({"purelb.io/addresses": addresses}), &json!({})),
+            true,
+        );
         let ParsedService::Invalid(_, refusal) = parsed else {
             panic!("{parsed:?}")
         };
@@ -189,7 +201,7 @@ fn invalid_addresses_are_refused_with_reason() {
 #[test]
 fn bad_load_balancer_ip_names_the_field() {
     let spec = json!({"loadBalancerIP": "10.0.0.256"});
-    let ParsedService::Invalid(_, refusal) = parse(&service(&json!({}), &spec), true) else {
+    let ParsedService::Invalid(_, refusal) = parse_with_class(&load_balancer_service(&json!({}), &spec), true) else {
         panic!("accepted")
     };
     let message = "invalid spec.loadBalancerIP \"10.0.0.256\": write one IPv4 or IPv6 address";

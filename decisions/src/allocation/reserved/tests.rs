@@ -67,7 +67,7 @@ fn cluster_addresses_are_reserved_with_reason() {
     reserved.set_service_network("kubernetes", vec![net("10.96.0.0/12")]);
     assert!(reserved.refresh() && !reserved.refresh());
 
-    let web_addresses = ServiceAddresses {
+    let web_addresses = ServiceSpecAddresses {
         cluster_ips: vec![ip("10.96.0.1")],
         external_ips: vec![ip("10.31.200.9")],
     };
@@ -142,7 +142,7 @@ fn cluster_addresses_are_reserved_with_reason() {
     }
     assert_eq!(reserved.reason_to_refuse(ip("10.31.200.9"), &service_key("web")), None);
 
-    reserved.set_service(&service_key("web"), ServiceAddresses::default());
+    reserved.set_service(&service_key("web"), ServiceSpecAddresses::default());
     reserved.set_node("w11", None);
     reserved.refresh();
     for address in ["10.31.200.9", "10.31.188.11"] {
@@ -193,7 +193,7 @@ fn recorded_address_beats_node_at_startup() {
         ..NodeAddresses::default()
     };
     reserved.set_node("n", Some(node));
-    reserved.exempt_recorded(&BTreeSet::from([ip("10.0.0.2")]));
+    reserved.exempt_assigned_vips(&BTreeSet::from([ip("10.0.0.2")]));
     reserved.refresh();
 
     let stays = |address: &str| reserved.reason_to_revoke(ip(address), &service_key("a")).is_none();
@@ -311,9 +311,9 @@ fn node_or_namespace_cannot_reserve_whole_pool() {
         let external_ips = external_ips.clone();
         reserved.set_service(
             &service_key(name),
-            ServiceAddresses {
+            ServiceSpecAddresses {
                 external_ips,
-                ..ServiceAddresses::default()
+                ..ServiceSpecAddresses::default()
             },
         );
     }

@@ -29,7 +29,7 @@ const MAX_ADDRESSES: usize = 64;
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = Node)]
 #[serde(from = "RawNode")]
-pub struct WireNode {
+pub struct SlimNode {
     metadata: ObjectMeta,
     is_to_be_deleted: bool,
     lacks_network: bool,
@@ -41,14 +41,14 @@ pub struct WireNode {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RawNode {
-    metadata: RawMetadata,
+    metadata: RawNodeMetadata,
     spec: Option<RawSpec>,
     status: Option<RawStatus>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct RawMetadata {
+struct RawNodeMetadata {
     name: Option<String>,
     uid: Option<String>,
     resource_version: Option<String>,
@@ -90,7 +90,7 @@ struct RawAddress {
     address: String,
 }
 
-impl From<RawNode> for WireNode {
+impl From<RawNode> for SlimNode {
     fn from(raw: RawNode) -> Self {
         let spec = raw.spec.unwrap_or_default();
         let status = raw.status.unwrap_or_default();
@@ -161,8 +161,8 @@ impl CachedNode {
     }
 }
 
-impl From<WireNode> for Arc<CachedNode> {
-    fn from(wire: WireNode) -> Self {
+impl From<SlimNode> for Arc<CachedNode> {
+    fn from(wire: SlimNode) -> Self {
         Self::new(CachedNode {
             version: crds::store::resource_version(&wire),
             uid: wire.metadata.uid.as_deref().map(Into::into),
@@ -177,7 +177,7 @@ impl From<WireNode> for Arc<CachedNode> {
     }
 }
 
-impl StoredObject<WireNode> for Arc<CachedNode> {
+impl StoredObject<SlimNode> for Arc<CachedNode> {
     fn resource_version(&self) -> u64 {
         self.version
     }
@@ -208,7 +208,7 @@ mod tests {
                 "images": [{"names": ["x"]}]},
         });
 
-        let wire: WireNode = serde_json::from_value(node).unwrap();
+        let wire: SlimNode = serde_json::from_value(node).unwrap();
         assert_eq!(wire.labels().len(), 1);
         let cached = Arc::<CachedNode>::from(wire);
         assert_eq!(cached.version, 9);
@@ -231,11 +231,11 @@ mod tests {
                 true,
             ),
         ] {
-            let wire: WireNode = serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap();
+            let wire: SlimNode = serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap();
             assert_eq!(Arc::<CachedNode>::from(wire).lacks_network, expected, "{conditions}");
         }
 
         let tainted = json!({"spec": {"taints": [{"key": "node.cilium.io/agent-not-ready", "effect": "NoSchedule"}]}});
-        assert!(Arc::<CachedNode>::from(serde_json::from_value::<WireNode>(tainted).unwrap()).lacks_network);
+        assert!(Arc::<CachedNode>::from(serde_json::from_value::<SlimNode>(tainted).unwrap()).lacks_network);
     }
 }

@@ -3,10 +3,10 @@ use serde_json::json;
 
 use super::*;
 
-use crate::fixtures::{apply_event, ip};
+use crate::fixtures::{ip, watch_apply_event};
 
 /// A Service with the record of two addresses, of which one is announced already.
-fn service(type_: &str, policy: &str) -> Service {
+fn recorded_service(type_: &str, policy: &str) -> Service {
     serde_json::from_value(json!({
         "metadata": {"namespace": "default", "name": "web"},
         "spec": {"type": type_, "externalTrafficPolicy": policy},
@@ -28,22 +28,22 @@ fn condition(type_: &str, status: &str, message: &str) -> serde_json::Value {
 
 #[test]
 fn only_recorded_load_balancers_are_managed() {
-    let parsed = parse_service(&service("LoadBalancer", "Local"), "purelb").unwrap();
+    let parsed = parse_service(&recorded_service("LoadBalancer", "Local"), "purelb").unwrap();
     assert_eq!(
         (parsed.vips.len(), parsed.groups.len(), parsed.is_traffic_local),
         (2, 2, true)
     );
     assert_eq!(parsed.pool_type, Some(Announce::Remote));
     assert_eq!(*parsed.owners, [(ip("10.0.0.1"), "m".into())]);
-    assert_eq!(parse_service(&service("ClusterIP", "Cluster"), "purelb"), None);
+    assert_eq!(parse_service(&recorded_service("ClusterIP", "Cluster"), "purelb"), None);
 
     for (name, class) in [("ours", Some("purelb.io/purelb")), ("another", Some("example.org/lb"))] {
-        let mut service = service("LoadBalancer", "Cluster");
+        let mut service = recorded_service("LoadBalancer", "Cluster");
         service.spec.as_mut().unwrap().load_balancer_class = class.map(ToOwned::to_owned);
         assert_eq!(parse_service(&service, "purelb").is_some(), name == "ours", "{name}");
     }
 
-    let mut with_class = service("LoadBalancer", "Cluster");
+    let mut with_class = recorded_service("LoadBalancer", "Cluster");
     with_class.spec.as_mut().unwrap().load_balancer_class = Some("example.org/lb".into());
     let served = class::condition(&with_class, "purelb", Timestamp::UNIX_EPOCH);
     with_class
@@ -60,7 +60,7 @@ fn only_recorded_load_balancers_are_managed() {
 
 #[test]
 fn owners_and_endpoints_are_found_in_any_order() {
-    let mut service = service("LoadBalancer", "Cluster");
+    let mut service = recorded_service("LoadBalancer", "Cluster");
     let conditions = service.status.as_mut().unwrap().conditions.as_mut().unwrap();
     conditions[1].message = "fd00::1 by b (eth0); 10.0.0.1 by a (eth0)".into();
     let parsed = parse_service(&service, "purelb").unwrap();
@@ -69,7 +69,7 @@ fn owners_and_endpoints_are_found_in_any_order() {
 
     let mut cache = cache_with_nodes(&["w1", "w2", "w3"]);
     for (name, node) in [("a", "w3"), ("b", "w1")] {
-        apply_slice(&mut cache, slice(name, "web", &json!({}), node));
+        apply_slice(&mut cache, slice_on_node(name, "web", &json!({}), node));
     }
     let parsed = cache.managed_services().iter().next().unwrap().1;
     assert_eq!(
@@ -123,7 +123,7 @@ fn legacy_addresses_are_pending_until_recorded() {
         let mut cache = ApiCache::default();
         let pool = json!({"pool": "10.0.0.0/24", "subnet": "10.0.0.0/24"});
         let group = json!({"metadata": {"namespace": "purelb", "name": "a"}, "spec": {"local": {"v4pool": pool}}});
-        cache.apply_event(WatchEvent::Group(apply_event(group)));
+        cache.apply_event(WatchEvent::Group(watch_apply_event(group)));
 
         let service = json!({
             "metadata": {"namespace": "default", "name": "web",
@@ -131,8 +131,8 @@ fn legacy_addresses_are_pending_until_recorded() {
             "spec": {"type": "LoadBalancer"},
             "status": {"loadBalancer": {"ingress": ingress}, "conditions": conditions},
         });
-        cache.apply_event(WatchEvent::Service(apply_event(service)));
-        cache.unrecorded_count() == 1
+        cache.apply_event(WatchEvent::Service(watch_apply_event(service)));
+        cache.pending_adoption_count() == 1
     };
 
     let one_address = json!([{"ip": "10.0.0.1"}]);
@@ -186,10 +186,10 @@ fn legacy_addresses_are_pending_until_recorded() {
 }
 
 fn apply_node(cache: &mut ApiCache, node: serde_json::Value) {
-    cache.apply_event(WatchEvent::Node(apply_event(node)));
+    cache.apply_event(WatchEvent::Node(watch_apply_event(node)));
 }
 
-fn apply_slice(cache: &mut ApiCache, slice: WireSlice) {
+fn apply_slice(cache: &mut ApiCache, slice: SlimEndpointSlice) {
     cache.apply_event(WatchEvent::Slice(watcher::Event::Apply(slice)));
 }
 
@@ -238,7 +238,7 @@ fn ignore_exclude_label_does_not_cover_taint() {
 
     let mut apply_agent = |name: &str, spec: serde_json::Value| {
         let agent = json!({"metadata": {"namespace": "purelb", "name": name}, "spec": spec});
-        cache.apply_event(WatchEvent::Agent(apply_event(agent)));
+        cache.apply_event(WatchEvent::Agent(watch_apply_event(agent)));
         (excluded(&cache), cache.take_dirty_scope())
     };
 
@@ -266,7 +266,7 @@ fn local_labels_follow_local_node() {
     assert!(cache.local_labels().is_empty());
 }
 
-fn slice(name: &str, service: &str, conditions: &serde_json::Value, node: &str) -> WireSlice {
+fn slice_on_node(name: &str, service: &str, conditions: &serde_json::Value, node: &str) -> SlimEndpointSlice {
     serde_json::from_value(json!({
         "metadata": {"namespace": "default", "name": name, "labels": {"kubernetes.io/service-name": service}},
         "addressType": "IPv4",
@@ -281,7 +281,7 @@ fn cache_with_nodes(nodes: &[&str]) -> ApiCache {
     for name in nodes {
         apply_node(&mut cache, json!({"metadata": {"name": name}}));
     }
-    let service = crds::SlimService(service("LoadBalancer", "Local"));
+    let service = crds::SlimService(recorded_service("LoadBalancer", "Local"));
     cache.apply_event(WatchEvent::Service(watcher::Event::Apply(service)));
     cache
 }
@@ -303,20 +303,25 @@ fn terminating_endpoints_count_if_none_ready() {
     ];
     let mut cache = cache_with_nodes(&nodes);
 
-    let ready = || slice("a", "web", &json!({}), "unknown-is-ready");
+    let ready = || slice_on_node("a", "web", &json!({}), "unknown-is-ready");
     let mut apply = |slice| cache.apply_event(WatchEvent::Slice(watcher::Event::Apply(slice)));
     apply(ready());
     let terminating = json!({"ready": false, "serving": true, "terminating": true});
-    apply(slice("b", "web", &terminating, "serving"));
-    apply(slice(
+    apply(slice_on_node("b", "web", &terminating, "serving"));
+    apply(slice_on_node(
         "c",
         "web",
         &json!({"ready": false, "terminating": true}),
         "unknown-is-serving",
     ));
-    apply(slice("d", "web", &json!({"ready": false}), "unready"));
-    apply(slice("e", "web", &json!({"ready": false, "serving": true}), "starting"));
-    apply(slice(
+    apply(slice_on_node("d", "web", &json!({"ready": false}), "unready"));
+    apply(slice_on_node(
+        "e",
+        "web",
+        &json!({"ready": false, "serving": true}),
+        "starting",
+    ));
+    apply(slice_on_node(
         "f",
         "web",
         &json!({"ready": false, "serving": false, "terminating": true}),
@@ -341,15 +346,15 @@ fn node_address_is_reserved_unless_vip() {
     apply_node(&mut cache, listing("m", &both));
     assert_eq!(
         cache.reserved_addresses(),
-        BTreeMap::from([(ip("10.9.0.1"), AddressUser::Node)])
+        BTreeMap::from([(ip("10.9.0.1"), ReservedBy::Node)])
     );
 
     // API servers behind the Service, and one that has its address to itself.
     let api = json!({"metadata": {"namespace": "default", "name": "kubernetes"},
         "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["10.9.0.2"]}]});
-    cache.apply_event(WatchEvent::Slice(apply_event(api)));
+    cache.apply_event(WatchEvent::Slice(watch_apply_event(api)));
     assert_eq!(cache.reserved_addresses().get(&ip("10.0.0.1")), None);
-    assert_eq!(cache.reserved_addresses()[&ip("10.9.0.2")], AddressUser::ApiServer);
+    assert_eq!(cache.reserved_addresses()[&ip("10.9.0.2")], ReservedBy::ApiServer);
 
     // The node that announced it before still lists it.
     apply_node(&mut cache, listing("former", &both[1..]));
@@ -374,7 +379,7 @@ fn relabeled_slice_leaves_old_service() {
     ] {
         let mut cache = cache_with_nodes(&["m"]);
         let mut apply = |slice| cache.apply_event(WatchEvent::Slice(watcher::Event::Apply(slice)));
-        apply(slice("a", "web", &json!({}), "m"));
+        apply(slice_on_node("a", "web", &json!({}), "m"));
         let relabeled = json!({"metadata": {"namespace": "default", "name": "a", "labels": after},
             "endpoints": [{"nodeName": "m"}]});
         apply(serde_json::from_value(relabeled).unwrap());
@@ -383,7 +388,7 @@ fn relabeled_slice_leaves_old_service() {
         assert_eq!(endpoint_nodes(&cache), [""; 0], "{name}");
 
         let mut apply = |slice| cache.apply_event(WatchEvent::Slice(watcher::Event::Apply(slice)));
-        apply(slice("a", "web", &json!({}), "m"));
+        apply(slice_on_node("a", "web", &json!({}), "m"));
         assert!(has_endpoints(&cache), "{name}, and back");
     }
 }
@@ -398,17 +403,17 @@ fn endpoints_are_nodeless_if_none_names_a_node() {
         "metadata": {"namespace": "default", "name": "a", "labels": {"kubernetes.io/service-name": "web"}},
         "endpoints": [{"addresses": ["192.192.192.192"]}],
     });
-    cache.apply_event(WatchEvent::Slice(apply_event(gateway)));
+    cache.apply_event(WatchEvent::Slice(watch_apply_event(gateway)));
     assert!(is_nodeless(&cache));
 
-    apply_slice(&mut cache, slice("b", "web", &json!({}), "deleted"));
+    apply_slice(&mut cache, slice_on_node("b", "web", &json!({}), "deleted"));
     assert!(!is_nodeless(&cache));
 }
 
 #[test]
 fn endpoints_count_only_on_existing_nodes() {
     let mut cache = cache_with_nodes(&["m"]);
-    apply_slice(&mut cache, slice("a", "web", &json!({}), "w11"));
+    apply_slice(&mut cache, slice_on_node("a", "web", &json!({}), "w11"));
     assert_eq!(endpoint_nodes(&cache), [""; 0]);
     assert!(cache.managed_services().iter().next().unwrap().1.has_endpoints);
 
@@ -431,7 +436,7 @@ fn events_dirty_only_dependent_vips() {
         json!({"metadata": metadata})
     };
     let web = |policy| {
-        let mut web = service("LoadBalancer", policy);
+        let mut web = recorded_service("LoadBalancer", policy);
         web.metadata.resource_version = Some("7".into());
         watcher::Event::Apply(crds::SlimService(web))
     };
@@ -441,18 +446,18 @@ fn events_dirty_only_dependent_vips() {
             "endpoints": [{"nodeName": node}]}))
         .unwrap();
         slice["metadata"]["resourceVersion"] = version.into();
-        WatchEvent::Slice(apply_event(slice))
+        WatchEvent::Slice(watch_apply_event(slice))
     };
-    let node = |node| WatchEvent::Node(apply_event(node));
+    let node = |node| WatchEvent::Node(watch_apply_event(node));
     let group = |version: &str, pool: &str, used: u32| {
         let group = json!({"metadata": {"namespace": "purelb", "name": "a", "resourceVersion": version},
             "spec": {"remote": {"v4pool": {"pool": pool, "subnet": pool}}}, "status": {"allocatedIPv4": used}});
-        WatchEvent::Group(apply_event(group))
+        WatchEvent::Group(watch_apply_event(group))
     };
     let agent = |version: &str, interface: &str, nodes: u32| {
         let agent = json!({"metadata": {"namespace": "purelb", "name": "a", "resourceVersion": version},
             "spec": {"local": {"localInterface": interface}}, "status": {"nodes": nodes}});
-        WatchEvent::Agent(apply_event(agent))
+        WatchEvent::Agent(watch_apply_event(agent))
     };
 
     let nothing = ReconcileScope::default;
@@ -484,7 +489,7 @@ fn events_dirty_only_dependent_vips() {
         assert!(cache.take_dirty_scope().is_empty(), "{name}");
     }
 
-    let deleted = crds::SlimService(service("LoadBalancer", "Cluster"));
+    let deleted = crds::SlimService(recorded_service("LoadBalancer", "Cluster"));
     cache.apply_event(WatchEvent::Service(watcher::Event::Delete(deleted)));
     assert_eq!(cache.take_dirty_scope(), vips);
 }
@@ -492,7 +497,7 @@ fn events_dirty_only_dependent_vips() {
 #[test]
 fn service_with_changed_type_is_removed() {
     let mut cache = cache_with_nodes(&["m"]);
-    let deleted = crds::SlimService(service("ClusterIP", "Local"));
+    let deleted = crds::SlimService(recorded_service("ClusterIP", "Local"));
     cache.apply_event(WatchEvent::Service(watcher::Event::Delete(deleted)));
     assert!(cache.managed_services().iter().next().is_none());
     assert_eq!(cache.take_removed().services, [ServiceKey::new("default", "web")]);
@@ -504,7 +509,7 @@ fn recreated_service_counts_as_removed() {
         let mut cache = cache_with_nodes(&["m"]);
         assert!(cache.take_removed().services.is_empty());
 
-        let mut another = service("LoadBalancer", "Cluster");
+        let mut another = recorded_service("LoadBalancer", "Cluster");
         another.metadata.uid = Some("another".into());
         if !has_address {
             another.status = None;

@@ -2,7 +2,7 @@ use serde_json::json;
 
 use super::*;
 
-fn agent(name: &str, spec: &serde_json::Value) -> LBNodeAgent {
+fn lbnodeagent(name: &str, spec: &serde_json::Value) -> LBNodeAgent {
     serde_json::from_value(json!({
         "apiVersion": "purelb.io/v2", "kind": "LBNodeAgent",
         "metadata": {"namespace": "purelb", "name": name}, "spec": spec,
@@ -10,7 +10,7 @@ fn agent(name: &str, spec: &serde_json::Value) -> LBNodeAgent {
     .unwrap()
 }
 
-fn labels(text: &str) -> BTreeMap<String, String> {
+fn parse_labels(text: &str) -> BTreeMap<String, String> {
     text.split(',')
         .filter_map(|label| label.split_once('='))
         .map(|(key, value)| (key.into(), value.into()))
@@ -19,29 +19,32 @@ fn labels(text: &str) -> BTreeMap<String, String> {
 
 #[test]
 fn matching_selector_beats_catch_all() {
-    let catch_all = agent("a-all", &json!({"local": {}}));
-    let rack = agent(
+    let catch_all = lbnodeagent("a-all", &json!({"local": {}}));
+    let rack = lbnodeagent(
         "rack",
         &json!({"local": {}, "nodeSelector": {"matchLabels": {"rack": "1"}}}),
     );
-    let empty = agent("nothing", &json!({}));
+    let empty = lbnodeagent("nothing", &json!({}));
     let agents = [&catch_all, &rack, &empty];
 
-    let name = |text: &str| select_agent(agents, &labels(text)).0.map(ResourceExt::name_any);
+    let name = |text: &str| select_agent(agents, &parse_labels(text)).0.map(ResourceExt::name_any);
     assert_eq!(name("rack=1").as_deref(), Some("rack"));
     assert_eq!(name("rack=2").as_deref(), Some("a-all"));
-    assert_eq!(select_agent([&rack, &empty], &labels("rack=2")).0, None);
+    assert_eq!(select_agent([&rack, &empty], &parse_labels("rack=2")).0, None);
 }
 
 #[test]
 fn tied_agent_is_reported_as_ignored() {
-    let agents = [agent("b", &json!({"local": {}})), agent("a", &json!({"local": {}}))];
-    let rack = agent(
+    let agents = [
+        lbnodeagent("b", &json!({"local": {}})),
+        lbnodeagent("a", &json!({"local": {}})),
+    ];
+    let rack = lbnodeagent(
         "rack",
         &json!({"local": {}, "nodeSelector": {"matchLabels": {"rack": "1"}}}),
     );
 
-    let (chosen, ignored) = select_agent(&agents, &labels("rack=1"));
+    let (chosen, ignored) = select_agent(&agents, &parse_labels("rack=1"));
     assert_eq!(chosen.map(ResourceExt::name_any).as_deref(), Some("a"));
     let ignored: Vec<_> = ignored
         .iter()
@@ -51,18 +54,18 @@ fn tied_agent_is_reported_as_ignored() {
         ignored,
         [("b".to_owned(), "LBNodeAgent purelb/a takes precedence".to_owned())]
     );
-    assert_eq!(select_agent([&agents[0], &rack], &labels("rack=1")).1, []);
+    assert_eq!(select_agent([&agents[0], &rack], &parse_labels("rack=1")).1, []);
 }
 
 #[test]
 fn invalid_selector_is_skipped_and_reported() {
     let expression = json!([{"key": "rack", "operator": "Near", "values": ["1"]}]);
-    let bad = agent(
+    let bad = lbnodeagent(
         "bad",
         &json!({"local": {}, "nodeSelector": {"matchExpressions": expression}}),
     );
 
-    let (chosen, ignored) = select_agent([&bad], &labels("rack=1"));
+    let (chosen, ignored) = select_agent([&bad], &parse_labels("rack=1"));
     assert_eq!(chosen, None);
     assert!(
         ignored[0]

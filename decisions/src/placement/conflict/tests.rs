@@ -4,7 +4,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MAC: Mac = [2; 6];
 
 /// The probes that are due, and the time until the next.
-fn due_now(
+fn due_probes_at(
     detector: &mut ConflictDetector,
     now: Duration,
     owned: &BTreeSet<LinkAddress>,
@@ -22,10 +22,10 @@ fn link_addresses(hosts: &[u8]) -> BTreeSet<LinkAddress> {
 fn probe_repeats_only_while_address_is_taken() {
     let mut detector = ConflictDetector::default();
     let both = link_addresses(&[1, 2]);
-    let (due, _) = due_now(&mut detector, SECOND, &both, &both);
+    let (due, _) = due_probes_at(&mut detector, SECOND, &both, &both);
     assert_eq!(due.len(), 2);
     assert_eq!(
-        due_now(&mut detector, SECOND, &both, &both),
+        due_probes_at(&mut detector, SECOND, &both, &both),
         (vec![], None),
         "the question is under way"
     );
@@ -40,12 +40,12 @@ fn probe_repeats_only_while_address_is_taken() {
         Some(ProbeResult::Taken(MAC))
     );
 
-    let (due, next_due) = due_now(&mut detector, 7 * SECOND, &both, &link_addresses(&[2]));
+    let (due, next_due) = due_probes_at(&mut detector, 7 * SECOND, &both, &link_addresses(&[2]));
     assert_eq!(
         (due.len(), next_due),
         (0, Some(DEFEND_INTERVAL.saturating_sub(5 * SECOND)))
     );
-    let (due, _) = due_now(
+    let (due, _) = due_probes_at(
         &mut detector,
         2 * SECOND + DEFEND_INTERVAL,
         &both,
@@ -70,7 +70,7 @@ fn announced_address_is_rechecked_periodically() {
     let ip = IpAddr::from([10, 0, 0, 1]);
     let mut now = SECOND;
     assert_eq!(
-        due_now(&mut detector, now, &single, &none),
+        due_probes_at(&mut detector, now, &single, &none),
         (vec![], Some(FIRST_PROBE_DELAY))
     );
 
@@ -81,11 +81,11 @@ fn announced_address_is_rechecked_periodically() {
         (DEFEND_INTERVAL, false),
         (RECHECK_INTERVAL, false),
     ] {
-        let (due, next_due) = due_now(&mut detector, now, &single, &none);
+        let (due, next_due) = due_probes_at(&mut detector, now, &single, &none);
         assert_eq!((due.len(), next_due), (0, Some(wait)));
 
         now += wait;
-        let (due, _) = due_now(&mut detector, now, &single, &none);
+        let (due, _) = due_probes_at(&mut detector, now, &single, &none);
         assert_eq!(due.len(), 1, "after {wait:?}");
         let taken = is_taken.then_some((ip, MAC));
         detector.record_results(now, &due, &taken.into_iter().collect());
@@ -99,17 +99,17 @@ fn claims_are_checked_once_per_defend_interval() {
     let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
     let (address, ip) = ((2, IpAddr::from([10, 0, 0, 1])), IpAddr::from([10, 0, 0, 1]));
     assert!(
-        !detector.record_claim(SECOND, address),
+        !detector.record_foreign_claim(SECOND, address),
         "this node does not announce it"
     );
-    due_now(&mut detector, SECOND, &single, &none);
+    due_probes_at(&mut detector, SECOND, &single, &none);
 
     let mut checks = Vec::new();
     for now in (2..=32).step_by(3) {
-        if detector.record_claim(now * SECOND, address) {
+        if detector.record_foreign_claim(now * SECOND, address) {
             checks.push(now);
             assert!(
-                !detector.record_claim(now * SECOND, address),
+                !detector.record_foreign_claim(now * SECOND, address),
                 "the question is under way"
             );
             detector.record_results(now * SECOND, &[address], &BTreeMap::from([(ip, MAC)]));
@@ -125,11 +125,11 @@ fn claims_are_checked_once_per_defend_interval() {
         [ip],
         "it claimed the address eight seconds ago"
     );
-    detector.record_results(32 * SECOND + CLAIM_TTL, &[address], &BTreeMap::new());
+    detector.record_results(32 * SECOND + FOREIGN_CLAIM_TTL, &[address], &BTreeMap::new());
     assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
 
     // A node took the address over.
-    assert!(detector.record_claim(200 * SECOND, address));
+    assert!(detector.record_foreign_claim(200 * SECOND, address));
     detector.record_results(201 * SECOND, &[address], &BTreeMap::new());
     assert_eq!(detector.taken_addresses(&[address]), [] as [IpAddr; 0]);
 }
@@ -138,27 +138,29 @@ fn claims_are_checked_once_per_defend_interval() {
 fn probes_are_batched() {
     let mut detector = ConflictDetector::default();
     let (single, three) = (link_addresses(&[1]), link_addresses(&[1, 2, 3]));
-    assert_eq!(due_now(&mut detector, SECOND, &single, &single).0.len(), 1);
+    assert_eq!(due_probes_at(&mut detector, SECOND, &single, &single).0.len(), 1);
     let later = SECOND + Duration::from_millis(100);
     assert_eq!(
-        due_now(&mut detector, later, &three, &three),
+        due_probes_at(&mut detector, later, &three, &three),
         (vec![], Some(Duration::from_millis(150)))
     );
     assert_eq!(
-        due_now(&mut detector, SECOND + BATCH_INTERVAL, &three, &three).0.len(),
+        due_probes_at(&mut detector, SECOND + BATCH_INTERVAL, &three, &three)
+            .0
+            .len(),
         2
     );
 }
 
 #[test]
-fn early_result_is_used_and_rechecked() {
+fn preprobe_result_is_used_and_rechecked() {
     let mut detector = ConflictDetector::default();
     let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
     let ip = IpAddr::from([10, 0, 0, 1]);
-    let (due, _) = detector.due_upcoming_probes(SECOND, &single);
+    let (due, _) = detector.due_preprobes(SECOND, &single);
     assert_eq!(due.len(), 1);
     assert_eq!(
-        detector.due_upcoming_probes(SECOND, &single),
+        detector.due_preprobes(SECOND, &single),
         (vec![], None),
         "the question is under way"
     );
@@ -166,26 +168,19 @@ fn early_result_is_used_and_rechecked() {
     detector.record_results(2 * SECOND, &due, &BTreeMap::new());
     assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
     assert_eq!(
-        detector.due_upcoming_probes(3 * SECOND, &single),
-        (vec![], Some(UPCOMING_PROBE_INTERVAL.saturating_sub(SECOND)))
+        detector.due_preprobes(3 * SECOND, &single),
+        (vec![], Some(PREPROBE_INTERVAL.saturating_sub(SECOND)))
     );
     assert_eq!(
-        detector
-            .due_upcoming_probes(2 * SECOND + UPCOMING_PROBE_INTERVAL, &single)
-            .0
-            .len(),
+        detector.due_preprobes(2 * SECOND + PREPROBE_INTERVAL, &single).0.len(),
         1
     );
-    detector.record_results(2 * SECOND + UPCOMING_PROBE_INTERVAL, &due, &BTreeMap::new());
+    detector.record_results(2 * SECOND + PREPROBE_INTERVAL, &due, &BTreeMap::new());
 
-    let now = 60 * SECOND + UPCOMING_PROBE_INTERVAL;
-    assert_eq!(due_now(&mut detector, now, &single, &none).0.len(), 1);
+    let now = 60 * SECOND + PREPROBE_INTERVAL;
+    assert_eq!(due_probes_at(&mut detector, now, &single, &none).0.len(), 1);
     assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free), "meanwhile");
-    assert_eq!(
-        detector.due_upcoming_probes(now, &single),
-        (vec![], None),
-        "a Service has it"
-    );
+    assert_eq!(detector.due_preprobes(now, &single), (vec![], None), "a Service has it");
     let mut refuted = ConflictDetector {
         owned: detector.owned.clone(),
         ..ConflictDetector::default()
@@ -193,69 +188,66 @@ fn early_result_is_used_and_rechecked() {
 
     detector.record_results(now, &due, &BTreeMap::new());
     assert_eq!(
-        due_now(&mut detector, now, &single, &none),
+        due_probes_at(&mut detector, now, &single, &none),
         (vec![], Some(RECHECK_INTERVAL))
     );
-    assert_eq!(detector.refuting_host(2, ip), None);
+    assert_eq!(detector.late_conflict_mac(2, ip), None);
 
     // A host took the address between the two probes.
     for now in [now, now + DEFEND_INTERVAL] {
         refuted.record_results(now, &due, &BTreeMap::from([(ip, MAC)]));
-        assert_eq!(refuted.refuting_host(2, ip), Some(MAC));
+        assert_eq!(refuted.late_conflict_mac(2, ip), Some(MAC));
         assert_eq!(
-            due_now(&mut refuted, now, &single, &single),
+            due_probes_at(&mut refuted, now, &single, &single),
             (vec![], Some(DEFEND_INTERVAL))
         );
     }
     refuted.record_results(now, &due, &BTreeMap::new());
     assert_eq!(
-        (refuted.refuting_host(2, ip), refuted.result_for(2, ip)),
+        (refuted.late_conflict_mac(2, ip), refuted.result_for(2, ip)),
         (None, Some(ProbeResult::Free))
     );
 
     // An answer about an address that was probed in advance does not end its announcement.
     refuted.record_results(now, &due, &BTreeMap::from([(ip, MAC)]));
-    assert_eq!(refuted.refuting_host(2, ip), None);
+    assert_eq!(refuted.late_conflict_mac(2, ip), None);
 }
 
 #[test]
-fn assignment_waits_for_running_early_probe() {
+fn assignment_waits_for_running_preprobe() {
     let mut detector = ConflictDetector::default();
     let single = link_addresses(&[1]);
-    let (due, _) = detector.due_upcoming_probes(SECOND, &single);
-    assert_eq!(due_now(&mut detector, 2 * SECOND, &single, &single), (vec![], None));
+    let (due, _) = detector.due_preprobes(SECOND, &single);
+    assert_eq!(
+        due_probes_at(&mut detector, 2 * SECOND, &single, &single),
+        (vec![], None)
+    );
     detector.record_results(2 * SECOND, &due, &BTreeMap::from([(IpAddr::from([10, 0, 0, 1]), MAC)]));
     assert_eq!(
         detector.result_for(2, IpAddr::from([10, 0, 0, 1])),
         Some(ProbeResult::Taken(MAC))
     );
     assert_eq!(
-        due_now(&mut detector, 2 * SECOND, &single, &single),
+        due_probes_at(&mut detector, 2 * SECOND, &single, &single),
         (vec![], Some(DEFEND_INTERVAL))
     );
 }
 
 #[test]
-fn early_result_expires() {
+fn preprobe_result_expires() {
     let mut detector = ConflictDetector::default();
     let (single, ip) = (link_addresses(&[1]), IpAddr::from([10, 0, 0, 1]));
-    let (due, _) = detector.due_upcoming_probes(SECOND, &single);
+    let (due, _) = detector.due_preprobes(SECOND, &single);
     detector.record_results(SECOND, &due, &BTreeMap::new());
 
-    detector.expire(UPCOMING_RESULT_TTL);
+    detector.expire(PREPROBE_RESULT_TTL);
     assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
-    detector.expire(SECOND + UPCOMING_RESULT_TTL);
+    detector.expire(SECOND + PREPROBE_RESULT_TTL);
     assert_eq!(detector.result_for(2, ip), None);
 
-    assert_eq!(
-        detector
-            .due_upcoming_probes(SECOND + UPCOMING_RESULT_TTL, &single)
-            .0
-            .len(),
-        1
-    );
-    detector.record_results(SECOND + UPCOMING_RESULT_TTL, &due, &BTreeMap::new());
-    detector.due_upcoming_probes(SECOND + UPCOMING_RESULT_TTL, &link_addresses(&[2]));
+    assert_eq!(detector.due_preprobes(SECOND + PREPROBE_RESULT_TTL, &single).0.len(), 1);
+    detector.record_results(SECOND + PREPROBE_RESULT_TTL, &due, &BTreeMap::new());
+    detector.due_preprobes(SECOND + PREPROBE_RESULT_TTL, &link_addresses(&[2]));
     assert_eq!(detector.result_for(2, ip), None, "it is not next any more");
 }
 
@@ -263,7 +255,7 @@ fn early_result_expires() {
 fn result_is_dropped_when_owner_changes() {
     let mut detector = ConflictDetector::default();
     let single = link_addresses(&[1]);
-    let (due, _) = due_now(&mut detector, SECOND, &single, &single);
+    let (due, _) = due_probes_at(&mut detector, SECOND, &single, &single);
     detector.record_results(SECOND, &due, &BTreeMap::new());
 
     let (ip, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));

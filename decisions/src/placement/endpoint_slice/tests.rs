@@ -2,8 +2,8 @@ use serde_json::json;
 
 use super::*;
 
-fn parse(value: &serde_json::Value) -> Arc<CachedSlice> {
-    let wire: WireSlice = serde_json::from_str(&value.to_string()).unwrap();
+fn parse_slice(value: &serde_json::Value) -> Arc<CachedSlice> {
+    let wire: SlimEndpointSlice = serde_json::from_str(&value.to_string()).unwrap();
     wire.into()
 }
 
@@ -18,18 +18,18 @@ fn large_slice_keeps_one_entry_per_node() {
         })
     };
 
-    let slice = parse(&json!({
+    let slice = parse_slice(&json!({
         "metadata": {"name": "web-1", "namespace": "default", "resourceVersion": "7", "labels": {
             "kubernetes.io/service-name": "web", "other": "x".repeat(60)}},
         "endpoints": (0..10_000).map(endpoint).collect::<Vec<_>>(),
     }));
 
     assert_eq!((slice.version, slice.service.as_deref()), (7, Some("web")));
-    assert_eq!((slice.usable.ready.len(), slice.usable.serving.len()), (9, 1));
-    assert_eq!(*slice.usable.serving, [NodeId::from_name("node-9")]);
-    assert!(slice.usable.addresses.is_empty());
+    assert_eq!((slice.endpoints.ready.len(), slice.endpoints.serving.len()), (9, 1));
+    assert_eq!(*slice.endpoints.serving, [NodeNameHash::from_name("node-9")]);
+    assert!(slice.endpoints.addresses.is_empty());
     assert_eq!(
-        (slice.usable.endpoints.len(), slice.usable.is_complete),
+        (slice.endpoints.endpoints.len(), slice.endpoints.is_complete),
         (MAX_ENDPOINTS, false)
     );
     assert!(size_of::<Endpoint>() <= 32, "there are many");
@@ -38,7 +38,7 @@ fn large_slice_keeps_one_entry_per_node() {
 #[test]
 fn only_usable_endpoints_and_ports_are_kept() {
     let slice = |labels: serde_json::Value| {
-        parse(&json!({
+        parse_slice(&json!({
             "metadata": {"name": "web-1", "namespace": "default", "labels": labels},
             "endpoints": [
                 {"addresses": ["10.0.0.1", "10.0.0.9"], "nodeName": "a"},
@@ -54,11 +54,11 @@ fn only_usable_endpoints_and_ports_are_kept() {
     let cached = slice(json!({"kubernetes.io/service-name": "web"}));
     let endpoint = |ip: &str, node: Option<&str>, is_ready| Endpoint {
         address: ip.parse().unwrap(),
-        node: node.map(NodeId::from_name),
+        node: node.map(NodeNameHash::from_name),
         is_ready,
     };
     assert_eq!(
-        *cached.usable.endpoints,
+        *cached.endpoints.endpoints,
         [endpoint("10.0.0.1", Some("a"), true), endpoint("10.0.0.3", None, false)]
     );
 
@@ -67,19 +67,19 @@ fn only_usable_endpoints_and_ports_are_kept() {
         protocol,
         port,
     };
-    assert_eq!(*cached.usable.ports, [port("http", 6, 8080), port("", 17, 53)]);
-    assert!(cached.usable.is_complete);
-    assert!(slice(json!({})).usable.endpoints.is_empty(), "of no Service");
+    assert_eq!(*cached.endpoints.ports, [port("http", 6, 8080), port("", 17, 53)]);
+    assert!(cached.endpoints.is_complete);
+    assert!(slice(json!({})).endpoints.endpoints.is_empty(), "of no Service");
 }
 
 #[test]
 fn only_api_server_slice_keeps_addresses() {
     for (namespace, expected) in [("default", 2), ("elsewhere", 0)] {
-        let slice = parse(&json!({
+        let slice = parse_slice(&json!({
             "metadata": {"name": "kubernetes", "namespace": namespace},
             "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["10.0.0.2", "odd"]}],
         }));
-        assert_eq!(slice.usable.addresses.len(), expected, "{namespace}");
+        assert_eq!(slice.endpoints.addresses.len(), expected, "{namespace}");
     }
 }
 
@@ -118,9 +118,9 @@ fn optional_fields_may_be_missing() {
             false,
         ),
     ] {
-        let cached = parse(&slice);
+        let cached = parse_slice(&slice);
         assert_eq!(
-            (cached.usable.ready.len(), cached.usable.has_usable),
+            (cached.endpoints.ready.len(), cached.endpoints.has_usable),
             (ready, has_usable),
             "{name}"
         );

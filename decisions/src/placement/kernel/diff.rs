@@ -167,7 +167,7 @@ pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -
         held.entry((address.link, address.ip)).or_default().push(address);
     }
 
-    let misplaced = actual.misplaced_primaries();
+    let misplaced = actual.vips_acting_as_primary();
     let mut additions = Vec::new();
     let mut replacements = Vec::new();
     let mut removals = Vec::new();
@@ -191,10 +191,10 @@ pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -
                 }),
             }
         }
-        removals.extend(others.into_iter().map(removal));
+        removals.extend(others.into_iter().map(removal_change));
     }
 
-    removals.extend(held.into_values().flatten().map(removal));
+    removals.extend(held.into_values().flatten().map(removal_change));
     additions.into_iter().chain(replacements).chain(removals).collect()
 }
 
@@ -214,7 +214,7 @@ pub fn next_refresh_in(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) 
         .min()
 }
 
-const fn removal(address: &KernelAddress) -> AddressChange {
+const fn removal_change(address: &KernelAddress) -> AddressChange {
     AddressChange::Remove {
         link: address.link,
         ip: address.ip,

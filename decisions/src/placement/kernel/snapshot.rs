@@ -63,9 +63,9 @@ pub struct KernelAddress {
     pub prefix_len: u8,
     /// `IFA_PROTO`: the origin of the address; `None` before kernel 5.18 and if it is not set.
     pub protocol: Option<u8>,
-    /// Whether this agent manages it: by its mark, or by [`KernelSnapshot::adopt`].
+    /// Whether this agent manages it: by its mark, or by [`KernelSnapshot::adopt_unmarked`].
     pub is_managed: bool,
-    /// Managed by [`KernelSnapshot::adopt`], and not marked yet.
+    /// Managed by [`KernelSnapshot::adopt_unmarked`], and not marked yet.
     pub is_adopted: bool,
     /// Seconds until the kernel removes it; `None`: never.
     pub expires_in: Option<u32>,
@@ -262,7 +262,7 @@ impl KernelSnapshot {
 
     /// Treats unmarked addresses as managed, such as those that another load balancer left behind.
     /// [`super::diff_addresses`] then marks the desired ones and removes the others.
-    pub fn adopt(&mut self, should_adopt: impl Fn(&KernelAddress) -> bool) {
+    pub fn adopt_unmarked(&mut self, should_adopt: impl Fn(&KernelAddress) -> bool) {
         for address in self.addresses.iter_mut().filter(|address| !address.is_managed) {
             address.is_managed = should_adopt(address);
             address.is_adopted = address.is_managed;
@@ -272,7 +272,7 @@ impl KernelSnapshot {
     /// Managed IPv4 addresses, with their link, that precede the node's own address in the same subnet. The first
     /// address of a subnet is primary, and the node sends from it. A VIP becomes primary if the node's own address is
     /// removed and added again, as DHCP clients and network managers do.
-    pub(crate) fn misplaced_primaries(&self) -> BTreeSet<(u32, IpAddr)> {
+    pub(crate) fn vips_acting_as_primary(&self) -> BTreeSet<(u32, IpAddr)> {
         let mut misplaced = BTreeSet::new();
         let is_own = |address: &&KernelAddress| !address.is_managed && address.is_secondary && address.ip.is_ipv4();
         for own in self.addresses.iter().filter(is_own) {

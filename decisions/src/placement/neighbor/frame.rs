@@ -63,9 +63,13 @@ fn arp_frame(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4
 /// `is_router` should say whether the node forwards IPv6 for others: hosts that use the VIP as a router drop it as one
 /// when the flag is clear.
 pub fn unsolicited_na(mac: Mac, ip: Ipv6Addr, is_router: bool) -> [u8; NA_FRAME_LEN] {
-    const ROUTER: u8 = 0x80;
-    const OVERRIDE: u8 = 0x20;
-    let flags = if is_router { ROUTER | OVERRIDE } else { OVERRIDE };
+    const ROUTER_FLAG: u8 = 0x80;
+    const OVERRIDE_FLAG: u8 = 0x20;
+    let flags = if is_router {
+        ROUTER_FLAG | OVERRIDE_FLAG
+    } else {
+        OVERRIDE_FLAG
+    };
 
     let mut message = FrameWriter::<32>::new();
     // Type 136, code 0, checksum to come, flags and reserved bits, target, option 2 of one unit of eight bytes.
@@ -120,7 +124,7 @@ fn icmpv6_frame<const MESSAGE_LEN: usize, const FRAME_LEN: usize>(
 /// The address that a frame claims, and the claiming host. This is the sender address of an ARP packet, or the target
 /// of an ARP probe (RFC 5227 section 2.1.1), a neighbor advertisement or a solicitation of duplicate address detection.
 /// `None` for other and malformed frames.
-pub fn parse_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
+pub fn parse_address_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     let (ethernet, packet) = frame.split_first_chunk::<14>()?;
     match ethernet {
         [.., 0x08, 0x06] => parse_arp_claim(packet),

@@ -12,7 +12,7 @@ use crate::placement::peer_state::{NeighborProbe, PeerState, PeerStates};
 /// Metadata of a node: the subnets it can announce, and whether it wants to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // Independent flags.
-pub struct Candidate {
+pub struct CandidateNode {
     /// Its addresses on its usable interfaces, with the length of their prefix: the subnets it can announce.
     pub addresses: BTreeSet<IpNet>,
     /// The Ethernet addresses at which these are reached, if it publishes them.
@@ -54,7 +54,7 @@ pub enum DepartureAge {
     LongAgo,
 }
 
-impl Candidate {
+impl CandidateNode {
     /// Its own address in the subnet of a VIP, in the narrowest if there are several.
     pub fn address_in_subnet_of(&self, vip: IpAddr) -> Option<IpAddr> {
         let containing = self.addresses.iter().filter(|net| net.contains(&vip));
@@ -79,7 +79,7 @@ impl Candidate {
     }
 
     /// Whether its subnets count. Those of a departed node that does not answer do not.
-    pub(super) fn is_present(&self, name: &str, peer_states: &PeerStates) -> bool {
+    pub(super) fn counts_as_alive(&self, name: &str, peer_states: &PeerStates) -> bool {
         let any_target = |counts: fn(PeerState) -> bool| {
             let mut states = peer_states.iter();
             states.any(|(target, peer_state)| target.node == name && counts(*peer_state))

@@ -1,6 +1,6 @@
 //! Whether an address with the policy Local may be on a node without its Pods, because that node forwards its packets.
 
-use super::{Candidate, GroupIndex, ManagedService};
+use super::{CandidateNode, GroupIndex, ManagedService};
 use crate::placement::endpoint_slice::{NamedPort, TCP, UDP};
 
 /// The setting `directServerReturn` for the addresses of a Service.
@@ -53,8 +53,8 @@ pub(super) enum ClusterForwarding {
 
 impl ClusterForwarding {
     /// The state, from the other nodes that may have VIPs.
-    pub(super) fn from_peers<'a>(peers: &(impl Iterator<Item = &'a Candidate> + Clone)) -> Self {
-        let any = |predicate: fn(&Candidate) -> bool| peers.clone().any(predicate);
+    pub(super) fn from_peers<'a>(peers: &(impl Iterator<Item = &'a CandidateNode> + Clone)) -> Self {
+        let any = |predicate: fn(&CandidateNode) -> bool| peers.clone().any(predicate);
         if any(|node| node.lacks_forwarding) {
             Self::Incomplete
         } else if any(|node| node.ignores_evidence) {
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forwarding_needs_evidence_or_setting() {
+    fn forwarding_is_trusted_if_working_or_forced() {
         // (directServerReturn, the port, sticky, the states in which elections rely on forwarding)
         let rows: [(_, _, _, &[ClusterForwarding]); 8] = [
             (None, (TCP, 80), false, &[Unconditional, Working]),

@@ -4,7 +4,7 @@ use crds::Family;
 use smol_str::SmolStr;
 
 use super::{
-    Candidate, InterfaceAddress, LocalSubnets, ManagedService, MemberState, Placement, PlanInput, SharedVip,
+    CandidateNode, InterfaceAddress, LocalSubnets, ManagedService, MemberState, Placement, PlanInput, SharedVip,
     UnannouncedReason, fits_forwarding_table, group_ranking, recorded_selector, skips_dad,
 };
 use crate::placement::conflict::ProbeResult;
@@ -43,7 +43,7 @@ pub(super) fn place_local(
             owner = Some(name);
         }
 
-        if name == input.node {
+        if name == input.local_node {
             reached_self = true;
         } else if !reached_self {
             healthy_count += usize::from(candidate.is_healthy(peer_state));
@@ -78,7 +78,7 @@ pub(super) fn place_local(
     }
 
     match owner {
-        Some(owner) if owner == input.node => match placed {
+        Some(owner) if owner == input.local_node => match placed {
             Some(placed) => place_owned(input, shared, placed),
             // Metadata of this node is outdated: the members get the new one soon.
             None => Placement::Unannounced(UnannouncedReason::NoSubnet),
@@ -95,7 +95,7 @@ pub(super) fn place_local(
 fn ranked_candidates<'a>(
     input: &'a PlanInput<'_>,
     shared: &SharedVip<'_>,
-) -> Box<dyn Iterator<Item = (&'a str, &'a Candidate)> + 'a> {
+) -> Box<dyn Iterator<Item = (&'a str, &'a CandidateNode)> + 'a> {
     let vip = shared.ip;
     // An affinity is ignored if the address is shared.
     let is_unshared = shared.services.len() == 1;
@@ -109,7 +109,7 @@ fn ranked_candidates<'a>(
     // As with `uses_selectors`, all agents must elect among the same nodes.
     let recorded = recorded_selector(input, shared);
     let recorded = recorded.filter(|_| input.active_peers().all(|peer| !peer.ignores_recorded_selectors));
-    let is_eligible = move |(name, candidate): &(&str, &Candidate)| {
+    let is_eligible = move |(name, candidate): &(&str, &CandidateNode)| {
         input.can_announce_locally(name, candidate, vip)
             && recorded.is_none_or(|selector| input.groups.selects(selector, name))
     };
@@ -159,7 +159,7 @@ fn is_preferred(input: &PlanInput<'_>, node: &str, labels: &[(SmolStr, SmolStr)]
 /// The placement of a VIP that this node owns. An address that was never announced waits for a conflict probe.
 fn place_owned(input: &PlanInput<'_>, shared: &SharedVip<'_>, placed: InterfaceAddress) -> Placement {
     let VipAddress { link, ip, .. } = placed.address;
-    if let Some(mac) = input.conflicts.refuting_host(link, ip) {
+    if let Some(mac) = input.conflicts.late_conflict_mac(link, ip) {
         return Placement::Conflict(placed, mac);
     }
 

@@ -115,7 +115,7 @@ impl ServiceIndex {
     }
 
     /// The same without their names.
-    pub(super) fn sharers_of(&self, vip: IpAddr) -> Vec<&ManagedService> {
+    pub(super) fn services_sharing(&self, vip: IpAddr) -> Vec<&ManagedService> {
         self.services_with_vip(vip).map(|(_, service)| service).collect()
     }
 

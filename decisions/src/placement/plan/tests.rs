@@ -7,7 +7,7 @@ use serde_json::json;
 use super::DepartureAge::{JustNow, LongAgo, Recently};
 use super::interfaces::usable_interfaces;
 use super::*;
-use crate::fixtures::{groups, parse_group};
+use crate::fixtures::{parse_group, parse_groups};
 use crate::placement::endpoint_slice;
 use crate::placement::kernel::{DefaultRoute, KernelAddress, Link};
 use crate::placement::peer_state::PeerState::{Agent, Node, Silent, Unheard, Unknown};
@@ -18,10 +18,10 @@ const NODES: [&str; 3] = [
     "tiny-cilium-worker-188-11.k8s.tcinternal",
     "tiny-cilium-worker-188-12.k8s.tcinternal",
 ];
-const W11: &str = NODES[1];
+const WORKER_11: &str = NODES[1];
 
 /// eth0 (default route, 10.31.188.11/16 and `fd00::11/64`), eth1 (172.16.0.11/24), kube-lb0.
-fn kernel() -> KernelSnapshot {
+fn kernel_snapshot() -> KernelSnapshot {
     let link = |index, name: &str| Link {
         index,
         name: name.into(),
@@ -55,10 +55,10 @@ fn node_config(spec: serde_json::Value) -> NodeConfig {
     NodeConfig::from_spec(&serde_json::from_value(spec).unwrap()).unwrap()
 }
 
-struct TestCluster {
+struct PlannedCluster {
     node: &'static str,
     groups: GroupIndex,
-    candidates: BTreeMap<String, Candidate>,
+    candidates: BTreeMap<String, CandidateNode>,
     election: ElectionCache,
     kernel: KernelSnapshot,
     config: NodeConfig,
@@ -66,17 +66,17 @@ struct TestCluster {
     isolated_families: BTreeSet<Family>,
     uncontested: BTreeSet<IpAddr>,
     conflicts: ConflictDetector,
-    reserved: BTreeMap<IpAddr, AddressUser>,
+    reserved: BTreeMap<IpAddr, ReservedBy>,
 }
 
-impl TestCluster {
+impl PlannedCluster {
     /// Three nodes on one segment, seen from W11; a v1, a v2 local and a v2 remote group.
     fn new() -> Self {
         let candidate = |(name, number): (&&str, u8)| {
             let addresses = [format!("10.31.188.{number}/16"), format!("fd00::{number}/64")];
-            let candidate = Candidate {
+            let candidate = CandidateNode {
                 addresses: addresses.map(|text| text.parse().unwrap()).into(),
-                ..Candidate::default()
+                ..CandidateNode::default()
             };
             ((*name).to_owned(), candidate)
         };
@@ -85,10 +85,10 @@ impl TestCluster {
             10.190.0.0/16}]}}";
         let local = "local: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}";
         let remote = "remote: {v6pool: {pool: 'fd00:9::/64', subnet: 'fd00:9::/64'}}";
-        let groups = groups(&[("v1", v1), ("local", local), ("remote", remote)]);
+        let groups = parse_groups(&[("v1", v1), ("local", local), ("remote", remote)]);
 
         Self {
-            node: W11,
+            node: WORKER_11,
             groups: GroupIndex::new(groups, BTreeMap::new()),
             candidates: NODES.iter().zip([1, 11, 12]).map(candidate).collect(),
             election: ElectionCache::for_nodes(NODES.map(ToOwned::to_owned).iter()),
@@ -97,7 +97,7 @@ impl TestCluster {
             uncontested: BTreeSet::new(),
             conflicts: ConflictDetector::default(),
             reserved: BTreeMap::new(),
-            kernel: kernel(),
+            kernel: kernel_snapshot(),
             config: node_config(json!({})),
         }
     }
@@ -133,7 +133,7 @@ impl TestCluster {
 
     fn input<'a>(&'a self, services: &'a ServiceIndex) -> PlanInput<'a> {
         PlanInput {
-            node: self.node,
+            local_node: self.node,
             services,
             groups: &self.groups,
             candidates: &self.candidates,
@@ -169,7 +169,7 @@ fn describe(placement: &Placement) -> String {
 #[test]
 fn unused_interfaces_have_a_reason() {
     let unused_for = |local: &str, change: &dyn Fn(&mut KernelSnapshot)| {
-        let mut kernel = kernel();
+        let mut kernel = kernel_snapshot();
         change(&mut kernel);
         let config = node_config(json!({"localInterface": local}));
         let unused = unused_interfaces(&kernel, &config).into_iter();
@@ -209,7 +209,7 @@ fn unused_interfaces_have_a_reason() {
 
 #[test]
 fn vip_in_node_subnet_has_one_local_owner() {
-    let cluster = TestCluster::new();
+    let cluster = PlannedCluster::new();
     assert_eq!(cluster.describe("v1", "10.31.188.64"), "local 10.31.188.64/16 eth0");
     assert_eq!(cluster.describe("v1", "10.31.188.65"), format!("other {}", NODES[0]));
 }
@@ -217,9 +217,9 @@ fn vip_in_node_subnet_has_one_local_owner() {
 #[test]
 fn vip_outside_subnets_is_routed_by_all() {
     for node in NODES {
-        let cluster = TestCluster {
+        let cluster = PlannedCluster {
             node,
-            ..TestCluster::new()
+            ..PlannedCluster::new()
         };
         assert_eq!(cluster.describe("v1", "10.189.0.0"), "routed 10.189.0.0/32 kube-lb0");
         assert_eq!(cluster.describe("v1", "10.190.0.7"), "routed 10.190.0.7/16 kube-lb0");
@@ -230,14 +230,14 @@ fn vip_outside_subnets_is_routed_by_all() {
 #[test]
 fn local_group_without_subnet_is_unannounced() {
     assert_eq!(
-        describe(&TestCluster::new().place("local", "10.9.0.1")),
+        describe(&PlannedCluster::new().place("local", "10.9.0.1")),
         "nobody NoSubnet"
     );
 }
 
 #[test]
 fn one_node_in_subnet_makes_vip_local() {
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     let rack = "10.189.0.9/16".parse().unwrap();
     let w12 = cluster.candidates.get_mut(NODES[2]).unwrap();
     w12.addresses.insert(rack);
@@ -246,8 +246,8 @@ fn one_node_in_subnet_makes_vip_local() {
 
 #[test]
 fn withdrawn_node_gets_no_vips() {
-    let mut cluster = TestCluster::new();
-    cluster.candidates.get_mut(W11).unwrap().is_withdrawn = true;
+    let mut cluster = PlannedCluster::new();
+    cluster.candidates.get_mut(WORKER_11).unwrap().is_withdrawn = true;
     assert_eq!(cluster.describe("v1", "10.31.188.64"), format!("other {}", NODES[2]));
     assert_eq!(cluster.describe("v1", "10.189.0.0"), "nobody Withdrawn");
     cluster.candidates.remove(NODES[2]);
@@ -257,7 +257,7 @@ fn withdrawn_node_gets_no_vips() {
 
 #[test]
 fn deleted_group_keeps_vips_announced() {
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     cluster.groups = GroupIndex::default();
     assert_eq!(cluster.describe("v1", "10.31.188.64"), "local 10.31.188.64/16 eth0");
     assert_eq!(cluster.describe("v1", "10.189.0.0"), "routed 10.189.0.0/32 kube-lb0");
@@ -270,7 +270,7 @@ fn deleted_group_keeps_vips_announced() {
 }
 
 /// One group of each kind with these rules for nodes: the master is in zone a, and the workers are in zone b.
-fn with_rules(node: &'static str, rules: &str) -> TestCluster {
+fn cluster_with_node_rules(node: &'static str, rules: &str) -> PlannedCluster {
     let group = |pools: &str| {
         let spec = format!("{{{pools}, {rules}}}");
         parse_group(&spec)
@@ -284,15 +284,15 @@ fn with_rules(node: &'static str, rules: &str) -> TestCluster {
         ((*node).to_owned(), LabelDigests::from_labels(&labels.into()))
     });
 
-    TestCluster {
+    PlannedCluster {
         node,
         groups: GroupIndex::new(groups.into(), labels.collect()),
-        ..TestCluster::new()
+        ..PlannedCluster::new()
     }
 }
 
 /// The owner of each VIP, on which all nodes agree.
-fn owners(cluster: impl Fn(&'static str) -> TestCluster, service: &ManagedService) -> Vec<&'static str> {
+fn agreed_owners(cluster: impl Fn(&'static str) -> PlannedCluster, service: &ManagedService) -> Vec<&'static str> {
     let owner = |last: u8| {
         let vip = IpAddr::from([10, 31, 188, last]);
         let service = ManagedService {
@@ -325,7 +325,10 @@ fn owners(cluster: impl Fn(&'static str) -> TestCluster, service: &ManagedServic
 #[test]
 fn selected_and_preferred_nodes_announce_local_vips() {
     let [master, w11, w12] = NODES;
-    let baseline = owners(|node| with_rules(node, "disabled: false"), &ManagedService::default());
+    let baseline = agreed_owners(
+        |node| cluster_with_node_rules(node, "disabled: false"),
+        &ManagedService::default(),
+    );
     let all_nodes = BTreeSet::from(NODES);
     assert_eq!(baseline.iter().copied().collect::<BTreeSet<_>>(), all_nodes);
 
@@ -351,7 +354,7 @@ fn selected_and_preferred_nodes_announce_local_vips() {
         (format!("preferredNodes: [{b}, {w12_more}]"), &BTreeSet::from([w12])),
         (format!("preferredNodes: [{}]", preference(1, "zone: c")), &all_nodes),
     ] {
-        let elected = owners(|node| with_rules(node, &rules), &ManagedService::default());
+        let elected = agreed_owners(|node| cluster_with_node_rules(node, &rules), &ManagedService::default());
         assert_eq!(elected.iter().copied().collect::<BTreeSet<_>>(), *expected, "{rules}");
         // VIPs that need not move stay.
         for (before, elected) in baseline.iter().zip(&elected) {
@@ -386,7 +389,7 @@ fn label_affinity_applies_within_group_selector() {
             ..ManagedService::default()
         };
 
-        let elected = owners(|node| with_rules(node, rules), &service);
+        let elected = agreed_owners(|node| cluster_with_node_rules(node, rules), &service);
         assert_eq!(
             elected.into_iter().collect::<BTreeSet<_>>(),
             expected,
@@ -396,9 +399,12 @@ fn label_affinity_applies_within_group_selector() {
         // Endpoints come first if the traffic policy requires one on the node.
         service.is_traffic_local = true;
         service.endpoint_nodes = [w11.into()].into();
-        let elected = owners(|node| with_rules(node, rules).without_forwarding(), &service);
+        let elected = agreed_owners(
+            |node| cluster_with_node_rules(node, rules).without_forwarding(),
+            &service,
+        );
         assert_eq!(elected.into_iter().collect::<BTreeSet<_>>(), BTreeSet::from([w11]));
-        let elected = owners(|node| with_rules(node, rules), &service);
+        let elected = agreed_owners(|node| cluster_with_node_rules(node, rules), &service);
         assert_eq!(elected.into_iter().collect::<BTreeSet<_>>(), expected);
     }
 }
@@ -410,15 +416,15 @@ fn service_of_deleted_group(vip: &str, zone: &'static str) -> ManagedService {
         vips: [vip].into(),
         groups: ["deleted".into()].into(),
         node_selectors: [(vip, Arc::new([("zone", zone)].into_iter().collect()))].into(),
-        owners: [(vip, W11.into())].into(),
+        owners: [(vip, WORKER_11.into())].into(),
         ..ManagedService::default()
     }
 }
 
 #[test]
 fn ungrouped_vip_uses_recorded_selector() {
-    let mut cluster = with_rules(W11, "disabled: false");
-    let owners = |cluster: &TestCluster| -> BTreeSet<String> {
+    let mut cluster = cluster_with_node_rules(WORKER_11, "disabled: false");
+    let owners = |cluster: &PlannedCluster| -> BTreeSet<String> {
         let services = (1..40).map(|last| service_of_deleted_group(&format!("10.31.7.{last}"), "a"));
         services
             .map(|service| describe(&cluster.place_service(&service)))
@@ -436,7 +442,7 @@ fn ungrouped_vip_uses_recorded_selector() {
 
 #[test]
 fn vip_lacks_successor_if_no_peer_is_selected() {
-    let mut cluster = with_rules(NODES[0], "disabled: false");
+    let mut cluster = cluster_with_node_rules(NODES[0], "disabled: false");
     cluster.candidates.remove(NODES[0]);
     for (vip, interface) in [("10.31.7.1", "eth0"), ("198.18.0.1", "kube-lb0")] {
         let link = cluster.kernel.link_by_name(interface).unwrap().index;
@@ -452,7 +458,10 @@ fn vip_lacks_successor_if_no_peer_is_selected() {
 
 #[test]
 fn old_agent_disables_selectors_for_all() {
-    let baseline = owners(|node| with_rules(node, "disabled: false"), &ManagedService::default());
+    let baseline = agreed_owners(
+        |node| cluster_with_node_rules(node, "disabled: false"),
+        &ManagedService::default(),
+    );
     let selector = "nodeSelector: {matchLabels: {zone: a}}";
 
     for (state, is_withdrawn, counts) in [
@@ -462,13 +471,13 @@ fn old_agent_disables_selectors_for_all() {
         (MemberState::Member, true, false),
     ] {
         let cluster = |node| {
-            let mut cluster = with_rules(node, selector);
-            let old = Candidate {
+            let mut cluster = cluster_with_node_rules(node, selector);
+            let old = CandidateNode {
                 ignores_selectors: true,
                 addresses: ["10.31.188.99/16".parse().unwrap()].into(),
                 state,
                 is_withdrawn,
-                ..Candidate::default()
+                ..CandidateNode::default()
             };
             cluster.candidates.insert("old".into(), old);
             cluster
@@ -478,7 +487,7 @@ fn old_agent_disables_selectors_for_all() {
             preferred_labels: [("zone".into(), "a".into())].into(),
             ..ManagedService::default()
         };
-        let elected = owners(cluster, &service);
+        let elected = agreed_owners(cluster, &service);
         let expected = if counts {
             baseline.clone()
         } else {
@@ -503,7 +512,7 @@ fn only_selected_nodes_route_vips() {
         ),
     ] {
         assert_eq!(
-            describe(&with_rules(W11, rules).place("remote", "10.189.0.1")),
+            describe(&cluster_with_node_rules(WORKER_11, rules).place("remote", "10.189.0.1")),
             expected,
             "{rules}"
         );
@@ -531,12 +540,12 @@ fn thousand_nodes_elect_same_stable_owners() {
     });
     let groups = GroupIndex::new([("local".to_owned(), group)].into(), labels.collect());
 
-    let candidates: BTreeMap<String, Candidate> = (0..NODE_COUNT)
+    let candidates: BTreeMap<String, CandidateNode> = (0..NODE_COUNT)
         .map(|index| {
             let [high, low] = (index + 1).to_be_bytes();
-            let candidate = Candidate {
+            let candidate = CandidateNode {
                 addresses: [IpNet::new(IpAddr::from([10, 31, high, low]), 16).unwrap()].into(),
-                ..Candidate::default()
+                ..CandidateNode::default()
             };
             (name(index), candidate)
         })
@@ -553,16 +562,16 @@ fn thousand_nodes_elect_same_stable_owners() {
         })
         .collect();
 
-    let base = TestCluster::new();
+    let base = PlannedCluster::new();
     let config = NodeConfig {
         detects_conflicts: false,
         ..base.config.clone()
     };
     let election = ElectionCache::for_nodes(candidates.keys());
 
-    let elect = |node: &str, candidates: &BTreeMap<String, Candidate>| -> BTreeMap<IpAddr, String> {
+    let elect = |node: &str, candidates: &BTreeMap<String, CandidateNode>| -> BTreeMap<IpAddr, String> {
         let input = PlanInput {
-            node,
+            local_node: node,
             groups: &groups,
             candidates,
             election: &election,
@@ -615,12 +624,12 @@ fn local_policy_routes_only_on_endpoint_nodes() {
         ..ManagedService::default()
     };
     assert_eq!(
-        describe(&TestCluster::new().place_service(&service)),
+        describe(&PlannedCluster::new().place_service(&service)),
         "nobody NoEndpoint"
     );
-    service.endpoint_nodes = [W11.into()].into();
+    service.endpoint_nodes = [WORKER_11.into()].into();
     assert_eq!(
-        describe(&TestCluster::new().place_service(&service)),
+        describe(&PlannedCluster::new().place_service(&service)),
         "routed 10.189.0.0/32 kube-lb0"
     );
 }
@@ -636,15 +645,15 @@ fn local_policy_needs_endpoint_unless_forwarded() {
     let (here, elsewhere) = ("local 10.31.188.64/16 eth0", format!("other {}", NODES[0]));
 
     assert_eq!(
-        describe(&TestCluster::new().without_forwarding().place_service(&service)),
+        describe(&PlannedCluster::new().without_forwarding().place_service(&service)),
         here
     );
     service.endpoint_nodes = [NODES[0].into()].into();
     assert_eq!(
-        describe(&TestCluster::new().without_forwarding().place_service(&service)),
+        describe(&PlannedCluster::new().without_forwarding().place_service(&service)),
         elsewhere
     );
-    assert_eq!(describe(&TestCluster::new().place_service(&service)), here);
+    assert_eq!(describe(&PlannedCluster::new().place_service(&service)), here);
 
     let port = |protocol| endpoint_slice::NamedPort {
         name: "p".into(),
@@ -661,7 +670,7 @@ fn local_policy_needs_endpoint_unless_forwarded() {
             ..service.clone()
         };
         assert_eq!(
-            describe(&TestCluster::new().place_service(&service)),
+            describe(&PlannedCluster::new().place_service(&service)),
             expected,
             "{protocol}"
         );
@@ -673,13 +682,13 @@ fn local_policy_needs_endpoint_unless_forwarded() {
             ..service.clone()
         };
         assert_eq!(
-            describe(&TestCluster::new().place_service(&service)),
+            describe(&PlannedCluster::new().place_service(&service)),
             expected,
             "{count} ports"
         );
     }
 
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     let spec = "{directServerReturn: false, local: {v4pool: {pool: 10.31.188.64/26, subnet: 10.31.188.64/26}}}";
     let group = parse_group(spec);
     cluster.groups = GroupIndex::new([("v1".to_owned(), group)].into(), BTreeMap::new());
@@ -694,13 +703,13 @@ fn local_policy_needs_endpoint_unless_forwarded() {
         (MemberState::Departed(LongAgo), false, here),
         (MemberState::Member, true, here),
     ] {
-        let mut cluster = TestCluster::new();
-        let old = Candidate {
+        let mut cluster = PlannedCluster::new();
+        let old = CandidateNode {
             addresses: ["10.31.188.99/16".parse().unwrap()].into(),
             lacks_forwarding: true,
             state,
             is_withdrawn,
-            ..Candidate::default()
+            ..CandidateNode::default()
         };
         cluster.candidates.insert("old".into(), old);
         assert_eq!(
@@ -713,7 +722,7 @@ fn local_policy_needs_endpoint_unless_forwarded() {
 
 #[test]
 fn unreachable_pods_are_detected() {
-    let unreachable = |cluster: &TestCluster, nodes: &[&str]| {
+    let unreachable = |cluster: &PlannedCluster, nodes: &[&str]| {
         let service = |node: &&str| {
             let service = ManagedService {
                 vips: ["10.31.188.64".parse().unwrap()].into(),
@@ -733,11 +742,11 @@ fn unreachable_pods_are_detected() {
             .collect::<Vec<_>>()
     };
 
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     let nodes = [cluster.node, NODES[0]];
     assert_eq!(unreachable(&cluster, &nodes), []);
     assert_eq!(
-        unreachable(&TestCluster::new().without_forwarding(), &nodes),
+        unreachable(&PlannedCluster::new().without_forwarding(), &nodes),
         [UnreachableReason::NoCommonNode]
     );
     assert_eq!(unreachable(&cluster, &[NODES[0]]), []);
@@ -788,7 +797,7 @@ proptest! {
     fn incremental_plan_equals_full_plan(
         changes in prop::collection::vec(any_change(), 1..12),
     ) {
-        let cluster = TestCluster::new();
+        let cluster = PlannedCluster::new();
         let mut services = ServiceIndex::default();
         let mut incremental = VipPlan::default();
 
@@ -815,7 +824,7 @@ proptest! {
 
 #[test]
 fn interfaces_follow_configuration() {
-    let kernel = kernel();
+    let kernel = kernel_snapshot();
     let names = |config: serde_json::Value, family| {
         let config = node_config(config);
         let found = usable_interfaces(&kernel, &config, family);
@@ -856,7 +865,7 @@ fn lost_default_route_uses_fallback_interfaces() {
     };
 
     let without_routes = |history: &mut DefaultRouteHistory, own: &str| {
-        let mut kernel = kernel();
+        let mut kernel = kernel_snapshot();
         kernel.default_routes.clear();
         history.add_fallback_interfaces(&mut kernel, &[own.parse().unwrap()]);
         names(&kernel)
@@ -871,11 +880,11 @@ fn lost_default_route_uses_fallback_interfaces() {
         "for both families"
     );
 
-    history.add_fallback_interfaces(&mut kernel(), &[]);
+    history.add_fallback_interfaces(&mut kernel_snapshot(), &[]);
     assert_eq!(without_routes(&mut history, unknown_ip), "eth0 eth0");
     assert_eq!(without_routes(&mut history, "172.16.0.11"), "eth0 eth1 eth0 eth1");
 
-    let mut kernel = kernel();
+    let mut kernel = kernel_snapshot();
     kernel.default_routes[0].link = 3;
     history.add_fallback_interfaces(&mut kernel, &[]);
     assert_eq!(
@@ -893,7 +902,7 @@ fn new_default_route_keeps_existing_subnets() {
         link,
         metric,
     };
-    let before = kernel();
+    let before = kernel_snapshot();
 
     for (name, routes) in [
         ("beside the one there was", vec![route(2, 100), route(3, 50)]),
@@ -910,7 +919,7 @@ fn new_default_route_keeps_existing_subnets() {
             kernel.default_routes.extend(&routes);
 
             history.add_fallback_interfaces(&mut kernel, &own);
-            let offered = subnets_by_interface(&kernel, &TestCluster::new().config);
+            let offered = subnets_by_interface(&kernel, &PlannedCluster::new().config);
             assert!(
                 offered["eth0"].contains(&"10.31.188.11/16".parse().unwrap()),
                 "{name}: {offered:?}"
@@ -926,12 +935,12 @@ fn new_default_route_keeps_existing_subnets() {
     let mut kernel = before.clone();
     kernel.default_routes = vec![route(2, 50), route(3, 100)];
     DefaultRouteHistory::default().add_fallback_interfaces(&mut kernel, &[]);
-    assert_eq!(subnets_by_interface(&kernel, &TestCluster::new().config).len(), 2);
+    assert_eq!(subnets_by_interface(&kernel, &PlannedCluster::new().config).len(), 2);
 }
 
 #[test]
 fn interface_without_carrier_has_no_subnets() {
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     assert_eq!(subnets_by_interface(&cluster.kernel, &cluster.config)["eth0"].len(), 2);
     cluster.kernel.links[0].has_carrier = false;
     assert!(subnets_by_interface(&cluster.kernel, &cluster.config).is_empty());
@@ -939,7 +948,7 @@ fn interface_without_carrier_has_no_subnets() {
 
 #[test]
 fn vip_of_down_link_is_not_routed() {
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     cluster.candidates.clear();
     cluster.kernel.links[0].has_carrier = false;
     assert_eq!(cluster.describe("v1", "10.31.188.64"), "nobody LinkDown");
@@ -1018,13 +1027,13 @@ fn shared_vip_prefers_node_serving_all() {
             (ServiceKey::new("default", "b"), b),
         ]);
 
-        let unforwarded = TestCluster::new().without_forwarding().plan(&services).placements;
+        let unforwarded = PlannedCluster::new().without_forwarding().plan(&services).placements;
         assert_eq!(
             unforwarded.values().map(describe).collect::<Vec<_>>(),
             [local, remote],
             "{name}"
         );
-        let forwarded = TestCluster::new().plan(&services).placements;
+        let forwarded = PlannedCluster::new().plan(&services).placements;
         assert_eq!(
             forwarded.values().map(describe).collect::<Vec<_>>(),
             [here, remote],
@@ -1043,7 +1052,7 @@ fn endpoint_affinity_applies_unless_shared() {
         ..ManagedService::default()
     };
 
-    let cluster = TestCluster::new();
+    let cluster = PlannedCluster::new();
     assert_eq!(
         describe(&cluster.place_service(&service)),
         format!("other {}", NODES[0])
@@ -1072,7 +1081,7 @@ fn vip_without_endpoints_announced_by_default() {
             has_endpoints,
             ..ManagedService::default()
         };
-        assert_eq!(describe(&TestCluster::new().place_service(&service)), expected);
+        assert_eq!(describe(&PlannedCluster::new().place_service(&service)), expected);
     }
 }
 
@@ -1080,7 +1089,7 @@ fn vip_without_endpoints_announced_by_default() {
 fn new_vip_is_probed_before_announcement() {
     let ip: IpAddr = "10.31.188.64".parse().unwrap();
     let (here, pending) = ("local 10.31.188.64/16 eth0", "pending 10.31.188.64 eth0");
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     cluster.kernel.links[0].mac = Some([2; 6]);
     assert_eq!(cluster.describe("v1", "10.31.188.64"), pending);
     assert_eq!(cluster.describe("v1", "10.189.0.0"), "routed 10.189.0.0/32 kube-lb0");
@@ -1120,7 +1129,7 @@ fn new_vip_is_probed_before_announcement() {
 
 #[test]
 fn skip_ipv6_dad_skips_only_ipv6_probes() {
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     cluster.kernel.links[0].mac = Some([2; 6]);
     let group = |skips: bool| {
         let spec = format!(
@@ -1149,7 +1158,7 @@ fn skip_ipv6_dad_skips_only_ipv6_probes() {
 
 #[test]
 fn two_thousand_vips_are_planned_quickly() {
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     let vips: Vec<IpAddr> = (0..2_000_u16)
         .map(|host| {
             let [high, low] = host.to_be_bytes();
@@ -1166,7 +1175,7 @@ fn two_thousand_vips_are_planned_quickly() {
         let service = ManagedService {
             vips: [*ip].into(),
             groups: ["v1".into()].into(),
-            owners: [(*ip, W11.into())].into(),
+            owners: [(*ip, WORKER_11.into())].into(),
             ..ManagedService::default()
         };
         (ServiceKey::new("default", format!("web-{number}")), service)
@@ -1206,15 +1215,15 @@ fn target_on_eth0(node: &str) -> ProbeTarget {
 
 #[test]
 fn only_standby_probes_the_owner() {
-    let services = BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(W11))]);
+    let services = BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(WORKER_11))]);
     for (node, expected) in [
         (NODES[0], vec![]),
         (NODES[1], vec![]),
-        (NODES[2], vec![target_on_eth0(W11)]),
+        (NODES[2], vec![target_on_eth0(WORKER_11)]),
     ] {
-        let plan = TestCluster {
+        let plan = PlannedCluster {
             node,
-            ..TestCluster::new()
+            ..PlannedCluster::new()
         }
         .plan(&services);
         assert_eq!(plan.probe_targets.into_keys().collect::<Vec<_>>(), expected, "{node}");
@@ -1227,21 +1236,21 @@ fn one_probe_target_covers_vips_of_family() {
     let v6 = (0..64).map(|last| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 9, last]));
     let service = ManagedService {
         vips: v4.into_iter().chain(v6).collect(),
-        ..service_owned_by(W11)
+        ..service_owned_by(WORKER_11)
     };
     let services = BTreeMap::from([(ServiceKey::new("default", "web"), service)]);
 
-    let targets = TestCluster::new().plan(&services).probe_targets;
+    let targets = PlannedCluster::new().plan(&services).probe_targets;
     let addresses: Vec<String> = targets.keys().map(|target| target.address.to_string()).collect();
     assert_eq!(addresses, ["10.31.188.1", "fd00::1", "10.31.188.12", "fd00::12"]);
 }
 
 #[test]
 fn address_in_use_is_never_announced() {
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     for (ip, user) in [
-        ("10.31.188.64", AddressUser::ApiServer),
-        ("10.189.0.3", AddressUser::Node),
+        ("10.31.188.64", ReservedBy::ApiServer),
+        ("10.189.0.3", ReservedBy::Node),
     ] {
         cluster.reserved.insert(ip.parse().unwrap(), user);
     }
@@ -1283,34 +1292,40 @@ fn probe_results_override_gossip() {
     let departed = MemberState::Departed(JustNow);
     let recently = MemberState::Departed(Recently);
     let long_gone = MemberState::Departed(LongAgo);
-    let (here, elsewhere) = ("local 10.31.188.64/16 eth0", &*format!("other {W11}"));
+    let (here, elsewhere) = ("local 10.31.188.64/16 eth0", &*format!("other {WORKER_11}"));
 
     for (name, state, probed, owner, expected) in [
-        ("well", MemberState::Member, Some(Agent), W11, elsewhere),
-        ("not watched yet", MemberState::Member, None, W11, elsewhere),
-        ("never heard", MemberState::Member, Some(Unheard), W11, elsewhere),
-        ("agent killed", MemberState::Member, Some(Node), W11, elsewhere),
-        ("cut off", MemberState::Member, Some(Silent), W11, here),
+        ("well", MemberState::Member, Some(Agent), WORKER_11, elsewhere),
+        ("not watched yet", MemberState::Member, None, WORKER_11, elsewhere),
+        ("never heard", MemberState::Member, Some(Unheard), WORKER_11, elsewhere),
+        ("agent killed", MemberState::Member, Some(Node), WORKER_11, elsewhere),
+        ("cut off", MemberState::Member, Some(Silent), WORKER_11, here),
         ("hearsay", departed, Some(Agent), NODES[2], elsewhere),
         ("hearsay for long", long_gone, Some(Agent), NODES[2], elsewhere),
-        ("agent killed, given up", recently, Some(Node), W11, elsewhere),
-        ("agent killed, and not back in time", long_gone, Some(Node), W11, here),
+        ("agent killed, given up", recently, Some(Node), WORKER_11, elsewhere),
+        (
+            "agent killed, and not back in time",
+            long_gone,
+            Some(Node),
+            WORKER_11,
+            here,
+        ),
         ("a VIP it never had", recently, Some(Node), NODES[2], here),
-        ("given up, not listened for yet", departed, None, W11, elsewhere),
-        ("given up, listening", departed, Some(Unknown), W11, elsewhere),
-        ("given up and silent", departed, Some(Silent), W11, here),
-        ("given up and never heard", departed, Some(Unheard), W11, here),
-        ("long gone", long_gone, None, W11, here),
+        ("given up, not listened for yet", departed, None, WORKER_11, elsewhere),
+        ("given up, listening", departed, Some(Unknown), WORKER_11, elsewhere),
+        ("given up and silent", departed, Some(Silent), WORKER_11, here),
+        ("given up and never heard", departed, Some(Unheard), WORKER_11, here),
+        ("long gone", long_gone, None, WORKER_11, here),
     ] {
-        let mut cluster = TestCluster {
+        let mut cluster = PlannedCluster {
             node: NODES[2],
-            ..TestCluster::new()
+            ..PlannedCluster::new()
         };
-        cluster.candidates.get_mut(W11).unwrap().state = state;
+        cluster.candidates.get_mut(WORKER_11).unwrap().state = state;
 
         cluster
             .peer_states
-            .extend(probed.map(|peer_state| (target_on_eth0(W11), peer_state)));
+            .extend(probed.map(|peer_state| (target_on_eth0(WORKER_11), peer_state)));
         assert_eq!(
             describe(&cluster.place_service(&service_owned_by(owner))),
             expected,
@@ -1321,7 +1336,7 @@ fn probe_results_override_gossip() {
 
 #[test]
 fn isolated_node_withdraws_only_local_vips() {
-    let mut cluster = TestCluster::new();
+    let mut cluster = PlannedCluster::new();
     cluster.isolated_families.insert(Family::V6);
     assert_eq!(cluster.describe("v1", "10.31.188.64"), "local 10.31.188.64/16 eth0");
     cluster.isolated_families = BTreeSet::from([Family::V4]);
@@ -1335,39 +1350,39 @@ fn isolated_node_withdraws_only_local_vips() {
 }
 
 #[test]
-fn silence_on_other_link_or_subnet_is_ignored() {
+fn probe_failure_on_other_link_is_ignored() {
     let other_addresses = ["fd00::11", "10.99.0.11"].map(|address| ProbeTarget {
         address: address.parse().unwrap(),
-        ..target_on_eth0(W11)
+        ..target_on_eth0(WORKER_11)
     });
     for other_target in [ProbeTarget {
         link: 3,
-        ..target_on_eth0(W11)
+        ..target_on_eth0(WORKER_11)
     }]
     .into_iter()
     .chain(other_addresses)
     {
-        let mut cluster = TestCluster {
+        let mut cluster = PlannedCluster {
             node: NODES[2],
-            ..TestCluster::new()
+            ..PlannedCluster::new()
         };
         cluster.peer_states.insert(other_target.clone(), Silent);
-        let description = describe(&cluster.place_service(&service_owned_by(W11)));
-        assert_eq!(description, format!("other {W11}"), "{other_target:?}");
+        let description = describe(&cluster.place_service(&service_owned_by(WORKER_11)));
+        assert_eq!(description, format!("other {WORKER_11}"), "{other_target:?}");
     }
 }
 
 #[test]
 fn probe_uses_vip_only_for_departed_owner() {
-    let services = BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(W11))]);
+    let services = BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(WORKER_11))]);
     let own: IpAddr = "10.31.188.11".parse().unwrap();
 
     for (name, state, owner, mac, expected) in [
-        ("a member", MemberState::Member, W11, true, Some("10.31.188.11")),
+        ("a member", MemberState::Member, WORKER_11, true, Some("10.31.188.11")),
         (
             "departed",
             MemberState::Departed(Recently),
-            W11,
+            WORKER_11,
             true,
             Some("10.31.188.64"),
         ),
@@ -1381,28 +1396,28 @@ fn probe_uses_vip_only_for_departed_owner() {
         (
             "it does not say its Ethernet address",
             MemberState::Member,
-            W11,
+            WORKER_11,
             false,
             None,
         ),
     ] {
-        let mut cluster = TestCluster {
+        let mut cluster = PlannedCluster {
             node: NODES[2],
-            ..TestCluster::new()
+            ..PlannedCluster::new()
         };
         cluster.kernel.links[0].mac = Some([2, 0, 0, 0, 0, 12]);
-        let w11 = cluster.candidates.get_mut(W11).unwrap();
+        let w11 = cluster.candidates.get_mut(WORKER_11).unwrap();
         w11.state = state;
         w11.macs.extend(mac.then_some((own, [2, 0, 0, 0, 0, 11])));
-        cluster.peer_states.insert(target_on_eth0(W11), Node);
+        cluster.peer_states.insert(target_on_eth0(WORKER_11), Node);
 
-        let services = if owner == W11 {
+        let services = if owner == WORKER_11 {
             services.clone()
         } else {
             BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(owner))])
         };
 
-        let probe = cluster.plan(&services).probe_targets[&target_on_eth0(W11)];
+        let probe = cluster.plan(&services).probe_targets[&target_on_eth0(WORKER_11)];
         assert_eq!(
             probe.map(|probe| probe.ip),
             expected.map(|ip| ip.parse().unwrap()),
@@ -1413,25 +1428,25 @@ fn probe_uses_vip_only_for_departed_owner() {
 }
 
 #[test]
-fn third_node_probes_both_once_first_departs() {
-    let services = BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(W11))]);
-    let mut cluster = TestCluster {
+fn third_ranked_node_probes_after_owner_departs() {
+    let services = BTreeMap::from([(ServiceKey::new("default", "web"), service_owned_by(WORKER_11))]);
+    let mut cluster = PlannedCluster {
         node: NODES[0],
-        ..TestCluster::new()
+        ..PlannedCluster::new()
     };
-    cluster.candidates.get_mut(W11).unwrap().state = MemberState::Departed(JustNow);
+    cluster.candidates.get_mut(WORKER_11).unwrap().state = MemberState::Departed(JustNow);
     assert_eq!(cluster.plan(&services).probe_targets.len(), 2);
 
     let w12 = cluster.candidates.get_mut(NODES[2]).unwrap();
     w12.state = MemberState::Departed(JustNow);
-    cluster.peer_states.insert(target_on_eth0(W11), Node);
+    cluster.peer_states.insert(target_on_eth0(WORKER_11), Node);
     cluster.peer_states.insert(target_on_eth0(NODES[2]), Silent);
 
     let plan = cluster.plan(&services);
     assert_eq!(plan.probe_targets.len(), 2, "both could come back");
     assert_eq!(
         describe(plan.placements.values().next().unwrap()),
-        format!("other {W11}"),
+        format!("other {WORKER_11}"),
         "its kernel holds it"
     );
 }

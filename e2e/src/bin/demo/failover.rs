@@ -21,7 +21,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 const MIN_RESPONSES: usize = 50;
 
 /// Cuts the cable of the owner of a VIP and plugs it in again, while a client keeps asking.
-pub(crate) async fn run(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
+pub(crate) async fn show_failover(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
     let original_owner = owner_node(lab, LOCAL_VIP).await?;
     screen
         .run_step(

@@ -9,7 +9,7 @@ const LINE_WIDTH: usize = 100;
 /// Longest time of a step, whatever its own deadlines are.
 const STEP_TIMEOUT: Duration = Duration::from_mins(1);
 /// Indentation of a step's output.
-const MARGIN: &str = "   ";
+const OUTPUT_INDENT: &str = "   ";
 
 /// The width of the longest reason of an event.
 const REASON_WIDTH: usize = "AnnouncingNonLocal".len();
@@ -108,8 +108,8 @@ impl DemoScreen {
     pub(crate) fn begin_step(&self, title: &str, explanation: &str) {
         let heading = heading_rule(&format!("{}. {title}", self.summary_rows.len() + 1));
         println!("\n{}", self.paint(AnsiStyle::Bold, &heading));
-        for line in wrap_text(explanation, LINE_WIDTH - MARGIN.len()) {
-            println!("{MARGIN}{line}");
+        for line in wrap_text(explanation, LINE_WIDTH - OUTPUT_INDENT.len()) {
+            println!("{OUTPUT_INDENT}{line}");
         }
         println!();
     }
@@ -118,33 +118,33 @@ impl DemoScreen {
     pub(crate) fn end_step(&mut self, title: &str, result: String, elapsed: Duration) {
         let mark = self.paint(AnsiStyle::Green, "✓");
         let time = self.paint(AnsiStyle::Dim, &format!("({:.1} s)", elapsed.as_secs_f64()));
-        println!("{MARGIN}{mark} {} {time}", self.apply_highlights(&result));
+        println!("{OUTPUT_INDENT}{mark} {} {time}", self.apply_highlights(&result));
         self.summary_rows.push((title.to_owned(), result, elapsed));
     }
 
     /// A command, as if typed on a host of the lab.
     pub(crate) fn print_command(&self, host: &str, print_command: &str) {
         let prompt = self.paint(AnsiStyle::Cyan, &format!("{host}$"));
-        println!("{MARGIN}{prompt} {}", self.paint(AnsiStyle::Bold, print_command));
+        println!("{OUTPUT_INDENT}{prompt} {}", self.paint(AnsiStyle::Bold, print_command));
     }
 
     /// Prints the output of a command, or a table, and an empty line.
     pub(crate) fn print_output<Line: AsRef<str>>(&self, lines: impl IntoIterator<Item = Line>) {
         for line in lines {
-            println!("{MARGIN}{}", self.apply_highlights(line.as_ref().trim_end()));
+            println!("{OUTPUT_INDENT}{}", self.apply_highlights(line.as_ref().trim_end()));
         }
         println!();
     }
 
     /// Prints an event as `kubectl describe` does, without its type, age and reporter.
     pub(crate) fn print_event(&self, reason: &str, message: &str) {
-        for (number, line) in wrap_text(message, LINE_WIDTH - MARGIN.len() - REASON_WIDTH - 1)
+        for (number, line) in wrap_text(message, LINE_WIDTH - OUTPUT_INDENT.len() - REASON_WIDTH - 1)
             .iter()
             .enumerate()
         {
             let reason = if number == 0 { reason } else { "" };
             println!(
-                "{MARGIN}{reason:width$} {}",
+                "{OUTPUT_INDENT}{reason:width$} {}",
                 self.apply_highlights(line),
                 width = REASON_WIDTH
             );
@@ -153,7 +153,7 @@ impl DemoScreen {
 
     /// Prints what has just happened.
     pub(crate) fn print_note(&self, text: &str) {
-        println!("{MARGIN}{}", self.apply_highlights(text));
+        println!("{OUTPUT_INDENT}{}", self.apply_highlights(text));
     }
 
     /// The table of all steps, and the time it took.
@@ -163,7 +163,7 @@ impl DemoScreen {
         let widest = widest.unwrap_or_default();
 
         for (number, (title, result, elapsed)) in self.summary_rows.iter().enumerate() {
-            let result = wrap_text(result, LINE_WIDTH - MARGIN.len() - widest - 15);
+            let result = wrap_text(result, LINE_WIDTH - OUTPUT_INDENT.len() - widest - 15);
             for (line, result) in result.iter().enumerate() {
                 let (title, time) = match line {
                     0 => (

@@ -114,7 +114,7 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
         )
         .await?;
 
-    failover::run(lab, screen).await?;
+    failover::show_failover(lab, screen).await?;
     screen.print_summary();
     Ok(())
 }

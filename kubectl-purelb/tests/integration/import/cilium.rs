@@ -7,16 +7,16 @@ use super::fixtures::{
     has_remark, import_text, routes_by_group,
 };
 
-fn alpha_resource(kind: &str, name: &str, spec: &str) -> String {
+fn v2alpha1_resource(kind: &str, name: &str, spec: &str) -> String {
     format!("apiVersion: cilium.io/v2alpha1\nkind: {kind}\nmetadata: {{name: {name}}}\nspec: {spec}\n---\n")
 }
 
 fn l2_policy(spec: &str) -> String {
-    alpha_resource("CiliumL2AnnouncementPolicy", "l2", spec)
+    v2alpha1_resource("CiliumL2AnnouncementPolicy", "l2", spec)
 }
 
 fn service_advertisement() -> String {
-    alpha_resource(
+    v2alpha1_resource(
         "CiliumBGPAdvertisement",
         "bgp",
         "{advertisements: [{advertisementType: Service, service: {addresses: [LoadBalancerIP]}}]}",
@@ -28,7 +28,7 @@ fn cilium_pools_become_groups() {
     assert_groups([
         (
             "blocks of every form",
-            alpha_resource(
+            v2alpha1_resource(
                 "CiliumLoadBalancerIPPool",
                 "blue",
                 "{allowFirstLastIPs: 'No', blocks: [{cidr: 10.0.1.0/29}, {start: 10.0.2.1, stop: 10.0.2.9}, \
@@ -45,17 +45,17 @@ fn cilium_pools_become_groups() {
         ),
         (
             "by namespace, by label, and disabled",
-            alpha_resource(
+            v2alpha1_resource(
                 "CiliumLoadBalancerIPPool",
                 "a",
                 "{blocks: [{cidr: 10.0.1.0/29}], \
                  serviceSelector: {matchLabels: {io.kubernetes.service.namespace: shop}}}",
-            ) + &alpha_resource(
+            ) + &v2alpha1_resource(
                 "CiliumLoadBalancerIPPool",
                 "b",
                 "{blocks: [{cidr: 10.0.2.0/29}], serviceSelector: {matchExpressions: [{key: color, operator: In, \
                  values: [red]}]}}",
-            ) + &alpha_resource(
+            ) + &v2alpha1_resource(
                 "CiliumLoadBalancerIPPool",
                 "c",
                 "{disabled: true, cidrs: [{cidr: 10.0.3.0/29}]}",
@@ -77,23 +77,23 @@ fn cilium_pools_become_groups() {
         ),
         (
             "BGP, with the peers of the new and of the old control plane",
-            alpha_resource(
+            v2alpha1_resource(
                 "CiliumLoadBalancerIPPool",
                 "a",
                 "{blocks: [{cidr: 192.0.2.0/29}, {cidr: 'fd05::/120'}]}",
             ) + &service_advertisement()
-                + &alpha_resource(
+                + &v2alpha1_resource(
                     "CiliumBGPClusterConfig",
                     "new",
                     "{bgpInstances: [{localASN: 64500, peers: [{peerAddress: 10.0.0.254, peerASN: 64501}]}]}",
                 )
-                + &alpha_resource(
+                + &v2alpha1_resource(
                     "CiliumBGPPeeringPolicy",
                     "old",
                     "{nodeSelector: {matchLabels: {rack: a}}, virtualRouters: [{localASN: 64502, serviceSelector: {}, \
                      neighbors: [{peerAddress: 10.0.0.253/32, peerASN: 64503}]}]}",
                 )
-                + &alpha_resource("CiliumBGPPeerConfig", "cfg", "{}"),
+                + &v2alpha1_resource("CiliumBGPPeerConfig", "cfg", "{}"),
             vec!["default remote: 192.0.2.0/29 in 192.0.2.0/24 as /32, fd05::/120 in fd05::/64 as /128"],
             vec![
                 ("new, peer 10.0.0.254", "it becomes a neighbor"),
@@ -102,7 +102,7 @@ fn cilium_pools_become_groups() {
         ),
         (
             "announced by nobody, and by both",
-            alpha_resource("CiliumLoadBalancerIPPool", "a", "{blocks: [{cidr: 10.0.1.0/29}]}"),
+            v2alpha1_resource("CiliumLoadBalancerIPPool", "a", "{blocks: [{cidr: 10.0.1.0/29}]}"),
             vec!["default local: 10.0.1.0/29 in 10.0.0.0/16"],
             vec![("IPPool a", "were not announced")],
         ),

@@ -1,4 +1,4 @@
-use decisions::placement::endpoint_slice::NodeId;
+use decisions::placement::endpoint_slice::NodeNameHash;
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn ip(text: &str) -> IpAddr {
 fn endpoint_slice(pods: &[(&str, &str)]) -> SliceEndpoints {
     let endpoint = |(address, node): &(&str, &str)| Endpoint {
         address: ip(address),
-        node: (!node.is_empty()).then(|| NodeId::from_name(node.trim_start_matches('!'))),
+        node: (!node.is_empty()).then(|| NodeNameHash::from_name(node.trim_start_matches('!'))),
         is_ready: !node.starts_with('!'),
     };
     SliceEndpoints {
@@ -40,7 +40,7 @@ fn service() -> ManagedService {
 }
 
 fn dead_nodes(nodes: &[&str], resetting: &[&str]) -> DeadNodes {
-    let ids = |names: &[&str]| names.iter().map(|name| NodeId::from_name(name)).collect();
+    let ids = |names: &[&str]| names.iter().map(|name| NodeNameHash::from_name(name)).collect();
     DeadNodes {
         nodes: ids(nodes),
         resetting: ids(resetting),
@@ -61,7 +61,7 @@ fn count_pods(bypassed: &BypassedPorts) -> (usize, usize, usize) {
 
 /// The same for a Service with these Pods.
 fn count_service_pods(service: &ManagedService, pods: &[(&str, &str)], dead: &DeadNodes) -> (usize, usize, usize) {
-    let bypassed = ports_to_bypass(service, &[&endpoint_slice(pods)], dead, MAX_ENTRIES);
+    let bypassed = ports_to_bypass(service, &[&endpoint_slice(pods)], dead, MAX_POD_ENTRIES);
     for (port, pods) in &bypassed {
         assert_eq!((port.vip, port.protocol, port.port), (ip(VIP), 6, 80));
         assert!(
@@ -142,7 +142,7 @@ fn local_sticky_restricted_stay_with_kube_proxy() {
 fn truncated_slice_selects_no_live_pod() {
     let mut slice = endpoint_slice(&[("10.0.0.1", "a"), ("10.0.0.2", "b")]);
     slice.is_complete = false;
-    let bypassed = ports_to_bypass(&service(), &[&slice], &dead_nodes(&["a"], &[]), MAX_ENTRIES);
+    let bypassed = ports_to_bypass(&service(), &[&slice], &dead_nodes(&["a"], &[]), MAX_POD_ENTRIES);
     assert_eq!(count_pods(&bypassed), (0, 1, 0), "{bypassed:?}");
 }
 
@@ -157,7 +157,7 @@ fn slices_are_matched_by_family_and_port() {
         &service(),
         &[&ipv6_slice, &other, &ipv4_slice],
         &dead_nodes(&["a"], &[]),
-        MAX_ENTRIES,
+        MAX_POD_ENTRIES,
     );
     let pods = |live: &[(&str, u16)], dead: &str| PortPods {
         live: live.iter().map(|(pod, port)| (ip(pod), *port)).collect(),
@@ -247,7 +247,7 @@ fn excess_ports_and_pods_stay_with_kube_proxy() {
         bypass.reconcile_service(&key(number), Some(&service), slices.iter());
         let entry_count: usize = bypass.by_service.values().map(count_entries).sum();
         assert!(
-            entry_count <= MAX_ENTRIES && entry_count == bypass.entry_count,
+            entry_count <= MAX_POD_ENTRIES && entry_count == bypass.entry_count,
             "{entry_count}, and {} counted",
             bypass.entry_count
         );
@@ -267,7 +267,7 @@ fn dead_pods_are_dropped_on_thousand_ports() {
     slices.truncate(1);
     slices[0].is_complete = false;
     slices[0].endpoints = endpoint_slice(&THREE_PODS).endpoints;
-    let bypassed = ports_to_bypass(&service, &[&slices[0]], &dead_nodes(&["a"], &["a"]), MAX_ENTRIES);
+    let bypassed = ports_to_bypass(&service, &[&slices[0]], &dead_nodes(&["a"], &["a"]), MAX_POD_ENTRIES);
     assert_eq!((bypassed.len(), count_pods(&bypassed)), (1_000, (0, 1_000, 1_000)));
 }
 

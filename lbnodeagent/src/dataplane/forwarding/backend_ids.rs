@@ -6,13 +6,13 @@ use super::ports::MAX_BACKEND_NODES;
 use super::slots::{BackendNodes, FULL_TABLE_SLOTS};
 
 /// Backends with a full table. Further ones get a compact table.
-pub(super) const MAX_FULL_TABLES: usize = 256;
+pub(super) const MAX_FULL_SLOT_TABLES: usize = 256;
 /// Slots of all tables of one family. The kernel counts them as the agent's memory, with about 100 bytes each.
 pub(super) const MAX_SLOTS: usize = 1 << 17;
 /// Unused backends that are kept beyond the number of used ones. Removing them rewrites all slots.
-const PRUNE_SLACK: usize = 64;
+const MAX_UNUSED_IDS: usize = 64;
 /// The serial number is in the bits between the flags and the number of slots.
-const SERIAL_LIMIT: u32 = 1 << 20;
+const SERIAL_NUMBER_LIMIT: u32 = 1 << 20;
 
 /// The ID of [`BackendNodes`] in the kernel. Rules read its flags and its number of slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +27,7 @@ impl BackendsId {
     pub(super) const REMOTE_ONLY_FLAG: u32 = 1 << 29;
     pub(super) const SLOT_COUNT_MASK: u32 = 0xff;
     /// The port exceeds a limit, and is served where its packets arrive.
-    pub(super) const NO_ROOM: Self = Self(0);
+    pub(super) const OVER_LIMIT: Self = Self(0);
 
     /// `serial` must not be 0.
     pub fn new(serial: u32, backends: &BackendNodes, slots: u8) -> Self {
@@ -50,7 +50,7 @@ impl BackendsId {
     }
 
     /// The bits that decide how a slot is computed. Each shape needs a rule.
-    pub const fn shape(self) -> u32 {
+    pub const fn slot_layout(self) -> u32 {
         self.0 & (Self::STICKY_FLAG | Self::SLOT_COUNT_MASK)
     }
 }
@@ -61,7 +61,7 @@ pub(super) struct BackendsRegistry {
     in_use: BTreeSet<BackendsId>,
     /// The backends that the kernel does not have yet.
     unwritten: BTreeMap<BackendsId, BackendNodes>,
-    shapes: BTreeSet<u32>,
+    slot_layouts: BTreeSet<u32>,
     last_serial: u32,
     full_tables: usize,
     slot_count: usize,
@@ -78,14 +78,14 @@ impl BackendsRegistry {
         }
 
         let slots = match backends.weights.len() {
-            2.. if self.full_tables < MAX_FULL_TABLES => FULL_TABLE_SLOTS,
+            2.. if self.full_tables < MAX_FULL_SLOT_TABLES => FULL_TABLE_SLOTS,
             _ => backends.compact_slot_count(),
         };
         if self.slot_count + usize::from(slots) > MAX_SLOTS
             || self.node_count + backends.weights.len() > MAX_BACKEND_NODES
         {
             self.has_overflowed = true;
-            return BackendsId::NO_ROOM;
+            return BackendsId::OVER_LIMIT;
         }
 
         let id = self.next_free_id(&backends, slots);
@@ -96,7 +96,7 @@ impl BackendsRegistry {
 
     fn next_free_id(&mut self, backends: &BackendNodes, slots: u8) -> BackendsId {
         loop {
-            self.last_serial = self.last_serial % (SERIAL_LIMIT - 1) + 1;
+            self.last_serial = self.last_serial % (SERIAL_NUMBER_LIMIT - 1) + 1;
             let id = BackendsId::new(self.last_serial, backends, slots);
             if !self.in_use.contains(&id) {
                 return id;
@@ -108,14 +108,15 @@ impl BackendsRegistry {
         self.full_tables += usize::from(id.slot_count() == FULL_TABLE_SLOTS);
         self.slot_count += usize::from(id.slot_count());
         self.node_count += backends.weights.len();
-        self.shapes.extend((id.slot_count() > 0).then_some(id.shape()));
+        self.slot_layouts
+            .extend((id.slot_count() > 0).then_some(id.slot_layout()));
         self.in_use.insert(id);
         self.ids.insert(backends, id);
     }
 
     /// Whether unused backends may take more room than the used ones, or room that is needed.
     pub(super) fn needs_pruning(&self) -> bool {
-        self.ids.len() > 2 * self.count_after_prune + PRUNE_SLACK || self.has_overflowed
+        self.ids.len() > 2 * self.count_after_prune + MAX_UNUSED_IDS || self.has_overflowed
     }
 
     /// Removes all backends but these. Returns whether there were others.
@@ -145,8 +146,8 @@ impl BackendsRegistry {
         }
     }
 
-    /// See [`BackendsId::shape`].
-    pub(super) const fn shapes(&self) -> &BTreeSet<u32> {
-        &self.shapes
+    /// See [`BackendsId::slot_layout`].
+    pub(super) const fn slot_layouts(&self) -> &BTreeSet<u32> {
+        &self.slot_layouts
     }
 }

@@ -21,7 +21,7 @@ use crate::dataplane::netfilter::{NftBatch, parse_u32};
 const TABLE_NAME: &str = "purelb-flows";
 /// A counter that names the layout. An agent keeps the remembered flows of a table with its own layout, and replaces
 /// any other table.
-const LAYOUT_COUNTER: &str = "layout-2";
+const LAYOUT_VERSION_COUNTER: &str = "layout-2";
 
 /// Applies an update; the elements of addresses last for `timeout`. `marks` are the bits by which kube-proxy
 /// masquerades: without them it chooses the Pods. The update is atomic.
@@ -86,7 +86,7 @@ fn has_rules(family: Family) -> bool {
 fn read_counters(family: Family) -> Option<CounterValues> {
     let (mut values, mut has_layout) = (Vec::new(), false);
     let result = NftTable::new(TABLE_NAME, family).read_counters(|name, packets| {
-        has_layout |= name == LAYOUT_COUNTER;
+        has_layout |= name == LAYOUT_VERSION_COUNTER;
         let counter = FlowCounter::NAMES.iter().find(|(_, other)| *other == name);
         values.extend(counter.map(|(counter, _)| (*counter, packets)));
     });
@@ -94,7 +94,7 @@ fn read_counters(family: Family) -> Option<CounterValues> {
 }
 
 /// The keys in [`PROBE_ECHOES_MAP`], and whether the DSCP of each packet was intact.
-pub(super) fn read_echoes() -> io::Result<BTreeMap<(Family, Vec<u8>), bool>> {
+pub(super) fn read_probe_echoes() -> io::Result<BTreeMap<(Family, Vec<u8>), bool>> {
     let mut echoes = BTreeMap::new();
     for family in [Family::V4, Family::V6] {
         let result = NftTable::new(TABLE_NAME, family).read_elements(PROBE_ECHOES_MAP, |key, value| {
@@ -116,7 +116,7 @@ fn recreate_table(table: NftTable, timeout: Duration, batch: &mut NftBatch) {
         table.add_set(batch, id, set);
     }
 
-    table.add_counter(batch, LAYOUT_COUNTER);
+    table.add_counter(batch, LAYOUT_VERSION_COUNTER);
     for (_, name) in FlowCounter::NAMES {
         table.add_counter(batch, name);
     }
@@ -228,13 +228,13 @@ fn peer_elements(update: &TableUpdate, family: Family) -> [SetContent; 10] {
         (LIVE_PEERS_SET, live_peers),
         (LIVE_HOPS_SET, live_hops),
         (VERIFIED_HOPS_SET, verified),
-        (UNREACHABLE_PEERS_SET, number_elements(&paths.unreachable)),
+        (UNREACHABLE_PEERS_SET, u32_elements(&paths.unreachable)),
         (NEXT_PEER_MAP, next_peers.collect()),
-        (EXTERNAL_LINKS_SET, number_elements(&nodes.links)),
+        (EXTERNAL_LINKS_SET, u32_elements(&nodes.links)),
     ]
 }
 
-fn number_elements(numbers: &BTreeSet<u32>) -> Vec<SetElement> {
+fn u32_elements(numbers: &BTreeSet<u32>) -> Vec<SetElement> {
     numbers.iter().map(|key| set_element(&key.to_ne_bytes())).collect()
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use decisions::placement::endpoint_slice::NodeId;
+use decisions::placement::endpoint_slice::NodeNameHash;
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 
@@ -23,7 +23,7 @@ pub const MAX_PEERS: usize = 128;
 pub struct BackendNode {
     pub name: String,
     /// Its ID in cached EndpointSlices.
-    pub id: Option<NodeId>,
+    pub id: Option<NodeNameHash>,
     /// A digest of its name, the same on all nodes.
     pub(super) seed: u64,
     /// Whether it may take new connections: it is not drained, and its kube-proxy works.
@@ -38,7 +38,7 @@ impl BackendNode {
         let seed = digest.first_chunk().copied().map_or(0, u64::from_be_bytes);
         Self {
             name: name.to_owned(),
-            id: Some(NodeId::from_name(name)),
+            id: Some(NodeNameHash::from_name(name)),
             seed,
             is_serving,
             is_leaving: false,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::Family;
-use decisions::placement::endpoint_slice::{self, NodeId, SliceEndpoints, TCP, UDP};
+use decisions::placement::endpoint_slice::{self, NodeNameHash, SliceEndpoints, TCP, UDP};
 use decisions::placement::plan::{ForwardingMode, ManagedService};
 
 use super::slots::BackendNodes;
@@ -21,13 +21,13 @@ pub(super) const MAX_BACKEND_NODES: usize = 1 << 17;
 #[derive(Clone, Copy, Debug)]
 pub struct VipContext<'a> {
     pub vip: IpAddr,
-    pub local_node: NodeId,
+    pub local_node: NodeNameHash,
     /// The nodes that could announce the address, as far as they are this node or its peers.
-    pub eligible: &'a BTreeSet<NodeId>,
+    pub eligible: &'a BTreeSet<NodeNameHash>,
     /// The setting of the Service's groups.
     pub mode: ForwardingMode,
     /// Whether nothing shows that forwarding fails on this node.
-    pub has_evidence: bool,
+    pub is_auto_mode_active: bool,
 }
 
 /// A port of a VIP with the nodes that serve it.
@@ -114,7 +114,7 @@ fn find_pods<'a>(service: &ManagedService, slices: Vec<&'a SliceEndpoints>, ctx:
         _ if service.has_other_proxy => is_remote_only,
         ForwardingMode::Always => true,
         // The fallback to this node would move a sticky client to another Pod.
-        ForwardingMode::Auto => is_remote_only || (ctx.has_evidence && !service.is_sticky),
+        ForwardingMode::Auto => is_remote_only || (ctx.is_auto_mode_active && !service.is_sticky),
     };
 
     let mut local_pods = Vec::new();
@@ -143,7 +143,7 @@ fn find_pods<'a>(service: &ManagedService, slices: Vec<&'a SliceEndpoints>, ctx:
 }
 
 /// The number of Pods on each node. As with kube-proxy, terminating ones serve if none is ready.
-fn count_pods(slices: &[&SliceEndpoints], family: Family) -> BTreeMap<NodeId, u32> {
+fn count_pods(slices: &[&SliceEndpoints], family: Family) -> BTreeMap<NodeNameHash, u32> {
     let all_endpoints = || slices.iter().flat_map(|slice| endpoints_in_family(slice, family));
     let is_any_ready = all_endpoints().any(|endpoint| endpoint.is_ready);
 
@@ -165,7 +165,10 @@ fn count_pods(slices: &[&SliceEndpoints], family: Family) -> BTreeMap<NodeId, u3
 }
 
 /// The nodes that could announce the address. If none of them has a Pod, another node is better than no answer.
-fn prefer_eligible(mut pod_counts: BTreeMap<NodeId, u32>, eligible: &BTreeSet<NodeId>) -> BTreeMap<NodeId, u32> {
+fn prefer_eligible(
+    mut pod_counts: BTreeMap<NodeNameHash, u32>,
+    eligible: &BTreeSet<NodeNameHash>,
+) -> BTreeMap<NodeNameHash, u32> {
     if pod_counts.keys().any(|node| eligible.contains(node)) {
         pod_counts.retain(|node, _| eligible.contains(node));
     }
@@ -214,7 +217,7 @@ mod tests {
             .zip(1..)
             .map(|((node, is_ready), host)| endpoint_slice::Endpoint {
                 address: [10, 244, 0, host].into(),
-                node: Some(NodeId::from_name(node)),
+                node: Some(NodeNameHash::from_name(node)),
                 is_ready: *is_ready,
             });
         SliceEndpoints {
@@ -232,7 +235,7 @@ mod tests {
         slices: Vec<SliceEndpoints>,
         eligible: &'static [&'static str],
         mode: ForwardingMode,
-        has_evidence: bool,
+        is_auto_mode_active: bool,
     }
 
     impl ServiceFixture {
@@ -246,17 +249,17 @@ mod tests {
                 slices: vec![http_slice(&[("a", true), ("a", true), ("b", true), ("c", false)])],
                 eligible: &NODES,
                 mode: ForwardingMode::Auto,
-                has_evidence: true,
+                is_auto_mode_active: true,
             }
         }
 
         fn served_ports(&self) -> Vec<ServedPort<'_>> {
             let ctx = VipContext {
                 vip: [10, 0, 0, 9].into(),
-                local_node: NodeId::from_name("a"),
-                eligible: &self.eligible.iter().map(|name| NodeId::from_name(name)).collect(),
+                local_node: NodeNameHash::from_name("a"),
+                eligible: &self.eligible.iter().map(|name| NodeNameHash::from_name(name)).collect(),
                 mode: self.mode,
-                has_evidence: self.has_evidence,
+                is_auto_mode_active: self.is_auto_mode_active,
             };
             served_ports(&self.service, &self.slices.iter().collect::<Vec<_>>(), &ctx)
         }
@@ -265,7 +268,13 @@ mod tests {
         fn outcome(&self) -> String {
             let served = self.served_ports().remove(0);
             let backends = served.backends.unwrap();
-            let weight = |name: &str| backends.weights.get(&NodeId::from_name(name)).copied().unwrap_or(0);
+            let weight = |name: &str| {
+                backends
+                    .weights
+                    .get(&NodeNameHash::from_name(name))
+                    .copied()
+                    .unwrap_or(0)
+            };
             let shares = NODES.map(|name| name.repeat(weight(name).try_into().unwrap()));
             shares.concat() + &"+".repeat(served.local_pods.len()) + &"!".repeat(backends.is_remote_only.into())
         }
@@ -277,7 +286,7 @@ mod tests {
     const STICKY: FixtureChange = |fixture| fixture.service.is_sticky = true;
     const MODE_ALWAYS: FixtureChange = |fixture| fixture.mode = ForwardingMode::Always;
     const MODE_NEVER: FixtureChange = |fixture| fixture.mode = ForwardingMode::Never;
-    const NO_EVIDENCE: FixtureChange = |fixture| fixture.has_evidence = false;
+    const AUTO_INACTIVE: FixtureChange = |fixture| fixture.is_auto_mode_active = false;
     const TOPOLOGY_HINTS: FixtureChange = |fixture| fixture.slices[0].has_hints = true;
     const FTP_PORT: FixtureChange = |fixture| fixture.service.ports[0].port = 21;
     const UDP_PORT: FixtureChange =
@@ -301,9 +310,9 @@ mod tests {
             ),
             (&[MODE_NEVER], ""),
             (&[MODE_NEVER, POLICY_LOCAL, REMOTE_PODS], "!"),
-            (&[NO_EVIDENCE], ""),
-            (&[NO_EVIDENCE, MODE_ALWAYS], "aab++"),
-            (&[NO_EVIDENCE, POLICY_LOCAL, REMOTE_PODS], "bd!"),
+            (&[AUTO_INACTIVE], ""),
+            (&[AUTO_INACTIVE, MODE_ALWAYS], "aab++"),
+            (&[AUTO_INACTIVE, POLICY_LOCAL, REMOTE_PODS], "bd!"),
             (&[STICKY], ""),
             (&[STICKY, MODE_ALWAYS], "abcd"),
             (&[STICKY, POLICY_LOCAL, REMOTE_PODS], "bd!"),

@@ -68,7 +68,7 @@ pub async fn run_probes(
         }
 
         tokio::time::sleep(wait).await;
-        let echoes = nft::read_echoes()?;
+        let echoes = nft::read_probe_echoes()?;
         for (probe, result) in &mut results {
             *result = packets.evaluate(probe, &echoes);
         }
@@ -85,7 +85,7 @@ struct ProbePackets {
 
 impl ProbePackets {
     /// The window distinguishes the SYN from the ACK, and both from those of earlier runs.
-    fn window(&self, flags: u8) -> u16 {
+    fn tcp_window(&self, flags: u8) -> u16 {
         self.nonce ^ u16::from(flags)
     }
 
@@ -95,7 +95,7 @@ impl ProbePackets {
             let key = [
                 hop.link.to_ne_bytes(),
                 hop.peer.to_ne_bytes(),
-                port_key(self.window(flags)),
+                port_key(self.tcp_window(flags)),
             ];
             echoes.get(&(hop.family, key.concat())).copied()
         };
@@ -117,7 +117,7 @@ impl ProbePackets {
             &hop.peer.to_ne_bytes(),
             &hop.link.to_ne_bytes(),
             &[0x50, flags],
-            &self.window(flags).to_be_bytes(),
+            &self.tcp_window(flags).to_be_bytes(),
         ]
         .concat();
         let sum = internet_checksum(&[&addresses[..], &[0, IPPROTO_TCP, 0, 20], &before_checksum].concat());

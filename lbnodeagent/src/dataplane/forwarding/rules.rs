@@ -60,7 +60,7 @@ const MAX_RETURNED_PACKETS: u32 = 20_000;
 const MAX_RETURNED_BYTES: u64 = 10_000_000;
 /// A node sends only as many queries as this many peers can answer. Otherwise a flood would cost it a query for each
 /// peer and packet.
-const MAX_BUSY_PEERS: u32 = 5;
+const PEER_RATE_FACTOR: u32 = 5;
 /// The largest packet that the kernel joins from segments: it passes a limit by bytes at least once.
 const MAX_GRO_PACKET_BYTES: u32 = 1 << 16;
 /// Datagrams of unknown flows a second for which peers are queried. Further ones begin new flows.
@@ -146,7 +146,7 @@ impl<'a> ChainWriter<'a> {
     pub(super) fn write_fixed_chains(&mut self) {
         self.write_classify_chains();
         self.write_new_flow_chains();
-        self.write_evidence_chains();
+        self.write_hop_health_chains();
         self.write_sticky_chains();
         self.write_open_flow_chains();
         self.write_search_chains();
@@ -242,7 +242,7 @@ impl<'a> ChainWriter<'a> {
     }
 
     /// Trials, samples and repeated SYNs, and the counters from which the agent learns how they end.
-    fn write_evidence_chains(&mut self) {
+    fn write_hop_health_chains(&mut self) {
         rules! { self, BY_EVIDENCE;
             self.table.load_source(KEY_REG), is_in_set(FALLBACK_CLIENTS_SET), go_to(SERVE);
             jump(SLOT);
@@ -379,7 +379,7 @@ impl<'a> ChainWriter<'a> {
             go_to(NOT_FOUND);
         }
 
-        self.write_rate_limit(ASK, MAX_BUSY_PEERS);
+        self.write_rate_limit(ASK, PEER_RATE_FACTOR);
         // Peers that seem dead are last, and may never answer. A new flow must not wait for them, nor a port that is
         // not forwarded.
         rules! { self, ASK;
@@ -491,7 +491,7 @@ impl<'a> ChainWriter<'a> {
             go_to(HERE);
         }
 
-        self.write_rate_limit(ERRORS_FROM_PEERS, MAX_BUSY_PEERS);
+        self.write_rate_limit(ERRORS_FROM_PEERS, PEER_RATE_FACTOR);
         rules! { self, ERRORS_FROM_PEERS;
             has_ct_state(CT_RELATED), go_to(SERVE);
             self.has_signal(DscpSignal::Return), load_sender(), lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP),

@@ -7,20 +7,20 @@
 use std::collections::BTreeMap;
 
 use crds::Family;
-use decisions::placement::endpoint_slice::NodeId;
+use decisions::placement::endpoint_slice::NodeNameHash;
 
 use super::peers::{BackendNode, ForwardingNodes, ForwardingPeer};
 
 /// Slots of a full table.
 pub const FULL_TABLE_SLOTS: u8 = 251;
 /// Draws of the node with the most Pods.
-const MAX_DRAWS: u32 = 16;
+const MAX_HASHES_PER_NODE: u32 = 16;
 
 /// The nodes that serve new connections to a port, and how packets get there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackendNodes {
     /// The nodes, each with its number of Pods. Empty if the node that receives a connection serves it.
-    pub weights: BTreeMap<NodeId, u32>,
+    pub weights: BTreeMap<NodeNameHash, u32>,
     /// `sessionAffinity: ClientIP`: one node serves all connections of a client.
     pub is_sticky: bool,
     /// `directServerReturn: true`: connections are forwarded without evidence that forwarding works.
@@ -34,16 +34,16 @@ impl BackendNodes {
     pub(super) fn compact_slot_count(&self) -> u8 {
         let slots = match self.weights.len() {
             1 => 1,
-            _ => self.weights.values().map(|pods| self.draw_count(*pods)).sum(),
+            _ => self.weights.values().map(|pods| self.hash_count(*pods)).sum(),
         };
         u8::try_from(slots).map_or(FULL_TABLE_SLOTS, |slots| slots.min(FULL_TABLE_SLOTS))
     }
 
     /// The share of a node with so many Pods.
-    fn draw_count(&self, pods: u32) -> u32 {
+    fn hash_count(&self, pods: u32) -> u32 {
         match self.weights.values().copied().max().unwrap_or(0) {
-            0..=MAX_DRAWS => pods,
-            max => (pods * MAX_DRAWS).div_ceil(max),
+            0..=MAX_HASHES_PER_NODE => pods,
+            max => (pods * MAX_HASHES_PER_NODE).div_ceil(max),
         }
     }
 }
@@ -52,16 +52,16 @@ impl BackendNodes {
 struct SlotCandidate<'a> {
     node: &'a BackendNode,
     peer: Option<&'a ForwardingPeer>,
-    draws: u32,
+    hashes: u32,
     accepts_connections: bool,
 }
 
 impl SlotCandidate<'_> {
     /// Its weight in a slot: the highest of its draws, so that it wins as many slots as it has Pods.
     fn weight(&self, slot: u8) -> u64 {
-        let numbers = (0..self.draws).map(|draw| u64::from(draw) << 32 | u64::from(slot));
-        let draws = numbers.map(|number| splitmix64(self.node.seed ^ splitmix64(number)));
-        draws.max().unwrap_or(0)
+        let numbers = (0..self.hashes).map(|draw| u64::from(draw) << 32 | u64::from(slot));
+        let hashes = numbers.map(|number| splitmix64(self.node.seed ^ splitmix64(number)));
+        hashes.max().unwrap_or(0)
     }
 }
 
@@ -93,7 +93,7 @@ pub fn assign_slots<'a>(
     // A node that takes no new connections keeps its place, so that the slots of the others stay.
     let rotation = candidates
         .iter()
-        .flat_map(|candidate| (0..candidate.draws).map(move |_| candidate));
+        .flat_map(|candidate| (0..candidate.hashes).map(move |_| candidate));
     let mut rotation = rotation.cycle();
     let assign_slot = |slot| match rotation.next() {
         Some(candidate) if candidate.accepts_connections => candidate.peer,
@@ -114,7 +114,7 @@ fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, fami
             Some(SlotCandidate {
                 node,
                 peer,
-                draws: backends.draw_count(*backends.weights.get(&node.id?)?),
+                hashes: backends.hash_count(*backends.weights.get(&node.id?)?),
                 accepts_connections: !peer.is_some_and(|peer| peer.seems_dead),
             })
         })

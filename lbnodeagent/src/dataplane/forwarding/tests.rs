@@ -1,9 +1,9 @@
 use std::sync::LazyLock;
 
-use decisions::placement::endpoint_slice::{self, NodeId, TCP, UDP};
-use decisions::placement::plan::{AddressUser, InterfaceAddress, UnannouncedReason};
+use decisions::placement::endpoint_slice::{self, NodeNameHash, TCP, UDP};
+use decisions::placement::plan::{InterfaceAddress, ReservedBy, UnannouncedReason};
 
-use super::backend_ids::{MAX_FULL_TABLES, MAX_SLOTS};
+use super::backend_ids::{MAX_FULL_SLOT_TABLES, MAX_SLOTS};
 use super::peers::{ABSENCE_TIMEOUT, BackendNode, LocalNode};
 use super::ports::{MAX_LOCAL_PODS, MAX_PORTS_PER_VIP};
 use super::slots::FULL_TABLE_SLOTS;
@@ -67,7 +67,7 @@ fn routed_placement() -> InterfaceAddress {
 fn backends_on_nodes(numbers: impl IntoIterator<Item = usize>) -> BackendNodes {
     let weights = numbers
         .into_iter()
-        .map(|number| (NodeId::from_name(&format!("node{number}")), 1));
+        .map(|number| (NodeNameHash::from_name(&format!("node{number}")), 1));
     BackendNodes {
         weights: weights.collect(),
         ..BackendNodes::default()
@@ -299,7 +299,7 @@ fn update_has_only_changed_vips() {
     );
     fixture.update_vip(
         "10.200.0.4",
-        Placement::Unannounced(UnannouncedReason::InUse(AddressUser::Node)),
+        Placement::Unannounced(UnannouncedReason::InUse(ReservedBy::Node)),
         &http_ports(),
     );
 
@@ -385,7 +385,7 @@ fn ten_thousand_distinct_backends_fit() {
     assert!(fixture.forwarder.has_room() && rewrites == 0);
     assert!(slots.values().sum::<usize>() <= MAX_SLOTS);
     let full = slots.values().filter(|slots| **slots == usize::from(FULL_TABLE_SLOTS));
-    assert_eq!(full.count(), MAX_FULL_TABLES - 1, "beside the first address");
+    assert_eq!(full.count(), MAX_FULL_SLOT_TABLES - 1, "beside the first address");
 }
 
 #[test]

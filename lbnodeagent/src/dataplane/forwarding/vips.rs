@@ -88,7 +88,7 @@ impl PortTotals {
         for port in &vip.ports {
             change(self.by_local_pods.entry(port.local_pods.len()).or_default());
             change(self.by_mode.entry(port.mode).or_default());
-            if port.backends == BackendsId::NO_ROOM {
+            if port.backends == BackendsId::OVER_LIMIT {
                 change(&mut self.without_room);
             }
         }
@@ -130,7 +130,7 @@ impl VipTable {
         }
 
         for (ip, placement) in placements.iter().filter(|(_, placement)| is_service_address(placement)) {
-            let ports = self.fit_ports(ports(peers, *ip));
+            let ports = self.limit_ports(ports(peers, *ip));
             if ports.is_empty() {
                 continue;
             }
@@ -163,7 +163,7 @@ impl VipTable {
     }
 
     /// The ports of a VIP that the table has room for.
-    fn fit_ports(&mut self, mut served: Vec<ServedPort<'_>>) -> Box<[ForwardedPort]> {
+    fn limit_ports(&mut self, mut served: Vec<ServedPort<'_>>) -> Box<[ForwardedPort]> {
         // Services on one VIP can have the same port until the allocator moves one. The kernel rejects a batch with
         // both.
         let mut seen_ports = BTreeSet::new();
@@ -184,7 +184,7 @@ impl VipTable {
                 port: served.port.port,
                 is_quic: served.port.is_quic(),
                 mode: served.mode,
-                backends: id.unwrap_or(BackendsId::NO_ROOM),
+                backends: id.unwrap_or(BackendsId::OVER_LIMIT),
                 local_pods: served.local_pods.into(),
             }
         });
@@ -232,7 +232,7 @@ impl VipTable {
     }
 
     /// Applies [`SHORT_MOVE_TIMEOUT`].
-    pub(super) fn shorten_moves(&mut self, now: Duration) {
+    pub(super) fn shorten_move_timeouts(&mut self, now: Duration) {
         for (ip, until) in &mut self.move_deadlines {
             if !self.vips.get(ip).is_some_and(ForwardedVip::has_forced_udp) {
                 *until = (*until).min(now + SHORT_MOVE_TIMEOUT);
@@ -241,7 +241,7 @@ impl VipTable {
     }
 
     /// Ends the moves whose deadline is not after `now`.
-    pub(super) fn end_moves(&mut self, now: Duration) {
+    pub(super) fn expire_moves(&mut self, now: Duration) {
         let ended: Vec<_> = self.move_deadlines.extract_if(.., |_, until| *until <= now).collect();
         for (ip, _) in ended {
             self.modify(ip, |vip| vip.has_moved = false);
@@ -301,7 +301,7 @@ impl VipTable {
             update.replaces_backends |= self.backends.prune(&ports.map(|port| port.backends).collect());
         }
         update.backends = self.backends.take_for_update(update.replaces_backends);
-        update.shapes.clone_from(self.backends.shapes());
+        update.shapes.clone_from(self.backends.slot_layouts());
         update
     }
 

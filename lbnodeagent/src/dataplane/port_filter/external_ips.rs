@@ -161,7 +161,7 @@ impl ExternalIpIndex {
     }
 
     /// Applies an event of the watch of other Services. Returns the addresses whose ports may have changed.
-    pub fn apply_other_event(&mut self, event: &Event<ExternalIpService>) -> Vec<IpAddr> {
+    pub fn apply_non_lb_event(&mut self, event: &Event<ExternalIpService>) -> Vec<IpAddr> {
         self.apply_event(event, |service| service.ports.clone())
     }
 

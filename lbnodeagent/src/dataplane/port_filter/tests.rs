@@ -125,18 +125,21 @@ fn external_ips_follow_events_and_relists() {
     let ports = |index: &ExternalIpIndex, number| index.ports(vip(number)).collect::<Vec<_>>();
     let mut index = ExternalIpIndex::default();
 
-    assert_eq!(index.apply_other_event(&Event::Apply(service("none", &[], 1))).len(), 0);
-    index.apply_other_event(&Event::Apply(service("one", &["10.0.0.1", "10.0.0.1", "x"], 81)));
-    index.apply_other_event(&Event::Apply(service("two", &["10.0.0.1"], 82)));
+    assert_eq!(
+        index.apply_non_lb_event(&Event::Apply(service("none", &[], 1))).len(),
+        0
+    );
+    index.apply_non_lb_event(&Event::Apply(service("one", &["10.0.0.1", "10.0.0.1", "x"], 81)));
+    index.apply_non_lb_event(&Event::Apply(service("two", &["10.0.0.1"], 82)));
     assert_eq!(ports(&index, 1), [(6, 81), (17, 53), (6, 82), (17, 53)]);
 
-    let affected_ips = index.apply_other_event(&Event::Apply(service("two", &["10.0.0.2"], 82)));
+    let affected_ips = index.apply_non_lb_event(&Event::Apply(service("two", &["10.0.0.2"], 82)));
     assert_eq!(affected_ips, [vip(1), vip(2)]);
 
-    index.apply_other_event(&Event::Init);
-    index.apply_other_event(&Event::InitApply(service("two", &["10.0.0.2"], 83)));
+    index.apply_non_lb_event(&Event::Init);
+    index.apply_non_lb_event(&Event::InitApply(service("two", &["10.0.0.2"], 83)));
     assert_eq!(ports(&index, 1), [(6, 81), (17, 53)], "until the listing ends");
-    assert!(index.apply_other_event(&Event::InitDone).contains(&vip(1)));
+    assert!(index.apply_non_lb_event(&Event::InitDone).contains(&vip(1)));
     assert_eq!((ports(&index, 1), ports(&index, 2)), (vec![], vec![(6, 83), (17, 53)]));
 }
 

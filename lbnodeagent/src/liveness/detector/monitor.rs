@@ -231,7 +231,7 @@ impl PeerMonitor {
 
     /// Schedules a check after an alert, at once for a successor. Returns false if the alert is ignored.
     pub(super) fn start_alert_check(&mut self, now: Duration, silence: Duration, delay: Duration) -> bool {
-        let is_refuted = is_within(self.alert_refuted_at, now, ALERT_COOLDOWN);
+        let is_refuted = is_recent(self.alert_refuted_at, now, ALERT_COOLDOWN);
         if self.is_continuous() || self.is_unresponsive() || self.check_started_at.is_some() || is_refuted {
             return false;
         }
@@ -301,7 +301,7 @@ impl PeerMonitor {
     pub(super) fn handle_kernel_answer(&mut self, now: Duration, ip: IpAddr, mac: Mac) {
         let probe = self.config.neighbor_probe;
         let matches_probe = probe.is_some_and(|probe| probe.ip == ip && probe.mac == mac);
-        if matches_probe && is_within(self.kernel_probed_at, now, MAX_ANSWER_AGE) {
+        if matches_probe && is_recent(self.kernel_probed_at, now, MAX_ANSWER_AGE) {
             self.kernel_seen_at = Some(now);
             if !self.is_unresponsive() {
                 self.alerts_sent = 0;
@@ -512,6 +512,6 @@ impl PeerMonitor {
 }
 
 /// Whether something has happened `at` a time less than `window` ago.
-fn is_within(at: Option<Duration>, now: Duration, window: Duration) -> bool {
+fn is_recent(at: Option<Duration>, now: Duration, window: Duration) -> bool {
     at.is_some_and(|at| now.saturating_sub(at) < window)
 }

@@ -300,13 +300,13 @@ impl FailureDetector {
             self.active.remove(&index);
         }
         for node in changed_nodes {
-            self.update_partial_silence(now, &node);
+            self.probe_other_addresses(now, &node);
         }
         alerts
     }
 
     /// While a node is silent at one of its addresses, it is probed at the others too.
-    fn update_partial_silence(&mut self, now: Duration, node: &[u8; 16]) {
+    fn probe_other_addresses(&mut self, now: Duration, node: &[u8; 16]) {
         let Some(indexes) = self.indexes_by_node.get(node) else {
             return;
         };

@@ -89,14 +89,14 @@ pub struct DetectorHandle {
     peer_states: watch::Receiver<PeerStates>,
     taken_over: Arc<Notify>,
     last_seen: watch::Receiver<BTreeMap<ProbeTarget, Instant>>,
-    last_probed: Arc<LastProbed>,
+    last_probed: Arc<LastProbeTimes>,
 }
 
 /// When this node was last probed, for each family.
 #[derive(Debug, Default)]
-struct LastProbed(Mutex<BTreeMap<Family, Instant>>);
+struct LastProbeTimes(Mutex<BTreeMap<Family, Instant>>);
 
-impl LastProbed {
+impl LastProbeTimes {
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<Family, Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -141,7 +141,7 @@ impl DetectorHandle {
 
         let (states_tx, peer_states) = watch::channel(PeerStates::new());
         let taken_over = Arc::new(Notify::new());
-        let last_probed = Arc::new(LastProbed::default());
+        let last_probed = Arc::new(LastProbeTimes::default());
         let (last_seen_tx, last_seen) = watch::channel(BTreeMap::new());
 
         let worker = DetectorThread {
@@ -207,7 +207,7 @@ impl DetectorHandle {
     }
 
     /// Resolves when another node reports that it has announced this node's VIPs. Cancel-safe; for one waiter.
-    pub async fn taken_over(&self) {
+    pub async fn wait_for_takeover(&self) {
         self.taken_over.notified().await;
     }
 
@@ -241,7 +241,7 @@ struct DetectorThread {
     allowlist: PeerAllowlist,
     last_seen: watch::Sender<BTreeMap<ProbeTarget, Instant>>,
     taken_over: Arc<Notify>,
-    last_probed: Arc<LastProbed>,
+    last_probed: Arc<LastProbeTimes>,
     peer_states: watch::Sender<PeerStates>,
     sockets: Vec<(Family, UdpSocket)>,
     detector: FailureDetector,

@@ -10,9 +10,9 @@ use super::member::LiveMembers;
 /// Addresses of the Nodes: those in the API server, and those of interfaces that an agent has reported. The latter
 /// count for as long as the Node exists, since a node that gossip considers dead may still run.
 #[derive(Debug, Default)]
-pub struct NodeAddresses(BTreeMap<String, BTreeSet<IpAddr>>);
+pub struct KnownAddresses(BTreeMap<String, BTreeSet<IpAddr>>);
 
-impl NodeAddresses {
+impl KnownAddresses {
     /// Records the addresses that the members report now, and returns all addresses.
     pub fn update(&mut self, nodes: &PeerAddresses, live_members: &LiveMembers) -> BTreeSet<IpAddr> {
         self.0
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn reported_addresses_last_while_node_exists() {
-        let mut addresses = NodeAddresses::default();
+        let mut addresses = KnownAddresses::default();
         let nodes: PeerAddresses = [("a".into(), vec![ip("192.0.2.1")]), ("b".into(), vec![ip("192.0.2.2")])].into();
         let live_members: LiveMembers = [
             member("a", "192.0.2.1", &["198.51.100.1/24", "2001:db8::1/64"]),

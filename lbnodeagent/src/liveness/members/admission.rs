@@ -165,8 +165,8 @@ impl Drop for StreamPermit {
 
 /// A stream of one frame each way.
 pub(super) struct GossipStream {
-    reader: FrameReader<OwnedReadHalf>,
-    writer: FrameWriter,
+    reader: GossipReader<OwnedReadHalf>,
+    writer: GossipWriter,
 }
 
 impl GossipStream {
@@ -175,8 +175,8 @@ impl GossipStream {
         let permit = permit.map(Arc::new);
         let (reader, writer) = stream.into_split();
         Self {
-            reader: FrameReader::with_permit(reader, permit.clone()),
-            writer: FrameWriter {
+            reader: GossipReader::with_permit(reader, permit.clone()),
+            writer: GossipWriter {
                 half: writer,
                 _permit: permit,
             },
@@ -185,8 +185,8 @@ impl GossipStream {
 }
 
 impl Connection for GossipStream {
-    type Reader = FrameReader<OwnedReadHalf>;
-    type Writer = FrameWriter;
+    type Reader = GossipReader<OwnedReadHalf>;
+    type Writer = GossipWriter;
 
     fn split(self) -> (Self::Reader, Self::Writer) {
         (self.reader, self.writer)
@@ -223,7 +223,7 @@ impl Connection for GossipStream {
 
 /// Reads one frame of limited length, and then ends.
 #[derive(Debug)]
-pub struct FrameReader<R> {
+pub struct GossipReader<R> {
     inner: R,
     header: [u8; FRAME_HEADER_LEN],
     header_received: usize,
@@ -233,7 +233,7 @@ pub struct FrameReader<R> {
     _permit: Option<Arc<StreamPermit>>,
 }
 
-impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> FrameReader<R> {
+impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> GossipReader<R> {
     pub fn new(inner: R) -> Self {
         Self::with_permit(inner, None)
     }
@@ -276,7 +276,7 @@ fn copy_prefix(from: &[u8], to: &mut [u8]) -> usize {
     length
 }
 
-impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> ProtoReader for FrameReader<R> {
+impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> ProtoReader for GossipReader<R> {
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
         let (header, remaining) = self.read_header().await?;
         if !header.is_empty() {
@@ -321,12 +321,12 @@ impl<R: tokio::io::AsyncRead + Unpin + Send + Sync> ProtoReader for FrameReader<
 }
 
 #[derive(Debug)]
-pub(super) struct FrameWriter {
+pub(super) struct GossipWriter {
     half: OwnedWriteHalf,
     _permit: Option<Arc<StreamPermit>>,
 }
 
-impl ProtoWriter for FrameWriter {
+impl ProtoWriter for GossipWriter {
     async fn close(&mut self) -> Result<()> {
         self.half.shutdown().await
     }
@@ -397,7 +397,7 @@ mod tests {
         let mut decoder = ProtoDecoder::new();
         let keys: Vec<SecretKey> = vec![SecretKey::try_from(&[7_u8; 16][..]).unwrap()];
         decoder.with_encryption(keys).with_verify_incoming(true);
-        let mut reader = FrameReader::new(bytes);
+        let mut reader = GossipReader::new(bytes);
         let contents = decoder.decode_from_reader::<_, TokioRuntime>(&mut reader).await?;
         Ok(contents.to_vec())
     }
@@ -419,7 +419,7 @@ mod tests {
     #[tokio::test]
     async fn reader_ends_after_one_frame() {
         let stream = [&header(15, 1, 2)[..], &[9; 100]].concat();
-        let mut reader = FrameReader::new(&stream[..]);
+        let mut reader = GossipReader::new(&stream[..]);
 
         let mut first = [0; 1];
         reader.peek_exact(&mut first).await.unwrap();
@@ -537,7 +537,7 @@ mod tests {
         ) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let passed = runtime.block_on(async {
-                let mut reader = FrameReader::new(&bytes[..]);
+                let mut reader = GossipReader::new(&bytes[..]);
                 let mut passed = Vec::new();
                 for size in sizes.iter().cycle() {
                     let mut buffer = vec![0; *size];

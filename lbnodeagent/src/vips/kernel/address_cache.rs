@@ -7,10 +7,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use decisions::placement::kernel::{KernelAddress, VipAddress};
 
 #[derive(Debug, Default)]
-pub(super) struct AddressCache(Mutex<CacheState>);
+pub(super) struct AddressCache(Mutex<CachedAddresses>);
 
 #[derive(Debug, Default)]
-struct CacheState {
+struct CachedAddresses {
     /// By address and link.
     addresses: BTreeMap<(IpAddr, u32), VipAddress>,
     /// The number of notifications that matched the cache.
@@ -18,7 +18,7 @@ struct CacheState {
 }
 
 impl AddressCache {
-    fn lock(&self) -> MutexGuard<'_, CacheState> {
+    fn lock(&self) -> MutexGuard<'_, CachedAddresses> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -15,7 +15,7 @@ use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, CacheInfo,
 };
 
-use super::connection::{AddressMark, KernelClient, KernelError, tolerate_existing};
+use super::connection::{AddressMark, KernelClient, KernelError, ignore_eexist};
 use super::parse::INFINITY_LIFE_TIME;
 
 /// Flags of a request for an address that is not there yet.
@@ -123,7 +123,7 @@ impl KernelClient {
         if new.ip.is_ipv6() && same_prefix {
             self.request_add(new, true)
         } else if new.ip.is_ipv4() && !same_prefix {
-            tolerate_existing(self.request_add(new, false))?;
+            ignore_eexist(self.request_add(new, false))?;
             self.request_remove(new.link, new.ip, old_prefix_len)
         } else {
             self.request_remove(new.link, new.ip, old_prefix_len)?;
@@ -201,7 +201,7 @@ impl KernelClient {
         let requests = messages.map(RouteNetlinkMessage::NewAddress);
         for (ip, result) in ips.zip(self.requests.send_batched(CREATE_FLAGS, requests)) {
             let operation = format_args!("add {ip} to {IPVS_INTERFACE}");
-            tolerate_existing(result.map_err(|reason| KernelError::refused(operation, reason)))?;
+            ignore_eexist(result.map_err(|reason| KernelError::refused(operation, reason)))?;
         }
         Ok(())
     }

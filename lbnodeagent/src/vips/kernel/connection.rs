@@ -297,7 +297,7 @@ pub(super) async fn await_response<T>(
 }
 
 /// Treats `EEXIST` as success.
-pub(super) fn tolerate_existing(result: Result<(), KernelError>) -> Result<(), KernelError> {
+pub(super) fn ignore_eexist(result: Result<(), KernelError>) -> Result<(), KernelError> {
     match result {
         Err(error) if error.has_errno(&[Errno::EEXIST]) => Ok(()),
         other => other,

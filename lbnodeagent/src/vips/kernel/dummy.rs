@@ -8,7 +8,7 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{AfSpecUnspec, LinkAttribute};
 use rtnetlink::{LinkDummy, LinkUnspec, LinkVeth};
 
-use super::connection::{KernelClient, KernelError, await_response, tolerate_existing};
+use super::connection::{KernelClient, KernelError, await_response, ignore_eexist};
 use super::parse;
 
 /// Longest interface name in bytes (`IFNAMSIZ` less the final NUL, `linux/if.h`).
@@ -127,9 +127,9 @@ impl KernelClient {
                 }
                 let pair = LinkVeth::new(name, &veth_peer_name(name)).build();
                 let request = self.handle.link().add(pair).execute();
-                tolerate_existing(await_response(format_args!("create veth pair {name}"), request).await)?;
+                ignore_eexist(await_response(format_args!("create veth pair {name}"), request).await)?;
             }
-            other => tolerate_existing(other)?,
+            other => ignore_eexist(other)?,
         }
 
         let created = self.find_link(name).await?;

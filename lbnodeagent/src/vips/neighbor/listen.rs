@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
-use decisions::placement::neighbor::frame::{Mac, parse_claim};
+use decisions::placement::neighbor::frame::{Mac, parse_address_claim};
 use nix::sys::socket::{LinkAddr, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
@@ -119,7 +119,7 @@ impl ClaimListener {
             let mut buffer = [0; 128];
             let (length, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut buffer).ok()?;
             let link = from.and_then(|from| u32::try_from(from.ifindex()).ok());
-            Some(link.zip(buffer.get(..length).and_then(parse_claim)))
+            Some(link.zip(buffer.get(..length).and_then(parse_address_claim)))
         });
         frames
             .take(max_frames)

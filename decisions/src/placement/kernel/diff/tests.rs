@@ -2,7 +2,7 @@ use super::*;
 use ipnet::IpNet;
 use proptest::prelude::*;
 
-fn managed(link: u32, text: &str) -> KernelAddress {
+fn managed_address(link: u32, text: &str) -> KernelAddress {
     let net: IpNet = text.parse().unwrap();
     KernelAddress {
         is_managed: true,
@@ -15,8 +15,8 @@ fn vip(link: u32, text: &str) -> VipAddress {
     VipAddress::local(link, net.addr(), net.prefix_len())
 }
 
-fn remove(link: u32, text: &str) -> AddressChange {
-    removal(&managed(link, text))
+fn remove_change(link: u32, text: &str) -> AddressChange {
+    removal_change(&managed_address(link, text))
 }
 
 fn snapshot(addresses: Vec<KernelAddress>) -> KernelSnapshot {
@@ -27,22 +27,22 @@ fn snapshot(addresses: Vec<KernelAddress>) -> KernelSnapshot {
 }
 
 /// Name of the row, desired addresses, present ones, and expected changes.
-type TestRow = (&'static str, Vec<VipAddress>, Vec<KernelAddress>, Vec<AddressChange>);
+type DiffCase = (&'static str, Vec<VipAddress>, Vec<KernelAddress>, Vec<AddressChange>);
 
 #[test]
 fn diff_finds_missing_wrong_and_surplus() {
     let foreign = KernelAddress {
         is_managed: false,
-        ..managed(2, "10.0.0.5/24")
+        ..managed_address(2, "10.0.0.5/24")
     };
     let deprecated = KernelAddress {
         is_deprecated: true,
         has_no_prefix_route: true,
-        ..managed(2, "fd00::5/64")
+        ..managed_address(2, "fd00::5/64")
     };
     let claimed = KernelAddress {
         is_adopted: true,
-        ..managed(2, "10.0.0.5/24")
+        ..managed_address(2, "10.0.0.5/24")
     };
     let with_lifetime = |seconds| VipAddress {
         valid: AddressLifetime::Seconds(seconds),
@@ -50,10 +50,10 @@ fn diff_finds_missing_wrong_and_surplus() {
     };
     let expiring_in = |seconds| KernelAddress {
         expires_in: Some(seconds),
-        ..managed(2, "10.0.0.5/24")
+        ..managed_address(2, "10.0.0.5/24")
     };
 
-    let rows: [TestRow; 13] = [
+    let rows: [DiffCase; 13] = [
         ("at rest", vec![], vec![], vec![]),
         (
             "left by somebody else and wanted",
@@ -65,7 +65,7 @@ fn diff_finds_missing_wrong_and_surplus() {
             "left by somebody else",
             vec![],
             vec![claimed],
-            vec![remove(2, "10.0.0.5/24")],
+            vec![remove_change(2, "10.0.0.5/24")],
         ),
         (
             "more than half of its lifetime left",
@@ -88,26 +88,29 @@ fn diff_finds_missing_wrong_and_surplus() {
         (
             "there",
             vec![vip(2, "10.0.0.5/24")],
-            vec![managed(2, "10.0.0.5/24")],
+            vec![managed_address(2, "10.0.0.5/24")],
             vec![],
         ),
         (
             "surplus",
             vec![],
-            vec![managed(2, "10.0.0.5/24")],
-            vec![remove(2, "10.0.0.5/24")],
+            vec![managed_address(2, "10.0.0.5/24")],
+            vec![remove_change(2, "10.0.0.5/24")],
         ),
         ("foreign stays", vec![], vec![foreign], vec![]),
         (
             "moved to another link: added first",
             vec![vip(3, "10.0.0.5/24")],
-            vec![managed(2, "10.0.0.5/24")],
-            vec![AddressChange::Add(vip(3, "10.0.0.5/24")), remove(2, "10.0.0.5/24")],
+            vec![managed_address(2, "10.0.0.5/24")],
+            vec![
+                AddressChange::Add(vip(3, "10.0.0.5/24")),
+                remove_change(2, "10.0.0.5/24"),
+            ],
         ),
         (
             "wrong mask",
             vec![vip(2, "10.0.0.5/24")],
-            vec![managed(2, "10.0.0.5/32")],
+            vec![managed_address(2, "10.0.0.5/32")],
             vec![AddressChange::Replace {
                 old_prefix_len: 32,
                 new: vip(2, "10.0.0.5/24"),
@@ -116,8 +119,8 @@ fn diff_finds_missing_wrong_and_surplus() {
         (
             "twice with different masks",
             vec![vip(2, "10.0.0.5/24")],
-            vec![managed(2, "10.0.0.5/24"), managed(2, "10.0.0.5/32")],
-            vec![remove(2, "10.0.0.5/32")],
+            vec![managed_address(2, "10.0.0.5/24"), managed_address(2, "10.0.0.5/32")],
+            vec![remove_change(2, "10.0.0.5/32")],
         ),
         (
             "IPv6 that should be deprecated and is",
@@ -137,7 +140,7 @@ fn diff_finds_missing_wrong_and_surplus() {
 fn ipv6_vip_without_deprecation_is_replaced() {
     let new = vip(2, "fd00::5/64");
     let desired = BTreeSet::from([new]);
-    let changes = diff_addresses(&desired, &snapshot(vec![managed(2, "fd00::5/64")]));
+    let changes = diff_addresses(&desired, &snapshot(vec![managed_address(2, "fd00::5/64")]));
     assert_eq!(
         changes,
         [AddressChange::Replace {

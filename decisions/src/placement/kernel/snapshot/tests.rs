@@ -174,8 +174,8 @@ fn adopted_address_stays_managed() {
         ..KernelSnapshot::default()
     };
 
-    snapshot.adopt(|address| address.link == 3);
-    snapshot.adopt(|_| false);
+    snapshot.adopt_unmarked(|address| address.link == 3);
+    snapshot.adopt_unmarked(|_| false);
     assert!(snapshot.addresses[1].is_adopted);
     let managed: Vec<IpAddr> = snapshot.managed_addresses().map(|address| address.ip).collect();
     assert_eq!(managed, ["10.1.0.1".parse::<IpAddr>().unwrap()]);

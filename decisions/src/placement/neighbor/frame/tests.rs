@@ -94,7 +94,7 @@ fn frames_match_rfc_layouts() {
 }
 
 /// Name of the row, a frame, and its claim.
-type TestRow<'a> = (&'a str, &'a [u8], Option<(IpAddr, Mac)>);
+type ClaimCase<'a> = (&'a str, &'a [u8], Option<(IpAddr, Mac)>);
 
 #[test]
 fn claims_are_parsed_from_all_frame_types() {
@@ -111,7 +111,7 @@ fn claims_are_parsed_from_all_frame_types() {
     without_option.truncate(78);
     let sender = IpAddr::from([10, 31, 0, 9]);
 
-    let rows: [TestRow; 10] = [
+    let rows: [ClaimCase; 10] = [
         ("announcement", &gratuitous_arp_request(MAC, v4), Some((v4.into(), MAC))),
         ("reply", &gratuitous_arp_reply(MAC, v4), Some((v4.into(), MAC))),
         ("probe", &arp_probe(MAC, v4, None), Some((v4.into(), MAC))),
@@ -133,7 +133,7 @@ fn claims_are_parsed_from_all_frame_types() {
     ];
 
     for (name, frame, expected) in rows {
-        assert_eq!(parse_claim(frame), expected, "{name}");
+        assert_eq!(parse_address_claim(frame), expected, "{name}");
     }
 }
 
@@ -144,7 +144,7 @@ proptest::proptest! {
         frame.extend([[0x08, 0x06], [0x86, 0xdd]][kind]);
         frame.extend(rest);
         for length in 0..frame.len() {
-            let _ = parse_claim(&frame[..length]);
+            let _ = parse_address_claim(&frame[..length]);
         }
     }
 }
