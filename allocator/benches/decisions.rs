@@ -1,11 +1,7 @@
 //! The time of one decision while a million other Services hold addresses: `cargo bench -p allocator`.
 //!
 //! Every second address from the pool's start is held, so that its index has as many runs as it can have.
-#![allow(
-    clippy::expect_used,
-    missing_docs,
-    reason = "a benchmark may panic, and criterion documents nothing"
-)]
+#![allow(clippy::expect_used, reason = "a benchmark may panic")]
 
 use std::collections::BTreeMap;
 use std::hint::black_box;

@@ -1,4 +1,4 @@
-//! Modules of a crate do not import each other in a circle, nor do the parts of the node agent.
+//! Modules of a crate do not import each other in a circle, nor do the parts of the two programs.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,8 +44,9 @@ fn leading_identifier(text: &str) -> String {
 }
 
 /// Directories of modules, each with the path by which these import each other.
-const MODULE_DIRECTORIES: [(&str, &str); 12] = [
+const MODULE_DIRECTORIES: [(&str, &str); 13] = [
     ("allocator/src", "crate::"),
+    ("allocator/src/controller", "super::"),
     ("crds/src", "crate::"),
     ("daemon/src", "crate::"),
     ("decisions/src/allocation", "crate::allocation::"),
