@@ -466,13 +466,13 @@ fn add_forwarding_facts(
         ForwardingMode::Auto if service.is_sticky => {
             Some("off: session affinity needs directServerReturn: true in its group")
         }
-        _ if !service.ports.iter().any(|port| mode.is_safe_for(port)) => Some("off for all its ports"),
         _ => None,
     };
 
     for (status, mut nodes) in view.nodes_by_forwarding() {
         nodes.retain(receives);
         let state = service_state.unwrap_or_else(|| match mode {
+            _ if !service.ports.iter().any(|port| mode.is_safe_for(port)) => "off for all its ports",
             ForwardingMode::Always if status.needs_evidence() => "on: its group has directServerReturn: true",
             _ => status.message.trim_start_matches("forwarding is "),
         });
@@ -482,10 +482,7 @@ fn add_forwarding_facts(
     }
 
     let plain_ports = service.ports.iter().filter(|port| !mode.is_safe_for(port));
-    for port in plain_ports
-        .take(MAX_LISTED_PORTS)
-        .filter(|_| mode != ForwardingMode::Never)
-    {
+    for port in plain_ports.take(MAX_LISTED_PORTS).filter(|_| service_state.is_none()) {
         let cause = match port.protocol {
             _ if port.needs_conntrack_helper() => "it needs a helper of connection tracking",
             UDP => "UDP needs directServerReturn: true in its group",

@@ -53,6 +53,7 @@ fn diff_finds_missing_wrong_and_surplus() {
         ..managed_address(2, "10.0.0.5/24")
     };
 
+    let wanted = vip(2, "10.0.0.5/24");
     let rows: [DiffCase; 13] = [
         ("at rest", vec![], vec![], vec![]),
         (
@@ -79,18 +80,8 @@ fn diff_finds_missing_wrong_and_surplus() {
             vec![expiring_in(49)],
             vec![AddressChange::Refresh(with_lifetime(100))],
         ),
-        (
-            "missing",
-            vec![vip(2, "10.0.0.5/24")],
-            vec![],
-            vec![AddressChange::Add(vip(2, "10.0.0.5/24"))],
-        ),
-        (
-            "there",
-            vec![vip(2, "10.0.0.5/24")],
-            vec![managed_address(2, "10.0.0.5/24")],
-            vec![],
-        ),
+        ("missing", vec![wanted], vec![], vec![AddressChange::Add(wanted)]),
+        ("there", vec![wanted], vec![managed_address(2, "10.0.0.5/24")], vec![]),
         (
             "surplus",
             vec![],
