@@ -342,11 +342,14 @@ impl Controller {
         };
 
         match result {
-            // Another Service of the same name was created meanwhile.
+            // Another Service of the same name was created meanwhile. Until the watch reports it, a write would
+            // only fail again.
             Ok(WriteOutcome::Applied(service) | WriteOutcome::Conflict(service))
                 if service.0.metadata.uid != cached.metadata.uid =>
             {
-                self.adopt_and_reconcile(key);
+                if was_deferred {
+                    self.adopt_and_reconcile(key);
+                }
             }
             Ok(WriteOutcome::Applied(service)) => {
                 self.events.report_written(&mut self.ctx, key, &service.0);

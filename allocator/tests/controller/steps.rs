@@ -219,6 +219,24 @@ fn recreated_service_gets_own_event() {
 }
 
 #[test]
+fn stale_service_is_written_once_while_watch_is_down() {
+    let mut cluster = ready_cluster();
+    cluster.put_service(&web_key(), manifest_in_group("default"));
+    cluster.is_watch_down = true;
+    cluster.delete_service(&web_key());
+    cluster.put_service(&web_key(), manifest_in_group("default"));
+
+    let effects = describe_effects(&cluster.run_for(MINUTE));
+    let writes = effects.iter().filter(|effect| effect.starts_with("write default/web"));
+    assert_eq!(writes.count(), 1, "{effects:?}");
+
+    cluster.relist();
+    cluster.run_for(MINUTE);
+    let status = cluster.services[&web_key()].status.clone().unwrap();
+    assert_eq!(status.load_balancer.unwrap().ingress.unwrap().len(), 1);
+}
+
+#[test]
 fn deleted_service_cancels_its_timers() {
     let mut cluster = ready_cluster();
     cluster.rejected.insert(web_key(), 403);
