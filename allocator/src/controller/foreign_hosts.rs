@@ -79,8 +79,9 @@ impl ForeignHostTracker {
         let is_new_host = self
             .unresolved_in(&conflict.group)
             .all(|other| other.mac != conflict.mac);
-        if is_new_host && let Some((_, object, _)) = groups.iter().find(|((_, name), ..)| *name == *conflict.group) {
-            ctx.emit_event(object, notice);
+        let group_key = (ctx.config.namespace.as_str().into(), conflict.group.as_str().into());
+        if is_new_host && let Some(group) = groups.store().get(&group_key) {
+            ctx.emit_event(group.as_ref(), notice);
         }
 
         if self.unresolved.insert(key.clone(), conflict).is_none() {
@@ -142,4 +143,43 @@ fn try_quarantine(
         ctx.set_timer(Timer::EndQuarantine(ip), QUARANTINE_PERIOD);
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use kube::runtime::watcher::Event;
+    use serde_json::json;
+
+    use super::*;
+    use crate::controller::effects::Effect;
+
+    #[test]
+    fn quarantine_event_goes_to_install_namespace() {
+        let mut ctx = Context::default();
+        ctx.config.namespace = "purelb".into();
+        let mut groups = GroupCatalog::default();
+        for namespace in ["another", "purelb"] {
+            let group = json!({
+                "apiVersion": "purelb.io/v2", "kind": "ServiceGroup",
+                "metadata": {"namespace": namespace, "name": "default"},
+                "spec": {"local": {"v4pool": {"pool": "10.0.0.0/28", "subnet": "10.0.0.0/24"}}},
+            });
+            groups.apply_event(&mut ctx, Event::Apply(serde_json::from_value(group).unwrap()));
+        }
+        groups.validate(&mut ctx);
+        ctx.effects.clear();
+
+        let conflict = UnresolvedConflict {
+            group: "default".to_owned(),
+            ip: "10.0.0.1".parse().unwrap(),
+            mac: "02:00:00:00:00:01".parse().unwrap(),
+        };
+        let (key, notice) = (ServiceKey::new("default", "web"), events::service_deleted());
+        ForeignHostTracker::default().record_unresolved(&mut ctx, &groups, &key, conflict, notice);
+
+        let [Effect::EmitEvent(object, _)] = ctx.effects.as_slice() else {
+            panic!("{:?}", ctx.effects);
+        };
+        assert_eq!(object.namespace.as_deref(), Some("purelb"));
+    }
 }
