@@ -11,6 +11,7 @@ cluster := $(compile) curl iproute2 iptables nftables procps
 demo := $(cluster) bird2 frr
 unit := $(images) conntrack curl iproute2 iptables nftables openssl procps
 test := $(unit) bird2 chromium containerd containernetworking-plugins frr gobgpd iputils-arping iputils-ping python3-pip runc shellcheck tcpdump
+conformance := $(cluster) bird2 containerd containernetworking-plugins jq netcat-openbsd runc wget
 failover := $(cluster) keepalived
 vm := $(cluster) busybox-static iputils-arping kmod qemu-system-x86
 # The packages of `make setup`.
@@ -49,7 +50,7 @@ VIPS ?=
 # Aggregation of the pool in `make bench-scale`.
 AGGREGATION ?=
 
-.PHONY: check check-tests shellcheck cgroups needs-rust help setup fetch images images-routing images-test release release-test publish build kubernetes demo lab test lint format unit fuzz e2e versions chart bench bench-failover bench-scale bench-service bench-watch soak bench-routing calico vm docs plugin crds manifest protocol deny clean
+.PHONY: check check-tests shellcheck cgroups needs-rust help setup fetch images images-routing images-test release release-test publish build kubernetes demo lab test lint format unit fuzz e2e versions conformance chart bench bench-failover bench-scale bench-service bench-watch soak bench-routing calico vm docs plugin crds manifest protocol deny clean
 
 help: ## List the targets
 	@grep -hE '^[a-z][a-z0-9-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -57,7 +58,7 @@ help: ## List the targets
 setup: ## Install the system packages of `make test` that are missing (apt, as root). Other targets install their own
 	@.ci/packages $(PACKAGES)
 
-NEEDS := $(addprefix needs-,compile chart images cluster demo unit test failover vm)
+NEEDS := $(addprefix needs-,compile chart images cluster demo unit test conformance failover vm)
 .PHONY: $(NEEDS)
 
 $(NEEDS): needs-%:
@@ -218,6 +219,9 @@ versions: needs-test kubernetes ## Test the API and the walkthrough on the oldes
 	for version in $(VERSIONS); do KUBERNETES=$$version e2e/kubernetes/build >/dev/null; done
 	for version in $(VERSIONS); do echo "Kubernetes $$version"; \
 	  KUBERNETES=$$version e2e/labs --test-threads $(THREADS) crd_validation:: docs_examples:: walkthrough::; done
+
+conformance: needs-conformance ## Run Kubernetes' own load-balancer tests on the lab, as root (15 minutes; needs Go)
+	@e2e/conformance/run
 
 bench: kubernetes ## Measure the allocator's throughput and the time of one decision (SERVICES=2000)
 	cargo build --quiet --locked --release --workspace --bin allocator --bin bench-allocator --bin e2e-backend --bin kubectl-purelb
