@@ -64,9 +64,11 @@ fn tools_are_fetched_before_tests() {
         let before = commands[..first_test].join("\n");
 
         // The virtual node is `make vm`'s alone, and all that this needs besides is Kubernetes and Helm. Compilers for
-        // other processors are for releases, and mdBook for the book.
+        // other processors are for releases, mdBook for the book, and the specs of Kubernetes for `make conformance`.
         let needed = scripts.iter().filter(|script| match target {
-            "test" => !["e2e/vm/build", "images/cross", "docs/mdbook"].contains(&script.as_str()),
+            "test" => {
+                !["e2e/vm/build", "e2e/conformance/build", "images/cross", "docs/mdbook"].contains(&script.as_str())
+            }
             _ => ["e2e/vm/build", "e2e/kubernetes/build", "charts/helm/build"].contains(&script.as_str()),
         });
         for script in needed {
