@@ -1,0 +1,41 @@
+# Builds the images of the allocator and the node agent, with the same files as `make images`:
+#
+#   docker build --platform linux/amd64 --target allocator --tag REGISTRY/allocator:VERSION .
+#   docker build --platform linux/amd64 --target lbnodeagent --tag REGISTRY/lbnodeagent:VERSION .
+#
+# The platform is that of the nodes: linux/amd64, linux/arm64 or both. The compiler runs on the processor of the build machine and
+# cross-compiles, so no emulation is needed. VERSION is the chart's appVersion.
+# To cross-compile, Buildah 1.28 (Debian 12) also needs the machine's platform, such as --build-arg BUILDPLATFORM=linux/amd64.
+
+FROM --platform=$BUILDPLATFORM docker.io/library/rust:1.95-slim-bookworm AS build
+ARG TARGETARCH
+RUN case "$TARGETARCH" in \
+    amd64) compiler=gcc-x86-64-linux-gnu ;; \
+    arm64) compiler=gcc-aarch64-linux-gnu ;; \
+    *) echo "the platform must be linux/amd64 or linux/arm64, not linux/$TARGETARCH" >&2 && exit 2 ;; \
+    esac && \
+    cross="$compiler libc6-dev-$TARGETARCH-cross" && \
+    if [ "$TARGETARCH" = "$(dpkg --print-architecture)" ]; then cross=; fi && \
+    apt-get update && apt-get install --yes --no-install-recommends jq $cross
+# Debian's native compiler has one of these names, too.
+ENV CC_x86_64_unknown_linux_musl=x86_64-linux-gnu-gcc CARGO_TARGET_X86_64_UNKNOWN_LINUX_MUSL_LINKER=x86_64-linux-gnu-gcc \
+    CC_aarch64_unknown_linux_musl=aarch64-linux-gnu-gcc CARGO_TARGET_AARCH64_UNKNOWN_LINUX_MUSL_LINKER=aarch64-linux-gnu-gcc
+WORKDIR /src
+COPY . .
+# Each platform has its own cache, so that both can be built at the same time.
+RUN --mount=type=cache,id=bellwether-$TARGETARCH,target=/cache,sharing=locked \
+    TARGET=$(echo "$TARGETARCH" | sed 's/amd64/x86_64/; s/arm64/aarch64/')-unknown-linux-musl \
+    CARGO_HOME=/cache/cargo CARGO_TARGET_DIR=/cache/target images/build --files /out
+
+FROM scratch AS allocator
+LABEL org.opencontainers.image.title=allocator org.opencontainers.image.licenses=Apache-2.0
+COPY --from=build /out/allocator/ /
+USER 65534:65534
+ENTRYPOINT ["/allocator"]
+
+FROM scratch AS lbnodeagent
+LABEL org.opencontainers.image.title=lbnodeagent org.opencontainers.image.licenses=Apache-2.0
+COPY --from=build /out/lbnodeagent/ /
+# The chart drops all but two of root's capabilities.
+USER 0:0
+ENTRYPOINT ["/lbnodeagent"]
