@@ -220,7 +220,7 @@ versions: needs-test kubernetes ## Test the API and the walkthrough on the oldes
 	for version in $(VERSIONS); do echo "Kubernetes $$version"; \
 	  KUBERNETES=$$version e2e/labs --test-threads $(THREADS) crd_validation:: docs_examples:: walkthrough::; done
 
-conformance: needs-conformance ## Run Kubernetes' own load-balancer tests on the lab, as root (15 minutes; needs Go)
+conformance: needs-conformance ## Run Kubernetes' own load-balancer tests on the lab, as root (12 minutes; needs Go)
 	@e2e/conformance/run
 
 bench: kubernetes ## Measure the allocator's throughput and the time of one decision (SERVICES=2000)
