@@ -201,7 +201,7 @@ chart: needs-chart ## Test the chart, and check that install.yaml matches it
 	charts/test
 
 # Labs that need the commit of the last release.
-RELEASE_TESTS := upgrade::upgrade_and_rollback subnets::last_release
+RELEASE_TESTS := upgrade::upgrade_and_rollback subnets::last_release upgrade::first_release
 
 e2e: needs-test kubernetes ## Test on real clusters in network namespaces, as root (KUBERNETES=1.31: the oldest version)
 	@e2e/kubernetes/build --all >/dev/null

@@ -164,7 +164,7 @@ mod tests {
                 "metadata": {"namespace": namespace, "name": "default"},
                 "spec": {"local": {"v4pool": {"pool": "10.0.0.0/28", "subnet": "10.0.0.0/24"}}},
             });
-            groups.apply_event(&mut ctx, Event::Apply(serde_json::from_value(group).unwrap()));
+            groups.apply_event(&ctx, Event::Apply(serde_json::from_value(group).unwrap()));
         }
         groups.validate(&mut ctx);
         ctx.effects.clear();

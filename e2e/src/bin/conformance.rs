@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::{CHART, NAMESPACE};
-use e2e::{Lab, Options, wait_until};
+use e2e::product::{CHART_DIR, NAMESPACE};
+use e2e::{Lab, LabOptions, wait_until};
 
 const POLICIES: &str = include_str!("../../conformance/policies.yaml");
 const SERVICE_GROUP: &str = include_str!("../../conformance/group.yaml");
@@ -17,10 +17,10 @@ fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1);
     let directory = PathBuf::from(arguments.next().context("usage: conformance DIRECTORY COMMAND...")?);
     let command: Vec<_> = arguments.collect();
-    let options = Options {
+    let options = LabOptions {
         name: Some("conformance".into()),
         kubelets: true,
-        ..Options::default()
+        ..LabOptions::default()
     };
 
     Lab::run(options, async |lab| {
@@ -30,13 +30,13 @@ fn main() -> Result<()> {
         let dns = directory.join("dns");
         let _dns = lab.start_process("m", "dns", [dns.to_string_lossy()], &environment)?;
 
-        let install = ["install", "purelb", CHART, "--namespace", NAMESPACE];
+        let install = ["install", "purelb", CHART_DIR, "--namespace", NAMESPACE];
         lab.helm(install.into_iter().chain(["--create-namespace", "--wait"]))
             .await?;
         lab.apply(SERVICE_GROUP).await?;
 
         // One spec takes a client in the nodes' /16 for a node that hides the real client.
-        let status = lab.interact("outside", command, &environment).await?;
+        let status = lab.run_interactive("outside", command, &environment).await?;
         ensure!(status.success(), "the specs failed ({status})");
         Ok(())
     })
