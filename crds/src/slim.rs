@@ -182,10 +182,12 @@ fn parse_external_ips<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Opti
     })
 }
 
-/// Parses up to one more than [`MAX_PORTS`], which shows that the Service has too many.
-fn parse_ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<WirePort>>, D::Error> {
-    deserializer.deserialize_any(BoundedList {
-        limit: MAX_PORTS + 1,
+/// Parses the first `MAX` elements of a list, and skips the rest.
+pub fn parse_truncated<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+    deserializer: D,
+) -> Result<Option<Vec<T>>, D::Error> {
+    deserializer.deserialize_any(BoundedList::<T> {
+        limit: MAX,
         filter: |_| true,
     })
 }
@@ -227,7 +229,8 @@ struct WireSpec {
     /// The API server accepts any length. It is truncated like `purelb.io/addresses`.
     #[serde(rename = "loadBalancerIP")]
     load_balancer_ip: Option<String>,
-    #[serde(default, deserialize_with = "parse_ports")]
+    /// One more than [`MAX_PORTS`] shows that the Service has too many.
+    #[serde(default, deserialize_with = "parse_truncated::<_, _, { MAX_PORTS + 1 }>")]
     ports: Option<Vec<WirePort>>,
     session_affinity: Option<String>,
     /// Only counted: the elements take no memory.

@@ -2,19 +2,16 @@
 //! addresses take no memory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::marker::PhantomData;
 use std::net::IpAddr;
 
-use crds::slim::MAX_PORTS;
+use crds::slim::{MAX_PORTS, parse_truncated};
 use crds::{ServiceKey, SlimService};
 use decisions::placement::endpoint_slice;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt};
-use serde::de::{IgnoredAny, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 
 use super::OpenPort;
 
@@ -73,11 +70,11 @@ struct WireMetadata {
 struct WireSpec {
     #[serde(
         rename = "externalIPs",
-        deserialize_with = "deserialize_truncated::<_, _, MAX_EXTERNAL_IPS>"
+        deserialize_with = "parse_truncated::<_, _, MAX_EXTERNAL_IPS>"
     )]
-    external_ips: Vec<String>,
-    #[serde(deserialize_with = "deserialize_truncated::<_, _, MAX_PORTS>")]
-    ports: Vec<WireServicePort>,
+    external_ips: Option<Vec<String>>,
+    #[serde(deserialize_with = "parse_truncated::<_, _, MAX_PORTS>")]
+    ports: Option<Vec<WireServicePort>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -87,44 +84,11 @@ struct WireServicePort {
     port: i32,
 }
 
-/// Reads the first `MAX` elements of a list, and skips the rest.
-fn deserialize_truncated<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
-    deserializer: D,
-) -> Result<Vec<T>, D::Error> {
-    struct TruncatingVisitor<T>(usize, PhantomData<T>);
-
-    impl<'de, T: Deserialize<'de>> Visitor<'de> for TruncatingVisitor<T> {
-        type Value = Vec<T>;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a list")
-        }
-
-        fn visit_unit<E>(self) -> Result<Vec<T>, E> {
-            Ok(Vec::new())
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<T>, A::Error> {
-            let mut elements = Vec::new();
-            while elements.len() < self.0 {
-                let Some(element) = list.next_element()? else {
-                    return Ok(elements);
-                };
-                elements.push(element);
-            }
-
-            while list.next_element::<IgnoredAny>()?.is_some() {}
-            Ok(elements)
-        }
-    }
-
-    deserializer.deserialize_any(TruncatingVisitor(MAX, PhantomData))
-}
-
 impl From<WireService> for ExternalIpService {
     fn from(wire: WireService) -> Self {
         let spec = wire.spec.unwrap_or_default();
-        let ports = spec.ports.iter().map(|port| (port.protocol.as_deref(), port.port));
+        let ports = spec.ports.iter().flatten();
+        let ports = ports.map(|port| (port.protocol.as_deref(), port.port));
         Self {
             metadata: ObjectMeta {
                 name: wire.metadata.name,
@@ -132,7 +96,7 @@ impl From<WireService> for ExternalIpService {
                 resource_version: wire.metadata.resource_version,
                 ..ObjectMeta::default()
             },
-            ports: ExternalPorts::new(&spec.external_ips, ports),
+            ports: ExternalPorts::new(spec.external_ips.as_deref().unwrap_or_default(), ports),
         }
     }
 }
