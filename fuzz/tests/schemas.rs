@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::ObjectList;
 use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt};
-use kubectl_purelb::cluster::ClusterSnapshot;
+use kubectl_purelb::cluster::{ClusterSnapshot, DEFAULT_NAMESPACE};
 use kubectl_purelb::commands::{bgp, check, events, nodes, status, vips};
 use kubectl_purelb::view::ClusterView;
 use proptest::prelude::*;
@@ -379,6 +379,8 @@ fn check_agent(stored: &StoredObjects) {
 fn check_plugin(stored: &StoredObjects) {
     let cluster = ClusterSnapshot {
         now: EXAMPLE_TIME.parse().unwrap(),
+        namespace: DEFAULT_NAMESPACE.to_owned(),
+        has_crds: true,
         services: stored
             .list("Service")
             .into_iter()

@@ -25,7 +25,7 @@ use crate::render::join_first;
 pub const DEFAULT_NAMESPACE: &str = "purelb";
 
 /// Objects of the API server, read once.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ClusterSnapshot {
     /// The API server's time of the read, so that a wrong local clock makes nothing look stale.
     pub now: Timestamp,
@@ -67,37 +67,6 @@ pub struct ClusterSnapshot {
     pub failed_reads: Vec<FailedRead>,
     /// Objects with an unreadable field, such as `Service shop/web`.
     pub parse_faults: Vec<(String, ParseFault)>,
-}
-
-impl Default for ClusterSnapshot {
-    fn default() -> Self {
-        Self {
-            now: Timestamp::UNIX_EPOCH,
-            kubernetes_version: None,
-            namespace: DEFAULT_NAMESPACE.to_owned(),
-            has_crds: true,
-            services: Vec::new(),
-            slices: Vec::new(),
-            api_server_ips: Vec::new(),
-            service_networks: BTreeMap::new(),
-            nodes: Vec::new(),
-            groups: Vec::new(),
-            agent_configs: Vec::new(),
-            lbnodes: Vec::new(),
-            pods: Vec::new(),
-            allocator_deployment: None,
-            agent_daemonset: None,
-            lease: None,
-            events: Vec::new(),
-            history: Vec::new(),
-            foreign_balancers: Vec::new(),
-            purelb_speaker: None,
-            kube_proxy: None,
-            program_states: ProgramStates::default(),
-            failed_reads: Vec::new(),
-            parse_faults: Vec::new(),
-        }
-    }
 }
 
 /// Responses of the allocators and agents to `GET /state`.

@@ -13,7 +13,7 @@ use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
 use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
-use crate::fixtures::{agent_status, cluster_with, healthy_cluster, large_cluster, render_table};
+use crate::fixtures::{agent_status, cluster_with, empty_cluster, healthy_cluster, large_cluster, render_table};
 
 #[test]
 fn status_summarizes_cluster() {
@@ -123,7 +123,7 @@ fn all_contexts_has_one_row_per_cluster() {
     dead.lease = None;
     let empty = ClusterSnapshot {
         has_crds: false,
-        ..ClusterSnapshot::default()
+        ..empty_cluster()
     };
     let mut snapshots = vec![
         ("prod".to_owned(), Ok(healthy_cluster())),

@@ -1,6 +1,6 @@
 //! Snapshots of clusters, built from YAML, and functions that several tests share.
 
-use kubectl_purelb::cluster::ClusterSnapshot;
+use kubectl_purelb::cluster::{ClusterSnapshot, DEFAULT_NAMESPACE};
 use kubectl_purelb::finding::collect_findings;
 use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
 use kubectl_purelb::view::ClusterView;
@@ -8,6 +8,15 @@ use serde_json::{Value, json};
 
 /// The time of all snapshots.
 pub(crate) const NOW: &str = "2026-01-01T12:00:00Z";
+
+/// The custom resource definitions, and no objects.
+pub(crate) fn empty_cluster() -> ClusterSnapshot {
+    ClusterSnapshot {
+        namespace: DEFAULT_NAMESPACE.to_owned(),
+        has_crds: true,
+        ..ClusterSnapshot::default()
+    }
+}
 
 /// Three nodes and one Service, without any problem.
 pub(crate) fn healthy_cluster() -> ClusterSnapshot {
@@ -59,7 +68,7 @@ pub(crate) fn cluster_from(objects: Vec<Value>) -> ClusterSnapshot {
     let mut cluster = ClusterSnapshot {
         now: NOW.parse().unwrap(),
         kubernetes_version: Some("v1.34.0".to_owned()),
-        ..ClusterSnapshot::default()
+        ..empty_cluster()
     };
 
     for mut object in objects {

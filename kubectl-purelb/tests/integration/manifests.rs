@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Parser;
 use kubectl_purelb::cli::Cli;
-use kubectl_purelb::cluster::ClusterSnapshot;
 use kubectl_purelb::commands::check;
 use kubectl_purelb::documents::InputFiles;
 use kubectl_purelb::manifests::CheckedManifests;
 use kubectl_purelb::render::{Report, TextStyle};
 use kubectl_purelb::run::{CommandOutcome, run_command};
 use kubectl_purelb::view::ClusterView;
+
+use crate::fixtures::empty_cluster;
 
 const V4_POOL: &str = "v4pool: {pool: 10.0.0.1-10.0.0.9, subnet: 10.0.0.0/24}";
 
@@ -184,7 +185,7 @@ fn valid_objects_pass_all_rules() {
 
 #[test]
 fn summary_covers_only_checked_objects() {
-    let cluster = ClusterSnapshot::default();
+    let cluster = empty_cluster();
     let report = |text: &str| check::check_manifests(&ClusterView::new(&cluster), &check_text(text), "default");
     for text in ["", "# only a comment\n", METALLB_POOL] {
         let output = report(text).to_text(TextStyle::default());
