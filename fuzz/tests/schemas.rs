@@ -404,7 +404,7 @@ fn check_plugin(stored: &StoredObjects) {
     status::summarize_cluster(&view);
     bgp::list_sessions(&view, None);
     nodes::list_nodes(&view, None, None).unwrap();
-    events::list_events(&view, None, "team", Some(60)).unwrap();
+    events::list_events(&view, None, "team", Some(60));
     let output = json!(vips::list_vips(&view, &vips::VipFilter::default())).to_string();
     assert!(output.contains("198.51.100.1"), "{output}");
 }

@@ -277,7 +277,7 @@ fn render_show_command(
             (render_report(global, &report)?, report.is_healthy(*strict))
         }
         ShowCommand::Events { what, since } => {
-            let events = events::list_events(&view, what.as_deref(), namespace, seconds(since))?;
+            let events = events::list_events(&view, what.as_deref(), namespace, seconds(since));
             (render_report(global, &events)?, true)
         }
         ShowCommand::History { what, since } => {

@@ -83,7 +83,7 @@ pub fn collect_files(view: &ClusterView<'_>, namespace: &str) -> Result<Vec<Bund
         report_file("vips", &vips::list_vips(view, &vips::VipFilter::default()))?,
         report_file("pools", &pools::list_pools(view, &pools::PoolsArgs::default()))?,
         report_file("nodes", &nodes::list_nodes(view, None, None)?)?,
-        report_file("events", &events::list_events(view, None, namespace, None)?)?,
+        report_file("events", &events::list_events(view, None, namespace, None))?,
         report_file("history", &history::list_history(view, None, namespace, None))?,
         report_file("version", &version::collect_versions(view))?,
     ];

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use anyhow::Result;
 use crds::ServiceKey;
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::Timestamp;
@@ -159,7 +158,7 @@ pub fn list_events(
     target: Option<&str>,
     namespace: &str,
     max_age_seconds: Option<i64>,
-) -> Result<EventsReport> {
+) -> EventsReport {
     let mut rows = match target.map(|target| (target, target.parse::<IpAddr>())) {
         None => all_event_rows(view),
         Some((_, Ok(ip))) => {
@@ -174,10 +173,10 @@ pub fn list_events(
     if let Some(max_age_seconds) = max_age_seconds {
         rows.retain(|row| row.time.is_some_and(|time| view.seconds_since(time) <= max_age_seconds));
     }
-    Ok(EventsReport {
+    EventsReport {
         events: rows,
         failed_reads: view.cluster.failed_read_messages(),
-    })
+    }
 }
 
 impl Report for EventsReport {

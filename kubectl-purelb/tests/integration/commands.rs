@@ -308,7 +308,7 @@ fn node_ignoring_label_cannot_be_drained() {
 fn events_and_moves_are_sorted_by_time() {
     let cluster = healthy_cluster();
     let view = ClusterView::new(&cluster);
-    let output = render_table(&events::list_events(&view, None, "default", None).unwrap());
+    let output = render_table(&events::list_events(&view, None, "default", None));
     assert_eq!(
         output,
         "TIME            KIND    REASON           OBJECT               WHAT
@@ -318,7 +318,7 @@ fn events_and_moves_are_sorted_by_time() {
     );
 
     let count = |target: Option<&str>, seconds| {
-        let report = events::list_events(&view, target, "default", seconds).unwrap();
+        let report = events::list_events(&view, target, "default", seconds);
         report.object_names().len()
     };
     assert_eq!(count(Some("web"), None), 2);

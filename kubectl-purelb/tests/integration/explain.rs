@@ -94,7 +94,7 @@ fn program_state_adds_detail_to_reports() {
     assert!(output.contains("1/1 answer 2026-01-01T10:00:00Z 0.1.0"), "{output}");
     assert!(output.ends_with("c announces nothing on eth1: it is down"), "{output}");
 
-    let output = render_table(&events::list_events(&view, Some("10.0.0.7"), "default", None).unwrap());
+    let output = render_table(&events::list_events(&view, Some("10.0.0.7"), "default", None));
     assert!(
         output.contains("Service default/old") && output.contains("is no longer assigned to it"),
         "{output}"

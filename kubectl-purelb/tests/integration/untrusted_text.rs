@@ -80,7 +80,7 @@ fn render_all_reports(view: &ClusterView<'_>) -> Vec<(&'static str, String)> {
         render_formats(&pools::list_pools(view, &all_pools)),
         render_formats(&nodes::list_nodes(view, None, Some("a")).unwrap()),
         render_formats(&ip::list_addresses(view, None).unwrap()),
-        render_formats(&events::list_events(view, None, "default", None).unwrap()),
+        render_formats(&events::list_events(view, None, "default", None)),
         render_formats(&history::list_history(view, None, "default", None)),
         render_formats(&bgp::list_sessions(view, None)),
         render_formats(&bgp::list_routes(view, None)),
