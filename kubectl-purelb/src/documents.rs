@@ -60,16 +60,6 @@ impl InputFiles {
         Ok(input)
     }
 
-    /// The documents of a text, as if it were the standard input.
-    ///
-    /// # Errors
-    /// If it is not valid YAML.
-    pub fn from_text(text: &str) -> Result<Self> {
-        let mut input = Self::default();
-        input.add_documents("-", parse_documents(text)?, false);
-        Ok(input)
-    }
-
     fn add_documents(&mut self, file: &str, values: Vec<Value>, is_in_directory: bool) {
         self.documents.extend(values.into_iter().map(|value| YamlDocument {
             value,
@@ -141,7 +131,7 @@ fn decode_text(bytes: &[u8]) -> String {
 }
 
 /// The documents of a text, with the items of lists in the place of the lists.
-pub(crate) fn parse_documents(text: &str) -> Result<Vec<Value>> {
+pub fn parse_documents(text: &str) -> Result<Vec<Value>> {
     // kubectl also accepts JSON objects without a separator, as jq prints them.
     let json: serde_json::Result<Vec<Value>> = serde_json::Deserializer::from_str(text).into_iter().collect();
     let documents = match json {

@@ -2,7 +2,6 @@
 
 use kubectl_purelb::cluster::FailedRead;
 use kubectl_purelb::commands::{check, vips};
-use kubectl_purelb::documents::InputFiles;
 use kubectl_purelb::finding::CODES;
 use kubectl_purelb::foreign_balancers::{configured_class, identify_balancer};
 use kubectl_purelb::manifests::CheckedManifests;
@@ -10,7 +9,7 @@ use kubectl_purelb::traffic_check;
 use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
-use crate::fixtures::{cluster_with, codes_and_objects, healthy_cluster, render_table};
+use crate::fixtures::{cluster_with, codes_and_objects, healthy_cluster, parse_input, render_table};
 
 #[test]
 fn check_passes_on_healthy_cluster() {
@@ -84,7 +83,7 @@ fn forbidden_reads_cause_no_findings() {
 fn manifests_are_checked_as_if_applied() {
     let cluster = healthy_cluster();
     let check_files = |input: &str| {
-        let files = CheckedManifests::from_documents(&InputFiles::from_text(input).unwrap());
+        let files = CheckedManifests::from_documents(&parse_input(input).unwrap());
         let report = check::check_manifests(&ClusterView::new(&cluster), &files, "default");
         report
             .findings

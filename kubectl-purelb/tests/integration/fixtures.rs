@@ -1,6 +1,7 @@
 //! Snapshots of clusters, built from YAML, and functions that several tests share.
 
 use kubectl_purelb::cluster::{ClusterSnapshot, DEFAULT_NAMESPACE};
+use kubectl_purelb::documents::{InputFiles, YamlDocument, parse_documents};
 use kubectl_purelb::finding::collect_findings;
 use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
 use kubectl_purelb::view::ClusterView;
@@ -8,6 +9,19 @@ use serde_json::{Value, json};
 
 /// The time of all snapshots.
 pub(crate) const NOW: &str = "2026-01-01T12:00:00Z";
+
+/// The documents of a text, as if it were the standard input.
+pub(crate) fn parse_input(text: &str) -> anyhow::Result<InputFiles> {
+    let documents = parse_documents(text)?.into_iter().map(|value| YamlDocument {
+        value,
+        file: "-".to_owned(),
+        is_in_directory: false,
+    });
+    Ok(InputFiles {
+        documents: documents.collect(),
+        unreadable: Vec::new(),
+    })
+}
 
 /// The custom resource definitions, and no objects.
 pub(crate) fn empty_cluster() -> ClusterSnapshot {

@@ -12,7 +12,7 @@ use kubectl_purelb::render::{Report, TextStyle};
 use kubectl_purelb::run::{CommandOutcome, run_command};
 use kubectl_purelb::view::ClusterView;
 
-use crate::fixtures::empty_cluster;
+use crate::fixtures::{empty_cluster, parse_input};
 
 const V4_POOL: &str = "v4pool: {pool: 10.0.0.1-10.0.0.9, subnet: 10.0.0.0/24}";
 
@@ -32,7 +32,7 @@ fn service_manifest(spec: &str) -> String {
 }
 
 fn check_text(text: &str) -> CheckedManifests {
-    CheckedManifests::from_documents(&InputFiles::from_text(text).unwrap())
+    CheckedManifests::from_documents(&parse_input(text).unwrap())
 }
 
 /// A new directory with these files.
@@ -249,16 +249,13 @@ fn yaml_error_has_location_but_no_content() {
         "a: b\npassword: !!int Sesame77\n",
         "a: b\npassword: \"Sesame77\n",
     ] {
-        let error = format!("{:#}", InputFiles::from_text(text).unwrap_err());
+        let error = format!("{:#}", parse_input(text).unwrap_err());
         assert_eq!(error.matches("at line ").count(), 1, "{error}");
         assert!(!error.contains("Sesame") && !error.contains("Policy"), "{error}");
     }
 
     assert_eq!(
-        InputFiles::from_text(&"a: b\n---\n".repeat(2_000))
-            .unwrap()
-            .documents
-            .len(),
+        parse_input(&"a: b\n---\n".repeat(2_000)).unwrap().documents.len(),
         2_000
     );
 }

@@ -1,9 +1,10 @@
 //! Objects of other load balancers, and assertions about their conversion.
 
 use kubectl_purelb::commands::import::build_report;
-use kubectl_purelb::documents::InputFiles;
 use kubectl_purelb::import::{ImportOptions, ImportResult, import_files, import_objects};
 use serde_json::{Value, json};
+
+use crate::fixtures::parse_input;
 
 pub(crate) fn default_options() -> ImportOptions {
     ImportOptions {
@@ -193,7 +194,7 @@ pub(crate) const LOCAL_LAN: &str = "default local: 10.0.1.10-10.0.1.20 in 10.0.0
 pub(crate) const ROUTED_LAN: &str = "default remote: 10.0.1.10-10.0.1.20 in 10.0.0.0/16 as /32";
 
 pub(crate) fn import_as_files(text: &str) -> ImportResult {
-    import_files(&InputFiles::from_text(text).unwrap(), &default_options())
+    import_files(&parse_input(text).unwrap(), &default_options())
 }
 
 /// `spec.bgp` of the LBNodeAgent `bgp`.

@@ -1,7 +1,6 @@
 //! The groups of an import, for all load balancers, and its output.
 
 use kubectl_purelb::commands::import::{build_report, diff_with_cluster};
-use kubectl_purelb::documents::InputFiles;
 use kubectl_purelb::import::{ImportOptions, import_objects};
 use kubectl_purelb::manifests::CheckedManifests;
 use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
@@ -11,6 +10,7 @@ use super::fixtures::{
     LEGACY_BGP_PEER, assert_remark, assert_remarks, config_map, custom_resource, default_options, describe_groups,
     has_remark, import_text, metallb_object, metallb_pool, parse_objects, service_manifest,
 };
+use crate::fixtures::parse_input;
 
 #[test]
 fn group_names_stay_unique_across_balancers() {
@@ -56,7 +56,7 @@ fn output_parses_and_second_import_has_no_diff() {
 
     assert!(yaml.starts_with("# Apply with: kubectl apply --server-side"), "{yaml}");
     assert!(yaml.contains("\n# IPAddressPool metallb-system/first: "), "{yaml}");
-    let files = CheckedManifests::from_documents(&InputFiles::from_text(&yaml).unwrap());
+    let files = CheckedManifests::from_documents(&parse_input(&yaml).unwrap());
     assert_eq!(
         (files.groups.len(), files.agent_configs.len(), files.services.len()),
         (1, 1, 0)
