@@ -250,7 +250,7 @@ fn is_similar_name(name: &str, expected: &str) -> bool {
 }
 
 /// Removes case and separators.
-fn normalize_name(text: &str) -> String {
+pub fn normalize_name(text: &str) -> String {
     let letters = text.chars().filter(char::is_ascii_alphanumeric);
     letters.map(|letter| letter.to_ascii_lowercase()).collect()
 }

@@ -67,7 +67,8 @@ pub fn unserved(service: &Service) -> Vec<IpAddr> {
     unserved.filter_map(ingress_ip).collect()
 }
 
-fn ingress_entries(service: &Service) -> impl Iterator<Item = &LoadBalancerIngress> {
+/// The entries of `status.loadBalancer.ingress`, in order.
+pub fn ingress_entries(service: &Service) -> impl Iterator<Item = &LoadBalancerIngress> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     status.into_iter().flat_map(|status| status.ingress.iter().flatten())
 }

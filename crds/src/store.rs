@@ -196,7 +196,7 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
     }
 }
 
-fn object_key<K: Resource>(object: &K) -> ObjectKey {
+pub fn object_key<K: Resource>(object: &K) -> ObjectKey {
     let namespace = object.namespace().unwrap_or_default();
     (namespace.into(), object.name_any().into())
 }

@@ -7,6 +7,7 @@ use std::io::Write as _;
 
 use anyhow::Context;
 use crds::event::line;
+pub(crate) use decisions::allocation::text::join_all;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -325,10 +326,6 @@ pub fn join_first<T: ToString>(items: impl IntoIterator<Item = T>, limit: usize,
         shown.push(format!("{more} more"));
     }
     shown.join(separator)
-}
-
-pub(crate) fn join_all<T: ToString>(items: impl IntoIterator<Item = T>, separator: &str) -> String {
-    join_first(items, usize::MAX, separator)
 }
 
 /// An optional part of a line: the text, or nothing.

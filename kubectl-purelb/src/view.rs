@@ -15,6 +15,7 @@ use std::time::Duration;
 use crds::lbnode::{ForwardingStatus, LBNodeStatus};
 use crds::servicegroup::Group;
 use crds::state::Watch;
+use crds::store::object_key;
 use crds::{Classes, Pool, ServiceKey, annotations};
 use decisions::allocation::cluster_addresses::{from_node, from_service};
 use decisions::allocation::groups::{GroupKey, GroupValidity, validate_groups};
@@ -66,10 +67,8 @@ impl<'a> ClusterView<'a> {
         let classes: Classes = classes.and_then(|names| names.parse().ok()).unwrap_or_default();
         let classes = classes.with_default(is_default);
 
-        let groups = cluster.groups.iter().map(|group| {
-            let namespace = group.namespace().unwrap_or_default();
-            ((namespace.into(), group.name_any().into()), Arc::new(group.clone()))
-        });
+        let groups = cluster.groups.iter();
+        let groups = groups.map(|group| (object_key(group), Arc::new(group.clone())));
         // The plugin cannot check for Netbox's token, which is in a Secret of the allocator.
         let group_validity = validate_groups(&groups.collect(), &cluster.namespace, |_| None);
         let mut ledger = build_ledger(cluster, &group_validity);

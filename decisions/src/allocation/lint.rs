@@ -4,7 +4,7 @@
 //! expect, such as an address from the wrong group. So they are reported once, in one event.
 
 use crds::Classes;
-use crds::annotations::{self as keys, Unread, WRITTEN_BY_AUTHORS};
+use crds::annotations::{self as keys, Unread, WRITTEN_BY_AUTHORS, normalize_name};
 use crds::event::{Notice, Reason};
 use crds::slim::MAX_PORTS;
 use k8s_openapi::api::core::v1::Service;
@@ -64,18 +64,12 @@ pub fn lint_class(service: &Service, classes: &Classes) -> Option<Notice> {
 }
 
 fn resembles_served_class(class: &str, classes: &Classes) -> bool {
-    let class = normalize_class(class);
+    let class = normalize_name(class);
     // Short names resemble too many others.
     let is_similar =
         |served: &str| served.len() >= "purelb".len() && strsim::osa_distance(truncate_quoted(&class), served) <= 2;
-    let mut served = classes.names().iter().map(|name| normalize_class(name));
+    let mut served = classes.names().iter().map(|name| normalize_name(name));
     class.contains("purelb") || is_similar("purelb") || served.any(|name| is_similar(truncate_quoted(&name)))
-}
-
-/// The letters and digits of a class, in lower case.
-fn normalize_class(name: &str) -> String {
-    let letters = name.chars().filter(char::is_ascii_alphanumeric);
-    letters.map(|letter| letter.to_ascii_lowercase()).collect()
 }
 
 fn unknown_key_warning(key: &str, unread: Unread) -> String {

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use crds::annotations::{self, BRAND};
 use crds::record::{self, GRANTED, Granted};
-use crds::service::{allocated_from, annotation, ingress, reserved_in};
+use crds::service::{allocated_from, annotation, ingress, ingress_entries, reserved_in};
 use crds::servicegroup::Group;
 use crds::{Classes, class};
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
@@ -174,11 +174,6 @@ fn is_from_allocator(service: &Service, ip: IpAddr, ledger: &Ledger) -> bool {
 
 fn is_reserved_by_provider(service: &Service, ledger: &Ledger) -> bool {
     reserved_in(service).any(|name| ledger.group(name).is_some_and(Group::is_elsewhere))
-}
-
-fn ingress_entries(service: &Service) -> impl Iterator<Item = &LoadBalancerIngress> {
-    let balancers = service.status.iter().filter_map(|status| status.load_balancer.as_ref());
-    balancers.flat_map(|balancer| balancer.ingress.iter().flatten())
 }
 
 /// The entries of a Service's status that are not in the record.

@@ -10,8 +10,8 @@ use crds::lbnode::MOST_TEXT;
 /// At most this many names are listed.
 pub const MAX_LISTED: usize = 8;
 
-pub(crate) fn join_all<T: ToString>(items: &[T], separator: &str) -> String {
-    let texts: Vec<String> = items.iter().map(ToString::to_string).collect();
+pub fn join_all<T: ToString>(items: impl IntoIterator<Item = T>, separator: &str) -> String {
+    let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     texts.join(separator)
 }
 

@@ -148,11 +148,7 @@ fn step_for_pool_addresses(
         .entry(annotations::ALLOCATED_BY)
         .or_insert_with(|| BRAND.to_owned());
 
-    let class = service
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.load_balancer_class.as_deref());
-    let strategy = if view.classes.serves(class) {
+    let strategy = if view.classes.serves(crds::class::of(service)) {
         MoveStrategy::Overlap
     } else {
         annotations.insert(annotations::ADDRESSES, join_all(&current_ips, ","));

@@ -11,6 +11,7 @@ use crds::bgp::RoutedPrefixes;
 use serde::{Deserialize, Serialize};
 
 use super::{BgpSession, Community, DaemonSettings, GRACEFUL_RESTART_SECS, SessionPeer, content_hash};
+use crate::bgp::status::frr::family_keyword;
 
 /// A configuration that bgpd and bfdd can have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -291,13 +292,6 @@ fn community_lines<'a>(to_add: impl Iterator<Item = &'a Community>) -> Vec<Strin
         lines.push(format!("set large-community {large}additive"));
     }
     lines
-}
-
-const fn family_keyword(family: Family) -> &'static str {
-    match family {
-        Family::V4 => "ipv4",
-        Family::V6 => "ipv6",
-    }
 }
 
 /// The AS of `router bgp`: that of the internal sessions, since FRR cannot have any in another AS. Without those it is

@@ -12,12 +12,16 @@ use serde_json::Value;
 
 pub(crate) const SHOW_NEIGHBORS: &str = "show bgp neighbors json";
 
-/// Command that lists the routes sent to a neighbor.
-pub(crate) fn show_advertised_command(family: Family, neighbor: &str) -> String {
-    let family = match family {
+pub(crate) const fn family_keyword(family: Family) -> &'static str {
+    match family {
         Family::V4 => "ipv4",
         Family::V6 => "ipv6",
-    };
+    }
+}
+
+/// Command that lists the routes sent to a neighbor.
+pub(crate) fn show_advertised_command(family: Family, neighbor: &str) -> String {
+    let family = family_keyword(family);
     format!("show bgp {family} unicast neighbors {neighbor} advertised-routes json")
 }
 
