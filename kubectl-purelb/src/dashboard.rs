@@ -502,7 +502,7 @@ fn build_timelines(
     for row in &history.entries {
         let timeline = timelines.entry(row.entry.ip).or_default();
         let time = row.entry.time;
-        match &row.entry.what {
+        match &row.entry.event {
             HistoryEvent::Given { service, .. } => timeline.record_assigned(time, service),
             HistoryEvent::Taken { .. } if is_held(row.entry.ip, time) => {}
             HistoryEvent::Taken { service, .. } => timeline.record_released(time, service),
@@ -643,7 +643,7 @@ fn recent_event(row: &history::HistoryRow) -> RecentEvent {
         milliseconds: None,
     };
 
-    match &row.entry.what {
+    match &row.entry.event {
         HistoryEvent::Given { service, .. } => (event.what, event.services) = ("given", vec![service.clone()]),
         HistoryEvent::Taken { service, .. } => (event.what, event.services) = ("taken", vec![service.clone()]),
         HistoryEvent::Moved {

@@ -92,7 +92,7 @@ fn group_state(
 }
 
 fn change_from_history(entry: &HistoryEntry) -> Option<Change> {
-    let (what, service, group) = match &entry.what {
+    let (what, service, group) = match &entry.event {
         HistoryEvent::Given { service, group, .. } => ("given", service, group.clone()),
         HistoryEvent::Taken { service, .. } => ("taken", service, None),
         HistoryEvent::Moved { .. } => return None,

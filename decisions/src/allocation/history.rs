@@ -41,7 +41,7 @@ pub struct HistoryEntry {
     pub time: Timestamp,
     pub ip: IpAddr,
     #[serde(flatten)]
-    pub what: HistoryEvent,
+    pub event: HistoryEvent,
 }
 
 /// A change of an address.
@@ -124,7 +124,7 @@ pub struct StoredSegment {
 impl HistoryEntry {
     /// The namespace or node whose share the entry counts against.
     fn quota_owner(&self) -> &str {
-        match &self.what {
+        match &self.event {
             HistoryEvent::Given { service, .. } | HistoryEvent::Taken { service, .. } => {
                 service.split_once('/').map_or(service, |(namespace, _)| namespace)
             }
@@ -403,7 +403,7 @@ impl AddressHistory {
             let entry = HistoryEntry {
                 time: report.time,
                 ip: report.ip,
-                what: HistoryEvent::Moved {
+                event: HistoryEvent::Moved {
                     from: report.from.as_deref().map(|from| cut(from, MAX_NODE_NAME_LEN)),
                     to: cut(node, MAX_NODE_NAME_LEN),
                     cause: cut(&report.cause, MAX_MOVE_CAUSE_LEN),
@@ -418,7 +418,7 @@ impl AddressHistory {
     }
 
     fn rebuild_seen_moves(&mut self) {
-        let moves = self.moves.entries().filter_map(|entry| match &entry.what {
+        let moves = self.moves.entries().filter_map(|entry| match &entry.event {
             HistoryEvent::Moved { to, .. } => Some((entry.time, entry.ip, to.clone())),
             _ => None,
         });
@@ -438,7 +438,7 @@ impl AddressHistory {
         let has_evicted = self.assignments.has_evicted();
         let mut recorded: BTreeSet<(IpAddr, String)> = BTreeSet::new();
         for entry in self.assignments.entries() {
-            match &entry.what {
+            match &entry.event {
                 HistoryEvent::Given { service, .. } => _ = recorded.insert((entry.ip, service.clone())),
                 HistoryEvent::Taken { service, .. } => _ = recorded.remove(&(entry.ip, service.clone())),
                 HistoryEvent::Moved { .. } => {}
@@ -530,18 +530,18 @@ fn assigned_entry(
     noticed: bool,
 ) -> HistoryEntry {
     let (service, group) = (service.to_string(), group.map(ToOwned::to_owned));
-    let what = HistoryEvent::Given {
+    let event = HistoryEvent::Given {
         service,
         group,
         noticed,
     };
-    HistoryEntry { time, ip, what }
+    HistoryEntry { time, ip, event }
 }
 
 fn released_entry(service: &ServiceKey, ip: IpAddr, time: Timestamp, noticed: bool) -> HistoryEntry {
     let service = service.to_string();
-    let what = HistoryEvent::Taken { service, noticed };
-    HistoryEntry { time, ip, what }
+    let event = HistoryEvent::Taken { service, noticed };
+    HistoryEntry { time, ip, event }
 }
 
 #[cfg(test)]

@@ -91,7 +91,7 @@ pub fn list_history(
 
     let mut rows = Vec::new();
     for entry in entries.into_iter().filter(|entry| is_recent(entry.time)) {
-        let (services, subjects) = match &entry.what {
+        let (services, subjects) = match &entry.event {
             HistoryEvent::Given { service, .. } | HistoryEvent::Taken { service, .. } => {
                 (Vec::new(), vec![service.clone()])
             }
@@ -125,7 +125,7 @@ fn holders_at(periods: &[HoldingPeriod], ip: IpAddr, time: Timestamp) -> Vec<Str
 /// Stored entries, and moves that the allocator has not written yet, in order of time.
 fn merged_entries(view: &ClusterView<'_>) -> Vec<HistoryEntry> {
     let mut entries = view.cluster.history.clone();
-    let move_id = |entry: &HistoryEntry| match &entry.what {
+    let move_id = |entry: &HistoryEntry| match &entry.event {
         HistoryEvent::Moved { to, .. } => Some((entry.time, entry.ip, to.clone())),
         _ => None,
     };
@@ -135,20 +135,20 @@ fn merged_entries(view: &ClusterView<'_>) -> Vec<HistoryEntry> {
         let moves = agent.status.iter().flat_map(|status| &status.moves);
         let moves = moves.filter_map(|moved| {
             let (time, ip) = (moved.time.as_ref()?.0, moved.ip.parse().ok()?);
-            let what = HistoryEvent::Moved {
+            let event = HistoryEvent::Moved {
                 from: moved.from.clone(),
                 to: node.clone(),
                 cause: moved.cause.clone(),
                 milliseconds: moved.milliseconds,
             };
-            Some(HistoryEntry { time, ip, what })
+            Some(HistoryEntry { time, ip, event })
         });
         entries.extend(moves.filter(|entry| move_id(entry).is_none_or(|id| !stored_moves.contains(&id))));
     }
 
     // At equal times, a release comes first, then the assignment, then the move.
     entries.sort_by_key(|entry| {
-        let order = match entry.what {
+        let order = match entry.event {
             HistoryEvent::Taken { .. } => 0,
             HistoryEvent::Given { .. } => 1,
             HistoryEvent::Moved { .. } => 2,
@@ -162,7 +162,7 @@ fn holding_periods(view: &ClusterView<'_>, entries: &[HistoryEntry]) -> Vec<Hold
     let mut open: BTreeMap<(IpAddr, &str), HoldingPeriod> = BTreeMap::new();
     let mut holders = Vec::new();
     for entry in entries {
-        match &entry.what {
+        match &entry.event {
             HistoryEvent::Given { service, noticed, .. } => {
                 let mut period = HoldingPeriod::unbounded(entry.ip, service);
                 (period.from, period.noticed) = (Some(entry.time), *noticed);
@@ -254,7 +254,7 @@ impl Report for HistoryReport {
 /// The cells WHAT, SERVICE and HOW.
 fn describe_row(row: &HistoryRow) -> (&'static str, String, String) {
     const STARTUP_NOTE: &str = "noticed when the allocator started";
-    match &row.entry.what {
+    match &row.entry.event {
         HistoryEvent::Given {
             service,
             group,

@@ -69,7 +69,7 @@ fn history_lines(history: &AddressHistory) -> Vec<String> {
     let line = |entry: &HistoryEntry| {
         let seconds = entry.time.as_second() - 1_700_000_000;
         let ip = entry.ip;
-        match &entry.what {
+        match &entry.event {
             HistoryEvent::Given { service, noticed, .. } => format!("{seconds} {ip} given {service} {noticed}"),
             HistoryEvent::Taken { service, noticed } => format!("{seconds} {ip} taken {service} {noticed}"),
             HistoryEvent::Moved { from, to, cause, .. } => format!("{seconds} {ip} {from:?} {to} {cause}"),
